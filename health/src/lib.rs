@@ -6,6 +6,7 @@ mod certificates;
 mod finding;
 mod groups;
 mod identity;
+mod jobs;
 mod links;
 mod namespaces;
 mod nodes;
@@ -58,6 +59,7 @@ pub fn judge(survey: &Survey) -> Report {
     findings.extend(identity::findings(survey));
     findings.extend(links::relay_findings(&survey.answers));
     findings.extend(namespaces::findings(survey));
+    findings.extend(jobs::findings(survey));
     findings.extend(certificates::findings(survey));
     Report { health: Health::new(findings), groups, nodes }
 }

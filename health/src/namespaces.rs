@@ -67,17 +67,19 @@ fn backup(problem: &BackupProblem) -> Finding {
     let scope =
         problem.namespace.parse::<Scope>().ok().filter(|scope| !scope.is_all() && !scope.is_default());
     let place = scope.map(|scope| format!(" in namespace {scope}")).unwrap_or_default();
+    let owner =
+        if problem.namespace == "*" { "the cluster".to_owned() } else { format!("job {subject:?}{place}") };
     let (text, remedy) = match problem.kind() {
         Kind::Schedule => (
-            format!("the last checkpoint of job {subject:?}{place} failed: {detail}"),
+            format!("the last checkpoint of {owner} failed: {detail}"),
             "fix the cause; the schedule retries by itself",
         ),
         Kind::Prune => (
-            format!("older checkpoints of job {subject:?}{place} are not removed: {detail}"),
+            format!("older checkpoints of {owner} are not removed: {detail}"),
             "fix the cause; the schedule prunes again after its next checkpoint",
         ),
         Kind::Paused => (
-            format!("the checkpoint schedule of job {subject:?}{place} is paused: {detail}"),
+            format!("the checkpoint schedule of {owner} is paused: {detail}"),
             "give the job a target of its own, or turn its schedule off",
         ),
         Kind::Archive => (

@@ -10,6 +10,7 @@ pub mod encoding;
 pub mod failure;
 #[cfg(test)]
 mod formats_test;
+pub mod job_state;
 pub mod key;
 mod lag;
 pub mod limits;

@@ -66,6 +66,14 @@ impl LocalStateHandle {
         })
     }
 
+    fn after_fencing(&self) -> PyResult<Self> {
+        Ok(Self::new(self.states.get()?.after_fencing()))
+    }
+
+    fn restore_job(&self, py: Python<'_>, tables: Vec<String>) -> PyResult<String> {
+        wait(py, self.states.get()?.restore_job(tables))?.map_err(|error| exception(py, error))
+    }
+
     fn stop(&self) {
         self.is_stopped.send_replace(true);
     }

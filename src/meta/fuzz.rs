@@ -147,6 +147,7 @@ fn commands() -> Vec<Command> {
         }),
         Command::StepDone(v1::RecordStepDone { job: 1, step: 0, ballot: 0 }),
         Command::SetLocalState(v1::SetLocalStateRequest {
+            after_fencing: false,
             worker: Some(FIRST),
             state: Some(v1::LocalState {
                 shared: true,
@@ -199,7 +200,12 @@ fn commands() -> Vec<Command> {
             id: 9,
             tables: vec![table(" ads/items")],
             ordered: Vec::new(),
-            whole: Some(v1::NamespaceRestore { id: 9, namespace: "ads".into(), jobs: Vec::new() }),
+            whole: Some(v1::NamespaceRestore {
+                id: 9,
+                namespace: "ads".into(),
+                jobs: Vec::new(),
+                only_job: 0,
+            }),
         }),
         Command::FinishTables(v1::FinishTables { id: 9 }),
     ]);

@@ -63,7 +63,7 @@ pub(super) fn apply_clone(state: &mut MetaState, clone: AdoptClone) -> MetaOutco
     for session in state.sessions.iter_mut() {
         session.ending = true;
     }
-    for job in state.jobs.iter_mut() {
+    for job in state.jobs.iter_mut().chain(&mut state.cluster_schedule) {
         let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
         (job.paused_url, job.lineage) = (schedule.map(|it| it.url.clone()).unwrap_or_default(), None);
     }

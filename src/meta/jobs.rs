@@ -32,7 +32,7 @@ use super::steps::{job_sums_steps, publish_on_arrival, sums_steps};
 /// The shortest lease a job may give: shorter ones end by themselves on a busy machine.
 const LEASE_MS_MIN: u32 = 1000;
 /// The shortest time between two checkpoints of a schedule.
-const CHECKPOINT_EVERY_MS_MIN: u64 = 1000;
+pub(crate) const CHECKPOINT_EVERY_MS_MIN: u64 = 1000;
 /// The longest.
 const LEASE_MS_MAX: u32 = 24 * 3600 * 1000;
 
@@ -487,6 +487,7 @@ pub fn describe(job: &MetaJob, with_cursors: bool) -> v1::JobDescription {
         number: job.number,
         // No part of the state: whoever makes them knows.
         scheduled: None,
+        stalled_ms: 0,
         stream: super::streams::describe(job),
     }
 }

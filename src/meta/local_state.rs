@@ -9,14 +9,16 @@
 //! ```
 //!
 //! Invariants:
-//! - only a live worker changes a record, and only from the version that it has read;
+//! - a record is changed only from the version that was read: by a live worker, or by a fenced one whose successor has not
+//!   set it yet;
 //! - a job has one shared record, or at most one for each rank.
 
 use evershard_proto::limits::LOCAL_STATE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::v1::{
-    LocalState, MetaJob, MetaOutcome, MetaState, MetaWorker, SetLocalStateRequest, WorkerState,
+    LocalState, MetaJob, MetaOutcome, MetaState, MetaWorker, SetLocalStateRequest, WorkerIdentity,
+    WorkerState,
 };
 use prost::Message;
 
@@ -47,6 +49,36 @@ pub(crate) fn unsaved(job: &MetaJob) -> impl Iterator<Item = u32> {
         clock > 0 && !is_left_behind && !state.clocks.contains(&clock)
     };
     job.local_states.iter().filter(is_needed).map(|state| state.rank)
+}
+
+/// Whether a live worker has loaded a rank's state. One that has only joined may never find it.
+pub(crate) fn can_upload(job: &MetaJob, rank: u32) -> bool {
+    find(job, rank).is_some_and(|state| {
+        let mut holders = (0..).zip(&job.workers).filter(|(own, _)| state.shared || rank == *own);
+        holders.any(|(_, worker)| worker.state() == WorkerState::Live && worker.epoch <= state.epoch)
+    })
+}
+
+/// Whether the cluster lacks a state that no worker can upload.
+pub(crate) fn is_stranded(job: &MetaJob) -> bool {
+    unsaved(job).any(|rank| !can_upload(job, rank))
+}
+
+/// The job of a fenced worker that may still add its last state to the record of `rank`.
+pub(crate) fn handed_over<'a>(
+    state: &'a MetaState,
+    worker: &WorkerIdentity,
+    rank: u32,
+) -> Option<&'a MetaJob> {
+    let job =
+        state.jobs.numbered(worker.job).filter(|_| state.cluster_version >= CLUSTER_VERSION_IDENTITY)?;
+    let (record, current) = (find(job, rank)?, job.workers.get(worker.rank as usize)?);
+    let is_last = if current.epoch == worker.epoch {
+        current.state() == WorkerState::Dead
+    } else {
+        current.epoch > record.epoch
+    };
+    (is_last && worker.epoch <= record.epoch && (record.shared || rank == worker.rank)).then_some(job)
 }
 
 /// Whether a live worker keeps some local state of the job.
@@ -90,7 +122,8 @@ pub(super) fn apply_set(state: &mut MetaState, set: SetLocalStateRequest) -> Met
     let (Some(worker), Some(new)) = (set.worker, set.state) else {
         return refused("the request to set a local state lacks its worker or the state");
     };
-    if let Err((kind, error)) = live_worker(state, &worker) {
+    let is_fenced = set.after_fencing && handed_over(state, &worker, new.rank).is_some();
+    if !is_fenced && let Err((kind, error)) = live_worker(state, &worker) {
         return of_kind(kind, error);
     }
     if state.cluster_version < CLUSTER_VERSION_WHOLE_JOBS {
@@ -105,7 +138,11 @@ pub(super) fn apply_set(state: &mut MetaState, set: SetLocalStateRequest) -> Met
     let Some(job) = state.jobs.numbered_mut(worker.job) else {
         return refused("the job no longer exists");
     };
-    let (known, new) = (find(job, new.rank), LocalState { epoch: job.next_epoch, ..new });
+    let known = find(job, new.rank);
+    let new = match known.filter(|_| is_fenced) {
+        Some(known) => LocalState { epoch: known.epoch, shared: known.shared, ..new },
+        None => LocalState { epoch: job.next_epoch, ..new },
+    };
     if known.is_some_and(|known| LocalState { epoch: new.epoch, ..known.clone() } == new) {
         return MetaOutcome::default();
     }
@@ -183,7 +220,26 @@ mod tests {
             table: TABLE.into(),
             ..Default::default()
         };
-        Command::SetLocalState(SetLocalStateRequest { worker: Some(worker), state: Some(state) })
+        Command::SetLocalState(SetLocalStateRequest {
+            worker: Some(worker),
+            state: Some(state),
+            after_fencing: true,
+        })
+    }
+
+    #[test]
+    fn a_replaced_worker_uploads_until_its_successor_has_loaded_a_state() {
+        let (mut state, [old, other]) = job();
+        state.cluster_version = CLUSTER_VERSION_IDENTITY;
+        run(&mut state, set(old, true, 1, &[]));
+        end(&mut state, other);
+        assert!(!is_stranded(&state.jobs[0]));
+        let new = join(&mut state, 0, 2);
+        assert!(is_stranded(&state.jobs[0]));
+        for (worker, version) in [(old, 2), (other, 3), (old, 4), (new, 5)] {
+            assert_eq!(run(&mut state, set(worker, true, version, &[7])).error, "");
+        }
+        assert_eq!(run(&mut state, set(old, true, 6, &[8])).kind, ErrorKind::Fenced as u32);
     }
 
     fn end(state: &mut MetaState, worker: WorkerIdentity) {

@@ -9,6 +9,7 @@ mod after_loss;
 pub(crate) mod attempts;
 pub(crate) mod bookkeeping;
 pub(crate) mod capacity;
+pub(crate) mod cluster_schedule;
 pub mod cluster_version;
 pub mod decisions;
 #[cfg(test)]

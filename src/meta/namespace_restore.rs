@@ -1,7 +1,7 @@
 //! What the restore of a whole namespace adds to a restore of its tables (`table_restore`): its jobs.
 //!
 //! The jobs get new numbers, because shards apply each step of a job number only once. They replace the old jobs in the entry
-//! that gives the new tables their names, which also fences the old workers.
+//! that gives the new tables their names, which also fences the old workers. A job that restores itself takes the same path.
 
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
@@ -35,6 +35,9 @@ pub(super) fn blocks(state: &MetaState, command: &Command) -> bool {
         Command::BeginRestore(_) => return true,
         _ => None,
     };
+    if restore.only_job != 0 {
+        return name.is_some_and(|name| restore.jobs.iter().any(|job| name_of(job) == name));
+    }
     name.is_some_and(|name| Scope::of(name).as_str() == restore.namespace)
 }
 
@@ -51,6 +54,10 @@ pub(super) fn check(
         if let Err(error) = check_definition(&job.definition.clone().unwrap_or_default()) {
             return Some(refused(error));
         }
+    }
+    if restore.only_job != 0 {
+        let is_gone = state.jobs.numbered(restore.only_job).is_none();
+        return is_gone.then(|| conflict("the job was removed or restored meanwhile"));
     }
     let most = jobs::stored_max(state);
     if state.jobs.len() - namespaces::jobs(state, &scope).count() + restore.jobs.len() > most {
@@ -90,7 +97,7 @@ pub(super) fn finish(state: &mut MetaState, id: u64) {
         }
     }
     let is_leftover = |state: &MetaState, name: &str| {
-        Scope::of(name).as_str() == restore.namespace && is_disposable(state, name)
+        restore.only_job == 0 && Scope::of(name).as_str() == restore.namespace && is_disposable(state, name)
     };
     for at in 0..state.tables.len() {
         if state.tables[at].restoring == 0 && is_leftover(state, table_restore::name_of(&state.tables[at])) {

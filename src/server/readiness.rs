@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use derive_new::new;
@@ -29,6 +30,8 @@ pub(super) struct ReadinessProbe {
     caught_up: Mutex<HashSet<u64>>,
     #[new(default)]
     unled_since: Mutex<Option<Instant>>,
+    #[new(default)]
+    was_removed: AtomicBool,
 }
 
 impl ReadinessProbe {
@@ -37,7 +40,13 @@ impl ReadinessProbe {
         if state.cluster_id.is_empty() {
             return Some("no cluster yet".into());
         }
-        if state.removed_nodes.contains(&self.config.node_id) {
+        let is_removed = state.removed_nodes.contains(&self.config.node_id);
+        if !self.was_removed.swap(is_removed, Ordering::Relaxed) && is_removed {
+            tracing::warn!(
+                "this node was removed from the cluster, and stays idle: stop it, and delete its data"
+            );
+        }
+        if is_removed {
             return Some("this node was removed from the cluster".into());
         }
         if let Some(found) = self.replicas.quarantined().first() {

@@ -27,11 +27,12 @@ const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminServ
     NamespaceService/ListNamespaces SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint
-    CheckpointService/GetReach
+    CheckpointService/GetReach CheckpointService/ClusterSchedule
     ClusterService/ChangePlacement NamespaceService/SetQuota";
 /// What the admin of a namespace may not call.
 const CLUSTER_WIDE: &str = "AdminService/InitCluster AdminService/Scrub AdminService/TransferLeader AdminService/RaiseVersion
-    AdminService/UnsafeRecover ClusterService/ChangePlacement NamespaceService/SetQuota MonitorService/GetActivity";
+    AdminService/UnsafeRecover ClusterService/ChangePlacement NamespaceService/SetQuota MonitorService/GetActivity
+    CheckpointService/ClusterSchedule";
 
 fn single() -> Options {
     Options { nodes: 1, shards: 1, replicas: 1, ..Options::default() }
@@ -165,8 +166,8 @@ async fn a_scoped_token_cannot_use_the_local_state_of_another_namespace() {
     let number = client.jobs(Some("ml")).await.unwrap()[0].number;
     let worker = Some(WorkerIdentity { job: number, rank: 0, epoch: joined.epoch() });
     let state = LocalState { version: 1, table: "evershard.state.ml".into(), ..LocalState::default() };
-    let set = SetLocalStateRequest { worker, state: Some(state) };
-    let watch = WatchLocalStateRequest { worker, rank: 0, wait_ms: 0 };
+    let set = SetLocalStateRequest { worker, state: Some(state), after_fencing: true };
+    let watch = WatchLocalStateRequest { worker, rank: 0, wait_ms: 0, after_fencing: true };
     let [mut stranger, mut owner] = ["ads", "feed"].map(|name| {
         let connector = Connector::for_client(certs.authority.credentials(name)).in_namespace(name);
         LocalStateServiceClient::new(channel(&cluster.endpoints(), &connector))

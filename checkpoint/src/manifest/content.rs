@@ -132,6 +132,9 @@ pub struct JobEntry {
     /// Of a job with an id: identifies its latest restore, if it had one.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub restore: u64,
+    /// The local state of its step is missing, so it cannot resume exactly from here.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
 }
 
 /// A worker as of the cut.

@@ -93,6 +93,7 @@ pub(crate) fn sample() -> Content {
             first_cluster: String::new(),
             id: 0,
             restore: 0,
+            incomplete: false,
             data: Vec::new(),
             local_states: Vec::new(),
             name: "ml".into(),

@@ -15,6 +15,7 @@
 //! Not here: marks (`crate::target`).
 
 mod plan;
+mod spare;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +32,7 @@ use crate::target::directory::{remove_staged, sync_folder};
 use crate::target::manifests::{manifest_names, remove_manifest};
 use crate::target::{BRIEF, Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, remove_stale};
 pub use plan::{Keep, KeepError};
+pub use spare::Completeness;
 
 /// What a put left that died is no longer written to after this long, whatever the grace.
 const STAGED_GRACE_MIN: Duration = Duration::from_secs(60 * 60);
@@ -109,10 +111,13 @@ async fn read(
 
 /// What the rules say of the checkpoints that are there.
 async fn decide(target: &Target, keep: Keep) -> Result<PruneReport, TargetError> {
-    let (mut whole, mut broken) = (Vec::new(), Vec::new());
-    let take = |name, content: Result<Content, String>| {
+    let (mut whole, mut broken, mut jobs) = (Vec::new(), Vec::new(), Completeness::default());
+    let take = |name: CheckpointName, content: Result<Content, String>| {
         match content {
-            Ok(content) => whole.push((content.rank(), name, content.date_ms())),
+            Ok(content) => {
+                jobs.add(&name, &content);
+                whole.push((content.rank(), name, content.date_ms()));
+            }
             Err(why) => broken.push((name, why)),
         }
         Ok(())
@@ -120,7 +125,13 @@ async fn decide(target: &Target, keep: Keep) -> Result<PruneReport, TargetError>
     // This `take` never stops it.
     let _ = read(target, take).await?;
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    Ok(PruneReport { broken, ..keep.part(whole, now_ms) })
+    whole.sort();
+    let mut kept = Vec::from_iter(whole.iter().rev().map(|(_, name, _)| name.clone()));
+    let mut report = keep.part(whole, now_ms);
+    jobs.spare(&kept, &mut report.removed);
+    let removed: BTreeSet<CheckpointName> = report.removed.iter().cloned().collect();
+    kept.retain(|name| !removed.contains(name));
+    Ok(PruneReport { broken, kept, ..report })
 }
 
 /// The files that checkpoints need, those in `but` left out; or why that cannot be known.

@@ -39,7 +39,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("SearchService", "SearchShard")
         | ("TableService", "Pull" | "TopK") => Role::Read,
         ("AdminService", "CreateTable" | "SetOptimizer" | "SetRules" | "OpenSession" | "RenewSession")
-        | ("CheckpointService", "CreateCheckpoint")
+        | ("CheckpointService", "CreateCheckpoint" | "RestoreJob")
         | ("ClusterService", "GetSplitOutcome")
         | ("ImportService", "CheckImport")
         | ("JobService", "CreateJob" | "JoinJob" | "RenewWorker" | "LeaveJob" | "RemoveJob")
@@ -50,7 +50,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
         | ("AdminService", "RaiseVersion" | "UnsafeRecover")
-        | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint" | "GetReach")
+        | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint" | "GetReach" | "ClusterSchedule")
         | ("NamespaceService", "SetQuota")
         | ("ClusterService", "ChangePlacement") => Role::Admin,
         _ => return Need::Node,
@@ -90,6 +90,7 @@ pub(super) fn is_audited(path: &str, need: Need) -> bool {
             "/CreateCheckpoint",
             "/CreateJob",
             "/RemoveJob",
+            "/RestoreJob",
             "/SeekStream",
         ]
         .iter()

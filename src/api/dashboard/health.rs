@@ -23,7 +23,8 @@ pub(crate) async fn survey_nodes(peers: &PeerClients, view: &MetaView, state: &M
     let replies = join_all(state.nodes.iter().map(|node| ask(peers, view, node))).await;
     let mut survey = Survey::new(routing_table(state, &Leaders::new(), |_| true), SystemTime::now());
     for (node, reply) in state.nodes.iter().zip(replies) {
-        survey.record(node.id, reply);
+        // The dashboard and the gauges report jobs separately.
+        survey.record(node.id, reply.map(|status| NodeStatus { job_problems: Vec::new(), ..status }));
     }
     let meta = find_group(state, META_GROUP).into_iter().flat_map(|group| &group.replicas);
     survey.meta = MetaEvidence::Replicas(

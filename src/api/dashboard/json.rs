@@ -265,6 +265,7 @@ fn job(job: &JobDescription) -> Value {
         "name": display_name(&definition.name),
         "mode": mode,
         "staleness": definition.staleness,
+        "state": evershard_proto::job_state::JobState::of(job).word(),
         "aborted": text(&job.aborted),
         "workers": list(&job.workers, worker),
         "checkpoint": checkpoint,

@@ -9,9 +9,9 @@ use evershard_checkpoint::manifest::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::checkpoint_service_server::CheckpointService;
 use evershard_proto::v1::{
-    CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, Reach, ReplayCheckpointEvent,
-    ReplayCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest, create_checkpoint_event,
-    replay_checkpoint_event, restore_checkpoint_event,
+    ClusterScheduleRequest, CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, JobDescription, Reach,
+    ReplayCheckpointEvent, ReplayCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest,
+    RestoreJobRequest, create_checkpoint_event, replay_checkpoint_event, restore_checkpoint_event,
 };
 use evershard_security::Role;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
@@ -23,6 +23,7 @@ use super::RequestError;
 use crate::api::access::policy::Need;
 use crate::api::access::{Audit, Tenant, in_scope, set_subject};
 use crate::control::backup::Backups;
+use crate::meta::jobs;
 use crate::node::group::{Proposer, in_attempt, with_attempt};
 use crate::node::peer::PeerClients;
 use crate::node::replica::MetaView;
@@ -179,6 +180,43 @@ impl CheckpointService for CheckpointDoor {
             })
         });
         Ok(audited(audit, events, is_done))
+    }
+
+    type RestoreJobStream = Events<RestoreCheckpointEvent>;
+
+    async fn restore_job(
+        &self,
+        request: Request<RestoreJobRequest>,
+    ) -> Result<Response<Self::RestoreJobStream>, Status> {
+        Tenant::of(&request).check_worker(request.get_ref().worker)?;
+        let worker = RequestError::need_worker(request.get_ref().worker)?;
+        self.view.expect_current().await?;
+        let state = self.view.meta_state();
+        let job = jobs::live_worker(&state, &worker)
+            .map_err(|(kind, what)| RequestError::new(kind, what))?
+            .0
+            .clone();
+        set_subject(&request, |_| evershard_health::display_name(jobs::name_of(&job)));
+        let (audit, backups) = (Audit::of_stream(&request), self.backups.clone());
+        let tables = request.into_inner().tables;
+        let events = events_of(|events| async move {
+            let found = backups.schedules.last_complete(&job).await?;
+            backups.restorer.restore_job(&job, RestoreCheckpointRequest { tables, ..found }, &events).await
+        });
+        let is_done =
+            |it: &RestoreCheckpointEvent| matches!(it.event, Some(restore_checkpoint_event::Event::Done(_)));
+        Ok(audited(audit, events, is_done))
+    }
+
+    async fn cluster_schedule(
+        &self,
+        request: Request<ClusterScheduleRequest>,
+    ) -> Result<Response<JobDescription>, Status> {
+        if let Some(new) = &request.get_ref().schedule {
+            set_subject(&request, |_| format!("every_ms={}, keep_last={}", new.every_ms, new.keep_last));
+            Tenant::check_url(&new.url)?;
+        }
+        Ok(Response::new(self.backups.schedules.of_cluster(request.into_inner().schedule).await?))
     }
 
     type GetReachStream = Events<Reach>;

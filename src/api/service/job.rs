@@ -132,6 +132,7 @@ impl JobService for JobDoor {
         for job in &mut jobs {
             self.backups.scheduler.annotate(job);
             self.jobs.streams.annotate(job);
+            self.jobs.stalls.annotate(job);
         }
         Ok(Response::new(ListJobsReply { jobs }))
     }

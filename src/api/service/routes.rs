@@ -86,7 +86,8 @@ pub(crate) fn routes(
         node.usage,
         backups,
         table_repair,
-        node.incarnations
+        node.incarnations,
+        jobs.stalls
     ));
     let admin = AdminServiceServer::new(wire!(AdminDoor(
         config, versions, membership, catalog, jobs, scrubs, placement, status

@@ -15,6 +15,7 @@ use super::non_finite::of_replica;
 use crate::api::access::Tenant;
 use crate::control::backup::Backups;
 use crate::control::catalog::TableRepair;
+use crate::control::job::Stalls;
 use crate::node::Usage;
 use crate::node::incarnation::Incarnations;
 use crate::node::peer::{BRIEF_METADATA, Links, Liveness, RecoveryEpoch};
@@ -34,6 +35,7 @@ pub(crate) struct StatusHandler {
     backups: Arc<Backups>,
     table_repair: Arc<TableRepair>,
     incarnations: Arc<Incarnations>,
+    stalls: Arc<Stalls>,
 }
 
 impl StatusHandler {
@@ -103,6 +105,8 @@ impl StatusHandler {
         status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
         status.missing_tables = self.table_repair.missing(&state);
         status.missing_tables.retain(|table| tenant.may_read(split(&table.name).0));
+        status.job_problems = self.stalls.problems();
+        status.job_problems.retain(|problem| tenant.may_read(split(&problem.job).0));
         status.identity_problems = self.incarnations.peers.read().problems();
         status.links = self.links.describe(|node| self.view.reaches(node));
         if tenant.may_read("*") {

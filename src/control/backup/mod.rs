@@ -15,6 +15,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use self::schedule::leases::Leases;
+use self::schedule::requests::ScheduleRequests;
 use crate::control::catalog::Catalog;
 use crate::control::job::Jobs;
 use crate::node::NodeParts;
@@ -39,6 +40,7 @@ use target::Markers;
 
 pub(crate) struct Backups {
     pub(crate) checkpointer: Arc<Checkpointer>,
+    pub(crate) schedules: Arc<ScheduleRequests>,
     pub(crate) scheduler: Arc<CheckpointScheduler>,
     pub(crate) restorer: Arc<Restorer>,
     pub(crate) replayer: Arc<Replayer>,
@@ -71,16 +73,11 @@ impl Backups {
         let dispatcher = shared!(ReplayDispatcher(peers, liveness, identity, view));
         let retention = shared!(ArchiveRetention(config, replicas, archive, liveness, identity, view));
         let leases = shared!(Leases(config, view, markers));
+        let scheduler =
+            shared!(CheckpointScheduler(config, jobs.holds, identity, view, checkpointer, markers, leases));
         let backups = Backups {
-            scheduler: shared!(CheckpointScheduler(
-                config,
-                jobs.holds,
-                identity,
-                view,
-                checkpointer,
-                markers,
-                leases
-            )),
+            schedules: shared!(ScheduleRequests(config, view, proposer, versions, scheduler)),
+            scheduler,
             restorer: shared!(Restorer(config, liveness, view, versions, context)),
             replayer: shared!(Replayer(config, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),

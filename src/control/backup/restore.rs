@@ -9,11 +9,14 @@ use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{
-    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_LARGE_JOBS,
-    CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY,
+    CLUSTER_VERSION_LARGE_JOBS, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS,
+    CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1::restore_checkpoint_event::Event;
-use evershard_proto::v1::{ErrorKind, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan};
+use evershard_proto::v1::{
+    ErrorKind, MetaJob, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan,
+};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
@@ -176,12 +179,44 @@ impl Restorer {
         let done = if request.tables.is_empty() && is_cluster {
             self.restore_cluster(order).await?
         } else {
-            self.restore_tables(scope, order).await?
+            self.restore_tables(scope, order, 0).await?
         };
         match done {
             Some(done) => order.tell(Event::Done(done)).await,
             None => Ok(()),
         }
+    }
+
+    /// Restores one job with its local state and `request.tables`. `request.url` is the location of its namespace.
+    pub(crate) async fn restore_job(
+        &self,
+        job: &MetaJob,
+        mut request: RestoreCheckpointRequest,
+        events: &RestoreEvents,
+    ) -> Result<(), RequestError> {
+        let scope = Scope::of(jobs::name_of(job));
+        request.tables.extend(job.local_states.iter().map(|state| state.table.clone()));
+        request.tables.sort_unstable();
+        request.tables.dedup();
+        if request.tables.is_empty() {
+            return Err(RequestError::new(ErrorKind::Invalid, "the restore of a job needs its tables"));
+        }
+        self.require_version(CLUSTER_VERSION_IDENTITY, &request).await?;
+        let target = open_target(&self.config, &request.url).await?;
+        let mut plan = Plan::of(&target, &request).await?;
+        plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == scope.local(jobs::name_of(job)));
+        namespace::adopt(&mut plan.content, &scope, &scope)?;
+        let mut wanted = plan.reports();
+        wanted.retain(|table| request.tables.contains(&table.name));
+        namespace::check_quota(&self.view.meta_state(), &scope, &wanted, 1)?;
+        tracing::warn!(
+            job = jobs::name_of(job),
+            checkpoint = request.name,
+            "restoring a job at its own request"
+        );
+        let order = Order { request: &request, target: &target, plan: &plan, events };
+        let done = self.restore_tables(&scope, order, job.number).await?;
+        order.tell(Event::Done(done.unwrap_or_default())).await
     }
 
     async fn restore_cluster(&self, order: Order<'_>) -> Result<Option<RestoreDone>, RequestError> {
@@ -204,10 +239,12 @@ impl Restorer {
         &self,
         scope: &Scope,
         order: Order<'_>,
+        only_job: u64,
     ) -> Result<Option<RestoreDone>, RequestError> {
         let Order { request, plan, .. } = order;
-        let (wanted, whole) = (Wanted::of(plan, request)?, request.tables.is_empty().then_some(scope));
-        let (begin, outline) = wanted.begin(&state_for(&self.view, request), plan, whole)?;
+        let (wanted, whole) =
+            (Wanted::of(plan, request)?, (request.tables.is_empty() || only_job != 0).then_some(scope));
+        let (begin, outline) = wanted.begin(&state_for(&self.view, request), plan, whole, only_job)?;
         if staging::is_needed_for(&begin) {
             self.require_version(CLUSTER_VERSION_SAFE_BACKUPS, request).await?;
         }

@@ -40,19 +40,22 @@ use super::target::{Markers, create_target, target_error};
 use crate::config::ServerConfig;
 use crate::control::job::Holds;
 use crate::error::RequestError;
-use crate::meta::{jobs, steps};
+use crate::meta::{cluster_schedule, jobs, local_state, steps};
 use crate::node::group::expect_short;
 use crate::node::replica::{IdentityStore, MetaView};
 use crate::process::ticker::sleep_unless;
 use crate::telemetry::metric_definitions as metric;
 use evershard_checkpoint::prune;
+use names::{numbered, slug};
 use outcomes::Outcomes;
 use retention::Owner;
 pub(super) use retention::SCHEDULED_BY;
 use retry::{Retry, with_time_held};
 
 pub(super) mod leases;
+mod names;
 pub(super) mod outcomes;
+pub(super) mod requests;
 mod retention;
 mod retry;
 
@@ -61,8 +64,6 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const TEND_EVERY: Duration = Duration::from_millis(100);
 /// For a target to be listed and to take a mark, when a schedule is set. Less than clients wait for an answer.
 const TRY_WITHIN: Duration = Duration::from_secs(4);
-/// Of a job's name, in those of its checkpoints.
-const SLUG_CHARACTERS_MAX: usize = 48;
 
 /// The last checkpoint of a job's schedule; when there is none, where it began.
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +78,9 @@ struct Last {
 type Lane = (Scope, String);
 
 fn lane_of(job: &MetaJob, schedule: &CheckpointSchedule) -> Lane {
-    (Scope::of(jobs::name_of(job)), schedule.url.clone())
+    let scope =
+        if job.number == cluster_schedule::NUMBER { Scope::all() } else { Scope::of(jobs::name_of(job)) };
+    (scope, schedule.url.clone())
 }
 
 /// Of one lane's schedules, by job.
@@ -90,7 +93,12 @@ struct Progress {
 }
 
 fn scheduled(state: &MetaState) -> impl Iterator<Item = (&MetaJob, &CheckpointSchedule)> {
-    state.jobs.iter().filter_map(with_schedule)
+    state.jobs.iter().chain(&state.cluster_schedule).filter_map(with_schedule)
+}
+
+fn find(state: &MetaState, number: u64) -> Option<(&MetaJob, &CheckpointSchedule)> {
+    let of_cluster = state.cluster_schedule.as_ref().filter(|job| job.number == number);
+    of_cluster.or_else(|| state.jobs.numbered(number)).and_then(with_schedule)
 }
 
 fn with_schedule(job: &MetaJob) -> Option<(&MetaJob, &CheckpointSchedule)> {
@@ -103,8 +111,11 @@ fn name_of(job: &MetaJob) -> &str {
     split(jobs::name_of(job)).1
 }
 
-/// Steps that all of its workers have done.
+/// Steps that all of its workers have done. The whole cluster has always advanced.
 fn steps_of(job: &MetaJob) -> u64 {
+    if job.number == cluster_schedule::NUMBER {
+        return u64::MAX;
+    }
     let sums = job.definition.as_ref().is_some_and(steps::sums_steps);
     if sums { job.step } else { jobs::slowest(job).unwrap_or(0) }
 }
@@ -115,30 +126,6 @@ fn is_due(schedule: &CheckpointSchedule, last: Last, steps: u64, now: Instant) -
     // At multiples, wherever the last one was cut.
     let count = |steps: u64| steps.checked_div(schedule.every_steps).unwrap_or(0);
     steps > last.step && (by_time || count(steps) > count(last.step))
-}
-
-/// What the names of a job's checkpoints begin with.
-fn slug(job: &str) -> String {
-    let plain = |c: char| match c.to_ascii_lowercase() {
-        c if c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-') => c,
-        _ => '-',
-    };
-    let slug: String = job.chars().map(plain).take(SLUG_CHARACTERS_MAX).collect();
-    if slug.starts_with(|c: char| c.is_ascii_alphanumeric()) { slug } else { format!("job{slug}") }
-}
-
-/// The number of one of them.
-fn number_in(name: &CheckpointName, slug: &str) -> Option<u64> {
-    name.as_str().strip_prefix(slug)?.strip_prefix('-')?.parse().ok()
-}
-
-/// Checkpoints that may be of a schedule, by their names: their numbers, ascending.
-async fn numbered(target: &Target, slug: &str) -> Result<Vec<(u64, CheckpointName)>, RequestError> {
-    let listed = target.list().await.map_err(|error| target_error(&error))?;
-    let mut found: Vec<(u64, CheckpointName)> =
-        listed.into_iter().filter_map(|one| Some((number_in(&one.name, slug)?, one.name))).collect();
-    found.sort();
-    Ok(found)
 }
 
 /// Lists a target, and puts a mark there that goes again.
@@ -152,15 +139,15 @@ fn named(name: &str) -> Result<CheckpointName, RequestError> {
     name.parse().map_err(|error| RequestError::new(ErrorKind::Internal, format!("{error}")))
 }
 
-/// The newest checkpoint that the job's schedule made.
+/// The newest of `made` that `fits`.
 async fn newest_scheduled(
     target: &Target,
-    owner: &Owner,
+    fits: &(dyn Fn(&Content) -> bool + Sync),
     made: &[(u64, CheckpointName)],
 ) -> Result<Option<Content>, RequestError> {
     for (_, name) in made.iter().rev() {
         match target.get_manifest(name).await {
-            Ok(content) if owner.owns(&content) => return Ok(Some(content)),
+            Ok(content) if fits(&content) => return Ok(Some(content)),
             Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
             Ok(_) | Err(_) => {}
         }
@@ -221,7 +208,7 @@ impl CheckpointScheduler {
     async fn tend_lane(&self, lane: Lane, jobs: Vec<u64>, mut progress: Progress) -> (Lane, Progress) {
         let (state, scope) = (self.view.meta_state(), &lane.0);
         for number in jobs {
-            let found = state.jobs.numbered(number).and_then(with_schedule);
+            let found = find(&state, number);
             let Some((job, schedule)) = found.filter(|(job, it)| lane_of(job, it) == lane) else { continue };
             if progress.retries.get(&number).is_some_and(|retry| !retry.is_due(&state, scope, Instant::now()))
             {
@@ -265,10 +252,10 @@ impl CheckpointScheduler {
     pub(crate) fn problems(&self) -> Vec<BackupProblem> {
         let mut problems = self.holds.stalled();
         for (job, schedule) in scheduled(&self.view.meta_state()) {
-            let (namespace, name) = split(jobs::name_of(job));
+            let (namespace, name) = (lane_of(job, schedule).0, name_of(job));
             let problem = |(kind, detail): (Kind, String)| BackupProblem {
                 kind: kind.into(),
-                namespace: namespace.to_owned(),
+                namespace: namespace.to_string(),
                 subject: name.to_owned(),
                 detail,
             };
@@ -301,12 +288,21 @@ impl CheckpointScheduler {
     pub(crate) async fn check_new_schedule(&self, definition: &JobDefinition) -> Result<(), RequestError> {
         let schedule = self.changed_schedule(definition).filter(|schedule| !schedule.url.is_empty());
         let Some(schedule) = schedule else { return Ok(()) };
+        self.check_target(&format!("job {:?}", definition.name), &Scope::of(&definition.name), schedule).await
+    }
+
+    async fn check_target(
+        &self,
+        owner: &str,
+        scope: &Scope,
+        schedule: &CheckpointSchedule,
+    ) -> Result<(), RequestError> {
         expect_short("the checkpoint schedule's URL", schedule.url.len(), URL_BYTES_MAX)?;
         let refused = |kind, why: String| {
-            let what = format!("the schedule of job {:?} stays as it was: {why}", definition.name);
+            let what = format!("the schedule of {owner} stays as it was: {why}");
             RequestError::new(kind, what)
         };
-        let url = Scope::of(&definition.name).location(&schedule.url);
+        let url = scope.location(&schedule.url);
         let deadline = tokio::time::Instant::now() + TRY_WITHIN;
         let late = |cause: Option<String>| {
             let cause = cause.unwrap_or_else(|| "it does not answer, or is being pruned".into());
@@ -340,8 +336,9 @@ impl CheckpointScheduler {
         // A restore may have taken the job back.
         let not_ahead = |last: Last| Last { step: last.step.min(steps), ..last };
         let known = known.map(not_ahead);
+        // The job could not resume from a checkpoint without its local state.
         if let Some(last) = known
-            && !is_due(schedule, last, steps, Instant::now())
+            && (!is_due(schedule, last, steps, Instant::now()) || local_state::is_stranded(job))
         {
             return Ok(last);
         }
@@ -352,12 +349,7 @@ impl CheckpointScheduler {
             || self.outcomes.progressed(job.number, &schedule.url, Kind::Schedule, Some(&target));
         progressed();
         let (name, slug) = (name_of(job), slug(name_of(job)));
-        let owner = Owner {
-            cluster: self.identity.cluster_id(),
-            job: name.to_owned(),
-            id: job.id,
-            lineage: job.lineage.clone(),
-        };
+        let owner = Owner::of(self.identity.cluster_id(), job);
         let numbered_name = |number: u64| format!("{slug}-{number:06}");
         // A schedule that keeps all checkpoints needs only a free number, and its listing would grow without end.
         let mut next = known.and_then(|last| last.number?.checked_add(1)).filter(|_| schedule.keep_last == 0);
@@ -368,7 +360,8 @@ impl CheckpointScheduler {
         }
         let made = if next.is_some() { Vec::new() } else { numbered(&target, &slug).await? };
         let Some(last) = known else {
-            let Some(newest) = newest_scheduled(&target, &owner, &made).await? else {
+            let is_own = |content: &Content| owner.owns(content);
+            let Some(newest) = newest_scheduled(&target, &is_own, &made).await? else {
                 self.outcomes.recovered(job.number);
                 return Ok(Last { at: Instant::now(), step: 0, number: None });
             };
@@ -402,7 +395,7 @@ impl CheckpointScheduler {
         self.outcomes.made(job.number, &schedule.url, &content, step);
         let last = Last { at: began, step: step.max(last.step), number: Some(number) };
         if schedule.keep_last > 0 && self.leases.check(job, schedule).is_ok() {
-            let made = made.into_iter().map(|(_, name)| name).collect();
+            let made = made.into_iter().map(|(_, name)| name).chain([created]).collect();
             self.prune(job, schedule, target, Some((owner, made))).await;
         }
         Ok(last)
@@ -431,7 +424,7 @@ impl CheckpointScheduler {
         tokio::join!(create, hear).0
     }
 
-    /// Removes what `keep_last` no longer covers of the checkpoints that were `made` before the latest. After a failure there are
+    /// Removes what `keep_last` no longer covers of the checkpoints that were `made`, the latest last. After a failure there are
     /// more than asked for, and the next prune tries again. Without `made`, removes only the files that no checkpoint needs.
     ///
     /// It has a task of its own, so that a node which stops can end it between two requests, and remove its marker.
@@ -442,7 +435,7 @@ impl CheckpointScheduler {
         target: Target,
         made: Option<(Owner, Vec<CheckpointName>)>,
     ) {
-        let (name, job, keep) = (name_of(job), job.number, (schedule.keep_last as usize).saturating_sub(1));
+        let (name, job, keep) = (name_of(job), job.number, schedule.keep_last as usize);
         let is_retention = made.is_some();
         let (outcomes, url, stop) = (self.outcomes.clone(), schedule.url.clone(), self.markers.stop.clone());
         let pruning = self.markers.tasks.spawn(async move {
@@ -470,7 +463,7 @@ impl CheckpointScheduler {
         let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
         job.scheduled = schedule.and_then(|schedule| self.outcomes.describe(job.number, &schedule.url));
         let state = self.view.meta_state();
-        if let Some((known, schedule)) = state.jobs.numbered(job.number).and_then(with_schedule)
+        if let Some((known, schedule)) = find(&state, job.number)
             && let Err(Obstacle::Paused(why)) = self.leases.check(known, schedule)
         {
             job.scheduled.get_or_insert_default().paused = why;
@@ -488,6 +481,7 @@ fn last_of(content: &Content, job: &str) -> Last {
 
 #[cfg(test)]
 mod tests {
+    use super::names::number_in;
     use super::*;
 
     #[test]

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_proto::namespace::Scope;
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::{BackupProblem, MetaState, WorkerIdentity, WorkerState};
 use evershard_storage::mutants::Mutant;
@@ -282,8 +283,12 @@ impl Holds {
             if missing.iter().any(|(late, _)| *late == job.number) {
                 continue;
             }
-            wanted.extend(local_state::unsaved(job).map(|rank| (job.number, rank)));
-            if let Some(rank) = local_state::unsaved(job).next() {
+            // The manifest marks the job as incomplete instead. Older builds would prune its last complete checkpoint.
+            let is_awaited = |rank: &u32| {
+                state.cluster_version < CLUSTER_VERSION_IDENTITY || local_state::can_upload(job, *rank)
+            };
+            wanted.extend(local_state::unsaved(job).filter(is_awaited).map(|rank| (job.number, rank)));
+            if let Some(rank) = local_state::unsaved(job).find(is_awaited) {
                 let name = scope.local(jobs::name_of(job)).unwrap_or_default();
                 let what = format!(
                     "the upload of the local state of worker {rank} of job {name:?} (if its workers were \

@@ -53,6 +53,11 @@ impl LocalStates {
             let state = local_state::find(job, rank).cloned();
             (wanted, WatchLocalStateReply { state, clock: local_state::clock_of(job, rank), wanted })
         };
+        if request.after_fencing
+            && let Some(job) = local_state::handed_over(&self.view.meta_state(), &worker, rank)
+        {
+            return Ok(look(job).1);
+        }
         self.jobs.watch_job(&worker, until, look).await
     }
 
@@ -85,8 +90,11 @@ impl LocalStates {
     }
 
     pub(crate) async fn set(&self, request: SetLocalStateRequest) -> Result<(), RequestError> {
-        self.jobs.renew_worker_here(&RequestError::need_worker(request.worker)?)?;
+        let worker = RequestError::need_worker(request.worker)?;
         let (new, state) = (request.state.clone().unwrap_or_default(), self.view.meta_state());
+        if !request.after_fencing || local_state::handed_over(&state, &worker, new.rank).is_none() {
+            self.jobs.renew_worker_here(&worker)?;
+        }
         local_state::check(&new).map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
         let job = request.worker.and_then(|worker| state.jobs.numbered(worker.job));
         expect_job_room(

@@ -6,6 +6,7 @@ mod holds;
 mod local_state;
 mod relay;
 mod sessions;
+mod stalls;
 mod step_driver;
 mod step_round;
 mod step_sweep;
@@ -22,6 +23,7 @@ pub(crate) use holds::{Holds, places};
 use local_state::LocalStates;
 use relay::StepRelay;
 use sessions::Sessions;
+pub(crate) use stalls::Stalls;
 pub(crate) use step_driver::StepDriver;
 use step_round::Rounds;
 use steps::StepCoordinator;
@@ -34,6 +36,7 @@ pub(crate) struct Jobs {
     pub(crate) driver: Arc<StepDriver>,
     pub(crate) local_states: Arc<LocalStates>,
     pub(crate) streams: Arc<Streams>,
+    pub(crate) stalls: Arc<Stalls>,
     pub(crate) holds: Holds,
 }
 
@@ -51,9 +54,11 @@ impl Jobs {
         let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
         let local_states = shared!(LocalStates(holds, view, proposer, versions, coordinator));
         let streams = shared!(Streams(holds, view, proposer, versions, coordinator, driver));
+        let stalls = shared!(Stalls(view, streams));
+        tasks.add(|stop| stalls.clone().run(stop));
         tasks.add(|stop| coordinator.clone().run(stop));
         tasks.add(|stop| driver.clone().resume(stop));
         tasks.add(|stop| step_sweep::run(replicas.clone(), view.clone(), stop));
-        Arc::new(Jobs { sessions, coordinator, steps, driver, local_states, streams, holds })
+        Arc::new(Jobs { sessions, coordinator, steps, driver, local_states, streams, stalls, holds })
     }
 }

@@ -34,8 +34,8 @@ impl Founder {
     /// Runs until there is a cluster, or `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut reported = String::new();
-        while self.config.bootstrap_shards > 0 && sleep_unless(&stop, RETRY_AFTER).await && !self.is_member()
-        {
+        let is_needed = self.config.bootstrap_shards > 0 || !self.config.peers.is_empty();
+        while is_needed && sleep_unless(&stop, RETRY_AFTER).await && !self.is_member() {
             match stop.run_until_cancelled(self.try_to_form()).await {
                 Some(Ok(cluster)) => tracing::info!(cluster, "formed the cluster"),
                 Some(Err(reason)) if reason != reported => {
@@ -59,12 +59,22 @@ impl Founder {
         let own = &self.config.advertise;
         let addresses = || std::iter::once(own).chain(self.config.peers.iter().filter(|peer| *peer != own));
         let answers = join_all(addresses().map(|address| self.peers.brief_status_of(address, ANSWER_WITHIN)));
+        let answers = answers.await;
+        let member = addresses().zip(&answers).find_map(|(address, answer)| {
+            let status = answer.as_ref().ok()?;
+            let has_shards = status.replicas.iter().any(|held| held.group != META_GROUP);
+            has_shards.then(|| format!("{address} already belongs to cluster {}", status.cluster_id))
+        });
+        if let Some(member) = member {
+            *self.view.member_peer.write() = Some(member.clone());
+            return Err(member);
+        }
+        if self.config.bootstrap_shards == 0 {
+            return Err("bootstrap_shards is not set".to_owned());
+        }
         let mut nodes: Vec<NodeAddress> = Vec::new();
-        for (address, answer) in addresses().zip(answers.await) {
+        for (address, answer) in addresses().zip(answers) {
             let status = answer.map_err(|error| format!("waiting for {address}: {error}"))?;
-            if status.replicas.iter().any(|held| held.group != META_GROUP) {
-                return Err(format!("{address} already belongs to cluster {}", status.cluster_id));
-            }
             if let Some(twin) = nodes.iter().find(|node| node.id == status.node) {
                 let hint = "give each node its own id, and list it in `peers` as it advertises itself";
                 return Err(format!("{address} and {} are both node {}: {hint}", twin.address, twin.id));

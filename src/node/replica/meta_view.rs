@@ -30,6 +30,9 @@ pub struct MetaView {
     /// The cluster as another node told it, for nodes outside the meta group.
     #[new(default)]
     mirrored: RwLock<Arc<MetaState>>,
+    /// Which peer of this empty node already belongs to a cluster.
+    #[new(default)]
+    pub(crate) member_peer: RwLock<Option<String>>,
 }
 
 impl MetaView {
@@ -100,8 +103,15 @@ impl MetaView {
     /// NOT_INITIALIZED, saying what to do.
     pub fn require_cluster(&self) -> Result<(), RequestError> {
         if self.meta_state().cluster_id.is_empty() {
-            let error = NodeError::NoCluster { node: self.config.node_id };
-            return Err(RequestError::new(ErrorKind::NotInitialized, error.to_string()).retry_soon());
+            let node = self.config.node_id;
+            let error = match &*self.member_peer.read() {
+                Some(peer) => format!(
+                    "node {node} has not joined its cluster yet: {peer}, which admits this node once it has a quorum. \
+                     Start its other nodes, or see \"Lost quorum\" in the disaster recovery guide"
+                ),
+                None => NodeError::NoCluster { node }.to_string(),
+            };
+            return Err(RequestError::new(ErrorKind::NotInitialized, error).retry_soon());
         }
         Ok(())
     }

@@ -11,7 +11,9 @@ use std::time::Duration;
 use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::create_checkpoint_event::Event as CreateEvent;
 use evershard_proto::v1::restore_checkpoint_event::Event as RestoreEvent;
-use evershard_proto::v1::{CreateCheckpointRequest, RestoreCheckpointRequest};
+use evershard_proto::v1::{
+    CreateCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreJobRequest,
+};
 
 pub use evershard_proto::v1::{CheckpointDone, CheckpointSchedule, RestoreDone, RestorePlan};
 
@@ -109,13 +111,29 @@ pub(crate) async fn restore(
         ..RestoreCheckpointRequest::default()
     };
     let deadline = inner.deadline();
-    let mut events = inner
+    let events = inner
         .jobs
         .ask("restore a checkpoint", deadline, BEGIN_WITHIN, |channel| {
             let request = request.clone();
             async move { CheckpointServiceClient::new(channel).restore_checkpoint(request).await }
         })
         .await?;
+    await_restore(inner, events).await
+}
+
+pub(crate) async fn restore_job(inner: &Inner, request: RestoreJobRequest) -> Result<RestoreDone, Error> {
+    let ask = |channel| {
+        let request = request.clone();
+        async move { CheckpointServiceClient::new(channel).restore_job(request).await }
+    };
+    let events = inner.jobs.ask("restore a job", inner.deadline(), BEGIN_WITHIN, ask).await?;
+    await_restore(inner, events).await
+}
+
+async fn await_restore(
+    inner: &Inner,
+    mut events: tonic::Streaming<RestoreCheckpointEvent>,
+) -> Result<RestoreDone, Error> {
     while let Some(event) = events.message().await.map_err(|status| failed(&status))? {
         if let Some(RestoreEvent::Done(done)) = event.event {
             // The groups that this client knows may be no more. The restore is done, whether or not a node tells of them now.

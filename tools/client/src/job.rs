@@ -170,7 +170,7 @@ impl Job {
             job: self.definition.name.clone(),
             rank,
             nonce: nonce.to_vec().into(),
-            name: format!("process {}", std::process::id()),
+            name: process_name(),
         };
         let joined = call(&self.client.inner, "join a job", |mut client| {
             let request = request.clone();
@@ -198,4 +198,11 @@ impl Job {
         .await
         .map(|_| ())
     }
+}
+
+/// Tells operators where a worker runs. Host names have at most 64 bytes, so it fits a worker's name.
+fn process_name() -> String {
+    let host =
+        std::fs::read_to_string("/proc/sys/kernel/hostname").map(|host| format!(" on {}", host.trim()));
+    format!("process {}{}", std::process::id(), host.unwrap_or_default())
 }

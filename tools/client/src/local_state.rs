@@ -5,7 +5,7 @@ use std::time::Duration;
 use evershard_proto::v1::local_state_service_client::LocalStateServiceClient;
 pub use evershard_proto::v1::{LocalState, ReadLocalStateReply, WatchLocalStateReply};
 use evershard_proto::v1::{
-    ReadLocalStateRequest, SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity,
+    ReadLocalStateRequest, RestoreJobRequest, SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity,
 };
 
 use crate::job_call::PATIENCE;
@@ -25,19 +25,37 @@ pub async fn read(client: &Client, job: &str, wanted_clock: u64) -> Result<ReadL
 pub struct LocalStates {
     client: Client,
     worker: WorkerIdentity,
+    after_fencing: bool,
 }
 
 impl LocalStates {
     /// For this worker.
     #[must_use]
     pub fn of(worker: &Worker) -> Self {
-        LocalStates { client: worker.client().clone(), worker: worker.identity() }
+        LocalStates { client: worker.client().clone(), worker: worker.identity(), after_fencing: false }
+    }
+
+    /// The same, but it also works once the worker is fenced, until its successor has set the record.
+    #[must_use]
+    pub fn after_fencing(&self) -> Self {
+        LocalStates { after_fencing: true, ..self.clone() }
+    }
+
+    /// Returns the job and `tables` to the last complete checkpoint of its schedule, and returns that checkpoint's name.
+    pub async fn restore_job(&self, tables: Vec<String>) -> Result<String, Error> {
+        let request = RestoreJobRequest { worker: Some(self.worker), tables };
+        Ok(crate::checkpoint::restore_job(&self.client.inner, request).await?.name)
     }
 
     /// Returns a rank's record when a checkpoint waits for its state, or after `wait`.
     pub async fn watch(&self, rank: u32, wait: Duration) -> Result<WatchLocalStateReply, Error> {
         let wait_ms = u32::try_from(wait.min(PATIENCE / 2).as_millis()).unwrap_or(u32::MAX);
-        let request = WatchLocalStateRequest { worker: Some(self.worker), rank, wait_ms };
+        let request = WatchLocalStateRequest {
+            worker: Some(self.worker),
+            rank,
+            wait_ms,
+            after_fencing: self.after_fencing,
+        };
         let (inner, ask) = (&self.client.inner, |channel| async move {
             LocalStateServiceClient::new(channel).watch_local_state(request).await
         });
@@ -48,7 +66,11 @@ impl LocalStates {
 
     /// Replaces a record. CONFLICT unless its version follows the recorded one.
     pub async fn set(&self, state: LocalState) -> Result<(), Error> {
-        let request = SetLocalStateRequest { worker: Some(self.worker), state: Some(state) };
+        let request = SetLocalStateRequest {
+            worker: Some(self.worker),
+            state: Some(state),
+            after_fencing: self.after_fencing,
+        };
         let (inner, ask) = (&self.client.inner, |channel| {
             let request = request.clone();
             async move { LocalStateServiceClient::new(channel).set_local_state(request).await }

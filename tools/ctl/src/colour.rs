@@ -62,9 +62,9 @@ impl Tone {
     /// Of the state of a node, a job or a worker.
     pub(crate) fn of_state(state: &str) -> Self {
         match state {
-            "up" | "runs" | "live" => Tone::Good,
+            "up" | "running" | "live" => Tone::Good,
             "starting" | "draining" | "absent" | "not ready" => Tone::Warning,
-            "down" | "dead" | "aborted" | "expired" | "denied" => Tone::Bad,
+            "down" | "dead" | "stalled" | "aborted" | "expired" | "denied" => Tone::Bad,
             _ => Tone::Plain,
         }
     }

@@ -263,10 +263,14 @@ where
         }
         // Nodes that are not up yet may know a cluster; one that answers and knows none is the best there is.
         let is_empty = |(_, detail): &(String, ErrorDetail)| detail.kind() == ErrorKind::NotInitialized;
-        if let Some((address, _)) = retries.failures().iter().find(|failure| is_empty(failure))
+        if let Some((address, detail)) = retries.failures().iter().find(|failure| is_empty(failure))
             && (retries.failures().iter().all(is_empty) || Instant::now() >= deadline)
         {
-            return Err(CtlError::NotInitialized { address: address.clone() });
+            let advice = detail
+                .message
+                .split_once("yet: ")
+                .map_or("create one with `evershardctl cluster init`", |it| it.1);
+            return Err(CtlError::NotInitialized { address: address.clone(), advice: advice.to_owned() });
         }
         let Some(pause) = retries.pause() else {
             return Err(CtlError::Unavailable {

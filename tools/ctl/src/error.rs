@@ -20,8 +20,8 @@ pub(crate) enum CtlError {
     #[error("no node answers within {seconds} s; tried:\n{tried}")]
     Unavailable { seconds: u64, tried: String },
     /// A node answers, but no cluster was created.
-    #[error("{address} runs but belongs to no cluster yet: create one with `evershardctl cluster init`")]
-    NotInitialized { address: String },
+    #[error("{address} runs but belongs to no cluster yet: {advice}")]
+    NotInitialized { address: String, advice: String },
     /// The cluster is too old for the command.
     #[error(
         "cluster version {version} has no namespaces: upgrade all nodes, then run `evershardctl cluster raise-version`"

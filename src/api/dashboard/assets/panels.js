@@ -14,6 +14,7 @@ const NO_ZONE = "No zone";
 const WORKER_ROWS_MAX = 8;
 const WORKER_ROWS_WITH_GRID = 5;
 /** Worker conditions and their tones, the most urgent first. */
+const JOB_STATES = { running: "good", stalled: "bad", dead: "bad", finished: "idle", waiting: "idle" };
 const CONDITIONS = { dead: "bad", stalled: "bad", straggling: "warn", absent: "idle", live: "good", done: "idle" };
 
 const heading = (title, note) => el("div", "heading", el("h2", "", title), el("span", "muted", note));
@@ -127,7 +128,7 @@ function jobView(job) {
       "div",
       "heading",
       el("h3", "", job.name),
-      job.aborted && status("bad", "aborted"),
+      job.aborted ? status("bad", "aborted") : job.state && status(JOB_STATES[job.state], job.state),
       el("span", "muted", joined(mode, `step ${count(job.step)}`, tallies.join(", "), lag)),
       checkpointStatus(job),
     ),

@@ -167,6 +167,7 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
         name: definition.name.clone(),
         number: job.number,
         id: job.id,
+        incomplete: crate::meta::local_state::unsaved(job).next().is_some(),
         restore: job.rollback.filter(|_| job.id != 0).map_or(0, |rollback| rollback.at_unix_ms),
         definition: definition.encode_to_vec(),
         step,

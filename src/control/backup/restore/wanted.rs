@@ -49,12 +49,14 @@ impl<'a> Wanted<'a> {
         Ok(Wanted { entries, definitions, reports })
     }
 
-    /// The command that begins the restore of these tables or, with `whole`, of their namespace, and its outline.
+    /// The command that begins the restore of these tables or, with `whole`, of their namespace, and its outline. Unless
+    /// `only_job` is 0, that job alone is restored with the tables.
     pub(super) fn begin(
         &self,
         state: &MetaState,
         plan: &Plan,
         whole: Option<&Scope>,
+        only_job: u64,
     ) -> Result<(BeginTables, RestorePlan), RequestError> {
         let id = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
         let ordered = self
@@ -75,10 +77,16 @@ impl<'a> Wanted<'a> {
             ..RestorePlan::default()
         };
         if let Some(scope) = whole {
-            begin.whole =
-                Some(NamespaceRestore { id, namespace: scope.to_string(), jobs: plan.jobs(state)? });
+            begin.whole = Some(NamespaceRestore {
+                id,
+                namespace: scope.to_string(),
+                jobs: plan.jobs(state)?,
+                only_job,
+            });
             outline.jobs = plan.content.jobs.iter().map(|job| job.name.clone()).collect();
-            let workers = namespaces::jobs(state, scope).flat_map(|job| &job.workers);
+            let workers = namespaces::jobs(state, scope)
+                .filter(|job| [0, job.number].contains(&only_job))
+                .flat_map(|job| &job.workers);
             outline.fenced_workers =
                 workers.filter(|worker| worker.state() == WorkerState::Live).count() as u32;
         }

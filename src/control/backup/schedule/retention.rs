@@ -4,10 +4,12 @@ use std::ops::ControlFlow;
 
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::prune::{self, FilesLeft};
+use evershard_checkpoint::prune::{self, Completeness, FilesLeft};
 use evershard_checkpoint::target::{Target, TargetError};
-use evershard_proto::v1::JobLineage;
+use evershard_proto::v1::{JobLineage, MetaJob};
 use evershard_storage::mutants::Mutant;
+
+use crate::meta::cluster_schedule;
 
 /// In a manifest's metadata: the job whose schedule made it.
 pub(crate) const SCHEDULED_BY: &str = "scheduled-by";
@@ -21,13 +23,25 @@ pub(super) struct Owner {
     /// 0 if it was created below cluster version 10. Its name must do then.
     pub(super) id: u64,
     pub(super) lineage: Option<JobLineage>,
+    is_cluster: bool,
 }
 
 impl Owner {
+    pub(super) fn of(cluster: String, job: &MetaJob) -> Self {
+        let is_cluster = job.number == cluster_schedule::NUMBER;
+        Owner {
+            cluster,
+            job: super::name_of(job).to_owned(),
+            id: job.id,
+            lineage: job.lineage.clone(),
+            is_cluster,
+        }
+    }
+
     /// Whether the job's schedule made it, here or in a cluster that the job came from. What another cluster made after the
     /// job's restore is not included, because that cluster may still be training.
     pub(super) fn owns(&self, content: &Content) -> bool {
-        let then = content.jobs.iter().find(|job| job.name == self.job);
+        let then = content.jobs.iter().find(|job| job.name == self.job && !self.is_cluster);
         let is_inherited = |lineage: &JobLineage| {
             content.rank().state_ms <= lineage.state_ms
                 && then.is_some_and(|then| content.first_cluster_of(then) == lineage.first_cluster)
@@ -37,7 +51,8 @@ impl Owner {
             && (content.cluster == self.cluster || self.lineage.as_ref().is_some_and(is_inherited))
     }
 
-    /// Leaves the newest `keep` of its own among `names`. Returns why unneeded files remain, if they do.
+    /// Leaves the newest `keep` of its own among `names`, the last of `names`, and each job's last complete one.
+    /// Returns why unneeded files remain, if they do.
     pub(super) async fn remove_older(
         &self,
         target: &Target,
@@ -45,20 +60,25 @@ impl Owner {
         keep: usize,
         mut watch: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Option<FilesLeft>, TargetError> {
-        let mut own = Vec::new();
+        let (mut own, mut jobs, latest) = (Vec::new(), Completeness::default(), names.last().cloned());
         for name in names {
             if watch().is_break() {
                 return Ok(Some(FilesLeft::Stopped));
             }
             match target.get_manifest(&name).await {
-                Ok(content) if self.owns(&content) => own.push((content.rank(), name)),
+                Ok(content) if self.owns(&content) => {
+                    jobs.add(&name, &content);
+                    own.push((Some(&name) == latest.as_ref(), content.rank(), name));
+                }
                 Err(error) if error.is_of_the_store() => return Err(error),
                 // The prune reports a damaged one.
                 Ok(_) | Err(_) => {}
             }
         }
         own.sort();
-        let older = Vec::from_iter(own.into_iter().rev().skip(keep).map(|(_, name)| name));
+        let own = Vec::from_iter(own.into_iter().rev().map(|(.., name)| name));
+        let mut older = Vec::from_iter(own.iter().skip(keep).cloned());
+        jobs.spare(&own, &mut older);
         if older.is_empty() {
             return Ok(None);
         }

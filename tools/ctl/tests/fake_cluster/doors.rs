@@ -209,6 +209,22 @@ impl JobService for FakeNode {
 
 #[tonic::async_trait]
 impl CheckpointService for FakeNode {
+    type RestoreJobStream = Events<pb::RestoreCheckpointEvent>;
+
+    async fn restore_job(
+        &self,
+        _: Request<pb::RestoreJobRequest>,
+    ) -> Result<Response<Self::RestoreJobStream>, Status> {
+        Err(Status::unimplemented("only workers call it"))
+    }
+
+    async fn cluster_schedule(
+        &self,
+        _: Request<pb::ClusterScheduleRequest>,
+    ) -> Result<Response<pb::JobDescription>, Status> {
+        Ok(Response::new(pb::JobDescription::default()))
+    }
+
     type GetReachStream = tonic::codegen::BoxStream<pb::Reach>;
 
     async fn get_reach(

@@ -146,6 +146,7 @@ fn meta_command(payload: &[u8]) -> Words {
             meta_command(&identified.command.unwrap_or_default().encode_to_vec())
         }
         Command::AdoptClone(clone) => words("clone", format!("the cluster becomes {}", clone.cluster_id)),
+        Command::SetClusterSchedule(_) => words("schedule", "of the whole cluster"),
         Command::ForkArchive(fork) => words("archive", format!("continues in fork {:016x}", fork.to)),
         Command::Init(init) => {
             words("cluster", format!("{} begins with {} nodes", init.cluster_id, init.nodes.len()))

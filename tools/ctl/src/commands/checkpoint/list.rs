@@ -31,6 +31,9 @@ struct CheckpointView {
     rows: u64,
     /// By job, the step that it has done.
     steps: std::collections::BTreeMap<String, u64>,
+    /// The jobs whose local state it lacks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
     hold_ms: f64,
     #[serde(skip_serializing_if = "String::is_empty")]
     problem: String,
@@ -48,6 +51,7 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
             tables: 0,
             rows: 0,
             steps: std::collections::BTreeMap::new(),
+            incomplete: Vec::new(),
             hold_ms: 0.0,
             problem: String::new(),
         };
@@ -58,6 +62,8 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
                 (view.tables, view.hold_ms) = (content.tables.len(), content.hold_ms);
                 view.rows = content.tables.iter().map(|table| table.rows).sum();
                 view.steps = content.jobs.iter().map(|job| (job.name.clone(), job.step)).collect();
+                view.incomplete =
+                    content.jobs.iter().filter(|job| job.incomplete).map(|job| job.name.clone()).collect();
             }
             Err(error) if error.is_no_checkpoint() => continue,
             Err(error) if error.is_of_the_store() => return Err(error.into()),
@@ -86,8 +92,9 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
                         format!("CANNOT BE READ: {}", view.problem),
                     ];
                 }
+                let mark = |job: &String| if view.incomplete.contains(job) { " (incomplete)" } else { "" };
                 let steps: Vec<String> =
-                    view.steps.iter().map(|(job, step)| format!("{job} {step}")).collect();
+                    view.steps.iter().map(|(job, step)| format!("{job} {step}{}", mark(job))).collect();
                 [
                     view.name.clone(),
                     when(view.created_ms),

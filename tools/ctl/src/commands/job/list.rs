@@ -27,9 +27,8 @@ pub(crate) async fn run(global: &Global) -> Result<ExitCode, CtlError> {
 pub(crate) fn jobs_table(jobs: &[JobView]) -> Table {
     let clock = |clock: Option<u64>| clock.map_or_else(|| "-".to_owned(), |clock| clock.to_string());
     let rows = jobs.iter().map(|job| {
-        let state = if job.aborted.is_some() { "aborted" } else { "runs" };
         let (slowest, fastest) = (clock(job.slowest), clock(job.fastest));
-        [display_name(&job.name), job.mode(), state.to_owned(), job.head_count(), slowest, fastest]
+        [display_name(&job.name), job.mode(), job.state.to_owned(), job.head_count(), slowest, fastest]
     });
     let head = ["job", "mode", "state", "workers", "slowest", "fastest"];
     output::toned(head, rows, |title, text| if title == "state" { Tone::of_state(text) } else { Tone::Plain })

@@ -15,7 +15,10 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
     match global.output {
         Output::Json => output::json(&job)?,
         Output::Table => {
-            let state = job.aborted.as_ref().map_or_else(String::new, |why| format!(", aborted: {why}"));
+            let state = job
+                .aborted
+                .as_ref()
+                .map_or_else(|| format!("; {}", job.state), |why| format!(", aborted: {why}"));
             let lease = f64::from(job.lease_ms) / 1000.0;
             output::text_line(&format!(
                 "{}: {}; when a worker dies: {}; a lease of {lease} s{state}",

@@ -1,5 +1,6 @@
 //! A job as it is shown: the JSON of `job list`, `job show` and `status`, and its words for people.
 
+use evershard_proto::job_state::JobState;
 use evershard_proto::v1::{
     Aggregation, CheckpointSchedule, DeadWorkerPolicy, JobDescription, ScheduledCheckpoints, StreamPartition,
     WorkerDescription, WorkerState,
@@ -11,6 +12,8 @@ use serde::Serialize;
 pub(crate) struct JobView {
     pub(crate) name: String,
     pub(crate) number: u64,
+    /// See [`JobState`].
+    pub(crate) state: &'static str,
     /// How far the fastest may be ahead of the slowest; null: nobody waits.
     pub(crate) staleness: Option<u32>,
     /// "sum" or "mean" of the workers' gradients is applied at the end of a step; null: each when it comes.
@@ -102,6 +105,7 @@ impl JobView {
         let fastest = job.workers.iter().map(|worker| worker.clock).max().unwrap_or(0);
         JobView {
             number: job.number,
+            state: JobState::of(job).word(),
             staleness: (!definition.asynchronous).then_some(definition.staleness),
             aggregation: {
                 match definition.aggregation() {

@@ -76,7 +76,7 @@ fn jobs(view: &TopView) -> Option<String> {
         [
             job.name.clone(),
             job.mode.clone(),
-            if job.aborted { "aborted" } else { "runs" }.to_owned(),
+            job.state.to_owned(),
             job.workers.clone(),
             number(job.slowest),
             number(job.fastest),

@@ -55,6 +55,7 @@ pub(super) struct ShardRow {
 pub(super) struct JobRow {
     pub(super) name: String,
     pub(super) mode: String,
+    pub(super) state: &'static str,
     pub(super) aborted: bool,
     pub(super) workers: String,
     pub(super) slowest: Option<u64>,
@@ -150,6 +151,7 @@ fn job_row(job: &JobView, pace: &Pace<'_>) -> JobRow {
     JobRow {
         name: job.name.clone(),
         mode: job.mode(),
+        state: job.state,
         aborted: job.aborted.is_some(),
         workers: job.head_count(),
         slowest: job.slowest,

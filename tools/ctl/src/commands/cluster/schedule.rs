@@ -1,0 +1,64 @@
+//! `evershardctl cluster schedule`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use evershard_proto::v1::{CheckpointSchedule, ClusterScheduleRequest};
+use serde_json::json;
+
+use crate::cli::{Global, Output};
+use crate::commands::job::JobView;
+use crate::connection::Connection;
+use crate::error::CtlError;
+use crate::output;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Without options, shows the schedule. Its checkpoints belong to --namespace '*', and are named cluster-000001,
+cluster-000002 and so on. They do not contain the schedule, so set it again in a new cluster.
+
+Examples:
+  evershardctl cluster schedule --to s3://bucket/backups --every-minutes 60 --keep-last 24
+  evershardctl cluster schedule --off")]
+pub(crate) struct ScheduleArgs {
+    /// Directory or bucket, accessible from every node: file:///path, s3://bucket/path, gs://, az://.
+    #[arg(long, value_name = "URL", requires = "every_minutes")]
+    to: Option<String>,
+    /// Interval between checkpoints. It may be a fraction.
+    #[arg(long, value_name = "MINUTES", requires = "to")]
+    every_minutes: Option<f64>,
+    /// Keep only the newest N checkpoints from this schedule [default: keep all].
+    #[arg(long, value_name = "N", requires = "to", value_parser = clap::value_parser!(u32).range(1..))]
+    keep_last: Option<u32>,
+    /// Disable the schedule. Existing checkpoints are kept.
+    #[arg(long, conflicts_with_all = ["to", "every_minutes", "keep_last"])]
+    off: bool,
+}
+
+pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode, CtlError> {
+    let schedule = (args.off || args.to.is_some()).then(|| CheckpointSchedule {
+        url: args.to.clone().unwrap_or_default(),
+        // The servers refuse 0.
+        every_ms: args
+            .every_minutes
+            .filter(|it| it.is_finite())
+            .map_or(0, |minutes| (minutes * 60_000.0) as u64),
+        every_steps: 0,
+        keep_last: args.keep_last.unwrap_or(0),
+    });
+    let connection = Connection::open(global).await?;
+    let (described, _) = connection
+        .call("schedule checkpoints of the cluster", |node| {
+            let request = ClusterScheduleRequest { schedule: schedule.clone() };
+            async move { node.checkpoints().cluster_schedule(request).await }
+        })
+        .await?;
+    let view = JobView::of(&described).checkpoints;
+    match global.output {
+        Output::Json => output::json(&json!({ "checkpoints": view }))?,
+        Output::Table => {
+            output::text_line(&view.map_or("no scheduled checkpoints".to_owned(), |it| it.to_text()))?
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
