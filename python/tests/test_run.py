@@ -186,21 +186,24 @@ def test_it_matches_pytorch_wherever_it_crashes(team, tmp_path, script):
     torch.testing.assert_close(assert_restarts_exactly(team, tmp_path, script), plain(script))
 
 
-def test_the_state_does_not_grow_with_the_loops_of_an_epoch(team, tmp_path):
+def test_all_draws_between_loops_are_repeated_and_the_state_does_not_grow(team, tmp_path):
     def script(run, point):
         for _ in run.epochs(1):
-            for at in range(40):
-                if at == 10:
-                    order = torch.randperm(ROWS)
-                for ids in run.batches([IDS if at < 15 else order[torch.randint(ROWS, (4,))]] * 2):
+            order = IDS
+            for at in range(45):
+                with torch.random.fork_rng(enabled=at % 5 < 2):
+                    order = order[torch.randperm(ROWS)]
+                for ids in run.batches([order[:4]] * (at % 5 > 0)):
                     backward(run, ids), step(run), point()
                 sizes.append(max((path.stat().st_size for path in tmp_path.glob("*/*")), default=0))
         return weights(run.materialize())
 
     sizes = []
-    assert train(team, tmp_path, "run", script, 77) is None
-    assert sizes[-1] < sizes[25] + 8192
+    assert train(team, tmp_path, "run", script, 27) is None
+    assert sizes[-1] < sizes[15] + 8192
+    assert train(team, tmp_path, "run", script, 7) is None
     torch.testing.assert_close(train(team, tmp_path, "run", script), plain(script))
+    assert not any((ids >> np.uint64(48) == 0xFFE0).any() for ids, _ in team.table("evershard.state.run").scan())
 
 
 def test_a_stateful_data_loader_continues(team, tmp_path):

@@ -6,7 +6,6 @@ import functools
 import json
 import random
 import sys
-import types
 import warnings
 
 import pytest
@@ -14,7 +13,7 @@ import torch
 from test_run import APART, IDS, ROWS, RULE, Crash, sgd, team, weights  # noqa: F401
 from test_stream_faults import one_node
 from torch import nn
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
@@ -95,12 +94,10 @@ def of_torchdata(ids, **options):
     return pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(ids, 12, shuffle=True, **options)
 
 
-def two_epochs(cluster, data, crash_at=None, wrap=lambda data: data, **options):
-    holder, unused = types.SimpleNamespace(train=data), [random.SystemRandom().random()]  # noqa: F841
-    del data
-    with contextlib.suppress(Crash), open_run(cluster, **options) as run:
+def two_epochs(cluster, data, crash_at=None):
+    with contextlib.suppress(Crash), open_run(cluster) as run:
         for _ in run.epochs(2):
-            loop(run, wrap(holder.train), crash_at)
+            loop(run, data, crash_at)
 
 
 @pytest.mark.parametrize("make", [Shuffled, of_torchdata])
@@ -116,21 +113,9 @@ def test_a_loader_with_a_state_and_random_batches_does_not_warn(team):
     assert team.jobs()[0]["workers"][0]["state"] == "done"
 
 
-@pytest.mark.parametrize(
-    "make, wrap",
-    [
-        (lambda ids: DataLoader(ids, 12, shuffle=True), lambda data: data),
-        (lambda ids: list(ids.split(8)), lambda data: data.append(data.pop(0)) or data),
-        (lambda ids: Subset(ids, range(20)), lambda data: DataLoader(data, 12)),
-        (Shuffled, lambda data: data),
-    ],
-)
-def test_finished_epochs_warn_only_of_other_data(team, make, wrap):
-    two_epochs(team, make(IDS), wrap=wrap), two_epochs(team, make(IDS), wrap=wrap)
-    with pytest.warns(es.DataWarning, match=r"holder.train had .*\w{8} and now has .*trained none"):
-        two_epochs(team, make(IDS // 2), wrap=wrap)
-    for _ in range(2):
-        two_epochs(team, make(IDS // 2), wrap=wrap, stage="next")
+def test_finished_epochs_say_that_their_data_was_not_compared(team, capsys):
+    two_epochs(team, [IDS]), two_epochs(team, [IDS // 2])
+    assert "was not compared: for new data, pass a new stage=" in capsys.readouterr().err
 
 
 def test_other_settings_warn_until_a_stage_applies_them(team, capsys):

@@ -6,6 +6,7 @@ import os
 import random
 import shutil
 import threading
+import time
 import types
 import uuid
 import warnings
@@ -18,7 +19,9 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import codec, copies, seals
+from evershard._resume import call, codec, copies, seals
+from evershard._resume.keeper import Keeper
+from evershard._resume.store import Store
 from evershard._step.hooks import Slot, Tick
 from evershard.job import step_of
 
@@ -35,7 +38,8 @@ class Box:
 
 
 @pytest.fixture
-def team(small, name):
+def team(small, name, monkeypatch):
+    monkeypatch.setattr(call, "HANDOVER_SECONDS", 0)
     with es.connect(small.endpoints, namespace=name) as cluster, warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
         yield cluster
@@ -178,13 +182,44 @@ def test_copies_from_before_a_restore_or_of_a_removed_job_never_load(team, tmp_p
         count(team, tmp_path / "second", 5)
 
 
-def test_no_checkpoint_is_made_without_the_state(team, tmp_path):
-    count(team, tmp_path, 2, crash)
-    command = ["checkpoint", "create", "--to", (tmp_path / "to").as_uri(), "--name", "a", "--hold-within", "1"]
-    with pytest.raises(es.EvershardError, match="local state of worker 0"):
-        es.ctl.run(team, *command)
-    count(team, tmp_path, 2)
-    assert es.ctl.run(team, *command)["name"] == "a"
+def test_a_replacement_on_another_host_gets_the_state_of_an_idle_worker(team, tmp_path, monkeypatch):
+    def upload_late(*arguments, upload=Store.upload):
+        time.sleep(0.3), upload(*arguments)
+
+    monkeypatch.setattr(call, "HANDOVER_SECONDS", 60)
+    monkeypatch.setattr(Store, "upload", upload_late)
+    count(team, tmp_path / "old", 3, (old := []).append)
+    assert count(team, tmp_path / "new", 5) == [0, 1, 2]
+    step_of(old[0]).abandon()
+    assert count(team, tmp_path / "old", 5) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("way_out", [Keeper.close, Keeper.save_before_death, lambda one: one.save_before_restart(True)])
+def test_a_fenced_worker_uploads_and_leaves_its_copies(team, tmp_path, monkeypatch, way_out):
+    def is_replaced(worker):
+        step_of(team.job("job", 1).worker(0)).abandon()
+        with pytest.raises(es.Fenced):
+            worker.tick()
+        way_out(step_of(worker).hooks.get(Slot.STATE).keeper), crash(worker)
+
+    monkeypatch.setattr(Keeper, "_serve_checkpoints", lambda _: None)
+    count(team, tmp_path / "old", 3, is_replaced)
+    assert list(tmp_path.glob("old/*/*"))
+    assert count(team, tmp_path / "new", 4, mark=100) == [0, 1, 2]
+    assert count(team, tmp_path / "old", 4) == [0, 1, 2, 103]
+
+
+def test_a_successor_begins_although_its_predecessor_changes_the_record(team, tmp_path, monkeypatch):
+    def write_second(*arguments, write=Store._write):
+        while old:
+            worker = old.pop()
+            step_of(worker).abandon()
+        write(*arguments)
+
+    monkeypatch.setattr(Keeper, "_serve_checkpoints", lambda _: None)
+    count(team, tmp_path / "same", 3, (old := []).append)
+    monkeypatch.setattr(Store, "_write", write_second)
+    assert count(team, tmp_path / "same", 3, crash) == count(team, tmp_path / "other", 3) == [0, 1, 2]
 
 
 def test_the_cluster_keeps_one_state(team, tmp_path):

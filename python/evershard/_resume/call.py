@@ -29,6 +29,11 @@ from evershard._torch.ranks import world_size
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
 from evershard.job import Worker, step_of
 
+#: From this cluster version on, a fenced worker can upload its state.
+_HANDOVER_FROM = 10
+#: How long a worker that lacks the state waits for that upload to begin, and how long if its predecessor was live.
+HANDOVER_SECONDS, LIVE_HANDOVER_SECONDS = 1.0, 5.0
+
 
 def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str | os.PathLike | None = None) -> int:
     """Loads the state that `objects` had at the job's clock, and keeps it at every ``worker.tick()`` from then on.
@@ -48,6 +53,8 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
     """
     if not isinstance(worker, Worker):
         raise TypeError(f"resume() takes the job's worker first, not a {type(worker).__name__}")
+    if if_lost == "restore":
+        raise InvalidArgument("if_lost='restore' needs to know the job's tables: use Run, or call cluster.restore()")
     if if_lost not in ("error", "continue"):
         raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
     clock = start(worker, Objects(objects), None, if_lost=if_lost, directory=directory).clock
@@ -56,7 +63,12 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
 
 
 def start(
-    worker: Worker, kept: Objects, attached: Sequence[Stored] | None, if_lost: str, directory: str | os.PathLike | None
+    worker: Worker,
+    kept: Objects,
+    attached: Sequence[Stored] | None,
+    if_lost: str,
+    directory: str | os.PathLike | None,
+    replaces_live: bool = False,
 ) -> Tracker:
     """As `resume`. Only a `Run` passes `attached`. It repeats what it changes after a tick when it restarts."""
     clock, step = worker.clock, step_of(worker)
@@ -71,7 +83,10 @@ def start(
     try:
         identity = [cluster.routing()["cluster_id"], cluster.namespace, worker.job.name, store.rank]
         copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
-        run, before, is_writer = _begin(worker, kept, team, store, copies, if_lost)
+        wait = LIVE_HANDOVER_SECONDS if replaces_live else HANDOVER_SECONDS
+        run, before, is_writer = _begin(worker, kept, team, store, copies, if_lost, wait)
+        if kept.cluster_version >= _HANDOVER_FROM:
+            store.outlast_fencing()
     except BaseException:
         store.close()
         raise
@@ -129,7 +144,7 @@ def _team_of(worker: Worker, kept: Objects) -> Team:
 
 
 def _begin(
-    worker: Worker, kept: Objects, team: Team, store: Store, copies: Copies, if_lost: str
+    worker: Worker, kept: Objects, team: Team, store: Store, copies: Copies, if_lost: str, wait: float
 ) -> tuple[str, str, bool]:
     """Loads the state. Returns the new run, the run of the loaded copy, and whether this process writes the copies."""
     clock = worker.clock
@@ -137,7 +152,7 @@ def _begin(
     if team.rank == 0:
         # The rank that uploads first must be a writer, which can read its copies even if they are deleted.
         copies.claim(run)
-    # All ranks have joined after this exchange, so no earlier worker changes the clock or the record any more.
+    # All ranks have joined after this exchange, so an earlier worker can only add an upload to the record.
     own = [clock, run, unused, worker.job.cluster.routing()["cluster_version"]]
     starts = [json.loads(one) for one in team.gather(json.dumps(own).encode())]
     if any(start[0] != clock for start in starts):
@@ -146,6 +161,9 @@ def _begin(
     record = store.read()[1]
     before = record.run_of(clock) or unused
     data = _find(team, store, copies, record, clock) if clock else None
+    if clock and data is None and kept.cluster_version >= _HANDOVER_FROM:
+        record = record if team.rank else store.await_upload(clock, wait)
+        data = team.first(_download(store, record, clock) if record.version and not team.rank else None)
     if clock and data is None:
         before, data = unused, _older(worker, team, store, copies, record, if_lost)
     if data is not None:
@@ -159,7 +177,7 @@ def _begin(
     if is_writer:
         copies.prune(run, before)
     if team.rank == 0:
-        store.begin(record, run, clock, before, worker.job.workers, kept.is_extended or bool(store.attached))
+        store.begin(run, clock, before, worker.job.workers, kept.is_extended or bool(store.attached))
     # No rank may upload before the record names this run.
     team.gather_fixed(b"\0")
     return run, before, is_writer
@@ -192,11 +210,12 @@ def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Rec
     newest = max([0, *on_host, *(one.clock for one in in_cluster)])
     newest = max(int(one) for one in team.gather(str(newest).encode()))
     fallback = f"the state of clock {newest}" if newest else "the objects as they are"
-    if if_lost == "error":
+    if if_lost != "continue":
         damage = "".join(f". The copy {path} is damaged or incomplete" for path in sorted(copies.rejected))
+        means = "cluster.restore()" + " or if_lost='restore'" * (store.attached is not None)
         raise LocalStateLost(
             f"job {job!r} is at clock {clock}, but neither its hosts nor the cluster have the local state of that "
-            f"clock. Restore the newest checkpoint with cluster.restore(), or pass if_lost='continue' to go on with "
+            f"clock. Restore the newest checkpoint with {means}, or pass if_lost='continue' to go on with "
             f"the trained tables and {fallback}{damage}"
         )
     data = team.first(copies.read(record.run_of(newest) or "", newest))

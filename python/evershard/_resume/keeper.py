@@ -1,4 +1,4 @@
-"""Moves the local state from this host's copies to the cluster: on request, and when the worker stops."""
+"""Moves the local state from this host's copies to the cluster: on request, and when the worker stops or is fenced."""
 
 from __future__ import annotations
 
@@ -41,6 +41,8 @@ class Keeper:
         self._pid = os.getpid()
         self._stopped = threading.Event()
         self._is_saving = False
+        #: Spares a fenced worker's two threads the same upload. Signals and the watchdog do not take it.
+        self._one_save = threading.RLock()
         self._checked_clock: int | None = None
         self._thread = Thread("evershard-state", self._serve_checkpoints, self.stop)
         if not turn:
@@ -52,7 +54,8 @@ class Keeper:
         """Returns when the cluster has the state of the job's clock, and of `ahead` ticks that may still complete."""
         self._is_saving = True
         try:
-            self._save(self._store, ahead)
+            with self._one_save:
+                self._save(self._store, ahead)
         finally:
             self._is_saving = False
 
@@ -64,6 +67,7 @@ class Keeper:
             with _reporting():
                 if not is_saved:
                     self._save_despite_handlers(ahead)
+                    self._require_unfenced()
                 self._remove_copies()
         finally:
             self.stop()
@@ -88,6 +92,7 @@ class Keeper:
         if not self._stopped.is_set():
             with _reporting():
                 self._save(self._signal_store, math.inf)
+                self._require_unfenced()
                 self._remove_copies()
             self._copies.sealer.finish()
 
@@ -147,6 +152,10 @@ class Keeper:
         if data is not None:
             store.upload(run, clock, data)
 
+    def _require_unfenced(self) -> None:
+        """A successor on this host may be using the copies."""
+        self._store.handle.get(self._store.rank)
+
     def _remove_copies(self) -> None:
         if self._is_writer:
             self._copies.remove(self.runs)
@@ -158,6 +167,12 @@ class Keeper:
                     clock, record = self._store.read()
                     self._upload(self._store, record.run_of(clock) or "", clock)
                     self._stopped.wait(_POLL_SECONDS)
+            except Fenced:
+                # A successor may be waiting, and the training thread notices nothing until its next push.
+                with contextlib.suppress(EvershardError, OSError):
+                    if not self._stopped.is_set():
+                        self.save(ahead=0)
+                return
             except _ENDED:
                 return
             except (EvershardError, OSError) as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 #: The second has the same fields. It stops release 0.4.0, which would misread the state or delete its attachments.
 _FORMAT, _EXTENDED_FORMAT = 1, 2
 _ATTEMPTS = 16
+_POLL_SECONDS, _UPLOAD_SECONDS_MAX = 0.1, 300.0
 
 
 @dataclasses.dataclass
@@ -57,7 +59,7 @@ class Store:
 
     def __init__(self, cluster: Cluster, job: str, handle: _evershard.LocalStateHandle, rank: int, is_shared: bool):
         self.handle, self.rank, self.is_shared = handle, rank, is_shared
-        self._job = job
+        self._job, self._records = job, handle
         # A connection of its own does not wait for the training's pushes.
         self._cluster = cluster._another()
         self._table = StateTable(self._cluster, job)
@@ -67,26 +69,48 @@ class Store:
     def another(self) -> Store:
         """The same state through a separate connection."""
         other = Store(self._cluster, self._job, self.handle, self.rank, self.is_shared)
-        other.attached = self.attached
+        other.attached, other._records = self.attached, self._records
         return other
+
+    def outlast_fencing(self) -> None:
+        """From now on, reads and uploads work until a successor has called `begin`. `handle` is fenced as before."""
+        self._records = self.handle.after_fencing()
 
     def close(self) -> None:
         self._cluster.close()
 
     def read(self, rank: int | None = None) -> tuple[int, Record]:
         """The current clock and the record; an empty one if there is none."""
-        clock, found = self.handle.get(self.rank if rank is None else rank)
+        clock, found = self._records.get(self.rank if rank is None else rank)
         if found is None:
             return clock, Record()
         return clock, dataclasses.replace(Record.parse(found[2]), version=found[0], is_shared=found[1])
 
-    def begin(self, previous: Record, run: str, clock: int, before: str, workers: int, is_extended: bool) -> None:
-        """Records a new run, and removes what failed uploads have left."""
+    def await_upload(self, clock: int, seconds: float) -> Record:
+        """The record once it has this clock, or once no row has arrived for `seconds`."""
+        began = changed = time.monotonic()
+        rows = None
+        while (record := self.read()[1]).version and not record.find(clock):
+            before, rows, now = rows, self._table.size(), time.monotonic()
+            changed = changed if rows == before else now
+            if now - changed > seconds or now - began > _UPLOAD_SECONDS_MAX:
+                break
+            time.sleep(_POLL_SECONDS)
+        return record
+
+    def begin(self, run: str, clock: int, before: str, workers: int, is_extended: bool) -> None:
+        """Records a new run, which ends the uploads of fenced workers, and removes what failed uploads have left."""
         self._table.create()
-        record = Record(run, clock, before, version=previous.version, is_extended=is_extended)
-        usable = [one for one in previous.stored if one.clock < clock or (one.clock, one.run) == (clock, before)]
-        record.stored = sorted(usable, key=lambda one: one.clock)[-1:]
-        self._write(clock, record)
+        for _ in range(_ATTEMPTS):
+            previous = self.read()[1]
+            record = Record(run, clock, before, version=previous.version, is_extended=is_extended)
+            usable = [one for one in previous.stored if one.clock < clock or (one.clock, one.run) == (clock, before)]
+            record.stored = sorted(usable, key=lambda one: one.clock)[-1:]
+            with contextlib.suppress(Conflict):
+                self._write(clock, record)
+                break
+        else:
+            raise Conflict("other workers keep changing the record of the job's local state")
         for old in set(previous.stored) - set(record.stored):
             self._table.remove(self.rank, old)
         if self.rank == 0:
@@ -98,7 +122,7 @@ class Store:
         new = self._table.put(self.rank, run, clock, data)
         for _ in range(_ATTEMPTS):
             now, record = self.read()
-            if record.find(clock) is not None:
+            if record.find(clock) is not None or record.run_of(clock) != run:
                 return
             known = sorted([*record.stored, new], key=lambda one: one.clock)
             first = max((one.clock for one in known if one.clock <= now), default=now)
@@ -136,4 +160,4 @@ class Store:
         fields = {name: getattr(record, name) for name in ("run", "since", "before", "stored")}
         clocks = [one.clock for one in record.valid()]
         encoded = json.dumps({"format": _EXTENDED_FORMAT if record.is_extended else _FORMAT, **fields}).encode()
-        self.handle.set((self.rank, self.is_shared, self._table.name), record.version + 1, clocks, encoded)
+        self._records.set((self.rank, self.is_shared, self._table.name), record.version + 1, clocks, encoded)

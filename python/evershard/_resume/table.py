@@ -28,6 +28,9 @@ _POSITION_BITS, _DIGEST_BITS = 24, 28
 _NAME_BYTES_MAX = 128
 #: Takes the place of the rank in the ids of notes and attachments.
 ATTACHED = 0xFFF
+#: Stands for the rank of a `Run`'s old marks. They can be many, so their ids are a prefix and more of the digest.
+MARKS = -1
+_MARKS_PREFIX, _MARKS_BITS = 0xFFE0, 48
 _FIRST_NOTE, _NOTE_ROWS = 0xFFFF_FFFF_FFFF_0000, 256
 
 
@@ -79,11 +82,14 @@ class StateTable:
         data = self._pull(_ids(rank, stored))[: stored.size]
         return data if _digest(data, f"{stored.run}/{stored.clock}") == stored.digest else None
 
-    def remove(self, rank: int, stored: Stored) -> None:
-        self.create().remove(_ids(rank, stored))
+    def remove(self, rank: int, *stored: Stored) -> None:
+        self.create().remove(np.concatenate([_ids(rank, one) for one in stored]))
+
+    def size(self) -> int:
+        return int(self.create().size())
 
     def remove_strays(self, ranks: Sequence[int], states: Sequence[Stored], attached: Sequence[Stored] | None) -> None:
-        """Removes the rows of these ranks, except for rank 0's `states`. With `attached`, notes stay too."""
+        """Removes the rows of these ranks, except for rank 0's `states`. With `attached`, notes and marks stay too."""
         table, parts = self.create(), [_ids(0, one) for one in states]
         parts += [_ids(ATTACHED, one) for one in attached or ()]
         for note in () if attached is None else Note:
@@ -93,7 +99,8 @@ class StateTable:
         if table.size() > len(kept):
             for ids, _ in table.scan():
                 is_ours = np.isin(ids >> np.uint64(_POSITION_BITS + _DIGEST_BITS), ranks)
-                is_ours &= (attached is None) | (ids < np.uint64(_FIRST_NOTE))
+                if attached is not None:
+                    is_ours &= (ids < np.uint64(_FIRST_NOTE)) & (ids >> np.uint64(_MARKS_BITS) != _MARKS_PREFIX)
                 table.remove(ids[is_ours & ~np.isin(ids, kept)])
 
     def read(self, note: Note) -> dict[str, Any]:
@@ -139,7 +146,10 @@ class StateTable:
 
 
 def _ids(rank: int, stored: Stored) -> np.ndarray:
-    first = (rank << _DIGEST_BITS | int(stored.digest[: _DIGEST_BITS // 4], 16)) << _POSITION_BITS
+    if rank == MARKS:
+        first = _MARKS_PREFIX << _MARKS_BITS | int(stored.digest[: _MARKS_BITS // 4], 16) // 2
+    else:
+        first = (rank << _DIGEST_BITS | int(stored.digest[: _DIGEST_BITS // 4], 16)) << _POSITION_BITS
     return np.uint64(first) + np.arange(-(-stored.size // _ROW_BYTES), dtype=np.uint64)
 
 

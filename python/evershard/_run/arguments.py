@@ -82,8 +82,8 @@ def check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mappin
     ):
         if value not in allowed:
             raise InvalidArgument(f"{name} must be one of {allowed}{condition}, not {value!r}")
-    if if_lost not in ("error", "continue"):
-        raise InvalidArgument(f"if_lost must be 'error' or 'continue', not {if_lost!r}")
+    if if_lost not in ("error", "continue", "restore"):
+        raise InvalidArgument(f"if_lost must be 'error', 'continue' or 'restore', not {if_lost!r}")
 
 
 def check_ranks(**options: Any) -> None:

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from evershard._data.leased_batches import LeasedBatches
 from evershard._run import loaders
+from evershard._run.marks import Marks
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
 from evershard._torch.data import PartitionDataset, partitions_of
 from evershard.job import Worker
@@ -20,9 +21,9 @@ from evershard.streams import Stream
 class Loop:
     """Starts or continues the loop at `place`."""
 
-    def __init__(self, progress: Progress, memory: loaders.Loaders, data: Any, place: Place):
+    def __init__(self, progress: Progress, memory: loaders.Loaders, marks: Marks, data: Any, place: Place):
         self.progress, self.place, self.is_open = progress, place, True
-        self._loaders, self._data = memory, data
+        self._loaders, self._marks, self._data = memory, marks, data
         self._is_leased = _leased_data(data) is not None
         self._has_batch = self._is_reading = False
         self._source: Any = None
@@ -47,7 +48,7 @@ class Loop:
         is_resumed = progress.target == self.place and at["moment"] == INSIDE
         if not is_resumed or self._is_leased:
             progress.arrive()
-            progress.trim_marks(self.place[2])
+            self._marks.before_loop(self.place[2])
             progress.commit(self.place, BEFORE)
             at["batches"], self._steps_before = (at["batches"], -1) if is_resumed else (0, at["steps"])
         if self._is_leased:

@@ -72,6 +72,13 @@ class Membership:
             self.worker = self._definition.worker(self.rank)
         return self.worker
 
+    def join_restored(self) -> Worker:
+        """Follows a restore of the job, which has fenced the worker and brought back an older list of launches."""
+        step_of(self.join()).abandon()
+        self.worker, self.found = None, saved.workers_of(self.cluster, self.name)
+        self.identify(is_new=False)
+        return self.join()
+
     def check_definition(self) -> None:
         """Raises if the servers would refuse the job's settings. Otherwise it may fence the rank's current worker."""
         with contextlib.suppress(Conflict, JobAborted):

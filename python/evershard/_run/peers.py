@@ -32,6 +32,9 @@ class Peers:
         self._note = {"start": tokens[0]}
         #: By rank, the epochs of this start's workers, as far as they are known.
         self._epochs: dict[int, int] = {}
+        #: While the ranks restore their job: its clock before that, and the polls since the clock has changed.
+        self._lost_clock: int | None = None
+        self._polls_since_restore = 0
         #: Which ranks have lost their lease, as a clause.
         self.lost = ""
         #: Whether a rank has left by an exception, which may be how the script ends.
@@ -46,6 +49,11 @@ class Peers:
     def note_joined(self) -> None:
         """All ranks must call this."""
         self._epochs = dict(enumerate(self._gather(self._job.join().epoch)))
+        self._lost_clock = None
+
+    def expect_restore(self) -> None:
+        """A restore fences all ranks, which is no loss if `note_joined` follows in time."""
+        self._lost_clock = self._job.join().clock
 
     def stop(self, error: BaseException | None) -> None:
         """Precedes the end of this rank's lease."""
@@ -74,6 +82,12 @@ class Peers:
         # An answer must not be compared with epochs that are newer than it.
         epochs = self._epochs
         workers, lost = workers_of(self._cluster, self._job.name), []
+        if workers and self._lost_clock not in (None, workers[0]["clock"]):
+            self._polls_since_restore += 1
+            is_late = self._polls_since_restore * POLL_SECONDS > self._job.silence_seconds
+            return "not all ranks have joined the restored job" if is_late else ""
+        if epochs is not self._epochs:
+            return ""
         for rank, (worker, former, host) in enumerate(zip(workers, self._former, self._hosts)):
             if worker["state"] == "live" and worker["epoch"] != former:
                 epochs.setdefault(rank, worker["epoch"])

@@ -17,8 +17,6 @@ from evershard.job import Worker, step_of
 Place = tuple[int, int, int]
 #: When a state was saved: before its place, after one of its steps, at a ``break``, or at the end of its data.
 BEFORE, INSIDE, BROKEN, AFTER = "before", "inside", "broken", "after"
-#: An epoch keeps this many of its first marks, and as many of its last.
-_MARKS_KEPT = 4
 
 
 class OpenSteps:
@@ -56,7 +54,7 @@ class Progress:
             "batches": 0,
             "start": None,
             "loader": None,
-            # The generators where the epoch, and its loops so far, left off. See `trim_marks`.
+            # The generators where the epoch, and its loops so far, left off. See marks.py.
             "marks": {},
             # The same for the outermost loop before this one.
             "between": {},
@@ -77,8 +75,6 @@ class Progress:
         #: Identifies this start of the workers.
         self.token = ""
         self.is_committing = False
-        #: Release 0.4.0 needs all marks.
-        self.may_trim = False
         #: After a restart, until the script arrives there: where the state was saved.
         self.target: Place | None = None
         self._loaded: list[Any] = []
@@ -147,15 +143,6 @@ class Progress:
             self.generators.set(self._left_off)
             self.target, self._loaded = None, []
         self._finish_step()
-
-    def trim_marks(self, loop: int) -> None:
-        """Precedes a loop. A mark lets a restart repeat the draws after a skipped loop, so others are not needed."""
-        if self.may_trim and loop:
-            marks = self.at["marks"]
-            if marks.get(loop - 1) == self.generators.get():
-                del marks[loop - 1]
-            for old in sorted(marks)[1 + _MARKS_KEPT : -_MARKS_KEPT]:
-                del marks[old]
 
     def begin_outer(self) -> None:
         if self.target is None:

@@ -21,15 +21,16 @@ from evershard._resume.call import load_alone, start
 from evershard._resume.objects import Objects
 from evershard._resume.table import Note
 from evershard._resume.team import Team
-from evershard._run import arguments, description, generators, launch, layers, opening, settings, stages
+from evershard._run import arguments, description, generators, launch, layers, opening, restoring, settings, stages
 from evershard._run.extras import Extras, can_keep
-from evershard._run.inventory import Inventory
 from evershard._run.loaders import Loaders, has_grown, is_stateful, set_epoch
 from evershard._run.loop import Batches, Loop
+from evershard._run.marks import Marks
 from evershard._run.membership import Membership
 from evershard._run.peers import Peers
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, OpenSteps, Place, Progress
 from evershard._run.ranks import Agreement
+from evershard._run.saved import is_live
 from evershard._run.warm import WarmStart
 from evershard._run.watchdog import Watchdog
 from evershard._run.weights import Weights
@@ -41,7 +42,7 @@ from evershard._torch.model import materialize, materialize_on_host
 from evershard._torch.optim import Optimizer, mistakes, schedulers
 from evershard._torch.tables import rules
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, LoopWarning
+from evershard.errors import AlreadyClosed, LocalStateLost, LoopWarning, StateWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
@@ -81,7 +82,8 @@ class Run:
         staleness: of the job: how many steps a worker may be ahead of the slowest, or None for any number.
         distributed: as for `Optimizer`. False makes workers independent, and is the default unless `staleness` is 0.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
-        if_lost, directory: as for `resume`.
+        if_lost: as for `resume`, or ``"restore"`` to return to the last complete checkpoint of the job's schedule.
+        directory: as for `resume`.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     Raises:
@@ -124,6 +126,8 @@ class Run:
             arguments.check_independent(staleness, local, fresh, ddp)
         if local is None and dense is None:
             arguments.require_trained(model, not distributed, is_converted=False)
+        if if_lost == "restore":
+            restoring.require_support(cluster)
         self._device, self._has_moved = launch.find_device(model, device), device is not None
         rank, workers = launch.find_rank(rank, workers)
         #: The number of ranks.
@@ -165,7 +169,6 @@ class Run:
             self._agreement = Agreement(name, self.model, self._inner, team, lambda: peers.lost)
             self._weights.agreement = self._agreement
         self._watchdog = Watchdog(self._member, self._peers, step_timeout)
-        self._inventory: Inventory | None = None
         self._steps = OpenSteps(self.optimizer, is_summed=staleness == 0)
         self._options: dict[str, Any] = {"if_lost": if_lost, "directory": directory}
         self._kept: list[Any] = []
@@ -220,10 +223,6 @@ class Run:
         count = operator.index(count)
         if self._next is not None:
             raise RuntimeError("epochs() does not nest: end the other loop over epochs first")
-        if self._progress is None and not self.rank and (frames := interpreter.consumers()):
-            self._inventory = Inventory(self._member, interpreter.variables_of(frames[-1]))
-            # A reference to the script's frame would keep this generator open after an exception.
-            del frames
         progress = self._between_loops()
         outer, self._outer, target = self._outer, self._outer + 1, progress.target
         if target is not None and outer < target[0]:
@@ -336,14 +335,12 @@ class Run:
             self._next = (*place[:2], place[2] + 1)
         else:
             self._outer += 1
-        if self._inventory is not None:
-            self._inventory.note(data)
         self._watchdog.beat()
         if self._skips(progress, data, place):
             return
         if not is_in_epoch:
             progress.begin_outer()
-        loop = self._loop = Loop(progress, self._loaders, data, place)
+        loop = self._loop = Loop(progress, self._loaders, self._marks, data, place)
         driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
         try:
             loop.start(self._member.join(), place[1] if is_in_epoch else None, pipelined)
@@ -398,8 +395,7 @@ class Run:
                 self._agreement.begin_loop()
                 self._agreement.end_loop(is_exhausted=at["moment"] == AFTER)
         elif self._next is not None:
-            if place[2] in at["marks"]:
-                progress.generators.set(at["marks"][place[2]])
+            progress.generators.set(self._marks.after(place[2]))
         else:
             progress.skip_outer(place[0])
         return True
@@ -439,7 +435,7 @@ class Run:
         self._check_schedulers()
         return progress
 
-    def _start(self) -> Progress:
+    def _start(self, may_restore: bool = True) -> Progress:
         if self._steps.count():
             raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
         member, worker = self._member, self.optimizer.worker
@@ -460,18 +456,24 @@ class Run:
         progress.at.update(stages=json.dumps([self._stage]), settings=asked, schedulers=list(listed))
         kept = Objects([progress, *objects])
         kept.fit = functools.partial(stages.fit, member.name, self._stage, progress, objects)
-        kept.is_extended = progress.may_trim = member.is_extended
+        kept.is_extended = member.is_extended
         attached, tracker = self._weights.recover(worker.clock), None
         if member.is_alone:
             load_alone(worker, kept)
             progress.before_commit.append(self._refuse_alone)
         else:
-            tracker = start(worker, kept, attached, **self._options)
+            replaces_live = is_live(member.found if self._is_distributed else member.found[self.rank :][:1])
+            try:
+                tracker = start(worker, kept, attached, replaces_live=replaces_live, **self._options)
+            except LocalStateLost:
+                if not may_restore or self._options["if_lost"] != "restore":
+                    raise
+            if tracker is None:
+                return self._start_from_checkpoint()
             progress.token, self._watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
         has_loaded, progress.after_step = self._weights.start(progress, tracker), self._after_step
-        progress.after_commit += [self._weights.after_commit, self._note_stage]
-        if self._inventory is not None:
-            progress.after_commit.append(self._inventory.after_commit)
+        self._marks = Marks(member, progress.at, self._is_distributed)
+        progress.after_commit += [self._weights.after_commit, self._marks.after_commit, self._note_stage]
         if self._agreement is not None:
             self._agreement.start(progress.token, kept)
             progress.before_commit.append(self._agreement.before_commit)
@@ -491,6 +493,21 @@ class Run:
         if self._weights.has_loaded_early:
             self._say("keeps its trained weights, and ignores those that the script loaded before the first loop")
         settings.compare(member.name, progress.at["settings"], asked)
+        return progress
+
+    def _start_from_checkpoint(self) -> Progress:
+        if self._peers is not None:
+            self._peers.expect_restore()
+        team = Team(None if self._peers is None else torch.distributed.group.WORLD, self._device)
+        self._say(restoring.restore(self._member, self.module, self.optimizer, team))
+        progress = self._start(may_restore=False)
+        if not self._is_resumed:
+            warnings.warn(
+                f"run {self._member.name!r} has restored a checkpoint from before stage {self._stage!r}, so it does "
+                f"not repeat what earlier stages had trained after step {self.step}: train that data in a new stage",
+                StateWarning,
+                stacklevel=1,
+            )
         return progress
 
     def _finish(self) -> bool:
@@ -536,9 +553,10 @@ class Run:
             # A counter may have gained a tensor.
             member.describe(description.describe(member.name, self.module))
         if self._is_resumed and not self._has_committed:
-            self._say(f"has nothing left to train at step {self.step}: for new data, pass a new stage=")
-            if self._inventory is not None:
-                self._inventory.compare()
+            self._say(
+                f"has nothing left to train at step {self.step}. The data of finished epochs was not compared: for "
+                "new data, pass a new stage="
+            )
         return True
 
     def _refuse_alone(self, has_stepped: bool) -> None:

@@ -5,7 +5,6 @@ Functions that depend on how code is compiled answer only if `IS_KNOWN`. The oth
 
 from __future__ import annotations
 
-import contextlib
 import dis
 import gc
 import inspect
@@ -36,20 +35,6 @@ def consumers() -> list[FrameType]:
         if not frame.f_code.co_flags & inspect.CO_GENERATOR:
             break
     return frames
-
-
-def variables_of(frame: FrameType) -> dict[str, Any]:
-    """Those that a frame sees, and the attributes and items of them that its code names.
-
-    A released script gives its data only to the loop inside an epoch, which a finished run never reaches.
-    """
-    found = {**frame.f_globals, **frame.f_locals}
-    named = {one for one in (*frame.f_code.co_names, *frame.f_code.co_consts) if isinstance(one, str)}
-    for name, value in list(found.items()):
-        with contextlib.suppress(AttributeError, TypeError):
-            members = value if type(value) is dict else object.__getattribute__(value, "__dict__")
-            found.update({f"{name}.{key}": members[key] for key in named if key in members})
-    return found
 
 
 def is_raising(frames: list[FrameType]) -> bool:

@@ -318,6 +318,7 @@ class DenseParameters(Member):
 
     def reopen_tables(self) -> None:
         self._reopen(range(len(self.tensors)))
+        self._is_stale = True
 
     def cluster_weights(self) -> List[Tuple[Tensor, Handle]]:
         return list(zip(self.tensors.values(), self._handles))
