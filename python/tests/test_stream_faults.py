@@ -232,18 +232,39 @@ def test_a_full_stream_resumes_after_its_partitions_were_replaced(binary, tmp_pa
             assert sorted(seen) == sorted(log.partitions)
 
 
-def test_a_stream_restarts_at_its_limits_and_is_refused_past_them(small, name):
+def test_a_stream_restarts_with_several_pages_and_is_refused_past_its_limit(small, name):
     table, job = counter(small, name), small.job(name, 1)
-    log = Log(**{f"{at:0255}": [] for at in range(watch.PARTITIONS_MAX)})
+    log = Log(**{f"{at:0255}": [] for at in range(watch.PARTITIONS_MAX + 100)})
     for event in (0, 1):
         log.partitions["0" * 255].append(event)
         train(job, log, 1)
     assert counts(table, 2) == [1, 1]
-    # This listing exceeds the size of a request too.
-    log.partitions.update({f"{at:0255}": [] for at in range(40_000)})
-    with pytest.raises(es.InvalidArgument, match="at most 16384 partitions, and its source lists 40000"):
+    log.partitions = dict.fromkeys(map(str, range(2**19 + 1)), ())
+    with pytest.raises(es.InvalidArgument, match="at most 524288 partitions, and its source lists 524289"):
         train(job, log, 1)
     es.ctl.run(small, "job", "remove", name, "--yes")
+
+
+def test_trained_files_are_neither_reported_nor_read_until_they_change(small, name, tmp_path, monkeypatch, syncs):
+    reported, assigned, report, resume = [], [], watch.Sync._report, feed._Guarded.resume
+    monkeypatch.setattr(watch.Sync, "_report", lambda sync, *given: (reported.extend(given[0]), report(sync, *given)))
+    monkeypatch.setattr(feed._Guarded, "resume", lambda reader, at: (assigned.append(set(at)), resume(reader, at)))
+    for module in (watch, feed):
+        monkeypatch.setattr(module, "PARTITIONS_MAX", 3)
+    for event in range(20):
+        write(tmp_path / str(event), [event])
+    table, job = counter(small, name), small.job(name, 1)
+    with Team(job, es.Files(tmp_path, int)).start(0) as team:
+        team.until(lambda: is_trained(job, 20) and not assigned[-1])
+        syncs(team)
+        del reported[:], assigned[:]
+        write(tmp_path / "7", [20])
+        team.until(lambda: counts(table, 21) == [1] * 21)
+        assert set(reported) == set().union(*assigned) == {"7"}
+        team.start(1).until(lambda: [one["rank"] for one in partitions(job).values()].count(1) == 10)
+        for event in range(20):
+            write(tmp_path / str(event), [event])
+        team.until(lambda: counts(table, 21) == [2] * 20 + [1])
 
 
 def test_a_topic_of_the_same_name_raises_after_a_restart(small, name):
