@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use evershard_proto::v1::{MetaCommand, MetaOutcome, MetaState};
@@ -50,6 +50,8 @@ pub struct MetaMachine {
     directory: PathBuf,
     recovered: SnapshotMark,
     current: Mutex<MetaRecord>,
+    /// The index of `current`, which a large entry can keep locked for seconds.
+    applied: AtomicU64,
     flushed: Mutex<SnapshotMark>,
     published: watch::Sender<Arc<MetaState>>,
     /// The bytes that the next flush may write.
@@ -76,6 +78,7 @@ impl MetaMachine {
             recovered: record.mark.clone(),
             flushed: Mutex::new(record.mark.clone()),
             published: watch::Sender::new(Arc::new(record.state.clone())),
+            applied: AtomicU64::new(record.mark.position.map_or(0, |p| p.index)),
             current: Mutex::new(record),
             credit: Mutex::default(),
             written: AtomicUsize::new(0),
@@ -104,7 +107,7 @@ impl MetaMachine {
     /// Log index of the last entry applied.
     #[must_use]
     pub fn applied_index(&self) -> u64 {
-        self.current.lock().mark.position.map_or(0, |p| p.index)
+        self.applied.load(Ordering::Acquire)
     }
 
     /// Log index that the state on disk reaches.
@@ -192,6 +195,7 @@ impl StateMachine for MetaMachine {
         }
         // The copy shares its collections: see `evershard_proto::persistent`.
         let state = Arc::new(record.state.clone());
+        self.applied.store(record.mark.position.map_or(0, |p| p.index), Ordering::Release);
         drop(record);
         self.published.send_replace(state);
         halted.map_or(Ok(answers), Err)
@@ -236,6 +240,7 @@ impl StateMachine for MetaMachine {
         *flushed = mark.clone();
         self.published.send_replace(Arc::new(received.state.clone()));
         *self.current.lock() = received;
+        self.applied.store(mark.position.map_or(0, |p| p.index), Ordering::Release);
         Ok(())
     }
 }

@@ -70,9 +70,13 @@ impl Streams {
         self.view.expect_current().await?;
         self.jobs.renew_worker_here(&worker)?;
         let state = self.view.meta_state();
-        let (job, _) = live(&state, &worker)?;
+        let job = live(&state, &worker)?.0.clone();
         self.note_held_back(&state, worker, std::mem::take(&mut request.held_back));
-        let prepared = streams::prepare(&state, job, &mut request);
+        // Adding or leasing thousands of partitions would delay heartbeats.
+        let prepare = move || (streams::prepare(&state, &job, &mut request), request);
+        let (prepared, request) = tokio::task::spawn_blocking(prepare).await.map_err(|error| {
+            RequestError::new(ErrorKind::Internal, format!("cannot sync the stream: {error}"))
+        })?;
         if let Some(reply) = prepared.map_err(|(kind, what)| RequestError::new(kind, what))? {
             return Ok(reply);
         }

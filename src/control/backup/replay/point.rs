@@ -164,7 +164,11 @@ async fn begin(archive: &GroupArchive, point: Point) -> Result<(LogPosition, Met
     for found in found.iter().rev().filter(|found| found.kind == SegmentKind::State) {
         let segment = archive.read(found).await?;
         let Some(entry) = segment.entries.first() else { continue };
-        let state = MetaState::decode(entry.payload.clone()).map_err(|error| {
+        // Indexing the partitions of a large stream takes long enough to miss keepalives.
+        let payload = entry.payload.clone();
+        let decode = move || MetaState::decode(payload).map_err(|error| error.to_string());
+        let decoded = tokio::task::spawn_blocking(decode).await;
+        let state = decoded.unwrap_or_else(|error| Err(error.to_string())).map_err(|error| {
             let halt = evershard_raft::Halt {
                 index: segment.first,
                 reason: format!("cannot decode archived cluster metadata: {error}"),

@@ -14,7 +14,7 @@ use evershard_proto::shard_command::{
     CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1::{
-    BeginRestore, ErrorKind, JobDefinition, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob,
+    BeginRestore, ErrorKind, JobData, JobDefinition, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob,
     MetaRestore, MetaState, MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan,
     RestoredTable, Rollback, TableClock, TableDescription, WorkerState,
 };
@@ -35,6 +35,8 @@ pub(super) struct Plan {
     clock_ms: u64,
     /// By table.
     clocks: BTreeMap<u32, u64>,
+    /// By encoding.
+    job_data: BTreeMap<Vec<u8>, Result<JobData, prost::DecodeError>>,
 }
 
 impl Plan {
@@ -66,7 +68,20 @@ impl Plan {
                 *known = clock.max(*known);
             }
         }
-        Ok(Plan { content, ages, clock_ms, clocks })
+        // Indexing the partitions of a large stream takes long enough to miss keepalives.
+        let encoded =
+            Vec::from_iter(content.jobs.iter().map(|job| job.data.clone()).filter(|data| !data.is_empty()));
+        let decode = |bytes: Vec<u8>| {
+            let data = <JobData as prost::Message>::decode(&bytes[..]);
+            (bytes, data)
+        };
+        let job_data =
+            tokio::task::spawn_blocking(move || BTreeMap::from_iter(encoded.into_iter().map(decode)))
+                .await
+                .map_err(|error| {
+                RequestError::new(ErrorKind::Internal, format!("cannot decode the jobs: {error}"))
+            })?;
+        Ok(Plan { content, ages, clock_ms, clocks, job_data })
     }
 
     /// That the files of these tables are there, as long as they should be; those of all tables when none is named.
@@ -181,9 +196,8 @@ impl Plan {
             };
             let step = if sums_steps(&definition) { job.step } else { 0 };
             let workers = job.workers.iter().map(worker).collect();
-            let data = (!job.data.is_empty()).then(|| prost::Message::decode(&job.data[..]));
-            let mut data: Option<evershard_proto::v1::JobData> =
-                data.transpose().map_err(|error| corrupt(&job.name, &error))?;
+            let data = self.job_data.get(&job.data).cloned();
+            let mut data = data.transpose().map_err(|error| corrupt(&job.name, &error))?;
             if let Some(data) = &mut data {
                 streams::fit_to_version(data, state.cluster_version);
                 let most = streams::partitions_max(state.cluster_version);
