@@ -110,7 +110,7 @@ pub(super) struct Backlog {
     /// See [`phase`].
     pub(super) phase: f64,
     /// By cause, whether it has already shifted the replica's cycle by `phase`.
-    pub(super) shifted: [bool; Cause::ALL.len()],
+    pub(super) shifted: [bool; 6],
 }
 
 /// Why a replica is flushed.
@@ -219,7 +219,16 @@ impl<'a> Load<'a> {
             && expected <= memory_limit / 16 * 15
     }
 
+    /// Only the cause that sets the replica's cycle shifts it.
     fn ratio(&self, replica: &Backlog, cause: Cause) -> f64 {
+        let plain = self.ratio_at(replica, cause, 0.0);
+        let shifts = replica.voters > 1
+            && !replica.shifted[cause as usize]
+            && Cause::ALL.iter().all(|other| self.ratio_at(replica, *other, 0.0) <= plain);
+        if shifts { self.ratio_at(replica, cause, replica.phase) } else { plain }
+    }
+
+    fn ratio_at(&self, replica: &Backlog, cause: Cause, phase: f64) -> f64 {
         let (limits, is_long) = (&self.node.limits, self.has_long_log(replica));
         if self.node.is_stopping {
             let is_worthwhile = replica.log_bytes >= FEW_BYTES || replay_seconds(replica, false) >= 0.1;
@@ -230,7 +239,6 @@ impl<'a> Load<'a> {
             };
         }
         // One cycle of another length shifts all later ones. A limit can only shorten it.
-        let phase = if replica.shifted[cause as usize] || replica.voters < 2 { 0.0 } else { replica.phase };
         let shortened = 1.0 - phase;
         let nearest = if phase > 0.5 { shortened + 1.0 } else { shortened };
         match cause {

@@ -93,6 +93,7 @@ proptest! {
     #[test]
     fn more_work_never_cancels_a_flush(replica in backlog(), more in backlog(), spare in amount(42)) {
         let node = Node { disk: DiskShare { spare, ..NODE.disk }, ..NODE };
+        let replica = Backlog { phase: 0.0, ..replica };
         let later = Backlog {
             age: replica.age + more.age,
             log_bytes: replica.log_bytes + more.log_bytes,
