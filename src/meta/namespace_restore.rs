@@ -90,7 +90,9 @@ pub(super) fn finish(state: &mut MetaState, id: u64) {
     let Some(restore) = state.namespace_restore.take_if(|restore| restore.id == id) else { return };
     for at in 0..state.tables.len() {
         let new = &state.tables[at];
+        // Clients take a new table with an origin to mean that all workers of the namespace are fenced.
         if new.restoring == id
+            && restore.only_job == 0
             && let Some(old) = find_table(state, table_restore::name_of(new))
         {
             state.tables[at].origin = if old.origin == 0 { old.number } else { old.origin };

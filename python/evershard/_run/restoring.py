@@ -32,9 +32,7 @@ def require_support(cluster: Cluster) -> None:
 def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team) -> str:
     """All ranks of `team` call this, and have new workers afterwards. Returns what it has cost, as a predicate."""
     lost, name, failure = job.join().clock, "", None
-    # The checkpoint may have other rates. This keeps the script's rules valid, and makes the first step set them.
     tables = [weight.table for weight in optimizer.table_weights]
-    job.cluster._catalog.mark_scheduled([one for one in tables if rules.rule_of(one) is not None])
     team.gather_fixed(b"\0")
     if not team.rank:
         try:
@@ -52,6 +50,10 @@ def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team)
     worker = optimizer.worker = job.join_restored()
     for member in optimizer.table_members:
         member.reopen_tables()
+    # The checkpoint may have other rates. This keeps the script's rules valid, and makes the first step set them.
+    trained = [weight.table for weight in optimizer.table_weights if rules.rule_of(weight.table) is not None]
+    job.cluster._catalog.scheduled -= {one.name for one in trained}
+    job.cluster._catalog.mark_scheduled(trained)
     what += f", and has restored checkpoint {name!r} of clock {worker.clock}, which costs {lost - worker.clock} step"
     what += "s" * (lost - worker.clock != 1)
     if not worker.clock:
