@@ -26,7 +26,7 @@ SELECTED_FILES = {
 HEADER = """\
 Evershard's programs and Python module contain third-party code. Each text below follows the components that
 it applies to. RocksDB is used under Apache-2.0, and zstd under BSD-3-Clause. The source of each crate under
-MPL-2.0 is unmodified, and available from crates.io under its name and version.
+MPL-2.0 is unmodified, and available from Cargo's default registry under its name and version.
 """
 
 

@@ -1,3 +1,5 @@
+//! The persistent collections against plain vectors.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::collection::vec;

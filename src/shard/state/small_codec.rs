@@ -538,7 +538,7 @@ mod tests {
         longer.push(0);
         assert!(SmallState::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = VERSION_ANCESTRY + 1;
+        newer[0] = VERSION_LONG_RUN + 1;
         assert!(
             SmallState::decode(&newer).expect_err("another version").to_string().contains("another build")
         );
