@@ -31,6 +31,12 @@ class Tick:
     #: Surrounds the wait for the servers, unless the tick ends in the background.
     waiting: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
 
+    def __init__(self, is_behind: bool = False):
+        #: Whether it ends in the background, while the next step is computed.
+        self.is_behind = is_behind
+        #: The thread that sends the tick calls these first. If one raises, the tick is not sent.
+        self.before_sending: list[Callable[[], None]] = []
+
 
 class Hook:
     """Each method does nothing by default. All run in the thread that uses the worker.

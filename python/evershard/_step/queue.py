@@ -57,6 +57,11 @@ class StepQueue:
         if steps_in_flight:
             self._start()
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether the next tick ends in the background."""
+        return self.clock_ahead is not None or self._is_always_behind
+
     def overlap(self, begins: bool) -> None:
         """A stale pipeline begins or ends. The next use of the worker or its cluster waits for its last tick."""
         if self.thread is None:
@@ -89,15 +94,23 @@ class StepQueue:
     def tick(self, cursor: bytes, tick: Tick) -> int | None:
         """Ends the step. Returns the new clock, or None if the tick may still be in flight."""
         # A first tick may advance the clock by more than 1, so a pipeline waits for it.
-        if self.clock_ahead is None and not self._is_always_behind:
+        if not self.is_behind:
+            for call in tick.before_sending:
+                call()
             with tick.waiting():
                 self.handle.tick(cursor, tick.progress)
             clock = self.handle.clock
             self.clock_ahead = clock if self.overlaps else None
             return clock
-        progress = tick.progress
+        progress, calls = tick.progress, tick.before_sending
+
+        def send(handle: WorkerHandle) -> None:
+            for call in calls:
+                call()
+            handle.tick(cursor, progress)
+
         self._release_holds()
-        self._add(lambda handle: handle.tick(cursor, progress), cursor)
+        self._add(send, cursor)
         self._wait(lambda: self._ticks_in_flight <= self.limit)
         self._unreported = None
         if self.clock_ahead is not None:

@@ -84,7 +84,7 @@ class Step:
         with Span("tick"):
             for hook in self.hooks.in_order:
                 hook.check_tick()
-            self.needs_tick, tick = True, Tick()
+            self.needs_tick, tick = True, Tick(self.queue.is_behind)
             self.queue.prepare_tick(backlog)
             for hook in self.hooks.in_order:
                 hook.before_tick(tick)
