@@ -13,9 +13,16 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin import interface  # type: ignore[import-not-found, unused-ignore]
 
-PROGRAMS = ("evershard", "evershardctl", "evershard-doctor", "evershard-chaos")
+SERVER_PROGRAMS = ("evershard", "evershard-doctor", "evershard-chaos")
+CLIENT_ONLY = os.environ.get("EVERSHARD_WHEEL_CLIENT_ONLY") or "0"
+OMITTED = SERVER_PROGRAMS if CLIENT_ONLY == "1" else ()
+# The package runs evershardctl to import tables and to read checkpoints.
+PROGRAMS = tuple(name for name in (*SERVER_PROGRAMS, "evershardctl") if name not in OMITTED)
 # scripts/build.sh names further packages. A separate cargo command would select other features and recompile.
-PACKAGES = (*PROGRAMS, "evershard-python", *os.environ.get("EVERSHARD_WHEEL_ALSO", "").split())
+ALSO = os.environ.get("EVERSHARD_WHEEL_ALSO", "").split()
+PACKAGES = (*PROGRAMS, "evershard-python", *ALSO)
+# Replaces each omitted program. The installer rewrites the first line, and evershard.binary recognizes the second.
+PLACEHOLDER = "#!python\nfrom evershard.binary import run_omitted\n\nrun_omitted({name!r})\n"
 # A profile of Cargo.toml. scripts/build.sh chooses `release`.
 PROFILE = os.environ.get("EVERSHARD_WHEEL_PROFILE") or "pip"
 MODULE = "evershard/_evershard.abi3.so"
@@ -42,13 +49,17 @@ def compile_release(root: Path) -> Path:
     """Runs cargo and returns the directory that holds its output."""
     if sys.platform != "linux":
         sys.exit("Evershard builds only on Linux.")
-    if subprocess.call(["bash", "scripts/check-tools.sh"], cwd=root):
+    if CLIENT_ONLY not in ("0", "1"):
+        sys.exit(f"EVERSHARD_WHEEL_CLIENT_ONLY is 1 or 0, not {CLIENT_ONLY!r}.")
+    if OMITTED and ALSO:
+        sys.exit("`make build` and `make dist` need the server: unset EVERSHARD_WHEEL_CLIENT_ONLY.")
+    if subprocess.call(["bash", "scripts/check-tools.sh", "client" if OMITTED else "all"], cwd=root):
         sys.exit(1)
     target = root / (os.environ.get("CARGO_TARGET_DIR") or "target")
     # An abi3 module needs no interpreter. Without one, PyO3 is not recompiled for each environment.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYO3_NO_PYTHON": "1"}
     try:
-        if not env.get("ROCKSDB_LIB_DIR"):
+        if not OMITTED and not env.get("ROCKSDB_LIB_DIR"):
             env.update(rocksdb_variables(root))
         packages = [word for name in PACKAGES for word in ("-p", name)]
         subprocess.check_call(["cargo", "build", "--profile", PROFILE, "--locked", *packages], cwd=root, env=env)
@@ -79,6 +90,11 @@ class CargoHook(interface.BuildHookInterface):  # type: ignore[misc, type-arg, u
             subprocess.check_call(command, cwd=self.root)
             build_data["force_include"][notices] = f"evershard-{self.metadata.version}.dist-info/licenses/{NOTICES}"
         build_data["shared_scripts"].update({stripped(name): name for name in PROGRAMS})
+        for name in OMITTED:
+            script = Path(self._staging.name, name)
+            script.write_text(PLACEHOLDER.format(name=name))
+            script.chmod(0o755)
+            build_data["shared_scripts"][str(script)] = name
         # scripts/dist.sh replaces the platform with the manylinux tag that the binaries qualify for.
         build_data.update(pure_python=False, tag=f"cp39-abi3-linux_{platform.machine()}")
 

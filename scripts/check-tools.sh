@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Fails at once, with the commands that install them, if tools for a build from source are missing.
+# With the argument `client`, it checks only what a client-only install needs.
 set -euo pipefail
 shopt -s nullglob extglob
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -30,16 +31,21 @@ problems=() apt=() dnf=() commands=()
 # missing PROBLEM DEBIAN_PACKAGE FEDORA_PACKAGE
 missing() { problems+=("$1") apt+=("$2") dnf+=("$3"); }
 
-# CXX may hold a wrapper or flags.
-read -ra compiler <<< "${CXX:-g++}"
-if ! has "${compiler[0]}"; then
-    missing "the C++ compiler ${compiler[0]} is missing" g++ gcc-c++
-elif ! "${compiler[@]}" -std=c++20 -fsyntax-only -x c++ - <<< '#include <concepts>' 2> /dev/null; then
-    missing "${compiler[0]} does not compile C++20; set CXX to a newer compiler" g++ gcc-c++
+# CC and CXX may hold a wrapper or flags.
+if [ "${1:-all}" = client ]; then
+    read -ra compiler <<< "${CC:-cc}"
+    has "${compiler[0]}" || missing "the C compiler ${compiler[0]} is missing" "gcc libc6-dev" gcc
+else
+    read -ra compiler <<< "${CXX:-g++}"
+    if ! has "${compiler[0]}"; then
+        missing "the C++ compiler ${compiler[0]} is missing" g++ gcc-c++
+    elif ! "${compiler[@]}" -std=c++20 -fsyntax-only -x c++ - <<< '#include <concepts>' 2> /dev/null; then
+        missing "${compiler[0]} does not compile C++20; set CXX to a newer compiler" g++ gcc-c++
+    fi
+    has_libclang || missing "libclang is missing${LIBCLANG_PATH:+ from LIBCLANG_PATH}" libclang-dev clang-devel
+    has flock || missing "flock is missing" util-linux util-linux
 fi
-has_libclang || missing "libclang is missing${LIBCLANG_PATH:+ from LIBCLANG_PATH}" libclang-dev clang-devel
 has strip || missing "strip is missing" binutils binutils
-has flock || missing "flock is missing" util-linux util-linux
 if [ "${#apt[@]}" -gt 0 ]; then
     if has dnf && ! has apt-get; then
         commands+=("sudo dnf install ${dnf[*]}")

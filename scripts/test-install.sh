@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
-# Checks each way to install Evershard: scripts/test-install.sh [wheel|sdist|pip|cargo]...
+# Checks each way to install Evershard: scripts/test-install.sh [wheel|sdist|pip|client|cargo]...
 # wheel and sdist check the output of `make dist`. pip and cargo install the last commit, using the build cache.
+# client installs only the client, from the checkout and from the last commit.
 source "$(dirname "$0")/common.sh"
 
-[ $# -gt 0 ] || set -- wheel sdist pip cargo
+[ $# -gt 0 ] || set -- wheel sdist pip client cargo
 for step in "$@"; do
-    [[ "$step" =~ ^(wheel|sdist|pip|cargo)$ ]] || fail "the steps are wheel, sdist, pip and cargo, not '$step'"
+    [[ "$step" =~ ^(wheel|sdist|pip|client|cargo)$ ]] ||
+        fail "the steps are wheel, sdist, pip, client and cargo, not '$step'"
 done
 if [[ "$*" =~ wheel|sdist ]]; then scripts/dist.sh; else scripts/setup.sh build; fi
 # After a build of the packages, the other steps share its cache.
 if [[ "$*" =~ wheel|sdist ]]; then use_portable_toolchain; fi
-use_static_rocksdb
+[ "$*" = client ] || use_static_rocksdb
 CARGO_TARGET_DIR="$(realpath -m "$CARGO_TARGET_DIR")"
-unset EVERSHARD_BIN PYTHONPATH
+unset EVERSHARD_BIN EVERSHARD_WHEEL_CLIENT_ONLY PYTHONPATH
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
 
@@ -39,6 +41,32 @@ assert demo.returncode == 1 and "evershard[demo]" in demo.stderr, demo
 PYTHON
 )
 
+# The same for a client-only install, with no usable C++ compiler, libclang or RocksDB.
+install_client_and_run() (
+    venv="$(mktemp -d -p "$scratch")"
+    "$VENV/bin/python" -m venv "$venv"
+    cd /
+    env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CXX=false LIBCLANG_PATH="$scratch/none" EVERSHARD_WHEEL_CLIENT_ONLY=1 \
+        "$venv/bin/pip" install --quiet --disable-pip-version-check "$1"
+    PATH="$scratch/none" "$venv/bin/python" - << 'PYTHON'
+import os, subprocess, sys
+import evershard as es
+from evershard import ctl
+
+assert os.path.samefile(ctl._program(), f"{sys.prefix}/bin/evershardctl")
+subprocess.run([ctl._program(), "--version"], check=True)
+for program in ("evershard", "evershard-doctor", "evershard-chaos"):
+    done = subprocess.run([f"{sys.prefix}/bin/{program}", "--help"], capture_output=True, text=True)
+    assert done.returncode == 1 and "client-only install" in done.stderr, done
+try:
+    es.local()
+except es.InvalidArgument as error:
+    assert "client-only install" in str(error), error
+else:
+    sys.exit("es.local() found a server")
+PYTHON
+)
+
 check_wheel() { install_and_run "$PWD"/dist/*.whl; }
 
 check_sdist() {
@@ -52,6 +80,13 @@ check_pip() (
     # Cargo compares modification times, so it would take the clone's build for one of the uncommitted files.
     trap 'git diff --name-only -z HEAD | xargs -0r touch -c' EXIT
     install_and_run "git+file://$PWD"
+)
+
+check_client() (
+    # As in check_pip.
+    trap 'git diff --name-only -z HEAD | xargs -0r touch -c' EXIT
+    install_client_and_run "$PWD"
+    install_client_and_run "git+file://$PWD"
 )
 
 check_cargo() {

@@ -17,7 +17,7 @@ import tempfile
 import time
 from typing import Any, Optional, Sequence
 
-from evershard.binary import find_binary
+from evershard.binary import find_binary, find_server
 from evershard.cluster import Cluster, _unpickle
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
 
@@ -77,7 +77,7 @@ class LocalCluster(Cluster):
         options: dict,
         tls: bool = False,
     ):
-        self._binary = find_binary()
+        self._binary = find_server()
         self._temporary = dir is None
         #: Where the cluster's data live: ``node-<id>/{pid,log,data}`` and ``endpoints``.
         self.dir = pathlib.Path(tempfile.mkdtemp(prefix="evershard-") if dir is None else dir).absolute()
