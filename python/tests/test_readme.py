@@ -1,4 +1,4 @@
-"""Runs the README's example."""
+"""Runs the README's example, and compares its figures with their source."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import re
 from pathlib import Path
 from typing import Any
 
-README = (Path(__file__).resolve().parents[2] / "README.md").read_text(encoding="utf-8")
+ROOT = Path(__file__).resolve().parents[2]
+README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
 def test_the_example_trains_through_a_server_kill(binary: str) -> None:
@@ -14,3 +15,13 @@ def test_the_example_trains_through_a_server_kill(binary: str) -> None:
     names: dict[str, Any] = {}
     exec(example, names)
     assert names["loss"].item() < names["labels"].var().item() / 10
+
+
+def test_each_headline_figure_is_in_the_section_that_it_links_to() -> None:
+    page = (ROOT / "docs/reference/performance.md").read_text(encoding="utf-8")
+    sections = {text.partition("\n")[0].lower().replace(" ", "-"): text for text in page.split("\n## ")}
+    rows = re.findall(r"^(\|.*performance\.md#([\w-]+).*)", README, re.MULTILINE)
+    assert rows
+    numbers = re.compile(r"\d+(?:\.\d+)*").findall
+    for row, anchor in rows:
+        assert set(numbers(row)) <= set(numbers(sections[anchor])), row
