@@ -19,6 +19,7 @@ use super::operations::operator::Action;
 use super::operations::tables::Reading;
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
+use super::operations::unattended::Recovery;
 use crate::fault::Fault;
 
 /// A family of operations that pair coverage counts as one.
@@ -61,7 +62,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 12] = [
+pub(super) const SIMULATED: [&str; 15] = [
     "crash",
     "power-cut",
     "target-fault",
@@ -74,6 +75,9 @@ pub(super) const SIMULATED: [&str; 12] = [
     "take-over",
     "reuse-name",
     "step-clock",
+    "restore-job",
+    "fenced-upload",
+    "cluster-schedule",
 ];
 
 pub(super) const KINDS: &[Kind] = &[
@@ -244,6 +248,9 @@ pub(super) const KINDS: &[Kind] = &[
             seconds: dice.of(&[-1, 1]) * dice.of(&[5, 3600, 400 * 86_400]),
         })
     }),
+    kind("restore-job", |dice| dice.unattended(Recovery::RestoreJob)),
+    kind("fenced-upload", |dice| dice.unattended(Recovery::FencedUpload)),
+    kind("cluster-schedule", |dice| dice.unattended(Recovery::ClusterSchedule)),
 ];
 
 /// Draws the arguments of operations.
@@ -311,6 +318,10 @@ impl Dice<'_> {
         let (rank, after_ms) = (self.pick(), self.random.random_range(0..12));
         let replace_after_ms = self.of(&[None, Some(0), Some(1000)]);
         Operation::Train { job: self.job(), plan: Plan::Death { point, rank, after_ms, replace_after_ms } }
+    }
+
+    fn unattended(&mut self, recovery: Recovery) -> Operation {
+        Operation::Unattended { recovery, expires: self.random.random() }
     }
 
     fn fault(&mut self, faults: &[Fault]) -> Operation {

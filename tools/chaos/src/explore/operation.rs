@@ -17,6 +17,7 @@ use super::operations::placement::{self, Pick};
 use super::operations::tables::{self, Reading};
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
+use super::operations::unattended::{self, Recovery};
 use super::operations::{
     aged, ageing, any_reads, audit, crashes, follow, losses, race, recovery, reshape, rules, seeks, target,
     tenants,
@@ -189,6 +190,10 @@ pub(super) enum Operation {
         server: Option<u32>,
     },
     Operator(Action),
+    Unattended {
+        recovery: Recovery,
+        expires: bool,
+    },
     AwaitHealth,
     /// Writes the verdict of `evershardctl health` to the log of events.
     LogHealth,
@@ -209,6 +214,7 @@ impl Operation {
                 | Self::TargetFault { .. }
                 | Self::Train { plan: Plan::Death { .. }, .. }
                 | Self::Operator(_)
+                | Self::Unattended { .. }
                 | Self::Move { .. }
                 | Self::Drain { .. }
                 | Self::SetReplicas { .. }
@@ -321,6 +327,9 @@ impl Operation {
             }
             Self::PowerCut { server } => crashes::cut_power(turn, server, Box::pin(WRITE.run(turn))).await,
             Self::Operator(action) => Box::pin(action.perform(turn)).await,
+            Self::Unattended { recovery, expires } => {
+                Box::pin(unattended::run(turn, recovery, expires)).await
+            }
             Self::LogHealth => {
                 turn.world.log(turn.world.ctl(&["health"]).await?.stdout);
                 Ok(true)

@@ -107,6 +107,8 @@ pub(super) struct World {
     pub(super) era: Cell<u64>,
     /// When the cluster was first replaced with an empty one.
     pub(super) redeployed: Cell<Option<Time>>,
+    /// How many operations need the whole cluster's schedule. `None` until it is first set.
+    pub(super) schedule_users: Cell<Option<u32>>,
     /// A full restore holds it exclusively. Whatever adds, removes or saves tables and jobs shares it; reads and writes do not.
     pub(super) catalog: RwLock<()>,
     /// Cancelled when the majority is lost, which ends the clients. Replaced when the recovery is over.
@@ -171,6 +173,7 @@ impl World {
             watch: RefCell::default(),
             era: Cell::default(),
             redeployed: Cell::default(),
+            schedule_users: Cell::default(),
             catalog: RwLock::default(),
             majority: RefCell::default(),
             connections: Cell::default(),

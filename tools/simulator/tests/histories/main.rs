@@ -9,3 +9,4 @@ mod partial_failures;
 mod seeds;
 mod support;
 mod transcripts;
+mod unattended;

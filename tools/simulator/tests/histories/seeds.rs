@@ -6,9 +6,13 @@ use evershard_formats::golden::package;
 
 use crate::support::Run;
 
+/// Another kind changes the history of every seed. These have a fixed history instead.
+const WITHOUT: &str = "--without=restore-job,fenced-upload,cluster-schedule";
+
 #[test]
 fn generated_histories_match_the_model() {
-    let report = Run::new(&["--seed=1", "--histories=10", "--no-bias", "--parallel=1"]).expect_valid();
+    let report =
+        Run::new(&["--seed=1", "--histories=10", "--no-bias", WITHOUT, "--parallel=1"]).expect_valid();
     assert_eq!(report["histories"], 10);
     assert!(report["operations"].as_object().unwrap().len() > 30, "{}", report["operations"]);
 }
@@ -16,7 +20,8 @@ fn generated_histories_match_the_model() {
 #[test]
 fn a_seed_gives_one_execution() {
     let digests = |parallel| {
-        Run::new(&["--seed=100", "--histories=4", "--no-bias", parallel]).expect_valid()["digests"].take()
+        Run::new(&["--seed=100", "--histories=4", "--no-bias", WITHOUT, parallel]).expect_valid()["digests"]
+            .take()
     };
     let first = digests("--parallel=1");
     assert_eq!(first, digests("--parallel=2"));

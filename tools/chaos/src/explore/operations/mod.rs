@@ -24,3 +24,4 @@ pub(super) mod seeks;
 pub(super) mod tables;
 pub(super) mod target;
 pub(super) mod tenants;
+pub(super) mod unattended;

@@ -15,7 +15,7 @@ use super::faults::{Faulty, hold};
 use super::losses::await_whole;
 use super::placement::current;
 use super::tables::{self, Reading};
-use super::{audit, tenants};
+use super::{audit, tenants, unattended};
 use crate::cluster::Look;
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::{Family, Rows, Time};
@@ -146,6 +146,7 @@ pub(super) async fn start_over(turn: &Turn<'_>, synced: Time) -> Outcome {
     // A restore of the cluster that is still in progress makes this wait.
     client.create_table(definition::sparse("recovered", 1, None)).await?;
     client.drop_table("recovered").await?;
+    unattended::reset_schedule(turn).await?;
     // A quota that was reached keeps the cluster from reporting healthy.
     for namespace in turn.until(async || world.cluster.namespaces().await).await {
         tenants::limits::set_quota(turn, Quota { namespace, ..Quota::default() }).await;

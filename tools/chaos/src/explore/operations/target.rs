@@ -125,6 +125,9 @@ pub(super) struct Listed {
     pub(super) name: String,
     /// By job.
     pub(super) steps: BTreeMap<String, u64>,
+    /// The jobs whose local state it lacks.
+    #[serde(default)]
+    pub(super) incomplete: Vec<String>,
 }
 
 /// The newest last.

@@ -1,0 +1,42 @@
+//! A fenced worker uploads its last state, and its successor continues from that.
+
+use std::time::Duration;
+
+use evershard::ErrorKind;
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+
+use super::Attempt;
+use super::project::{MODEL, Project};
+use super::trainer::upload;
+
+/// Only the fenced worker has the state of this step.
+const LAST: u64 = 3;
+
+pub(super) async fn run(project: &Project<'_>) -> Attempt {
+    let old = project.strand(project.start(MODEL, LAST - 1).await?).await?;
+    let (world, late, version) = (project.turn.world, old.after_fencing(), project.version().await?);
+    project.turn.begin();
+    project.expect_fenced(&old, "without after_fencing").await?;
+    let client = world.connect_to(&project.namespace).await?;
+    match upload(&client, MODEL, &late, &[LAST]).await {
+        // Another step may have raised the version meanwhile.
+        Ok(()) if project.version().await? >= CLUSTER_VERSION_IDENTITY => {}
+        Err(error) if error.kind() == ErrorKind::Fenced && version < CLUSTER_VERSION_IDENTITY => {
+            world.log(format_args!("    the upload is refused at cluster version {version}: {error}"));
+            return Ok(());
+        }
+        other => {
+            return Err(
+                project.wrong(format_args!("a fenced worker's upload at version {version} gave {other:?}"))
+            );
+        }
+    }
+    match late.watch(0, Duration::ZERO).await {
+        Ok(seen) if seen.clock == LAST && seen.state.as_ref().is_some_and(|state| state.clocks == [LAST]) => {
+        }
+        other => {
+            return Err(project.wrong(format_args!("a fenced worker uploaded {LAST}, but reads {other:?}")));
+        }
+    }
+    project.resume(project.join(MODEL).await?, LAST, &old).await
+}

@@ -1,0 +1,83 @@
+//! What lets a job recover without an operator, after its worker has ended a step and not uploaded its local state.
+//!
+//! Each operation has a namespace of its own, and waits for no other.
+
+mod cluster_schedule;
+mod fenced_upload;
+mod project;
+mod restore_job;
+mod trainer;
+
+use evershard::{Error, ErrorKind};
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use serde::{Deserialize, Serialize};
+
+use super::tenants::limits::drop_all;
+use crate::explore::finding::{Outcome, Stop};
+use crate::explore::turn::Turn;
+pub(super) use cluster_schedule::reset as reset_schedule;
+use project::Project;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Recovery {
+    RestoreJob,
+    FencedUpload,
+    ClusterSchedule,
+}
+
+enum Failure {
+    /// A fault may have cost the caller its lease.
+    Call(Error),
+    Stop(Stop),
+}
+
+type Attempt<T = ()> = Result<T, Failure>;
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Failure::Call(error)
+    }
+}
+
+impl From<Stop> for Failure {
+    fn from(stop: Stop) -> Self {
+        Failure::Stop(stop)
+    }
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Call(error) => error.into(),
+            Failure::Stop(stop) => stop,
+        }
+    }
+}
+
+/// The worker is fenced because its lease `expires`, or else by a successor that has only joined.
+pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> Outcome<bool> {
+    let (world, project) = (turn.world, Project::new(turn, expires).await?);
+    let attempt = match recovery {
+        Recovery::FencedUpload => Box::pin(fenced_upload::run(&project)).await,
+        // The others would raise the version, which the history does at a step of its own.
+        _ if project.version().await? < CLUSTER_VERSION_IDENTITY => {
+            world.log(format_args!("    {recovery:?} needs cluster version {CLUSTER_VERSION_IDENTITY}"));
+            return Ok(false);
+        }
+        Recovery::RestoreJob => Box::pin(restore_job::run(&project)).await,
+        Recovery::ClusterSchedule => Box::pin(cluster_schedule::run(&project)).await,
+    };
+    let is_judged = match attempt {
+        Ok(()) => true,
+        Err(Failure::Call(error))
+            if expires && error.kind() == ErrorKind::Fenced && project.was_disturbed().await =>
+        {
+            world.log(format_args!("    not judged, because a fault ended a lease early: {error}"));
+            false
+        }
+        Err(failure) => return Err(failure.into()),
+    };
+    turn.until(async || drop_all(&project.client).await.map_err(|error| error.to_string())).await;
+    Ok(is_judged)
+}
