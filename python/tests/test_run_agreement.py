@@ -86,6 +86,20 @@ def one_loads_and_trains_on(cluster):
     torch.testing.assert_close(stored(cluster, "loaded"), weights(plain(4)))
 
 
+def each_has_its_own_bias(cluster):
+    for _ in range(2):
+        with pytest.raises(RuntimeError, match=r"such as '1\.weight'"), open_run(cluster, "own") as run:
+            run.module[1].bias.data += run.rank
+            loop(run, own_batches())
+            run.module[1].load_state_dict(run.module[1].state_dict())
+            loop(run, own_batches())
+            for _ in run.epochs(1):
+                if run.rank:
+                    run.module[1].load_state_dict(new_model(1)[1].state_dict())
+            loop(run, own_batches())
+        assert run.step == 5
+
+
 def the_second_loads_rows_alone(cluster):
     loading_ranks.GRACE_SECONDS = 0
     with open_run(cluster, "second") as run:
@@ -144,6 +158,7 @@ def main(endpoints, namespace, home):
     a_layer_is_unfrozen(cluster)
     ddp_is_bypassed(cluster)
     one_loads_and_trains_on(cluster)
+    each_has_its_own_bias(cluster)
     the_second_loads_rows_alone(cluster)
     weights_are_swapped_and_the_first_loads_the_best(cluster)
     the_model_is_sharded(cluster)

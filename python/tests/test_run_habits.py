@@ -54,7 +54,7 @@ def script(run, habits, day, point, checkpoint):
     schedulers += [StepLR(run.optimizer, 1, 0.7) for _ in range((1 + day) * ("schedule" in habits))]
     state.update(best=math.inf, bad=0)
     scores = state["scores"] = []
-    for epoch in run.epochs(3):
+    for epoch in run.epochs(3, data=loader):
         if "patience" in habits and state["bad"]:
             break
         if epoch == 1 and "unfreeze" in habits:
@@ -100,8 +100,6 @@ def script(run, habits, day, point, checkpoint):
 class Plain:
     """The members of `Run` in plain PyTorch. `slots` carries the optimizers' state from day to day."""
 
-    epochs = range
-
     def __init__(self, model, habits, rate, slots):
         self.model, self.module, self.state, self._slots = model, model, {}, slots
         self.optimizer = self.keep(adagrad(first_group(model, habits), rate))
@@ -109,6 +107,9 @@ class Plain:
     def keep(self, optimizer):
         optimizer.state.update({one: self._slots.setdefault(one, own) for one, own in optimizer.state.items()})
         return optimizer
+
+    def epochs(self, count, data):
+        return range(count)
 
     def batches(self, loader):
         for at, batch in enumerate(loader):

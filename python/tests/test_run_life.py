@@ -6,6 +6,7 @@ import functools
 import json
 import random
 import sys
+import threading
 import warnings
 
 import pytest
@@ -13,7 +14,7 @@ import torch
 from test_run import APART, IDS, ROWS, RULE, Crash, sgd, team, weights  # noqa: F401
 from test_stream_faults import one_node
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
@@ -113,9 +114,78 @@ def test_a_loader_with_a_state_and_random_batches_does_not_warn(team):
     assert team.jobs()[0]["workers"][0]["state"] == "done"
 
 
+class Cursor:
+    """Its length is what is left of its pass. With `drops`, a loaded state loses a batch, like a shuffle buffer."""
+
+    def __init__(self, ids, drops=False, handle=None):
+        self.batches, self.at, self.drops, self.handle = ids.split(4), 0, drops, handle
+
+    def __len__(self):
+        return len(self.batches) - self.at
+
+    def __iter__(self):
+        while len(self):
+            self.at += 1
+            yield self.batches[self.at - 1]
+        self.at = 0
+
+    def state_dict(self):
+        return {"at": self.at}
+
+    def load_state_dict(self, state):
+        self.at = state["at"] + (self.drops and state["at"] > 0)
+
+
+def in_order(ids):
+    return type(of_torchdata(ids))(ids, 4)
+
+
+@pytest.mark.parametrize("make, crash_at", [(Cursor, 4), (in_order, 4), (in_order, None)])
+def test_a_loader_with_a_state_is_compared_beyond_its_first_batch(team, make, crash_at, capsys):
+    train(team, make(IDS), 3), train(team, make(IDS), crash_at), train(team, make(IDS), crash_at)
+    assert "cannot compare" not in capsys.readouterr().err
+    for ids, match in ((IDS.clamp(max=4), "checksum of batch [25] was"), (IDS[:20], "batches was 6 and is now 5")):
+        with pytest.warns(es.DataWarning, match=match):
+            train(team, make(ids), crash_at)
+
+
+@pytest.mark.parametrize("options, why", [({"drops": True}, "not determine"), ({"handle": threading.Lock()}, "lock")])
+def test_a_comparison_that_gives_up_says_so(team, options, why, capsys):
+    train(team, Cursor(IDS, **options), 4), train(team, Cursor(IDS, **options), 4)
+    assert why in capsys.readouterr().err.partition("cannot compare the last batch")[2]
+    with pytest.warns(es.DataWarning, match="batches was 6 and is now 5"):
+        train(team, Cursor(IDS[:20], **options))
+
+
 def test_finished_epochs_say_that_their_data_was_not_compared(team, capsys):
     two_epochs(team, [IDS]), two_epochs(team, [IDS // 2])
-    assert "was not compared: for new data, pass a new stage=" in capsys.readouterr().err
+    assert "was not compared, which needs run.epochs(data=loader)" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda ids: list(ids.split(12)),
+        lambda ids: DataLoader(ids, 12, shuffle=True),
+        lambda ids: DataLoader(ids, 12, sampler=DistributedSampler(ids, 1, 0)),
+        of_torchdata,
+    ],
+)
+def test_finished_epochs_compare_the_data_that_they_are_given(team, make, capsys):
+    def day(ids, seed, **options):
+        with open_run(team, model=new_model(seed), **options) as run:
+            data = make(ids)
+            for _ in run.epochs(2, data=data):
+                if isinstance(data, list):
+                    data[0] = data[0].roll(1)
+                loop(run, data)
+        return run.step
+
+    assert day(IDS, 0) == day(IDS, 1) == 4 and "compare" not in capsys.readouterr().err
+    for ids, match in ((IDS.flip(0), "checksum of batch 0 was"), (IDS.repeat(2), "batches was 2 and is now 4")):
+        with pytest.warns(es.DataWarning, match=match):
+            day(ids, 0)
+    assert day(IDS[:12], 0, stage="next") == 6
 
 
 def test_other_settings_warn_until_a_stage_applies_them(team, capsys):
@@ -223,6 +293,17 @@ def test_an_independent_worker_loads_no_rows_without_their_layers(team, workers)
     assert torch.equal(stored(team), trained)
 
 
+def test_a_load_of_rows_that_independent_workers_train_warns(team):
+    rows, options = new_model(1)[0].state_dict(), {**APART, "staleness": None, "workers": 2}
+    with es.connect(team.endpoints, namespace=team.namespace) as own, open_run(own, rank=1, **options) as late:
+        with open_run(team, rank=0, **options) as run:
+            run.model[0].load_state_dict(rows), loop(run)
+            with pytest.warns(es.StateWarning, match="a restart may repeat it.*start_from="):
+                run.model[0].load_state_dict(rows)
+        with pytest.warns(es.StateWarning, match="have begun to train"):
+            late.model[0].load_state_dict(rows)
+
+
 def test_a_crash_undoes_the_load_of_the_only_independent_worker(team):
     with contextlib.suppress(Crash), open_run(team, **APART) as run:
         loop(run)
@@ -316,6 +397,51 @@ def test_a_refused_fresh_start_changes_nothing(binary, tmp_path):
             with pytest.raises((ValueError, TypeError, OSError)):
                 train(admin, fresh=True, **options)
             assert torch.equal(stored(admin), expected), options
+
+
+def test_fresh_tries_the_model_and_its_optimizer_first(team):
+    def with_second(kind=nn.Embedding, **options):
+        return new_model().append(kind(2, 2, **options))
+
+    expected, frozen = weights(train(team).materialize()), with_second()
+    frozen[1].requires_grad_(False)
+    for options, match in (
+        ({"local": functools.partial(torch.optim.Adam, lr=-1)}, "learning rate"),
+        ({"local": list}, "must return an optimizer"),
+        ({"local": None, "model": frozen, "convert": {"exclude": "2"}}, "pass local="),
+        ({"model": with_second(type("Custom", (nn.Embedding,), {}), device="meta")}, "distribution"),
+    ):
+        with pytest.raises((ValueError, TypeError), match=match):
+            open_run(team, fresh=True, **options)
+        assert torch.equal(stored(team), expected), match
+
+    def with_hook(parameters):
+        hooks.append(parameters[-1].register_hook(torch.clone))
+        return sgd(parameters)
+
+    hooks, makers = [], (lambda _: sgd(once), lambda _: sgd([{"params": once}]), with_hook)
+    for make in makers:
+        once = (model := new_model()).parameters()
+        assert torch.equal(weights(train(team, model=model, fresh=True, local=make).materialize()), expected)
+    assert len(hooks) == 1
+
+
+def test_fresh_checks_the_quotas_first(team):
+    def large(*more):
+        return nn.Sequential(nn.Embedding(1024, 256), nn.Linear(256, 1), *more)
+
+    expected = train(team, model=large(), rule=es.Adagrad(lr=0.1)).materialize()(IDS)
+    team.job("other", 1).worker(0).leave()
+    for unit, jobs, options in (
+        ("jobs", 1, {"model": large()}),
+        ("tables", 2, {"model": large(nn.Embedding(2, 2))}),
+        ("bytes", 2, {"model": large(), "rule": es.SparseAdam(lr=0.1)}),
+    ):
+        ctl.run(team, "namespace", "set-quota", team.namespace, f"--jobs={jobs}", "--tables=3", "--bytes=2600000")
+        with pytest.raises(es.TooLarge, match=rf"unchanged.*quota of \d+ {unit}"):
+            open_run(team, fresh=True, **options)
+        assert torch.equal(est.load(team, "run", large())(IDS), expected)
+    assert train(team, [IDS], model=large(), rule=es.Adagrad(lr=0.1), fresh=True).step == 1
 
 
 @pytest.mark.parametrize("options", [{}, {"fresh": True}, APART])

@@ -1,6 +1,7 @@
 """Ranks of a run that would hang exit instead. Each case is a function that runs in a process for each rank."""
 
 import contextlib
+import ctypes
 import os
 import signal
 import socket
@@ -19,7 +20,7 @@ from test_run_agreement import plain
 from test_run_life import loop, open_run, stored
 
 import evershard as es
-from evershard._run import launch, peers, ranks, watchdog
+from evershard._run import backstop, launch, peers, ranks, watchdog
 from evershard._torch.compat import private
 
 # ruff: noqa: F811
@@ -133,6 +134,28 @@ def the_loader_hangs(new_run, home):
 def test_step_timeout_prints_the_stack_and_saves_the_state(start, team):
     (done,) = start(the_loader_hangs, "0", "1")
     assert done.returncode == 1 and "step_timeout=" in done.stderr and "stuck_in_the_loader" in done.stderr, done.stderr
+    torch.testing.assert_close(stored(team), weights(plain(4)))
+
+
+def native_code_holds_the_gil(new_run, home):
+    def shorten():
+        # Only the backstop gets the short limit.
+        watchdog.BACKSTOP_SECONDS = 0.5 - 60
+
+    def stuck_with_the_gil():
+        yield ctypes.PyDLL(None).sleep(60)
+
+    with new_run(step_timeout=60) as run:
+        loop(run)
+        assert not backstop._limits, "code between loops is not timed"
+        shorten(), loop(run, stuck_with_the_gil())
+
+
+def test_step_timeout_ends_a_hang_that_holds_the_gil(start, team, tmp_path):
+    (done,) = start(native_code_holds_the_gil, "0", "1")
+    assert done.returncode == 1 and "Timeout" in done.stderr and "stuck_with_the_gil" in done.stderr, done.stderr
+    with open_run(team, directory=tmp_path / "0") as run:
+        loop(run), loop(run)
     torch.testing.assert_close(stored(team), weights(plain(4)))
 
 

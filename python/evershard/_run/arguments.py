@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import numbers
 import operator
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import nn
@@ -58,12 +58,12 @@ def check_fresh(ddp: Mapping[str, Any] | None, directory: Any) -> None:
     Copies("", directory)
 
 
-def require_trained(model: nn.Module, is_independent: bool, is_converted: bool) -> None:
-    """For a run without `local` and `dense`. Embeddings count only once `convert` has had its turn."""
+def require_trained(model: nn.Module, is_independent: bool, is_converted: bool, moving: Sequence[Any] = ()) -> None:
+    """For a run without `local` and `dense`. Embeddings count only once `convert` has chosen those to move."""
     movable = () if is_converted else (nn.Embedding, nn.EmbeddingBag)
     others = (module for module in model.modules() if not isinstance(module, movable))
     parameters = (one for module in others for one in module.parameters(recurse=False))
-    if any(one.requires_grad and not isinstance(one, Remote) for one in parameters):
+    if any(one.requires_grad and not isinstance(one, Remote) and id(one) not in map(id, moving) for one in parameters):
         remedy = "dense= to share them through the cluster" if is_independent else "local= to train them"
         raise ValueError(f"the model has parameters that stay local: pass {remedy}, or freeze them")
 

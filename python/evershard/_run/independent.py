@@ -1,7 +1,8 @@
-"""Refuses a ``load_state_dict()`` that would separate the rows and layers of independent workers."""
+"""Refuses or reports a ``load_state_dict()`` that would separate the rows and layers of independent workers."""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,6 +11,18 @@ from torch import nn
 
 from evershard._run import layers
 from evershard._torch.layers import Rows, layers_of
+from evershard.errors import StateWarning
+
+
+def warn_of_shared_rows(name: str, table: str) -> None:
+    """For plain rows alone, which release 0.4.0 also wrote."""
+    warnings.warn(
+        f"load_state_dict() overwrites table {table!r}, which several independent workers of run {name!r} have begun "
+        "to train. The layers stay as they are, a crash does not undo it, and a restart may repeat it: pass the "
+        "weights to a new run as start_from=, evaluate them in run.materialize(), or use table.assign() to accept that",
+        StateWarning,
+        stacklevel=1,
+    )
 
 
 def check_load(name: str, module: nn.Module, state: Mapping[str, Any], is_shared: bool) -> None:

@@ -17,15 +17,18 @@ from torch.utils.data import DataLoader, IterableDataset
 from evershard._resume.snapshot import pack, unpack
 from evershard._run.checksums import checksum
 from evershard._run.generators import KINDS, Generators, set_state, state_of
-from evershard._run.spares import spare_of
+from evershard._run.spares import reread, spare_of
 from evershard._torch.compat import local_state
 from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning
 
 #: How many generators and loaders are remembered from one loop to a later one.
 _REMEMBERED_MAX = 8
-#: Each commit copies the state with which a loader began its loop, unless it is larger.
-_FIRST_STATE_BYTES_MAX = 1 << 20
+#: Each commit copies a loader's states before its first and its last batch, unless they are larger.
+_STATE_BYTES_MAX = 1 << 20
+_INDEXED = (list, tuple, range, np.ndarray, torch.Tensor)
+_NO_STATE = "the loader's state before it is unknown or above 1 MiB"
+_RANDOM = "it differs between any two reads"
 
 
 def is_stateful(loader: Any) -> bool:
@@ -45,6 +48,14 @@ def note_batch(start: dict[str, Any], index: int, batch: Any) -> None:
     start["last" if index else "first"] = (index, checksum(batch, reads_device=not index))
 
 
+def packed(state: Any) -> bytes | None:
+    """A copy of a loader's state, if it is small enough to keep for a comparison."""
+    with contextlib.suppress(Exception):
+        data = pack(state)
+        return data if len(data) <= _STATE_BYTES_MAX else None
+    return None
+
+
 def set_epoch(loader: Any, epoch: int) -> None:
     for part in _parts(loader):
         if hasattr(part, "set_epoch"):
@@ -54,8 +65,16 @@ def set_epoch(loader: Any, epoch: int) -> None:
 class Loaders:
     """What the loaders of one run carry from loop to loop. `memory` is part of the run's state."""
 
-    def __init__(self, generators: Generators, memory: dict[str, Any], ranks: int, name: str, beat: Callable[[], None]):
-        self._beat = beat
+    def __init__(
+        self,
+        generators: Generators,
+        memory: dict[str, Any],
+        ranks: int,
+        name: str,
+        beat: Callable[[], None],
+        say: Callable[[str], None],
+    ):
+        self._beat, self._say = beat, say
         self._generators, self._ranks, self._name, self._memory = generators, ranks, name, memory
         #: By a checksum of the state in which a loader's generator was first seen: its state after the last loop. None
         #: if the program sets that first state again.
@@ -87,16 +106,7 @@ class Loaders:
         self.skip(loader, place)
         earlier, self._memory["ranks"] = self._memory.get("ranks", self._ranks), self._ranks
         self._report([("the number of ranks", earlier, self._ranks)])
-        own = self._adopt(loader)
-        start = {
-            "generators": self._generators.get(),
-            "own": [state_of(one) for one in own],
-            "has_workers": any(one is loader for one in self._started.values()),
-            "ranks": self._ranks,
-            "length": _length(loader),
-            "batch_size": _batch_size(loader),
-            "state": _first_state(loader),
-        }
+        start = self._describe(loader, self._adopt(loader))
         self._note_start(loader, place)
         return iter(loader), start
 
@@ -138,62 +148,133 @@ class Loaders:
                 stacklevel=1,
             )
         else:
+            if len(sums) < sum(mark[0] < count for mark in _marks(start)):
+                self._give_up("the last batch" if sums else "the batches", "the loader draws random numbers")
             self._report(facts + sums)
         return iterator, count
 
-    def compare_finished(self, loader: Any, start: dict[str, Any] | None) -> None:
-        """Compares as much of a finished loop's data as can be read without an effect. This changes the generators."""
-        if start is None or start["ranks"] != self._ranks:
-            return
-        facts, marks = _sizes(loader, start), [one for one in map(start.get, ("first", "last")) if one]
-        if type(loader) in (list, tuple, range, np.ndarray, torch.Tensor):
-            facts += [_compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
-        elif is_stateful(loader):
-            facts += self._compare_stateful(loader, start)
-        elif marks and _is_repeatable(loader) and not start["has_workers"]:
-            own, spare = self._own(loader), copy.copy(loader)
-            states = [state_of(one) for one in own]
-            vars(spare)["persistent_workers"] = False
-            self._rewind(start, own)
-            facts += self._replay(spare, start, 1)[2]
-            for generator, state in zip(own, states):
-                set_state(generator, state)
-        self._report(facts)
+    def position(self, start: dict[str, Any], state: Any) -> bytes | None:
+        """A copy of the state that `resume` will load. It is empty if there is none."""
+        return packed(state) if state is not None and start["ranks"] == self._ranks else b""
 
-    def _compare_stateful(self, loader: Any, start: dict[str, Any]) -> list[tuple]:
+    def sample(self, loader: Any) -> dict[str, Any]:
+        """What `compare_finished` needs of data that no loop has begun."""
+        start = {**self._describe(loader, self._own(loader)), "has_workers": False}
+        if type(loader) in _INDEXED:
+            for index in {0, len(loader) - 1} if len(loader) else ():
+                note_batch(start, index, loader[index])
+        elif is_stateful(loader) or _is_repeatable(loader):
+            with self._reading(loader, "the batches") as shared:
+                spare = spare_of(loader, shared) if is_stateful(loader) else _without_workers(loader)
+                for batch in itertools.islice(spare, 1):
+                    note_batch(start, 0, batch)
+                # This records the seeds that the loader has used.
+                self._generators.get()
+        return start
+
+    def compare_finished(self, loader: Any, start: dict[str, Any] | None, may_grow: bool = True) -> bool:
+        """Compares as much of a finished loop's data as can be read without an effect. Returns if it is outdated."""
+        if start is None:
+            return False
+        if start["ranks"] != self._ranks:
+            self._give_up("the batches", f"the number of ranks was {start['ranks']} and is now {self._ranks}")
+            return True
+        facts, marks = _sizes(loader, start, may_grow), _marks(start)
+        if marks and type(loader) in _INDEXED:
+            facts += [_compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
+        elif marks and is_stateful(loader):
+            facts += self._compare_stateful(loader, start, may_grow)
+        elif marks and _is_repeatable(loader) and not start["has_workers"]:
+            with self._reading(loader, "the first batch"):
+                fact = self._read_first(_without_workers(loader), start, self._own(loader))
+                if fact is not None and fact[1] != fact[2]:
+                    if fact != self._read_first(_without_workers(loader), start, self._own(loader)):
+                        raise ValueError(_RANDOM)
+                    facts.append(fact)
+        elif start["length"] != 0:
+            self._give_up("the batches", "reading them might change the loader" if marks else "none was recorded")
+        return self._report(facts)
+
+    def _describe(self, loader: Any, own: list[Any]) -> dict[str, Any]:
+        length = _length(loader)
+        return {
+            "generators": self._generators.get(),
+            "own": [state_of(one) for one in own],
+            "has_workers": any(one is loader for one in self._started.values()),
+            "ranks": self._ranks,
+            "length": length,
+            "batch_size": _batch_size(loader),
+            "state": _first_state(loader),
+            # A restart updates the other length.
+            "state_length": length,
+        }
+
+    @contextlib.contextmanager
+    def _reading(self, loader: Any, what: str) -> Iterator[list[Any]]:
+        """Yields the generators, and resets them afterwards. A read for a comparison must not fail the script."""
+        shared = [*self._generators.all, *self._own(loader)]
+        states = [state_of(one) for one in shared]
+        try:
+            yield shared
+        except Exception as error:
+            self._give_up(what, str(error) or repr(error))
+        finally:
+            for generator, state in zip(shared, states):
+                set_state(generator, state)
+
+    def _give_up(self, what: str, reason: str) -> None:
+        """This is no warning, because the script and its data may be unchanged."""
+        self._say(f"cannot compare {what} of its data between starts ({reason}): for new data, pass a new stage=")
+
+    def _compare_stateful(self, loader: Any, start: dict[str, Any], may_grow: bool = True) -> list[tuple]:
+        facts: list[tuple] = []
+        if not isinstance(loader, DataLoader) and (old := start.get("state_length")):
+            with self._reading(loader, "the length") as shared:
+                new = _length(loader)
+                # The length may depend on the state.
+                if new != old and (start["state"] is None or _first_state(loader) != start["state"]):
+                    new = _length(_at_start(loader, start, shared))
+                if new is not None and (new < old or not may_grow):
+                    facts.append(("the number of batches", old, new))
+        if start.get("first"):
+            with self._reading(loader, "the first batch") as shared:
+                facts += self._compare_first(loader, start, shared)
+        else:
+            self._give_up("the first batch", "it was not recorded")
+        if (last := start.get("last")) and all(old == new for _, old, new in facts):
+            with self._reading(loader, "the last batch") as shared:
+                if start.get("before_last") is None:
+                    raise ValueError(_NO_STATE)
+                facts.append(_fact(last, reread(loader, shared, start["before_last"], last, self._beat)))
+        return facts
+
+    def _compare_first(self, loader: Any, start: dict[str, Any], shared: list[Any]) -> list[tuple]:
         """Reads the loop's first batch from copies of the loader.
 
         Loaders differ in what a state from between two passes means, so it is enough that one meaning gives the batch.
         """
-        if not start.get("first") or start.get("state") is None:
-            return []
-        own = self._own(loader)
-        shared = [*self._generators.all, *own]
 
         def passes(loads: bool) -> Iterator[tuple | None]:
-            spare = spare_of(loader, shared)
-            for part, state in zip(_with_state(spare), unpack(start["state"]) if loads else ()):
-                part.load_state_dict(state)
+            spare = _at_start(loader, start, shared) if loads else spare_of(loader, shared)
             if start["has_workers"]:
                 iter(spare)
             for _ in range(1 + loads):
-                self._rewind(start, own)
-                yield next(iter(self._replay(spare, start, 1)[2]), None)
+                yield self._read_first(spare, start, self._own(loader))
 
-        states, found = [state_of(one) for one in shared], []
-        try:
-            for fact in itertools.chain(passes(True), passes(False)):
-                if fact is not None and fact[1] == fact[2]:
-                    return []
-                found.append(fact)
-            is_repeatable = list(passes(True)) == found[:2] and (not start["has_workers"] or found[0] == found[1])
-            return [one for one in found[:2] if one][:1] if is_repeatable else []
-        except Exception:
-            # The script has not asked for these reads, so they must not fail it.
-            return []
-        finally:
-            for generator, state in zip(shared, states):
-                set_state(generator, state)
+        found = []
+        for fact in itertools.chain(passes(True), passes(False)):
+            if fact is not None and fact[1] == fact[2]:
+                return []
+            found.append(fact)
+        if list(passes(True)) != found[:2] or (start["has_workers"] and found[0] != found[1]):
+            raise ValueError(_RANDOM)
+        if not any(found[:2]):
+            raise ValueError("a copy of the loader yields nothing")
+        return [one for one in found[:2] if one][:1]
+
+    def _read_first(self, spare: Any, start: dict[str, Any], own: list[Any]) -> tuple | None:
+        self._rewind(start, own)
+        return next(iter(self._replay(spare, start, 1)[2]), None)
 
     def _rewind(self, start: dict[str, Any], own: list[Any]) -> None:
         self._generators.set(start["generators"])
@@ -202,7 +283,7 @@ class Loaders:
 
     def _replay(self, loader: Any, start: dict[str, Any], count: int) -> tuple[Iterator[Any], int, list[tuple]]:
         """An iterator after `count` batches, how many it had, and their comparison with those that were trained."""
-        marks = {one[0]: one for one in map(start.get, ("first", "last")) if one}
+        marks = {one[0]: one for one in _marks(start)}
         iterator, found, sums, drawn = iter(loader), 0, [], None
         for found, batch in enumerate(itertools.islice(iterator, count), 1):
             self._beat()
@@ -212,7 +293,7 @@ class Loaders:
                 sums.append(_compared(marks[found - 1], batch))
         return iterator, found, sums
 
-    def _report(self, facts: Sequence[tuple]) -> None:
+    def _report(self, facts: Sequence[tuple]) -> bool:
         if changes := [f"{what} was {old} and is now {new}" for what, old, new in facts if old != new]:
             warnings.warn(
                 f"the data of run {self._name!r} differs from that of its last start ({'; '.join(changes)}), and it "
@@ -220,6 +301,7 @@ class Loaders:
                 DataWarning,
                 stacklevel=1,
             )
+        return bool(changes)
 
     def _own(self, loader: Any) -> list[Any]:
         return [one for one in _generators_of(loader) if not self._generators.has(one)]
@@ -261,7 +343,9 @@ class Loaders:
         The first loop over a DataLoader differs from later ones: it seeds persistent workers, or uses a loaded state.
         """
         states = [(one, state_of(one)) for one in (*self._generators.all, *_generators_of(loader))]
-        iter(loader)
+        # This is how torchdata refuses the state of longer data, which the comparison is about to report.
+        with contextlib.suppress(StopIteration):
+            iter(loader)
         for generator, state in states:
             set_state(generator, state)
         self._note_start(loader, place)
@@ -276,21 +360,45 @@ def _first_state(loader: Any) -> bytes | None:
     if is_stateful(loader) and not local_state.has_prepared_pass(loader):
         # Some loaders have no state before their first batch.
         with contextlib.suppress(Exception):
-            packed = pack([part.state_dict() for part in _with_state(loader)])
-            return packed if len(packed) <= _FIRST_STATE_BYTES_MAX else None
+            return packed([part.state_dict() for part in _with_state(loader)])
     return None
 
 
+def _at_start(loader: Any, start: dict[str, Any], shared: list[Any]) -> Any:
+    """A copy with the state in which the loop began."""
+    if start.get("state") is None:
+        raise ValueError(_NO_STATE)
+    spare = spare_of(loader, shared)
+    for part, state in zip(_with_state(spare), unpack(start["state"])):
+        part.load_state_dict(state)
+    return spare
+
+
+def _without_workers(loader: Any) -> Any:
+    """A shallow copy that leaves the persistent workers alone."""
+    spare = copy.copy(loader)
+    vars(spare)["persistent_workers"] = False
+    return spare
+
+
+def _marks(start: dict[str, Any]) -> list[Any]:
+    return [one for one in map(start.get, ("first", "last")) if one]
+
+
 def _compared(mark: tuple[int, int], batch: Any) -> tuple[str, str, str]:
-    return f"the checksum of batch {mark[0]}", f"{mark[1]:08x}", f"{checksum(batch, reads_device=not mark[0]):08x}"
+    return _fact(mark, checksum(batch, reads_device=not mark[0]))
 
 
-def _sizes(loader: Any, start: dict[str, Any]) -> list[tuple]:
-    """Appended batches are no difference. The length of another loader with a state may depend on that state."""
+def _fact(mark: tuple[int, int], found: int) -> tuple[str, str, str]:
+    return f"the checksum of batch {mark[0]}", f"{mark[1]:08x}", f"{found:08x}"
+
+
+def _sizes(loader: Any, start: dict[str, Any], may_grow: bool = True) -> list[tuple]:
+    """Leaves out the length of a loader with a state, other than a DataLoader, which may depend on that state."""
     size, length = _batch_size(loader), _length(loader)
     facts: list[tuple] = [("the batch size", start.get("batch_size", size), size)]
     is_fixed = isinstance(loader, DataLoader) or not is_stateful(loader)
-    if is_fixed and length is not None and length < (start["length"] or 0):
+    if is_fixed and length is not None and start["length"] is not None and (length < start["length"] or not may_grow):
         facts.append(("the number of batches", start["length"], length))
     return facts
 

@@ -12,6 +12,7 @@ from evershard._data.leased_batches import LeasedBatches
 from evershard._run import loaders
 from evershard._run.marks import Marks
 from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
+from evershard._run.watchdog import Watchdog
 from evershard._torch.data import PartitionDataset, partitions_of
 from evershard.job import Worker
 from evershard.partitions import Partitions
@@ -21,14 +22,18 @@ from evershard.streams import Stream
 class Loop:
     """Starts or continues the loop at `place`."""
 
-    def __init__(self, progress: Progress, memory: loaders.Loaders, marks: Marks, data: Any, place: Place):
+    def __init__(
+        self, progress: Progress, memory: loaders.Loaders, marks: Marks, watchdog: Watchdog, data: Any, place: Place
+    ):
         self.progress, self.place, self.is_open = progress, place, True
-        self._loaders, self._marks, self._data = memory, marks, data
-        self._is_leased = _leased_data(data) is not None
+        self._loaders, self._marks, self._watchdog, self._data = memory, marks, watchdog, data
+        self._is_leased = leased_data(data) is not None
         self._has_batch = self._is_reading = False
         self._source: Any = None
         self._batches: Any = None
         self._steps_before = -1
+        #: The state of the loader before its next batch. None once that has been too large to keep.
+        self._position: bytes | None = b""
 
     @property
     def has_trained(self) -> bool:
@@ -45,6 +50,7 @@ class Loop:
 
     def start(self, worker: Worker, epoch: int | None, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
         progress, at, data = self.progress, self.progress.at, self._data
+        self._watchdog.note_loop(is_open=True)
         is_resumed = progress.target == self.place and at["moment"] == INSIDE
         if not is_resumed or self._is_leased:
             progress.arrive()
@@ -57,6 +63,7 @@ class Loop:
             if epoch is not None:
                 loaders.set_epoch(data, epoch)
             if is_resumed:
+                self._position = self._loaders.position(at["start"], at["loader"])
                 saved = (at["start"], at["batches"], at["loader"])
                 self._source, at["batches"] = self._loaders.resume(data, self.place, *saved)
                 progress.arrive()
@@ -79,8 +86,10 @@ class Loop:
         self._is_reading = True
         batch = next(self._batches)
         self._has_batch, self._is_reading = True, False
-        if not self._is_leased and not (self.progress.at["batches"] and loaders.is_stateful(self._data)):
-            loaders.note_batch(self.progress.at["start"], self.progress.at["batches"], batch)
+        if not self._is_leased:
+            at = self.progress.at
+            loaders.note_batch(at["start"], at["batches"], batch)
+            at["start"]["before_last"] = self._position or None
         return batch
 
     def close(self, is_exhausted: bool) -> None:
@@ -100,6 +109,7 @@ class Loop:
     def stop(self) -> None:
         """Stops reading."""
         source, self._source, self.is_open = self._source, None, False
+        self._watchdog.note_loop(is_open=False)
         self.stop_pipeline()
         if isinstance(source, LeasedBatches):
             source.close()
@@ -114,6 +124,7 @@ class Loop:
         at["batches"] += 1
         if not self._is_leased and loaders.is_stateful(self._data):
             at["loader"] = copy.copy(self._data.state_dict())
+            self._position = None if self._position is None else loaders.packed(at["loader"])
 
 
 class Batches:
@@ -134,13 +145,13 @@ class Batches:
         return len(self._data)
 
 
-def _leased_data(data: Any) -> Any:
+def leased_data(data: Any) -> Any:
     source = data.dataset if isinstance(data, DataLoader) else data
     return source if isinstance(source, (Partitions, PartitionDataset, Stream)) else None
 
 
 def _lease(data: Any, worker: Worker, epoch: int) -> Iterator[Any]:
-    source = _leased_data(data)
+    source = leased_data(data)
     if isinstance(source, Stream):
         return source.batches(worker)
     if partitions_of(source)._lookahead:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import secrets
 import sys
 import warnings
 from collections.abc import Iterator, Mapping
@@ -16,11 +15,12 @@ from torch import nn
 
 from evershard._resume.table import Note
 from evershard._run import launch, saved
+from evershard._run.fresh import LocalOptimizer, discard
 from evershard._run.membership import Membership
 from evershard._run.warm import WarmStart
 from evershard._torch.model import CONVERT_AGAIN, before_replacing, convert
 from evershard._torch.ranks import on_first_rank
-from evershard.errors import AccessDenied, Conflict, EvershardError, StateWarning, Unavailable, UnknownTable
+from evershard.errors import Conflict, EvershardError, StateWarning, Unavailable
 from evershard.initialize_once import initialize_once
 from evershard.job import step_of
 
@@ -53,14 +53,22 @@ def starts_afresh(job: Membership, device: torch.device) -> bool:
     return not launch.on_any_rank(job.is_own_restart(), device)
 
 
-def open_tables(job: Membership, model: nn.Module, rule: Any, fresh: bool, options: Mapping[str, Any]) -> None:
+def open_tables(
+    job: Membership,
+    model: nn.Module,
+    rule: Any,
+    fresh: bool,
+    options: Mapping[str, Any],
+    local: LocalOptimizer,
+    is_warm: bool,
+) -> None:
     """Converts the model. With `fresh`, it removes the job just before the tables."""
     if not fresh and job.has_trained and not _tables_of(job):
         raise Conflict(
             f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
             "start again with fresh=True"
         )
-    token = before_replacing.set(functools.partial(_discard_job, job, rule, options))
+    token = before_replacing.set(functools.partial(discard, job, local, rule, options, is_warm))
     try:
         convert(model, job.cluster, rule, name=job.name, if_exists="replace" if fresh else "resume", **options)
     except Conflict as error:
@@ -70,24 +78,6 @@ def open_tables(job: Membership, model: nn.Module, rule: Any, fresh: bool, optio
         before_replacing.reset(token)
     if fresh:
         job.found.clear()
-
-
-def _discard_job(job: Membership, rule: Any, options: Mapping[str, Any], tables: list[str]) -> None:
-    """Precedes the drop of `tables`. It first asks the servers what they would refuse afterwards."""
-    if tables:
-        try:
-            # They check the role before the name.
-            with contextlib.suppress(UnknownTable):
-                job.cluster.drop_table(f"absent-{secrets.token_hex(16)}")
-        except AccessDenied as error:
-            remedy = "use another name, or a token that may drop tables"
-            raise AccessDenied(f"fresh=True has left run {job.name!r} unchanged: {remedy} ({error})") from None
-        rules = {key: options[key] for key in ("admission", "eviction") if key in options}
-        with job.cluster._another() as other, contextlib.suppress(Conflict):
-            other.create_table(tables[0], 1, rule, options.get("initializer"), **rules)
-    if job.found:
-        job.check_definition()
-        job.cluster.remove_job(job.name)
 
 
 def start_warm(job: Membership, warm: WarmStart, is_distributed: bool, device: torch.device) -> None:

@@ -67,6 +67,9 @@ class Progress:
             "schedulers": [],
             # The start of the workers that has made the last commit.
             "committer": "",
+            # See epoch_data.py and divergence.py.
+            "samples": {},
+            "own_layers": [],
         }
         self.after_step: list[Callable[[], Any]] = []
         #: These are told whether the optimizer has stepped.

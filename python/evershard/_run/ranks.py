@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume.objects import Objects
 from evershard._resume.team import Team
+from evershard._run.divergence import Divergence
 from evershard._torch.compat import local_state, private
 from evershard._torch.grad import Remote, local_layers
 from evershard._torch.layers import local_only
@@ -52,6 +53,8 @@ class Agreement(local_layers.Listener):
         self._is_in_loop = self._has_stepped = self._has_warned = self._owes_sync = self.is_meeting = False
         #: Whether the layers may have come to differ since they were compared, and whether each step may cause that.
         self._has_doubt = self._lacks_mean = False
+        #: Whether any rank had such a doubt at this commit.
+        self._was_doubted = False
         self._evaluations: list[str] = []
         self._checks_bypass = self._ddp is not None
         local_layers.listeners.add(self)
@@ -65,9 +68,13 @@ class Agreement(local_layers.Listener):
     def has_open_pass(self) -> bool:
         return self._passes > self._committed_passes
 
-    def start(self, token: str, objects: Objects) -> None:
+    def start(self, token: str, objects: Objects, own_layers: list[str], is_resumed: bool) -> None:
         """`token` identifies this start of the ranks."""
         self._objects, objects.on_doubt = objects, self._compare
+        self._divergence = Divergence(self._ddp, self._team, own_layers)
+        # Release 0.4.0, a new stage and the first commit with a difference have no record of it.
+        if is_resumed and not own_layers and self._ddp is not None:
+            self._divergence.accept()
         # This backend has no store.
         if dist.get_backend() != "mpi":
             self._store = dist.PrefixStore(f"evershard/{token}", private.default_store())
@@ -147,6 +154,11 @@ class Agreement(local_layers.Listener):
         self._has_stepped, self._objects.has_doubt = has_stepped, self._has_doubt and self._ddp is not None
         self.pass_boundary()
 
+    def after_commit(self) -> None:
+        was_doubted, self._was_doubted = self._was_doubted, False
+        if not (was_doubted or self._objects.trusts_ddp or self._ddp is None):
+            self._divergence.accept()
+
     def pass_boundary(self) -> None:
         self._boundaries += 1
         if self._store is not None and not self._rank:
@@ -162,19 +174,24 @@ class Agreement(local_layers.Listener):
 
     def _compare(self) -> bool:
         """Refuses the commit of a step. Until the next step, one rank may have other weights, as for validation."""
+        self._was_doubted = True
         if not self._has_stepped:
             return True
         self._has_doubt = False
-        if self._has_warned or local_state.uses_local_sgd(self._ddp):
+        if local_state.uses_local_sgd(self._ddp):
             return False
         if ranks := self._objects.differing_ranks(self._team):
             who = f"the ranks {ranks} of run {self._name!r}"
             remedy = "train through run.model, load states on all ranks, and freeze layers only after Run wraps them"
-            if self._objects.trusts_ddp:
-                raise RuntimeError(f"{who} have different layers than rank 0, so this step is not committed: {remedy}")
-            # They differed already without any of these causes, so the script may intend it.
-            self._has_warned = True
-            warnings.warn(f"{who} have different layers than rank 0: {remedy}", LoopWarning, stacklevel=1)
+            if names := self._divergence.find():
+                raise RuntimeError(
+                    f"{who} have different layers than rank 0, such as {names[0]!r}, so this step is not committed: "
+                    f"{remedy}"
+                )
+            # All differed already without any of these causes, so the script may intend it.
+            if not (self._has_warned or self._divergence.shared()):
+                self._has_warned = True
+                warnings.warn(f"{who} have different layers than rank 0: {remedy}", LoopWarning, stacklevel=1)
         return False
 
     def _mean(self, gradient: torch.Tensor) -> torch.Tensor:

@@ -22,7 +22,9 @@ from evershard._resume.objects import Objects
 from evershard._resume.table import Note
 from evershard._resume.team import Team
 from evershard._run import arguments, description, generators, launch, layers, opening, restoring, settings, stages
+from evershard._run.epoch_data import EpochData
 from evershard._run.extras import Extras, can_keep
+from evershard._run.fresh import LocalOptimizer
 from evershard._run.loaders import Loaders, has_grown, is_stateful, set_epoch
 from evershard._run.loop import Batches, Loop
 from evershard._run.marks import Marks
@@ -52,7 +54,7 @@ class Run:
     """Trains a model in a job, and continues after a restart::
 
         with est.Run(cluster, "ranking", Model(), es.Adagrad(lr=0.05), local=torch.optim.Adam) as run:
-            for epoch in run.epochs(10):
+            for epoch in run.epochs(10, data=loader):
                 for user, item, label in run.batches(loader):
                     loss(run.model(user, item), label).backward()
                     run.optimizer.step()
@@ -146,6 +148,7 @@ class Run:
         lacks_group = bool(distributed) and launch.lacks_group()
         self._owns_group = lacks_group and opening.meet_ranks(self._member, stage, fresh, self._device)
         has_ranks = bool(distributed) and workers > 1 and not self._member.is_alone
+        self._local = LocalOptimizer(local, model)
         with opening.leaving_nothing(self._member, bool(distributed)):
             self._open(rule, dense, fresh, start_from, convert or {})
             if local is None:
@@ -153,7 +156,7 @@ class Run:
             uses_ddp = has_ranks and not layers.is_sharded(model)
             #: The model to call. With several ranks it is wrapped in DDP, unless they are independent or use FSDP2.
             self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if uses_ddp else model
-            self._inner = None if local is None else local(list(model.parameters()))
+            self._inner = self._local.make()
             #: Steps the tables and the local parameters.
             self.optimizer = Optimizer(self.model, local=self._inner, distributed=distributed)
             self.optimizer.worker = self._member.join() if self._member.is_rank_unused else None
@@ -218,13 +221,17 @@ class Run:
             self._raise_pending()
         return materialize_on_host(self.module) if self._has_moved else materialize(self.module)
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Yields the unfinished epochs below `count`, and commits the end of each."""
+    def epochs(self, count: int, *, data: Any = None) -> Iterator[int]:
+        """Yields the unfinished epochs below `count`, and commits the end of each.
+
+        `data` is what the epochs give to `batches`. A restart warns if it differs, even if no epoch is left.
+        """
         count = operator.index(count)
         if self._next is not None:
             raise RuntimeError("epochs() does not nest: end the other loop over epochs first")
         progress = self._between_loops()
         outer, self._outer, target = self._outer, self._outer + 1, progress.target
+        self._epoch_data.check(data, outer)
         if target is not None and outer < target[0]:
             return progress.skip_outer(outer)
         progress.begin_outer()
@@ -316,7 +323,7 @@ class Run:
         catalog.accepts_options = self._stage is not None
         try:
             if rule is not None:
-                opening.open_tables(member, model, rule, fresh, options)
+                opening.open_tables(member, model, rule, fresh, options, self._local, warm is not None)
             if warm is not None:
                 opening.start_warm(member, warm, self._is_distributed, self._device)
             if self._has_moved:
@@ -340,7 +347,7 @@ class Run:
             return
         if not is_in_epoch:
             progress.begin_outer()
-        loop = self._loop = Loop(progress, self._loaders, self._marks, data, place)
+        loop = self._loop = Loop(progress, self._loaders, self._marks, self._watchdog, data, place)
         driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
         try:
             loop.start(self._member.join(), place[1] if is_in_epoch else None, pipelined)
@@ -475,8 +482,9 @@ class Run:
         self._marks = Marks(member, progress.at, self._is_distributed)
         progress.after_commit += [self._weights.after_commit, self._marks.after_commit, self._note_stage]
         if self._agreement is not None:
-            self._agreement.start(progress.token, kept)
+            self._agreement.start(progress.token, kept, progress.at["own_layers"], worker.clock > 0)
             progress.before_commit.append(self._agreement.before_commit)
+            progress.after_commit.append(self._agreement.after_commit)
         progress.hold()
         member.identify(is_new=False)
         member.describe(description.describe(member.name, self.module))
@@ -484,7 +492,9 @@ class Run:
         catalog, tables = member.cluster._catalog, [weight.table for weight in self.optimizer.table_weights]
         catalog.mark_scheduled([one for one in tables if one.name in catalog.retuned])
         mistakes.watch(worker, objects, is_run=True)
-        self._loaders = Loaders(random, progress.at["carried"], self.world_size, member.name, self._watchdog.beat)
+        memory = progress.at["carried"]
+        self._loaders = Loaders(random, memory, self.world_size, member.name, self._watchdog.beat, self._say)
+        self._epoch_data = EpochData(progress, self._loaders)
         self._progress, self._is_resumed = progress, progress.target is not None
         if self._is_resumed:
             self._say(f"continues at {progress.position()}" + ", with loaded weights" * has_loaded)
@@ -553,10 +563,9 @@ class Run:
             # A counter may have gained a tensor.
             member.describe(description.describe(member.name, self.module))
         if self._is_resumed and not self._has_committed:
-            self._say(
-                f"has nothing left to train at step {self.step}. The data of finished epochs was not compared: for "
-                "new data, pass a new stage="
-            )
+            gap = ". The data of finished epochs was not compared, which needs run.epochs(data=loader) in each start"
+            gap *= self._epoch_data.has_gap
+            self._say(f"has nothing left to train at step {self.step}{gap}: for new data, pass a new stage=")
         return True
 
     def _refuse_alone(self, has_stepped: bool) -> None:

@@ -3,19 +3,57 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import types
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from evershard._resume.snapshot import pack, unpack
+from evershard._run.checksums import checksum
+from evershard._run.generators import state_of
 from evershard._torch.compat import local_state
 
 _BYTES_MAX = 256 << 20
 #: What each object counts for, which also bounds the time of a copy.
 _OBJECT_BYTES = 512
+#: The batches before and after a state that show whether a loader continues exactly.
+_TRIAL_BATCHES = 16
+
+
+def reread(loader: Any, shared: Sequence[Any], state: bytes, mark: tuple[int, int], beat: Callable[[], None]) -> int:
+    """The checksum of the batch after `state`. `mark` has its index and earlier checksum, and `shared` the generators.
+
+    Raises if a difference proves nothing, as for a loader with random transforms or a shuffle buffer.
+    """
+
+    def after(saved: bytes) -> Iterator[Any]:
+        spare = spare_of(loader, shared)
+        spare.load_state_dict(unpack(saved))
+        return iter(spare)
+
+    def read(batches: Iterator[Any], count: int) -> list[int]:
+        sums = []
+        for batch in itertools.islice(batches, count):
+            beat()
+            sums.append(checksum(batch, reads_device=False))
+        return sums
+
+    batches, before = after(state), list(map(state_of, shared))
+    found = read(batches, 1)
+    if found != [mark[1]]:
+        has_drawn, whole = before != list(map(state_of, shared)), spare_of(loader, shared)
+        # A loader that stands at the end of a pass may yield nothing once.
+        for _ in range(2):
+            if read(batches := iter(whole), min(mark[0], _TRIAL_BATCHES)):
+                break
+        middle, rest = pack(whole.state_dict()), read(batches, _TRIAL_BATCHES)
+        if has_drawn or not rest or rest != read(after(middle), _TRIAL_BATCHES) or found != read(after(state), 1):
+            raise ValueError("the loader's state does not determine its next batch")
+    return found[0] if found else 0
 
 
 def spare_of(loader: Any, shared: Sequence[Any]) -> Any:

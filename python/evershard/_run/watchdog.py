@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from evershard._resume.keeper import Keeper
+from evershard._run import backstop
 from evershard._run.membership import Membership
 from evershard._run.peers import Peers
 from evershard._step.threads import Thread
@@ -26,6 +27,8 @@ _GAP_SECONDS_MAX = 1.0
 #: Lets the training thread raise an error by itself, and the other ranks see the loss before this one exits.
 GRACE_SECONDS = 1.25
 _PRINT_SECONDS = 1.0
+#: How long beyond `step_timeout` this thread may be unable to run, and how long it may then take to save the state.
+BACKSTOP_SECONDS, _SAVE_SECONDS_MAX = 10.0, 1800.0
 
 
 class Watchdog:
@@ -42,7 +45,7 @@ class Watchdog:
     def start(self, is_timed: Callable[[], bool], needs_peers: Callable[[], bool]) -> None:
         """The functions say whether `step_timeout` applies now, and whether the rank may be waiting for another."""
         if self._thread is None and (self._peers is not None or self._step_timeout is not None):
-            self._thread = Thread("evershard-watchdog", lambda: self._run(is_timed, needs_peers), self._stopped.set)
+            self._thread = Thread("evershard-watchdog", lambda: self._run(is_timed, needs_peers), self._halt)
             self._thread.start()
             if self._peers is not None:
                 self._peers.start()
@@ -53,8 +56,14 @@ class Watchdog:
         if self._is_exiting and self._thread is not None:
             self._thread.finish()
 
+    def note_loop(self, is_open: bool) -> None:
+        """The training thread says this itself, because it may take the GIL for good before the next check."""
+        if self._step_timeout is not None and self._thread is not None and not self._is_exiting:
+            is_watched = is_open and not self._stopped.is_set()
+            backstop.set_limit(self, float(self._step_timeout) + BACKSTOP_SECONDS if is_watched else None)
+
     def stop(self, error: BaseException | None) -> None:
-        self._stopped.set()
+        self._halt()
         if self._thread is not None:
             self._thread.finish()
         if self._peers is not None:
@@ -63,10 +72,15 @@ class Watchdog:
                 self._report(self._peers.lost)
             self._peers.stop(error)
 
+    def _halt(self) -> None:
+        self._stopped.set()
+        self.note_loop(is_open=False)
+
     def _run(self, is_timed: Callable[[], bool], needs_peers: Callable[[], bool]) -> None:
         peers, checked, beats, answers = self._peers, time.monotonic(), 0, 0
         stuck = lost = silent = 0.0
         while not self._stopped.wait(_CHECK_SECONDS):
+            backstop.postpone()
             now = time.monotonic()
             gap, checked = min(now - checked, _GAP_SECONDS_MAX), now
             is_still, beats = beats == self._beats, self._beats
@@ -87,6 +101,7 @@ class Watchdog:
     def _end_process(self, reason: str, can_upload: bool = True) -> NoReturn:
         self._is_exiting = True
         try:
+            backstop.set_limit(self, _SAVE_SECONDS_MAX)
             # The output may be what the rank is stuck on.
             printer = Thread("evershard-report", lambda: self._report(reason), lambda: None)
             printer.start()

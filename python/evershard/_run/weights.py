@@ -125,6 +125,8 @@ class Weights(local_layers.Listener):
             self._is_discarding = progress is not None
             self.has_discarded |= self._is_discarding and not upload.has_values(table, weight)
             return
+        if not self.is_exclusive and progress is not None:
+            independent.warn_of_shared_rows(job.name, table.name)
         if lacks_layers:
             warnings.warn(
                 f"this state was saved before the first loop of the restarted run {job.name!r}, so it has trained rows "
@@ -147,6 +149,10 @@ class Weights(local_layers.Listener):
                 job.note_journal(is_used=True)
                 journal.save_rows(table, len(weight))
             assign(table, weight)
+            # Another worker may have begun since this one opened the run.
+            is_early = not self.is_exclusive and progress is None
+            if is_early and any(one["clock"] for one in saved.workers_of(job.cluster, job.name)):
+                independent.warn_of_shared_rows(job.name, table.name)
 
         if job.is_alone and job.rank:
             return

@@ -29,7 +29,7 @@ from evershard._torch.layers import (
     restarts,
 )
 from evershard._torch.model import plain_models
-from evershard._torch.model.opening import Dynamic, open_table
+from evershard._torch.model.opening import Dynamic, check_initializer, open_table
 from evershard._torch.ranks import on_first_rank
 from evershard._torch.tables import plain_path, rules, table_names, upload
 from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
@@ -39,8 +39,8 @@ from evershard.tensor import table_dtype_name
 
 #: The converted modules of this process, by cluster and table number.
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
-#: Runs on the first rank when the arguments have passed all checks, before the given tables are replaced.
-before_replacing: ContextVar[Callable[[list[str]], None]] = ContextVar("before_replacing", default=lambda _: None)
+#: Runs on all ranks before tables are replaced. It gets the weights by table name, and the device for collectives.
+before_replacing: ContextVar[Callable[..., None]] = ContextVar("before_replacing", default=lambda *_: None)
 
 plain_models.install()
 
@@ -217,11 +217,15 @@ def move(
         if settled and not any(not problems[module] and module._excluded == excluded_paths for module in problems):
             raise Conflict(problems[settled[0]])
     names = table_names(cluster, name_of, model, [path for path, _ in movable])
+    configs = {module: config for parent in model.modules() for module, config in _torchrec_tables(parent)}
+    if optimizer is not None:
+        for name, (_, modules) in zip(names, movable):
+            check_initializer(name, modules[0], configs.get(modules[0]), dynamic)
     if movable and if_exists in ("replace", "error"):
         device = movable[0][1][0].weight.device
         device = torch.device("cpu") if device.type == "meta" else device
+        before_replacing.get()({name: modules[0].weight for name, (_, modules) in zip(names, movable)}, device)
         on_first_rank(lambda: _make_room(cluster, names, if_exists), device)
-    configs = {module: config for parent in model.modules() for module, config in _torchrec_tables(parent)}
     opened, discarded = [], []
     for name, (_, modules) in zip(names, movable):
         path, weight = paths[modules[0]], modules[0].weight
@@ -335,7 +339,6 @@ def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
     existing = sorted(set(names) & set(cluster.tables()))
     if existing and if_exists == "error":
         raise Conflict(f"the tables {existing} exist: use another name=, or if_exists='resume' or 'replace'")
-    before_replacing.get()(existing)
     for name in existing:
         cluster.drop_table(name)
 

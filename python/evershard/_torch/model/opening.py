@@ -47,6 +47,15 @@ def _initializer(module: Any, config: Any, seed: int) -> Any:
     return Constant(low) if low == high else Uniform(low, high, seed)
 
 
+def check_initializer(name: str, module: Any, config: Any, dynamic: Dynamic | None) -> None:
+    """Raises if the initial rows of a new table would be unknown. It precedes `open_table`."""
+    default = _initializer(module, config, 0)
+    if dynamic is not None:
+        _dynamic_initializer(name, dynamic.initializer, default, 0)
+    elif module.weight.is_meta and default is None and config is None:
+        raise ValueError(f"the initial distribution of {name!r} is unknown: build that module on the CPU")
+
+
 def open_table(
     cluster: Any, name: str, module: Any, optimizer: Any, config: Any, seed: int, dtype: str, dynamic: Dynamic | None
 ) -> Opened:
@@ -72,7 +81,7 @@ def open_table(
             raise _explain(error) from None
     else:
         if weight.is_meta and initializer is None:
-            weight = _run_initializer(name, module, config)
+            weight = _run_initializer(module, config)
         is_generated = weight.is_meta
         try:
             table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
@@ -136,9 +145,7 @@ def _carry_state(table: Any, weight: torch.Tensor) -> None:
             warnings.warn(f"convert() starts without optimizer state: {error}", OptimizerWarning, stacklevel=2)
 
 
-def _run_initializer(name: str, module: Any, config: Any) -> torch.Tensor:
-    if config is None:
-        raise ValueError(f"the initial distribution of {name!r} is unknown: build that module on the CPU")
+def _run_initializer(module: Any, config: Any) -> torch.Tensor:
     weight = torch.empty_like(module.weight, device="cpu").normal_()
     config.init_fn(weight)
     return weight
