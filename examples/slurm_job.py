@@ -46,7 +46,7 @@ def main() -> None:
     ):
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9)
         loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, run.world_size, run.rank), num_workers=1)
-        for epoch in run.epochs(options.epochs):
+        for epoch in run.epochs(options.epochs, data=loader):
             if run.rank == 0:
                 print(f"epoch {epoch} from step {run.step}", flush=True)
             for user, item, label in run.batches(loader):

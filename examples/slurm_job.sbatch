@@ -43,11 +43,13 @@ if [[ -z ${EVERSHARD_ENDPOINTS:-} ]]; then
 fi
 
 first_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
-export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
+export TORCH_ELASTIC_WORKER_IDENTICAL=1
 status=0
-srun --cpus-per-task "$SLURM_CPUS_PER_TASK" --kill-on-bad-exit python -m torch.distributed.run \
+# shellcheck disable=SC2016 # Each node expands its own SLURM_NODEID.
+srun --cpus-per-task "$SLURM_CPUS_PER_TASK" --kill-on-bad-exit \
+    bash -c 'exec python -m torch.distributed.run --node-rank "$SLURM_NODEID" "$@"' torchrun \
     --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "${RANKS_PER_NODE:-2}" --max-restarts 3 \
-    --rdzv-backend c10d --rdzv-endpoint "$first_node:$port" --rdzv-id "$name" \
+    --master-addr "$first_node" --master-port "$port" \
     examples/slurm_job.py --endpoints "$EVERSHARD_ENDPOINTS" --name "$name" "$@" || status=$?
 
 # With a GraceTime, the ranks get SIGTERM early, and Slurm does not requeue a job that ends within that time.
