@@ -5,6 +5,7 @@ import faulthandler
 import multiprocessing
 import os
 import pathlib
+import shutil
 import signal
 import socket
 import sys
@@ -21,6 +22,12 @@ from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
+from evershard._resume import objects, seals
+from evershard._resume.copies import Copies
+from evershard._resume.snapshot import Snapshot
+from evershard._resume.state import State
+from evershard._step.hooks import Slot
+from evershard.job import step_of
 
 CONTEXT = multiprocessing.get_context("forkserver")
 
@@ -197,6 +204,59 @@ def test_hosts_share_a_directory_and_equal_tensors_are_kept_once(start, tmp_path
     for hosts, until in (("CD", 2), ("ED", 4)):
         assert exit_codes(start(train_on_hosts, 2, hosts, until)) == [0, 0]
     assert megabytes() == [4, 4, 4, 4], "two copies on each host, and none of earlier hosts"
+
+
+def share_copies(job, rank, home):
+    """Rank 0 is alone on its host."""
+
+    def count(state, body, block, copy=State.copy):
+        copied.append((block.stop - block.start) / state.size)
+        # The writer must wait for the other rank.
+        time.sleep(0.002 * bool(rank and not is_writer))
+        copy(state, body, block)
+
+    def commit(is_shared, reads_own=False):
+        copied.clear()
+        layer.weight.data += 1
+        worker.tick()
+        expected = layer.weight.detach().clone()
+        layer.weight.data += 1
+        step_of(worker).drain()
+        assert sum(copied) == pytest.approx(0.5 if rank and is_shared else float(is_writer), abs=0.1)
+        if is_writer or reads_own:
+            assert torch.equal(Snapshot(tracker.last_copy()).whole(0, rank)["weight"], expected)
+        dist.barrier()
+
+    objects._SHARED_BYTES_MIN = objects._SHARED_BYTES_PER_RANK = 0
+    seals.BLOCK_BYTES, State.copy = 40_000, count
+    layer, worker, copied = nn.Linear(300, 400), job.worker(rank), []
+    est.resume(worker, nn.parallel.DistributedDataParallel(layer), directory=home / "ABB"[rank])
+    tracker = step_of(worker).hooks.get(Slot.STATE)
+    is_writer = tracker._copier.is_writer
+    for clock in range(8):
+        if clock == 3:
+            step_of(worker).queue.overlap(True)
+        if clock == 5 and is_writer:
+            shutil.rmtree(home / "ABB"[rank])
+        commit(True)
+    borrow, Copies.borrow = Copies.borrow, lambda *_: None
+    commit(False)
+    Copies.borrow, tracker._objects.has_doubt = borrow, rank == 0
+    commit(False)
+    tracker._objects.has_doubt = False
+    layer.weight.data += rank
+    commit(False)
+    layer.weight.data.zero_()
+    for _ in range(4):
+        commit(True)
+    # The 16th commit compares everything, and keeps what differs at once.
+    layer.weight.data[7, 7] += rank
+    commit(True, reads_own=True)
+    os._exit(0)
+
+
+def test_the_ranks_of_a_host_share_the_copy_of_what_is_equal(start):
+    assert exit_codes(start(share_copies, 3)) == [0, 0, 0]
 
 
 class Sampler:

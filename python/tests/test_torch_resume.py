@@ -14,13 +14,13 @@ import warnings
 import numpy as np
 import pytest
 import torch
-from teams import eventually
 from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import call, codec, copies, seals
+from evershard._resume import call, codec, copier, copies, digests, seals
 from evershard._resume.keeper import Keeper
+from evershard._resume.state import State
 from evershard._resume.store import Store
 from evershard._step.hooks import Slot, Tick
 from evershard.job import step_of
@@ -242,7 +242,7 @@ def test_a_full_directory_falls_back_to_the_next(tmp_path, monkeypatch):
         allocate(descriptor, offset, size)
 
     monkeypatch.setattr(os, "posix_fallocate", allocate_on_disk)
-    copies.Copies("key", None).write("run", 0, 7, [np.arange(3, dtype=np.uint8)])
+    copies.Copies("key", None).write("run", 0, 7, State([np.arange(3, dtype=np.uint8)]))
     assert copies.Copies("key", None).read("run", 7) == b"\0\1\2"
     assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("disk/*/*")] == [0o600]
 
@@ -262,7 +262,7 @@ def test_copies_leave_room_in_shared_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(copies.shutil, "disk_usage", usage)
     kept = copies.Copies("key", None)
     for slot, megabytes in enumerate((10, 11)):
-        kept.write("run", slot, slot, [np.zeros(megabytes << 20, np.uint8)])
+        kept.write("run", slot, slot, State([np.zeros(megabytes << 20, np.uint8)]))
     assert (sizes("memory"), sizes("disk")) == ([10], [11])
 
 
@@ -316,7 +316,7 @@ def test_a_restart_names_a_damaged_copy(team, tmp_path):
 
 @pytest.mark.parametrize("has_moved", [False, True])
 def test_no_changed_or_missing_byte_of_a_copy_goes_unnoticed(tmp_path, monkeypatch, has_moved):
-    copies.Copies("key", tmp_path).write("run", 0, 7, [np.arange(16, dtype=np.uint8)])
+    copies.Copies("key", tmp_path).write("run", 0, 7, State([np.arange(16, dtype=np.uint8)]))
     if has_moved:
         reboot(monkeypatch)
     (path,), reader = tmp_path.glob("*/*"), copies.Copies("key", tmp_path)
@@ -328,31 +328,72 @@ def test_no_changed_or_missing_byte_of_a_copy_goes_unnoticed(tmp_path, monkeypat
             assert reader.read("run", 7) is reader.read("run", 6) is None and not reader.adopt("run", 7)
 
 
-def test_a_write_does_not_wait_for_the_checksum_of_a_large_copy(tmp_path, monkeypatch):
-    def slow(*parts):
-        seal = seal_of(*parts)
-        has_begun.set()
-        assert may_end.wait(30)
-        return seal
+@pytest.mark.parametrize("function", [seals.sum_of, lambda data: digests.digest_of([data])])
+def test_the_sums_of_large_buffers_notice_bits_signs_and_pages(function):
+    rng = np.random.default_rng(0)
+    data = rng.integers(0, 256, 200_003, np.uint8)
+    flipped = [data.copy() for _ in range(200)]
+    for one, at in zip(flipped, np.linspace(0, len(data) - 1, len(flipped), dtype=int)):
+        one[at] ^= 1 << at % 8
+    swapped = [np.r_[data[size : 2 * size], data[:size], data[2 * size :]] for size in (4, 8, 4096, 32768)]
+    uniform = [np.full(4 * 4093, value).view(np.uint8) for value in (0.0, 2.0, -2.0)]
+    versions = [data, *flipped, *swapped, *uniform]
+    assert len(set(map(function, versions))) == len(versions)
 
-    seal_of, has_begun, may_end = seals.seal_of, threading.Event(), threading.Event()
-    monkeypatch.setattr(seals, "seal_of", slow)
-    writer = copies.Copies("key", tmp_path)
-    for clock in range(10):
-        writer.write("run", 0, clock, [np.full(1 << 20, clock, np.uint8)])
-        assert has_begun.wait(30)
+
+@pytest.mark.parametrize("in_flight", [0, 1])
+def test_a_large_copy_has_its_checksum_when_its_step_commits(team, tmp_path, monkeypatch, in_flight):
+    def restart(directory):
+        with team.job("job", 1, None).worker(0) as worker:
+            est.resume(worker, box := Box(), directory=tmp_path / directory)
+        return box.state
+
+    monkeypatch.setattr(seals, "BLOCK_BYTES", 100_000)
+    values, worker = torch.rand(90_000), team.job("job", 1, None).worker(0, steps_in_flight=in_flight)
+    est.resume(worker, Box(live := values.clone().split([7, 0, 80_000, 9993])), directory=tmp_path / "live")
+    worker.tick()
+    live[2].data.zero_()
+    assert worker.clock == 1
+    for directory in ("intact", "damaged"):
+        shutil.copytree(tmp_path / "live", tmp_path / directory)
+    crash(worker)
+    (path,) = tmp_path.glob("damaged/*/*.crc-*")
+    path.write_bytes(path.read_bytes().replace(values[30_000:30_002].numpy().tobytes(), bytes(8)))
+    with pytest.raises(es.LocalStateLost, match="is damaged"):
+        restart("damaged")
     reboot(monkeypatch)
-    other = copies.Copies("key", tmp_path)
-    assert writer.read("run", 9) and other.read("run", 9) is None
-    may_end.set()
-    assert eventually(lambda: other.read("run", 9)) == bytes([9]) * (1 << 20)
+    assert torch.equal(torch.cat(restart("intact")), values)
 
 
-def test_files_with_the_names_of_version_0_3_load(team, tmp_path):
+@pytest.mark.parametrize("way_out", [Keeper.save_before_death, lambda one: one.save_before_restart(True)])
+def test_a_step_whose_copy_misses_the_last_upload_never_commits(team, tmp_path, monkeypatch, way_out):
+    def slow(block):
+        assert threading.current_thread() is not threading.main_thread() and may_end.wait(30)
+        return seals.sum_of(block)
+
+    def is_stopped(worker):
+        assert worker.clock == 2
+        monkeypatch.setattr(copier, "sum_of", slow)
+        worker.tick()
+        way_out(step_of(worker).hooks.get(Slot.STATE).keeper)
+        may_end.set()
+        with pytest.raises(es.AlreadyClosed):
+            step_of(worker).drain()
+        crash(worker)
+
+    may_end = threading.Event()
+    monkeypatch.setattr(seals, "BLOCK_BYTES", 16)
+    count(team, tmp_path / "old", 2, is_stopped, staleness=None, in_flight=1)
+    assert count(team, tmp_path / "new", 2, staleness=None) == [0, 1]
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+def test_the_files_of_earlier_releases_load(team, tmp_path, release):
     count(team, tmp_path, 3, crash)
     for path in list(tmp_path.glob("*/*")):
         path.write_bytes(path.read_bytes().partition(b"crc:")[0])
-        path.rename(path.with_name(path.name.rpartition("-")[0].removesuffix(".crc")))
+        name = path.name.replace(".crc", "")
+        path.rename(path.with_name(name.rpartition("-")[0] if release == "0.3.0" else name))
     assert count(team, tmp_path, 3) == [0, 1, 2]
     assert not list(tmp_path.glob("*/*"))
 

@@ -2,7 +2,7 @@
 
 The tables never roll back, so the local state must come back at exactly the job's clock:
 
-1. Before each tick, one rank per host writes the state for the next clock to a file in shared memory (`copies`).
+1. Before each tick, each host writes the state for the next clock to a file in shared memory (`copier`, `copies`).
 2. The cluster gets the state only when a checkpoint waits for it, or when the workers stop (`keeper`, `store`,
    `sigterm`).
 3. After a restart, a rank that has the copy for the job's clock gives it to the others (`call`).

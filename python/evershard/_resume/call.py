@@ -15,9 +15,11 @@ from typing import Any
 import numpy as np
 import torch.distributed as dist
 
+from evershard._resume.copier import Copier
 from evershard._resume.copies import Copies
 from evershard._resume.keeper import Keeper
 from evershard._resume.objects import Objects
+from evershard._resume.state import State
 from evershard._resume.store import Record, Store
 from evershard._resume.table import Stored
 from evershard._resume.team import Team, TickRanks
@@ -84,15 +86,15 @@ def start(
         identity = [cluster.routing()["cluster_id"], cluster.namespace, worker.job.name, store.rank]
         copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
         wait = LIVE_HANDOVER_SECONDS if replaces_live else HANDOVER_SECONDS
-        run, before, is_writer = _begin(worker, kept, team, store, copies, if_lost, wait)
+        run, before, copier = _begin(worker, kept, team, store, copies, if_lost, wait)
         if kept.cluster_version >= _HANDOVER_FROM:
             store.outlast_fencing()
     except BaseException:
         store.close()
         raise
-    keeper = Keeper(store, copies, (run, before), team.rank, is_writer)
+    keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer)
     slots = worker.steps_in_flight + 2
-    tracker = Tracker(kept, team, copies if is_writer else None, keeper, clock, slots, attached is None)
+    tracker = Tracker(kept, team, copier, keeper, clock, slots, attached is None)
     step.hooks.add(Slot.STATE, tracker)
     step.tick_ranks = TickRanks(team) if is_shared else None
     weakref.finalize(worker, keeper.stop).atexit = False
@@ -145,13 +147,13 @@ def _team_of(worker: Worker, kept: Objects) -> Team:
 
 def _begin(
     worker: Worker, kept: Objects, team: Team, store: Store, copies: Copies, if_lost: str, wait: float
-) -> tuple[str, str, bool]:
-    """Loads the state. Returns the new run, the run of the loaded copy, and whether this process writes the copies."""
+) -> tuple[str, str, Copier]:
+    """Loads the state. Returns the new run, the run of the loaded copy, and what writes the next copies."""
     clock = worker.clock
     run, unused = secrets.token_hex(8), secrets.token_hex(8)
     if team.rank == 0:
         # The rank that uploads first must be a writer, which can read its copies even if they are deleted.
-        copies.claim(run)
+        copies.claim(run, 0)
     # All ranks have joined after this exchange, so an earlier worker can only add an upload to the record.
     own = [clock, run, unused, worker.job.cluster.routing()["cluster_version"]]
     starts = [json.loads(one) for one in team.gather(json.dumps(own).encode())]
@@ -169,18 +171,20 @@ def _begin(
     if data is not None:
         kept.load(data, team.rank, team.size)
     kept.check()
-    is_writer = team.rank == 0 or copies.claim(run)
+    is_writer = team.rank == 0 or copies.claim(run, team.rank)
     if clock:
-        buffers = kept.save(team, is_writer) if data is None else [np.frombuffer(data, np.uint8)]
+        state = kept.save(team, is_writer) if data is None else State([np.frombuffer(data, np.uint8)])
         if is_writer and not copies.adopt(before, clock):
-            copies.write(before, "loaded", clock, buffers)
+            copies.write(before, "loaded", clock, state)
     if is_writer:
         copies.prune(run, before)
     if team.rank == 0:
         store.begin(run, clock, before, worker.job.workers, kept.is_extended or bool(store.attached))
     # No rank may upload before the record names this run.
     team.gather_fixed(b"\0")
-    return run, before, is_writer
+    writer = team.rank if is_writer else copies.writer_of(run, team.size)
+    writers = [int.from_bytes(one, "little") for one in team.gather_fixed(writer.to_bytes(4, "little"))]
+    return run, before, Copier(copies, team, writers)
 
 
 def _find(team: Team, store: Store, copies: Copies, record: Record, clock: int) -> bytes | None:

@@ -1,8 +1,8 @@
 """Copies of the local state in files that outlive the process.
 
 A file has a header with its clock and size, which is blank while the rest is being written. Other threads may read
-while one writes, and take no lock. A checksum follows the state. Files are not synced, so a copy that has no checksum
-yet counts only on the host that wrote it, until that reboots.
+while one writes, and take no lock. Files are not synced, so a checksum follows the state, and is written before the
+header. Copies up to release 0.4.0 have none, and count only on the host that wrote them, until that reboots.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ from pathlib import Path
 
 import numpy as np
 
-from evershard._resume.seals import PENDING, Sealer, place_after, seal_of
+from evershard._resume.seals import SEAL_BYTES, Sealer, blocks_of, seal_of, sum_of
+from evershard._resume.state import State
 from evershard.errors import EvershardError
 
 #: The host's boot id, the clock and the size.
 _HEADER = struct.Struct("<16sQQ")
+#: While the boot id is blank, the rest of the header identifies the write.
+TOKEN_BYTES = 16
 #: Ends the slot in the name of a file that has a checksum. Release 0.4.0 reads such files, but writes none.
 _SEALED = ".crc"
 _SHARED_MEMORY = Path("/dev/shm")
@@ -46,6 +49,8 @@ class Copies:
         parents = defaults if directory is None else [Path(directory).absolute()]
         self._directories = [_private(parent / f"evershard-{os.getuid()}") for parent in parents]
         self._maps: dict[Path, np.ndarray] = {}
+        #: The writer's files, by slot, in a process that helps to fill them.
+        self.borrowed: dict[int, np.ndarray] = {}
         self._boot = uuid.UUID(Path("/proc/sys/kernel/random/boot_id").read_text().strip()).bytes
         #: The clock of the newest copy that this process has written or adopted.
         self.last_clock: int | None = None
@@ -53,37 +58,66 @@ class Copies:
         self.rejected: set[Path] = set()
         self.sealer = Sealer()
 
-    def claim(self, run: str) -> bool:
+    def claim(self, run: str, rank: int) -> bool:
         """True for the first of the run's processes that share these files."""
         try:
             (self._directories[0] / self._name(run, "writer")).touch(0o600, exist_ok=False)
         except FileExistsError:
             return False
+        if rank:
+            (self._directories[0] / self._name(run, f"writer{rank}")).touch(0o600)
         return True
+
+    def writer_of(self, run: str, ranks: int) -> int:
+        """The rank whose `claim` has succeeded."""
+        names = {path.name for path in self._paths()}
+        return next((rank for rank in range(ranks) if self._name(run, f"writer{rank}") in names), 0)
 
     def adopt(self, run: str, clock: int) -> bool:
         """Keeps an earlier run's copy like one that this process has written. False if there is none."""
         for path in filter(self._owns, self._find(run, clock)):
-            if (data := self._verified(path, clock)) is not None:
+            if self._verified(path, clock) is not None:
                 with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
                     self._maps[path], self.last_clock = np.frombuffer(mmap.mmap(file.fileno(), 0), np.uint8), clock
-                    self._seal(path, len(data))
                     return True
         return False
 
-    def write(self, run: str, slot: int | str, clock: int, buffers: Sequence[np.ndarray]) -> None:
-        """Replaces the copy in one of the run's slots."""
-        size, name = sum(map(len, buffers)), self._name(run, f"{slot}{_SEALED}")
+    def write(self, run: str, slot: int | str, clock: int, state: State) -> None:
+        """Replaces the copy in one of the run's slots, in the calling thread."""
+        mapped = self.begin(run, slot, state.size)
+        state.copy(body_of(mapped), slice(0, state.size))
+        self.seal(mapped, clock, state.size, _sums(body_of(mapped)[: state.size]))
+
+    def begin(self, run: str, slot: int | str, size: int, token: bytes = bytes(TOKEN_BYTES)) -> np.ndarray:
+        """Discards the copy in a slot, and returns its mapped file. The previous write must be over."""
+        name = self._name(run, f"{slot}{_SEALED}")
         path = next((path for path in list(self._maps) if path.name == name), None)
-        if path is None or len(self._maps[path]) < place_after(_HEADER.size + size).stop or not path.exists():
+        if path is None or len(self._maps[path]) < _HEADER.size + size + SEAL_BYTES or not path.exists():
             self._delete([directory / name for directory in self._directories])
             self._recreate()
             # The size of the JSON varies a little from step to step.
             path = self._allocate(name, _HEADER.size + size + 4096)
-        self.sealer.cancel(self._maps[path])
-        ending = np.frombuffer(bytes(-size % len(PENDING)) + PENDING, np.uint8)
-        _fill(self._maps[path], _HEADER.pack(self._boot, clock, size), [*buffers, ending])
-        self.sealer.add(self._maps[path], _HEADER.size + size)
+        mapped = self._maps[path]
+        mapped.data[:16] = bytes(16)
+        mapped.data[16 : _HEADER.size] = token
+        return mapped
+
+    def borrow(self, run: str, slot: int, token: bytes) -> np.ndarray | None:
+        """The file that another process has begun with this token, unless it is out of reach."""
+        paths = (directory / self._name(run, f"{slot}{_SEALED}") for directory in self._directories)
+        while slot not in self.borrowed or self.borrowed[slot][16 : _HEADER.size].tobytes() != token:
+            self.borrowed.pop(slot, None)
+            if (path := next(paths, None)) is None:
+                return None
+            with contextlib.suppress(OSError, ValueError), path.open("r+b") as file:
+                self.borrowed[slot] = np.frombuffer(mmap.mmap(file.fileno(), 0), np.uint8)
+        return self.borrowed[slot]
+
+    def seal(self, mapped: np.ndarray, clock: int, size: int, sums: Sequence[int]) -> None:
+        """Makes a filled file valid. Any thread may call this."""
+        header = _HEADER.pack(self._boot, clock, size)
+        body_of(mapped).data[size : size + SEAL_BYTES] = seal_of(header, sums)
+        _set_header(mapped, header)
         self.last_clock = clock
 
     def list(self, on_all_hosts: bool = False) -> dict[tuple[str, int], int]:
@@ -135,21 +169,17 @@ class Copies:
             return None
         boot, _, size = header
         data = self._bytes(path, _HEADER.size, size)
-        seal = self._seal_in(path, len(data)) if _SEALED in path.name else PENDING
+        seal = self._bytes(path, _HEADER.size + len(data), SEAL_BYTES)
         if self._header(path) != header:
             return None
-        is_intact = boot == self._boot if seal == PENDING else seal == seal_of(_HEADER.pack(*header), data)
+        if _SEALED in path.name:
+            is_intact = seal == seal_of(_HEADER.pack(*header), _sums(np.frombuffer(data, np.uint8)))
+        else:
+            is_intact = boot == self._boot
         if is_intact and len(data) == size:
             return data
         self.rejected.add(path)
         return None
-
-    def _seal_in(self, path: Path, size: int) -> bytes:
-        return self._bytes(path, place_after(_HEADER.size + size).start, len(PENDING))
-
-    def _seal(self, path: Path, size: int) -> None:
-        if self._seal_in(path, size) == PENDING:
-            self.sealer.add(self._maps[path], _HEADER.size + size)
 
     def _header(self, path: Path) -> tuple[bytes, int, int] | None:
         """That of a complete copy."""
@@ -167,19 +197,14 @@ class Copies:
 
     def _delete(self, paths: Sequence[Path]) -> None:
         for path in paths:
-            if (mapped := self._maps.pop(path, None)) is not None:
-                self.sealer.cancel(mapped)
+            self._maps.pop(path, None)
             path.unlink(missing_ok=True)
 
     def _recreate(self) -> None:
         """Writes the files again that a clean-up, such as systemd's RemoveIPC, has deleted."""
         for path, old in self._maps.copy().items():
-            if not path.exists():
-                new = self._allocate(path.name, len(old), old)
-                if new != path:
-                    del self._maps[path]
-                if (header := self._header(new)) is not None:
-                    self._seal(new, header[2])
+            if not path.exists() and self._allocate(path.name, len(old), old) != path:
+                del self._maps[path]
 
     def _allocate(self, name: str, size: int, content: np.ndarray | None = None) -> Path:
         for directory in sorted(map(_private, self._directories), key=lambda one: _is_crowded(one, size)):
@@ -190,7 +215,8 @@ class Copies:
                 os.posix_fallocate(descriptor, 0, size)
                 mapped = np.frombuffer(mmap.mmap(descriptor, size), np.uint8)
                 if content is not None:
-                    _fill(mapped, content[: _HEADER.size].tobytes(), [content[_HEADER.size :]])
+                    body_of(mapped)[:] = body_of(content)
+                    _set_header(mapped, content[: _HEADER.size].tobytes())
                 self._maps[path] = mapped
                 return path
             except OSError as error:
@@ -205,15 +231,17 @@ class Copies:
         )
 
 
-def _fill(target: np.ndarray, header: bytes, buffers: Sequence[np.ndarray]) -> None:
-    # Unlike NumPy, a memoryview keeps the GIL. Beside a pipeline's threads, each buffer would wait to get it back.
-    offset, memory = _HEADER.size, target.data
-    memory[:offset] = bytes(offset)
-    for buffer in buffers:
-        memory[offset : offset + len(buffer)] = buffer.data
-        offset += len(buffer)
-    memory[16 : _HEADER.size] = header[16:]
-    memory[:16] = header[:16]
+def body_of(mapped: np.ndarray) -> np.ndarray:
+    return mapped[_HEADER.size :]
+
+
+def _set_header(mapped: np.ndarray, header: bytes) -> None:
+    mapped.data[16 : _HEADER.size] = header[16:]
+    mapped.data[:16] = header[:16]
+
+
+def _sums(body: np.ndarray) -> list[int]:
+    return [sum_of(body[block]) for block in blocks_of(len(body))]
 
 
 def _run_of(path: Path) -> str:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import torch
 
-from evershard._torch.device import module_of
+from evershard._torch.device import bus, module_of
 
 #: Each tensor in the pinned buffer starts at a multiple of this, which suits every dtype.
 _ALIGNMENT = 16
+#: A snapshot takes at most this share of the device's free memory, because the model may need more later.
+_FREE_SHARE = 0.25
 
 
 def accelerator() -> str | None:
@@ -30,26 +35,69 @@ class Staging:
 
     def __init__(self) -> None:
         self._buffer = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._snapshot: torch.Tensor | None = None
+        self._stream: Any = None
+        #: What ends the copies in flight.
+        self.waits: dict[torch.device, Callable[[], None]] = {}
 
-    def fetch(self, lists: Sequence[list[np.ndarray | torch.Tensor]]) -> None:
-        """Replaces the tensors that are on the accelerator with their bytes, which last until the next call."""
-        found = [
-            (parts, at, part)
-            for parts in lists
-            for at, part in enumerate(parts)
-            if isinstance(part, torch.Tensor) and not part.is_cpu and part.numel()
-        ]
+    def start(self, parts: list[np.ndarray | torch.Tensor], takes_snapshot: bool = False) -> list[int]:
+        """Replaces the tensors that are on the accelerator with buffers, and returns their positions.
+
+        From `wait` until the next call, the buffers have the values that the tensors have now. The device's later work
+        queues behind the transfer, unless that reads a snapshot.
+        """
+        # A tick that has failed may have left a transfer.
+        wait(self)
+        found = {
+            at: one for at, one in enumerate(parts) if isinstance(one, torch.Tensor) and not one.is_cpu and one.numel()
+        }
         # MPS shares the host's memory, and cannot pin any.
         kind = accelerator() if found else None
-        found = [one for one in found if one[2].device.type == kind != "mps"]
-        sizes = [tensor.numel() * tensor.element_size() for _, _, tensor in found]
-        starts = np.cumsum([0, *(-(-size // _ALIGNMENT) * _ALIGNMENT for size in sizes)]).tolist()
-        if len(self._buffer) < starts[-1]:
-            with torch.inference_mode(False):
-                self._buffer = torch.empty(starts[-1], dtype=torch.uint8, device="cpu", pin_memory=True)
-        for (parts, at, tensor), start, size in zip(found, starts, sizes):
-            target = self._buffer[start : start + size]
-            target.view(tensor.dtype).view(tensor.shape).copy_(tensor.detach(), non_blocking=True)
-            parts[at] = target.numpy()
-        for device in {tensor.device for _, _, tensor in found}:
-            module_of(device).synchronize(device)
+        found = {at: tensor for at, tensor in found.items() if tensor.device.type == kind != "mps"}
+        if not found:
+            return []
+        sizes = [tensor.numel() * tensor.element_size() for tensor in found.values()]
+        *starts, total = np.cumsum([0, *(-(-size // _ALIGNMENT) * _ALIGNMENT for size in sizes)]).tolist()
+        first, *others = {tensor.device for tensor in found.values()}
+        with torch.inference_mode(False):
+            if len(self._buffer) < total:
+                self._buffer = torch.empty(total, dtype=torch.uint8, device="cpu", pin_memory=True)
+            snapshot = self._snapshot_on(first, total) if takes_snapshot and not others else None
+        target, memory = self._buffer if snapshot is None else snapshot, self._buffer.numpy()
+        for (at, tensor), start, size in zip(found.items(), starts, sizes):
+            target[start : start + size].view(tensor.dtype).view(tensor.shape).copy_(tensor.detach(), non_blocking=True)
+            parts[at] = memory[start : start + size]
+        if snapshot is None:
+            self.waits = {device: _wait_for(device) for device in (first, *others)}
+        else:
+            self._stream.wait_stream(module_of(first).current_stream(first))
+            with module_of(first).stream(self._stream):
+                self._buffer[:total].copy_(snapshot[:total], non_blocking=True)
+                self.waits = {first: _wait_for(first)}
+        return list(found)
+
+    def _snapshot_on(self, device: torch.device, size: int) -> torch.Tensor | None:
+        if self._snapshot is None or self._snapshot.device != device or len(self._snapshot) < size:
+            self._snapshot, module = None, module_of(device)
+            # Another process may take the memory first, and some drivers cannot tell what is free.
+            with contextlib.suppress(RuntimeError):
+                is_able = all(hasattr(module, name) for name in ("Stream", "stream", "mem_get_info"))
+                if is_able and size <= _FREE_SHARE * module.mem_get_info(device)[0]:
+                    self._stream = module.Stream(device)
+                    self._snapshot = torch.empty(size, dtype=torch.uint8, device=device)
+        return self._snapshot
+
+
+def wait(*stagings: Staging) -> None:
+    """Any thread may call this. Several must be in the order of their starts, and have taken no snapshot."""
+    for call in {device: call for one in stagings for device, call in one.waits.items()}.values():
+        call()
+    for one in stagings:
+        one.waits = {}
+
+
+def _wait_for(device: torch.device) -> Callable[[], None]:
+    """A function that waits for what the current stream has been given so far."""
+    if hasattr(module_of(device), "Event"):
+        return functools.partial(bus.recorded(device).synchronize)
+    return functools.partial(module_of(device).synchronize, device)

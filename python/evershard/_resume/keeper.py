@@ -89,16 +89,16 @@ class Keeper:
         return self._copies.read(run, clock)
 
     def save_before_death(self) -> None:
+        self._copies.sealer.halt()
         if not self._stopped.is_set():
             with _reporting():
                 self._save(self._signal_store, math.inf)
                 self._require_unfenced()
                 self._remove_copies()
-            self._copies.sealer.finish()
 
     def save_before_restart(self, can_upload: bool) -> None:
         """The copies stay, because the main thread may still end a step."""
-        self._copies.sealer.finish()
+        self._copies.sealer.halt()
         if can_upload and not self._stopped.is_set():
             with _reporting():
                 self._save(self._signal_store, math.inf)
@@ -114,7 +114,9 @@ class Keeper:
         """A DataLoader's signal handler raises RuntimeError wherever the main thread is when its workers die."""
         for _ in range(_ATTEMPTS - 1):
             with contextlib.suppress(RuntimeError):
+                self._copies.sealer.close()
                 return self.save(ahead)
+        self._copies.sealer.halt()
         self.save(ahead)
 
     def _save(self, store: Store, ahead: float) -> None:

@@ -7,7 +7,7 @@ their own rank.
 
 from __future__ import annotations
 
-import hashlib
+import functools
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -20,7 +20,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume import devices
 from evershard._resume.codec import Encoder, Views, decode, layouts_of
+from evershard._resume.digests import DIGEST_BYTES, digest_of, sample_of, split
 from evershard._resume.snapshot import Snapshot, framed
+from evershard._resume.state import State
 from evershard._resume.team import Team
 from evershard._torch.compat import local_state, private
 from evershard._torch.device import generators_of
@@ -30,7 +32,8 @@ from evershard.errors import StateWarning
 
 #: A smaller tensor is not worth the exchange that finds out whether it is equal on all ranks.
 _COMPARED_BYTES_MIN = 8192
-_DIGEST_BYTES = 16
+#: Sharing a copy takes two more exchanges. It pays from this size, and from this much for each rank.
+_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK = 16 << 20, 1 << 20
 #: From this cluster version on, a state may have common NumPy arrays and the generators of devices.
 _EXTENDED_FROM = 9
 
@@ -71,7 +74,7 @@ class Objects:
         self.on_doubt: Callable[[], bool] = bool
         self._saves = 0
         self._views: Views = {}
-        self._staging = devices.Staging()
+        self._common_staging, self._rest_staging = devices.Staging(), devices.Staging()
         groups = (group for one in objects if isinstance(one, torch.optim.Optimizer) for group in one.param_groups)
         tensors = [*(p for module in modules for p in module.parameters()), *(p for g in groups for p in g["params"])]
         self._layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
@@ -87,8 +90,11 @@ class Objects:
                 if isinstance(one, (nn.Module, torch.optim.Optimizer)) or hasattr(one, "last_epoch"):
                     Encoder(lambda tensor: True).encode(_state_of(one))
 
-    def save(self, team: Team, is_writer: bool) -> list[np.ndarray]:
-        """The parts of the state; none unless `is_writer`. All ranks must call this."""
+    def save(self, team: Team, is_writer: bool, can_share: bool = False, is_behind: bool = False) -> State:
+        """The state, which is empty unless this rank has a part in its copy. All ranks must call this.
+
+        With `is_behind`, it may have late buffers, which last until the next call.
+        """
         self._saves += 1
         replicated = self._replicated() if team.size > 1 else None
         encoder = Encoder(lambda tensor: replicated is None or tensor.data_ptr() in replicated)
@@ -99,49 +105,60 @@ class Objects:
         are_sent = [isinstance(one, torch.Tensor) and one.data_ptr() in sent for one in rest.parts]
         # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
         is_checked = team.size > 1 and not self._saves & (self._saves - 1)
-        self._staging.fetch([rest.parts, common.parts] if is_writer or is_checked else [rest.parts])
+        is_large = common.size + rest.size >= max(_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK * team.size)
+        shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
+        self._rest_staging.start(rest.parts)
+        self._common_staging.start(common.parts if is_checked or (is_writer and not is_behind) else [])
+        devices.wait(self._rest_staging, self._common_staging)
         rest.parts[:] = buffers = rest.buffers()
         is_equal, differ = True, False
         if team.size > 1:
-            text, digests = framed(tree), [_digest([buffer]) for buffer in buffers]
+            text, digests = framed(tree), [digest_of([buffer]) for buffer in buffers]
             takes_arrays = self.cluster_version >= _EXTENDED_FROM
             large = {
                 at: digests[at]
                 for at, buffer in enumerate(buffers)
                 if len(buffer) >= _COMPARED_BYTES_MIN and (takes_arrays or rest.values[at][0] == "tensor")
             }
+            if shares:
+                common.parts[:] = common.buffers(self._views)
             own = [
-                common.size.to_bytes(_DIGEST_BYTES, "little"),
-                _digest(common.buffers() if is_checked else []),
-                _digest([text, *(digest for digest, is_sent in zip(digests, are_sent) if not is_sent)]),
-                _digest([text, *digests]),
-                bytes([bool(large)]) * _DIGEST_BYTES,
-                bytes([self.has_doubt]) * _DIGEST_BYTES,
+                common.size.to_bytes(DIGEST_BYTES, "little"),
+                digest_of(common.buffers() if is_checked else []),
+                digest_of([text, *(digest for digest, is_sent in zip(digests, are_sent) if not is_sent)]),
+                digest_of([text, *digests]),
+                bytes([bool(large)]) * DIGEST_BYTES,
+                bytes([self.has_doubt]) * DIGEST_BYTES,
+                sample_of(common.buffers()) if shares else bytes(DIGEST_BYTES),
             ]
-            gathered = map(set, zip(*map(_split, team.gather_fixed(b"".join(own)))))
-            lengths, trusted, lasting, whole, has_large, doubts = gathered
+            gathered = map(set, zip(*map(split, team.gather_fixed(b"".join(own)))))
+            lengths, trusted, lasting, whole, has_large, doubts, samples = gathered
             is_temporary = any(map(any, doubts)) and self.on_doubt()
             if len(lengths) > 1 or (len(trusted) > 1 and not is_temporary):
                 self.trusts_ddp = False
-                return self.save(team, is_writer)
+                return self.save(team, is_writer, can_share, is_behind)
+            # The shares of ranks that differ would add up to a state that none of them has.
+            shares = shares and len(samples) == 1 and not any(map(any, doubts))
             is_equal, differ = len(whole) == 1, len(lasting) > 1
             if not is_equal and all(map(any, has_large)):
-                everywhere = set.intersection(*(set(_split(one)) for one in team.gather(b"".join(large.values()))))
+                everywhere = set.intersection(*(set(split(one)) for one in team.gather(b"".join(large.values()))))
                 encoder.make_common({at: digest for at, digest in large.items() if digest in everywhere})
-        if is_equal and not is_writer:
-            return []
+        if is_equal and not (is_writer or shares):
+            return State()
         parts: list[Any] = [framed(tree), *(buffer.data for buffer in encoder.sections[1].buffers())]
         versions = [b"".join(parts)] * team.size if is_equal else team.gather(b"".join(parts))
-        if not is_writer:
-            return []
+        if not (is_writer or shares):
+            return State()
+        late = self._common_staging.start(common.parts, takes_snapshot=True) if is_behind else []
         distinct = {version: at for at, version in enumerate(dict.fromkeys(versions))}
         sizes = [common.size, *map(len, distinct)]
         header = {"ranks": [distinct[one] for one in versions], "differ": differ, "sizes": sizes}
-        return [
+        buffers = [
             np.frombuffer(framed(header), np.uint8),
-            *common.buffers(self._views),
+            *common.buffers(None if shares else self._views),
             *(np.frombuffer(one, np.uint8) for one in distinct),
         ]
+        return State(buffers, {1 + at for at in late}, functools.partial(devices.wait, self._common_staging), shares)
 
     def load(self, data: bytes, rank: int, ranks: int) -> None:
         snapshot = Snapshot(data)
@@ -177,7 +194,7 @@ class Objects:
         """Those whose parameters under DDP differ from the first one's. All ranks must call this."""
         encoder = Encoder(lambda tensor: True)
         encoder.encode(self._under_ddp())
-        digests = team.gather_fixed(_digest(encoder.sections[0].buffers()))
+        digests = team.gather_fixed(digest_of(encoder.sections[0].buffers()))
         return [rank for rank, digest in enumerate(digests) if digest != digests[0]]
 
     def fingerprint(self) -> list[Any]:
@@ -250,14 +267,3 @@ def _local() -> Iterator[None]:
         yield
     finally:
         local_only.reset(token)
-
-
-def _digest(buffers: Sequence[Any]) -> bytes:
-    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-    for buffer in buffers:
-        digest.update(buffer)
-    return digest.digest()
-
-
-def _split(digests: bytes) -> list[bytes]:
-    return [digests[at : at + _DIGEST_BYTES] for at in range(0, len(digests), _DIGEST_BYTES)]

@@ -1,76 +1,86 @@
-"""The checksums of a host's copies. A thread computes those of large copies, so a step never waits for one."""
+"""The checksum of a host's copy, which is a stored format, and the thread that computes it.
+
+zlib's CRC32 takes four times as long as the copy. So each block is first folded into one row by adding its rows.
+"""
 
 from __future__ import annotations
 
-import threading
 import zlib
+from collections.abc import Callable, Sequence
+from concurrent import futures
 from typing import Any
 
 import numpy as np
 
 from evershard._step.threads import Lane
+from evershard.errors import AlreadyClosed
 
-#: Takes the place of the seal until it is computed.
-PENDING = b"unsealed"
-#: A checksum of this much costs less than waking a thread.
-_INLINE_BYTES_MAX = 128 << 10
-_LOCK_SECONDS = 1.0
-
-
-def place_after(end: int) -> slice:
-    """Aligned, so that a kill cannot leave half a seal."""
-    start = end + -end % len(PENDING)
-    return slice(start, start + len(PENDING))
+SEAL_BYTES = 8
+#: Damage within this length always changes the sums. It is a prime number of words, so that misplaced pages do too.
+_ROW_BYTES = 8 * 4093
+BLOCK_BYTES = 127 * _ROW_BYTES
+_POLL_SECONDS = 0.5
+_CALLS_MAX = 1024
 
 
-def seal_of(*parts: Any) -> bytes:
-    total = 0
-    for part in parts:
-        total = zlib.crc32(part, total)
-    return b"crc:" + total.to_bytes(4, "little")
+def blocks_of(size: int) -> list[slice]:
+    return [slice(start, min(start + BLOCK_BYTES, size)) for start in range(0, size, BLOCK_BYTES)]
+
+
+def sum_of(block: np.ndarray) -> int:
+    # An even number of equal words can add up to 0.
+    end = max((len(block) // _ROW_BYTES - 1) | 1, 0) * _ROW_BYTES
+    folded = zlib.crc32(block[:end].reshape(-1, _ROW_BYTES).view("<u8").sum(0).data) if end else 0
+    return zlib.crc32(block[end:].data, folded)
+
+
+def seal_of(header: bytes, sums: Sequence[int]) -> bytes:
+    return b"crc:" + zlib.crc32(header + np.array(sums, "<u4").tobytes()).to_bytes(4, "little")
 
 
 class Sealer:
-    """Writes a seal after the first bytes of mapped files."""
+    """Finishes copies in the background."""
 
     def __init__(self) -> None:
-        self._due: dict[int, tuple[np.ndarray, int]] = {}
-        self._lock = threading.Lock()
-        self._lane = Lane("evershard-checksum")
-        self._is_queued = False
+        # It may wait for a device that hangs.
+        self._lane = Lane("evershard-copies", _CALLS_MAX, may_stay=lambda: True)
+        self._is_halted = False
 
-    def add(self, mapped: np.ndarray, end: int) -> None:
-        if end <= _INLINE_BYTES_MAX:
-            mapped.data[place_after(end)] = seal_of(mapped.data[:end])
-            return
-        self._due[id(mapped)] = mapped, end
-        if not self._is_queued:
-            self._is_queued = True
-            self._lane.submit(self._take_turn)
+    def offer(self, function: Callable[..., None], *arguments: Any) -> None:
+        """For work that the caller does itself if the thread is late."""
+        if not self._lane.closed.is_set():
+            self._lane.submit(function, *arguments)
 
-    def cancel(self, mapped: np.ndarray) -> None:
-        """Precedes a write to the file."""
-        with self._lock:
-            self._due.pop(id(mapped), None)
+    def start(self, finish: Callable[[], None]) -> Callable[[], None] | None:
+        """`finish` makes a copy valid. The returned function waits for it, and raises if `halt` came before its end."""
+        if self._lane.closed.is_set():
+            # An exit handler may still tick.
+            finish()
+            return None
 
-    def finish(self) -> None:
-        """Seals what is due in the calling thread, the newest first."""
-        for key, due in reversed(self._due.copy().items()):
-            mapped, end = due
-            seal = seal_of(mapped.data[:end]) if self._due.get(key) is due else None
-            # A signal may have stopped the main thread inside `cancel`.
-            if seal is not None and self._lock.acquire(timeout=_LOCK_SECONDS):
-                try:
-                    if self._due.get(key) is due:
-                        mapped.data[place_after(end)] = seal
-                        del self._due[key]
-                finally:
-                    self._lock.release()
+        def run() -> None:
+            finish()
+            self._require_running()
+
+        def wait() -> None:
+            while not futures.wait([task], _POLL_SECONDS).done:
+                self._require_running()
+            task.result()
+
+        task = self._lane.submit(run)
+        return wait
+
+    def halt(self) -> None:
+        """Precedes the last upload, which misses an unfinished copy. The tick of such a copy is never sent."""
+        self._is_halted = True
 
     def close(self) -> None:
+        """Lets the thread finish its copy first."""
         self._lane.close()
-        self._lane.thread.finish()
+        if not self._is_halted:
+            self._lane.thread.finish()
+        self.halt()
 
-    def _take_turn(self) -> None:
-        self._is_queued = False
-        self.finish()
+    def _require_running(self) -> None:
+        if self._is_halted:
+            raise AlreadyClosed("the worker has stopped before its last step was committed: start it again")

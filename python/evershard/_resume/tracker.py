@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from typing import Any
 
-from evershard._resume.copies import Copies
+from evershard._resume.copier import Copier
 from evershard._resume.keeper import Keeper
 from evershard._resume.objects import Objects
 from evershard._resume.team import Team
@@ -14,16 +15,17 @@ from evershard.errors import LoopWarning
 
 
 class Tracker(Hook):
-    """`copies` is None unless this process writes the host's copies."""
+    """At most one copy is unfinished, and its tick waits for it."""
 
     def __init__(
-        self, objects: Objects, team: Team, copies: Copies | None, keeper: Keeper, clock: int, slots: int, warns: bool
+        self, objects: Objects, team: Team, copier: Copier, keeper: Keeper, clock: int, slots: int, warns: bool
     ):
         self.keeper = keeper
-        self._objects, self._team, self._copies, self._slots = objects, team, copies, slots
+        self._objects, self._team, self._copier, self._slots = objects, team, copier, slots
         self._run, self._before = keeper.runs
         self._clock = self._copied = clock
         self._copy_count = 0
+        self._wait_for_copy: Callable[[], None] | None = None
         self._at_tick: list[Any] | None = None
         self._warns = warns
 
@@ -33,20 +35,23 @@ class Tracker(Hook):
 
     def last_copy(self) -> bytes | None:
         """The state of `clock`, while this host has it."""
+        self._finish_copy()
         return self.keeper.read_copy(self._run if self._copy_count else self._before, self._clock)
 
     def before_tick(self, tick: Tick) -> None:
         # A repeated tick may have succeeded already, and its copy may be the only valid one.
         if self._copied == self._clock:
-            self._copy(self._clock + 1)
+            self._copy(self._clock + 1, tick.is_behind)
+        if self._wait_for_copy is not None:
+            tick.before_sending.append(self._wait_for_copy)
 
     def after_tick(self, clock: int | None) -> None:
         self._clock = self._clock + 1 if clock is None else clock
         if self._copied != self._clock:
             # The worker came too late for a step, and its gradients went into a later one.
-            self._copy(self._clock)
-        if self._copies is not None and self._copy_count == self._slots - 1:
-            self._copies.remove([self._before], on_all_hosts=True)
+            self._copy(self._clock, False)
+        if self._copier.is_writer and self._copy_count == self._slots - 1:
+            self._copier.copies.remove([self._before], on_all_hosts=True)
         self._at_tick = self._objects.fingerprint() if self._warns else None
 
     def before_lookup(self) -> None:
@@ -64,11 +69,17 @@ class Tracker(Hook):
         self.keeper.save()
 
     def on_leave(self, has_left: bool) -> None:
+        self._copier.copies.borrowed.clear()
         # The worker's queue has stopped, so at most one tick may still complete.
         self.keeper.close(is_saved=has_left, ahead=1)
 
-    def _copy(self, clock: int) -> None:
-        buffers = self._objects.save(self._team, self._copies is not None)
-        if self._copies is not None:
-            self._copies.write(self._run, self._copy_count % self._slots, clock, buffers)
+    def _finish_copy(self) -> None:
+        if self._wait_for_copy is not None:
+            self._wait_for_copy()
+            self._wait_for_copy = None
+
+    def _copy(self, clock: int, is_behind: bool) -> None:
+        self._finish_copy()
+        state = self._objects.save(self._team, self._copier.is_writer, self._copier.can_share, is_behind)
+        self._wait_for_copy = self._copier.write(self._run, self._copy_count % self._slots, clock, state, is_behind)
         self._copied, self._copy_count = clock, self._copy_count + 1

@@ -353,6 +353,40 @@ def test_resume_repeats_the_devices_dropout(small, name, tmp_path):
     assert_equal(run(name, 4), run(f"{name}-whole", 4))
 
 
+@counted
+@pytest.mark.parametrize("has_room", [True, False])
+def test_the_state_leaves_the_device_behind_the_next_step(small, name, tmp_path, monkeypatch, has_room):
+    module = torch.get_device_module(DEVICE)
+
+    def arrive(event, synchronize=module.Event.synchronize):
+        assert threading.current_thread() is not threading.main_thread() and may_arrive.acquire(timeout=30)
+        synchronize(event)
+
+    def state_of(clock):
+        values = torch.arange(6.0).view(2, 3) + clock
+        return {"a": values.to(DEVICE).t(), "on_host": values, "b": values[0].to(DEVICE, torch.int8)}
+
+    kept, may_arrive, job = nn.Module(), threading.Semaphore(0), small.job(name, 1, None)
+    for key, value in state_of(0).items():
+        kept.register_buffer(key, value)
+    monkeypatch.setattr(module.Event, "synchronize", arrive)
+    monkeypatch.setattr(module, "mem_get_info", lambda _: (1000 if has_room else 100, 1000))
+    with job.worker(0, steps_in_flight=1) as worker:
+        est.resume(worker, kept, directory=tmp_path)
+        for clock in range(3):
+            traffic.clear()
+            worker.tick()
+            assert traffic == {"down": 1 if has_room else 2}
+            for buffer in kept.buffers():
+                buffer.data += 1
+            assert job.describe()["workers"][0]["clock"] == clock
+            may_arrive.release()
+            assert worker.clock == clock + 1
+    with job.worker(0) as worker:
+        est.resume(worker, kept, directory=tmp_path)
+    assert_equal(dict(kept.state_dict()), state_of(2))
+
+
 def test_a_run_repeats_the_devices_dropout(small, name, tmp_path):
     def run(title, stop=None):
         torch.manual_seed(0)

@@ -4,9 +4,10 @@
 - Backward passes run on PyTorch's thread for the device, and random numbers come from its own generator.
 - A non-blocking copy to pinned memory arrives only when the host waits. The source of one from pinned memory must not
   change until then.
+- A copy to the host on a second stream reads its source as late as it can, and needs ``wait_stream`` first.
 - The process group `BACKEND` takes only its tensors.
 
-`traffic` counts copies and waits. It has one device and one stream, no sparse tensors, and says nothing about speed.
+`traffic` counts copies and waits. It has one device, no sparse tensors, and says nothing about speed.
 A process can register only one such device, before its first backward pass.
 """
 
@@ -35,9 +36,13 @@ _generator = torch.Generator()
 class Stream:
     """What the device has been given, and the host has not yet waited for."""
 
-    def __init__(self):
+    def __init__(self, device=None):
+        self.has_waited = False
         self._lock, self._queued = threading.RLock(), collections.deque()
         self.started = self.ended = 0
+
+    def wait_stream(self, other):
+        self.has_waited = other is _stream
 
     def add(self, end):
         with self._lock:
@@ -55,21 +60,43 @@ class Stream:
 _stream = Stream()
 
 
+class _Current(threading.local):
+    stream = _stream
+
+
+_current = _Current()
+
+
 class Event:
-    position = 0
+    stream, position = _stream, 0
 
     def record(self, stream=None):
-        self.position = _stream.started
+        self.stream = stream or _current.stream
+        self.position = self.stream.started
 
     def synchronize(self):
-        _stream.wait(self.position)
+        self.stream.wait(self.position)
 
 
 class Module(backend_registration._DummyBackendModule):
     """``torch.simulated``, the counterpart of ``torch.cuda``."""
 
-    Event = Event
+    Event, Stream = Event, Stream
     default_generators = (_generator,)
+
+    def current_stream(self, device=None):
+        return _current.stream
+
+    @contextlib.contextmanager
+    def stream(self, stream):
+        before, _current.stream = _current.stream, stream
+        try:
+            yield
+        finally:
+            _current.stream, stream.has_waited = before, False
+
+    def mem_get_info(self, device=None):
+        return 16 << 30, 16 << 30
 
     def synchronize(self, device=None):
         _stream.wait()
@@ -138,7 +165,10 @@ def _copy(source, target, non_blocking=False):
         if not non_blocking or (target.is_cpu and not _is_pinned(target)):
             _stream.wait()
         elif target.is_cpu:
-            _stream.add(functools.partial(memory.copy_, values.clone()))
+            stream = _current.stream
+            if stream is not _stream and not stream.has_waited:
+                raise RuntimeError("a second stream reads what the first may still be writing")
+            stream.add(functools.partial(memory.copy_, values.clone() if stream is _stream else values))
             # As bytes, this makes NaN of floats and -1 of integers.
             memory.fill_(255 if memory.dtype is torch.uint8 else torch.nan if memory.is_floating_point() else -1)
             return target

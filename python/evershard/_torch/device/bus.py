@@ -104,7 +104,7 @@ class Download:
             staged = torch.empty(len(packed), dtype=torch.uint8, device="cpu", pin_memory=_can_pin(device))
             staged.copy_(packed, non_blocking=_can_pin(device))
             if _can_pin(device):
-                self._events.append(_recorded(device))
+                self._events.append(recorded(device))
             start = 0
             for at in (at for places in by_dtype.values() for at in places):
                 end = start + tensors[at].numel() * tensors[at].element_size()
@@ -112,7 +112,8 @@ class Download:
         return [values.view(tensor.shape) for values, tensor in zip(arriving, tensors)]
 
 
-def _recorded(device: torch.device) -> Any:
+def recorded(device: torch.device) -> Any:
+    """An event at the end of the current stream."""
     module = module_of(device)
     event = module.Event()
     # The device may not be the current one.

@@ -1,0 +1,46 @@
+"""The bytes of one step's local state, on their way into a copy."""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Callable, Collection, Sequence
+
+import numpy as np
+
+#: NumPy releases the GIL, unlike a memoryview. Beside a pipeline's threads, getting it back outlasts a smaller copy.
+_RELEASING_BYTES_MIN = 256 << 10
+
+
+class State:
+    """Most `buffers` are views of live tensors, which only the training thread may read, and only during its tick.
+
+    Args:
+        late: the positions of the buffers that a device still fills. Any thread may read those after `wait`.
+        is_everywhere: whether all ranks have these bytes, and must take part in the copy.
+    """
+
+    def __init__(
+        self,
+        buffers: Sequence[np.ndarray] = (),
+        late: Collection[int] = (),
+        wait: Callable[[], None] = lambda: None,
+        is_everywhere: bool = False,
+    ):
+        self._buffers, self.late, self.wait, self.is_everywhere = buffers, late, wait, is_everywhere
+        self._starts = [0, *itertools.accumulate(map(len, buffers))]
+        self.size = self._starts[-1]
+
+    def copy(self, body: np.ndarray, block: slice, is_late: bool = False) -> None:
+        """Copies either the late buffers or the others, as far as they are in `block`."""
+        starts, memory = self._starts, body.data
+        for at in range(bisect.bisect_right(starts, block.start) - 1, bisect.bisect_left(starts, block.stop)):
+            if (at in self.late) == is_late:
+                start, end, piece = starts[at], starts[at + 1], self._buffers[at]
+                if start < block.start or end > block.stop:
+                    start, end = max(start, block.start), min(end, block.stop)
+                    piece = piece[start - starts[at] : end - starts[at]]
+                if end - start < _RELEASING_BYTES_MIN:
+                    memory[start:end] = piece.data
+                else:
+                    body[start:end] = piece
