@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 62] = [
+const NAMES: [(&str, Mutant); 63] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -65,6 +65,7 @@ const NAMES: [(&str, Mutant); 62] = [
     ("step-version-ignored", Mutant::StepVersionIgnored),
     ("lane-on-two-threads", Mutant::LaneOnTwoThreads),
     ("range-sums-every-key", Mutant::RangeSumsEveryKey),
+    ("early-rows-of-one-rank", Mutant::EarlyRowsOfOneRank),
     ("sections-share-index", Mutant::SectionsShareIndex),
     ("waiting-push-overtaken", Mutant::WaitingPushOvertaken),
     ("splits-share-number", Mutant::SplitsShareNumber),
@@ -183,6 +184,8 @@ pub enum Mutant {
     LaneOnTwoThreads,
     /// Each key range of a parallel sum also adds the other ranges' keys.
     RangeSumsEveryKey,
+    /// Rows that are pulled before their step commits have only the first rank's gradients.
+    EarlyRowsOfOneRank,
     /// All tables of a pull are compared with the log index of its first table.
     SectionsShareIndex,
     /// A push does not wait for the earlier pushes of its stream to its shard.

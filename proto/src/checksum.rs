@@ -2,6 +2,14 @@
 
 use crc32fast::Hasher;
 
+/// One checksum for a list of them.
+#[must_use]
+pub fn of_list(checksums: impl Iterator<Item = u32>) -> u32 {
+    let mut hasher = Hasher::new();
+    checksums.for_each(|checksum| hasher.update(&checksum.to_le_bytes()));
+    hasher.finalize()
+}
+
 /// The checksum of a concatenation, from the checksums of its two parts.
 #[must_use]
 pub fn concat(prefix: u32, suffix: u32, suffix_len: usize) -> u32 {

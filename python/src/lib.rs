@@ -12,6 +12,7 @@ mod connection;
 mod definitions;
 mod directory;
 mod driver;
+mod early_step;
 mod errors;
 mod kept_rows;
 mod local_state;
@@ -53,6 +54,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<lookups::Lookups>()?;
     module.add_class::<records::Records>()?;
     module.add_class::<rows_ahead::RowsAhead>()?;
+    module.add_class::<early_step::EarlyStep>()?;
     module.add_class::<kept_rows::KeptRows>()?;
     module.add_class::<pending::PendingPush>()?;
     module.add_class::<pending::Resume>()

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use evershard::{CachedRows, Error};
+use evershard::{CachedRows, Error, Table};
 use futures_util::future::join_all;
 use numpy::PyArray1;
 use pyo3::prelude::*;
@@ -24,6 +24,20 @@ type Pull = oneshot::Receiver<(CachedRows, bool)>;
 pub(crate) struct RowsAhead {
     floats: usize,
     pull: ProcessBound<Mutex<Option<Pull>>>,
+}
+
+impl RowsAhead {
+    pub(crate) fn take_pull(&self) -> PyResult<Pull> {
+        let pull = self.pull.get()?.lock().unwrap_or_else(PoisonError::into_inner).take();
+        pull.ok_or_else(|| InvalidArgument::new_err("these rows were already taken"))
+    }
+
+    /// Yields a copy without rows at once.
+    pub(crate) fn unstarted(table: &Table, ids: &[u64]) -> Pull {
+        let (sender, pull) = oneshot::channel();
+        let _ = sender.send((CachedRows::new(table.clone(), ids.to_vec()), false));
+        pull
+    }
 }
 
 #[pymethods]
@@ -62,11 +76,7 @@ impl RowsAhead {
     /// The rows of each pull. With `refresh`, or if the pull failed, they are first brought up to date.
     #[staticmethod]
     fn take(py: Python<'_>, pulls: Vec<Py<Self>>, refresh: bool) -> PyResult<Vec<Rows<'_>>> {
-        let mut taken = Vec::with_capacity(pulls.len());
-        for ahead in &pulls {
-            let pull = ahead.get().pull.get()?.lock().unwrap_or_else(PoisonError::into_inner).take();
-            taken.push(pull.ok_or_else(|| InvalidArgument::new_err("these rows were already taken"))?);
-        }
+        let taken = pulls.iter().map(|ahead| ahead.get().take_pull()).collect::<PyResult<Vec<_>>>()?;
         let current = async move {
             let mut all = Vec::with_capacity(taken.len());
             for pull in taken {

@@ -22,6 +22,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
 use tokio::sync::Mutex;
 
+use crate::early_step::EarlyStep;
 use crate::errors::{InvalidArgument, exception};
 use crate::local_state::LocalStateHandle;
 use crate::parts::{OwnedPush, push_parts};
@@ -210,6 +211,10 @@ impl WorkerHandle {
 
     fn local_states(&self, py: Python<'_>) -> PyResult<LocalStateHandle> {
         self.look(py, LocalStates::of).map(LocalStateHandle::new)
+    }
+
+    fn early_step(&self, py: Python<'_>) -> PyResult<Option<EarlyStep>> {
+        Ok(self.look(py, evershard::early_step::EarlyStep::of)?.map(EarlyStep::new))
     }
 
     fn streams(&self, py: Python<'_>) -> PyResult<StreamHandle> {

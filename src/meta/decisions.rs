@@ -13,12 +13,13 @@
 
 use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::v1::{
-    DecideStep, MetaJob, MetaOutcome, MetaState, ShardSum, StepContributor, StepDecision, WorkerState,
+    DeadWorkerPolicy, DecideStep, MetaJob, MetaOutcome, MetaState, ShardSum, StepContributor, StepDecision,
+    WorkerState,
 };
 
 use super::jobs::{counts, policy};
 use super::state::refused;
-use super::steps::{apply_arrivals, job_sums_steps, publish};
+use super::steps::{apply_arrivals, job_sums_steps, publish, undecided_publication};
 
 /// The workers whose gradients make the job's step, once all who count have arrived. `is_arriving` names further ranks whose
 /// arrival is about to be logged.
@@ -30,6 +31,14 @@ pub fn contributors(job: &MetaJob, is_arriving: impl Fn(u32) -> bool) -> Option<
         has_arrived.then_some(StepContributor { rank, epoch: worker.epoch })
     });
     arrived.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty() && job.aborted.is_empty())
+}
+
+/// All workers of a job, by rank, if they are live and no step can be decided without one of them.
+#[must_use]
+pub fn certain_contributors(job: &MetaJob) -> Option<Vec<StepContributor>> {
+    let needs_all = job.workers.len() == 1 || policy(job) != DeadWorkerPolicy::Continue;
+    let is_decided = job_sums_steps(job) && undecided_publication(job).is_none();
+    contributors(job, |_| true).filter(|all| needs_all && is_decided && all.len() == job.workers.len())
 }
 
 /// The sum that a decision holds for the shard that has `key`.

@@ -19,6 +19,7 @@ define! { describe_node:
     PUSH_SECONDS = histogram("evershard_push_seconds", Seconds), "From a push's arrival to its answer";
     STEP_PUSHES_TOTAL = counter("evershard_step_pushes_total", Count), "Pushes contributed to BSP steps";
     STEP_BYTES_TOTAL = counter("evershard_step_bytes_total", Bytes), "Bytes contributed to steps that are summed";
+    EARLY_PULLS_TOTAL = counter("evershard_early_pulls_total", Count), "Pulls answered with the result of a BSP step before its commit";
     /// Pulls answered, by `outcome` (`ok`, `refused`, `failed`).
     PULLS_TOTAL = counter("evershard_pulls_total", Count), "Pulls answered, by outcome";
     PULL_ROWS_TOTAL = counter("evershard_pull_rows_total", Count), "Rows read by pulls";

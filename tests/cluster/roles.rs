@@ -200,6 +200,8 @@ async fn a_reader_cannot_write_inside_its_stream() {
         (Request::PushPull(Default::default()), false),
         (Request::Contribute(Default::default()), false),
         (Request::Step(Default::default()), false),
+        (Request::AnnounceStep(Default::default()), false),
+        (Request::PullAfterStep(Default::default()), false),
         (Request::FinishStep(Default::default()), false),
     ] {
         let message = ExchangeRequest { id: 1, request: Some(request.clone()), recovery_epoch: 0 };

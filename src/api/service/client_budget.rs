@@ -34,6 +34,8 @@ pub(crate) struct ClientBudget {
     cold_budget: Arc<Semaphore>,
     /// What pushes that wait for a busy shard may take of it, so that the other shards stay reachable.
     waiting_budget: Arc<Semaphore>,
+    /// For the requests of pulls that wait for a BSP step. They take nothing of the other budgets until they can be answered.
+    early_budget: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
@@ -42,7 +44,8 @@ impl ClientBudget {
         let node_budget = Arc::new(Semaphore::new(bounds.node_bytes));
         let cold_budget = Arc::new(Semaphore::new(cold_bytes(&bounds)));
         let waiting_budget = Arc::new(Semaphore::new(bounds.node_bytes / 4 * 3));
-        ClientBudget { bounds, node_budget, cold_budget, waiting_budget, stop }
+        let early_budget = Arc::new(Semaphore::new(bounds.node_bytes / 4));
+        ClientBudget { bounds, node_budget, cold_budget, waiting_budget, early_budget, stop }
     }
 
     /// Waits, for a while, until the node has room for a single call: such a call has no stream that could stand still instead.
@@ -79,6 +82,16 @@ impl ClientBudget {
     /// Lets a push wait for its shard, unless too many wait already.
     pub(super) fn admit_waiting(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.waiting_budget).try_acquire_many_owned(permits(bytes, self.bounds.node_bytes)).ok()
+    }
+
+    /// Room for a pull that must wait for a BSP step.
+    pub(super) fn admit_early(&self, bytes: usize) -> Result<OwnedSemaphorePermit, RequestError> {
+        let permits = permits(bytes, self.bounds.node_bytes / 4);
+        Arc::clone(&self.early_budget).try_acquire_many_owned(permits).map_err(|_| {
+            let what = "pulls waiting for a step have reached their memory limit (a quarter of \
+                 node_in_flight_bytes): retry";
+            RequestError::new(ErrorKind::Exhausted, what).retry_soon()
+        })
     }
 
     /// Room for a pull that must wait for the disk.

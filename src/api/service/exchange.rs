@@ -17,7 +17,7 @@ use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest};
+use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, PullAfterStepRequest};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -27,6 +27,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::client_budget::permits;
+use super::early_pull::EarlyPulls;
 use super::parameter::ParameterDoor;
 use super::push_order::PushOrder;
 use super::replies::{Held, Permits, Replies, replies};
@@ -150,6 +151,20 @@ pub(super) fn serve(
                     drop(part);
                     run_or_spawn(&mut answers, async move { send(&replies, id, taken, permits).await }).await;
                 }
+                Some(Request::AnnounceStep(parts)) => {
+                    let told = EarlyPulls::new(&streams.steps, &door).announce(&parts).map(Reply::Contribute);
+                    run_or_spawn(&mut answers, async move { send(&replies, id, told, permits).await }).await;
+                }
+                Some(Request::PullAfterStep(pull)) => {
+                    let (streams, budget) = (Arc::clone(&streams), Arc::clone(&budget));
+                    answers.spawn(async move {
+                        if let Some((reply, permits)) =
+                            pull_after_step(&streams, &door, pull, permits, &budget).await
+                        {
+                            send(&replies, id, reply, permits).await;
+                        }
+                    });
+                }
                 Some(Request::Step(step)) => {
                     let streams = Arc::clone(&streams);
                     answers.spawn(async move {
@@ -194,7 +209,30 @@ pub(super) fn serve(
     receiver
 }
 
-/// The bytes of rows that a request asks for.
+/// Gives its permits back while it waits, and then takes those for its reply. `None` when the node is shutting down.
+async fn pull_after_step(
+    streams: &Streams,
+    door: &ParameterDoor,
+    pull: PullAfterStepRequest,
+    permits: Permits,
+    stream: &Arc<Semaphore>,
+) -> Option<(Result<Reply, RequestError>, Permits)> {
+    let pulls = EarlyPulls::new(&streams.steps, door);
+    let _room = match pulls.admit(&pull) {
+        Ok(room) => room,
+        Err(error) => return Some((Err(error), permits)),
+    };
+    drop(permits);
+    let sources = pulls.wait(&pull).await;
+    let cost = door.puller.asked_bytes(&pull.shards).min(PULL_REPLY_BYTES_MAX);
+    let permits = reserve(door, cost, stream, door.tenant.turn(cost).await).await?;
+    match sources {
+        Ok(sources) => Some((Ok(Reply::PullMany(pulls.read(pull.shards, sources).await)), permits)),
+        Err(error) => Some((Err(error), permits)),
+    }
+}
+
+/// The bytes of rows that a request is admitted for.
 fn reply_bytes(door: &ParameterDoor, request: &ExchangeRequest) -> usize {
     match &request.request {
         Some(Request::Pull(pull)) => door.puller.reply_bytes(pull),
@@ -204,6 +242,8 @@ fn reply_bytes(door: &ParameterDoor, request: &ExchangeRequest) -> usize {
         Some(
             Request::Push(_)
             | Request::Contribute(_)
+            | Request::AnnounceStep(_)
+            | Request::PullAfterStep(_)
             | Request::Step(_)
             | Request::FinishStep(_)
             | Request::Size(_),
@@ -222,9 +262,13 @@ async fn admit(
     let cost = request.encoded_len() + reply_bytes.min(PULL_REPLY_BYTES_MAX);
     let turn = match request.request {
         // These wait for other workers.
-        Some(Request::Step(_) | Request::FinishStep(_)) => Turn::default(),
+        Some(Request::Step(_) | Request::FinishStep(_) | Request::PullAfterStep(_)) => Turn::default(),
         _ => door.tenant.turn(cost).await,
     };
+    reserve(door, cost, stream, turn).await
+}
+
+async fn reserve(door: &ParameterDoor, cost: usize, stream: &Arc<Semaphore>, turn: Turn) -> Option<Permits> {
     let ours =
         Arc::clone(stream).acquire_many_owned(permits(cost, door.budget.bounds.stream_bytes)).await.ok()?;
     Some((ours, door.budget.admit_to_node(cost).await?, turn))

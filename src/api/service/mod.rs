@@ -10,6 +10,8 @@ mod consistency;
 mod decided_step;
 
 mod cold_reads;
+mod early_pull;
+mod early_rows;
 mod exchange;
 #[cfg(test)]
 mod fuzz;

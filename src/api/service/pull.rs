@@ -20,7 +20,7 @@ use crate::node::replica::Replicas;
 use crate::telemetry::metric_definitions as metric;
 
 /// A shard's pull whose reply is at most this long is read on the runtime's own thread.
-const INLINE_BYTES_MAX: usize = 256 << 10;
+pub(super) const INLINE_BYTES_MAX: usize = 256 << 10;
 /// The shards of a larger request are read in parallel.
 const ONE_TASK_BYTES_MAX: usize = 64 << 10;
 
@@ -90,17 +90,7 @@ impl Puller {
         shards: Vec<ShardPull>,
         bytes: usize,
     ) -> Result<PullManyReply, RequestError> {
-        let sections = shards.iter().map(|pull| pull.tables.len()).sum();
-        for (what, count, limit) in [
-            ("shards", shards.len(), PULL_SHARDS_MAX),
-            ("sections", sections, PULL_SECTIONS_MAX),
-            ("bytes of rows", bytes, PULL_REPLY_BYTES_MAX),
-        ] {
-            if count > limit {
-                let what = format!("a pull request asks for {count} {what}, and the limit is {limit}");
-                return Err(RequestError::new(ErrorKind::TooLarge, what));
-            }
-        }
+        check_limits(&shards, bytes)?;
         let mut results = Vec::with_capacity(shards.len());
         if bytes <= ONE_TASK_BYTES_MAX || shards.len() == 1 {
             let reads = Vec::from_iter(shards.into_iter().map(|pull| self.pull_shard(tenant, pull, true)));
@@ -116,13 +106,10 @@ impl Puller {
                 results.push(task.await.unwrap_or_else(|_| Err(ReadPoolError::Panicked.in_group(group))));
             }
         }
-        let failed = |error: RequestError| ShardRows { error: Some(*error.0), ..ShardRows::default() };
-        Ok(PullManyReply {
-            shards: results.into_iter().map(|result| result.unwrap_or_else(failed)).collect(),
-        })
+        Ok(reply_of(results))
     }
 
-    async fn pull_shard(
+    pub(super) async fn pull_shard(
         &self,
         tenant: &Tenant,
         pull: ShardPull,
@@ -177,6 +164,27 @@ impl Puller {
         self.consistency.after_read(&replica, &terms, reply.index)?;
         Ok(reply)
     }
+}
+
+/// `bytes` are the [`Puller::asked_bytes`].
+pub(super) fn check_limits(shards: &[ShardPull], bytes: usize) -> Result<(), RequestError> {
+    let sections = shards.iter().map(|pull| pull.tables.len()).sum();
+    for (what, count, limit) in [
+        ("shards", shards.len(), PULL_SHARDS_MAX),
+        ("sections", sections, PULL_SECTIONS_MAX),
+        ("bytes of rows", bytes, PULL_REPLY_BYTES_MAX),
+    ] {
+        if count > limit {
+            let what = format!("a pull request asks for {count} {what}, and the limit is {limit}");
+            return Err(RequestError::new(ErrorKind::TooLarge, what));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn reply_of(results: Vec<Result<ShardRows, RequestError>>) -> PullManyReply {
+    let failed = |error: RequestError| ShardRows { error: Some(*error.0), ..ShardRows::default() };
+    PullManyReply { shards: results.into_iter().map(|result| result.unwrap_or_else(failed)).collect() }
 }
 
 /// As f32. Unknown tables count as nothing.

@@ -122,7 +122,7 @@ impl ResidentRead {
             rows,
             marks,
             encodings,
-            error: None,
+            ..ShardRows::default()
         }
     }
 

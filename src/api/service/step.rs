@@ -118,7 +118,12 @@ impl StepHandler {
     /// Whether a worker may contribute, as far as this node knows. A group that a restore has made takes nothing until the node knows
     /// that it serves, and by then it knows whom the restore has fenced: what they were at is of a state that is no more, and must not
     /// be taken for a step that the job is at.
-    fn check_worker(&self, tenant: &Tenant, group: u64, worker: &WorkerIdentity) -> Result<(), RequestError> {
+    pub(super) fn check_worker(
+        &self,
+        tenant: &Tenant,
+        group: u64,
+        worker: &WorkerIdentity,
+    ) -> Result<(), RequestError> {
         tenant.check_job(worker.job)?;
         if worker.rank >= WORKERS_MAX {
             // Something is kept for each.

@@ -19,6 +19,7 @@ use crate::node::replica::ShardReplica;
 use crate::process::failpoints::scaled;
 use crate::shard::apply::{Division, EqualRanges, StepParts, StepSum};
 use crate::shard::ingest::StepPart;
+use crate::shard::state::Schemas;
 
 /// A waiting call checks this often whether its node still leads.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -53,30 +54,13 @@ impl<'a> Summed<'a> {
         publication: &'a StepPublication,
         contributions: Vec<Vec<StepPart>>,
     ) -> Result<Self, RequestError> {
-        let (job, step) = (publication.job, publication.step);
-        let mean_over = (publication.aggregation() == Aggregation::Mean)
-            .then(|| u32::try_from(publication.contributors.len()).unwrap_or(u32::MAX));
-        let bytes: Option<usize> = contributions.iter().flatten().map(StepPart::bytes_in_memory).sum();
-        let is_small = bytes.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
-        let (schemas, keys) = (replica.machine.rows().schemas(), replica.machine.rows().scope().range);
-        let wanted = bytes.map_or(RANGES_MAX, |bytes| bytes / scaled("step::range_bytes", RANGE_BYTES));
-        let count = wanted.min(pool.threads()).clamp(1, RANGES_MAX) as u32;
-        let (ranges, contributions) = (EqualRanges::new(keys, count), Arc::new(contributions));
-        let mut adding = Vec::new();
-        for number in 0..count {
-            let (contributions, schemas) = (Arc::clone(&contributions), Arc::clone(&schemas));
-            let add =
-                move || StepSum::of(&contributions, StepPart::read, mean_over, &schemas, (ranges, number));
-            adding.push(pool.run_unless(is_small, add));
-        }
-        drop(contributions);
+        let is_small = bytes_in_memory(&contributions).is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
+        let schemas = replica.machine.rows().schemas();
+        let sum = match replica.steps.early_sum(publication, &contributions, &schemas) {
+            Some(sum) => sum,
+            None => sum_of(pool, replica, publication, contributions, (&schemas, false)).await?,
+        };
         let lost = |error| ReadPoolError::in_group(error, replica.listed.group);
-        let sums: io::Result<Vec<StepSum>> = try_join_all(adding).await.map_err(lost)?.into_iter().collect();
-        let sums = sums.map_err(|error| {
-            replica.steps.discard(job);
-            RequestError::new(ErrorKind::Unavailable, format!("a part of step {step} of job {job}: {error}"))
-        })?;
-        let sum = Arc::new(StepParts::new(sums, keys, publication.bf16_sums));
         let counted = Arc::clone(&sum);
         let parts = pool.run_unless(is_small, move || counted.count()).await.map_err(lost)?;
         Ok(Summed { pool, replica, publication, sum, is_small, parts })
@@ -125,6 +109,47 @@ impl<'a> Summed<'a> {
     pub(super) fn note_offences(&self) {
         note_step(self.replica, self.publication.job, &self.publication.contributors, self.sum.offences());
     }
+}
+
+/// `None` if some were spilled.
+fn bytes_in_memory(contributions: &[Vec<StepPart>]) -> Option<usize> {
+    contributions.iter().flatten().map(StepPart::bytes_in_memory).sum()
+}
+
+/// Adds up the contributions, in parallel if they are large.
+pub(super) async fn sum_of(
+    pool: &ReadPool,
+    replica: &ShardReplica,
+    publication: &StepPublication,
+    contributions: Vec<Vec<StepPart>>,
+    (schemas, is_indexed): (&Arc<Schemas>, bool),
+) -> Result<Arc<StepParts>, RequestError> {
+    let (job, step) = (publication.job, publication.step);
+    let mean_over = (publication.aggregation() == Aggregation::Mean)
+        .then(|| u32::try_from(publication.contributors.len()).unwrap_or(u32::MAX));
+    let bytes = bytes_in_memory(&contributions);
+    let is_small = bytes.is_some_and(|bytes| bytes <= SMALL_BYTES_MAX);
+    let keys = replica.machine.rows().scope().range;
+    let wanted = bytes.map_or(RANGES_MAX, |bytes| bytes / scaled("step::range_bytes", RANGE_BYTES));
+    let count = wanted.min(pool.threads()).clamp(1, RANGES_MAX) as u32;
+    let (ranges, contributions) = (EqualRanges::new(keys, count), Arc::new(contributions));
+    let mut adding = Vec::new();
+    for number in 0..count {
+        let (contributions, schemas) = (Arc::clone(&contributions), Arc::clone(schemas));
+        let add = move || {
+            StepSum::of(&contributions, StepPart::read, mean_over, &schemas, (ranges, number))
+                .map(|sum| if is_indexed { sum.indexed() } else { sum })
+        };
+        adding.push(pool.run_unless(is_small, add));
+    }
+    drop(contributions);
+    let lost = |error| ReadPoolError::in_group(error, replica.listed.group);
+    let sums: io::Result<Vec<StepSum>> = try_join_all(adding).await.map_err(lost)?.into_iter().collect();
+    let sums = sums.map_err(|error| {
+        replica.steps.discard(job);
+        RequestError::new(ErrorKind::Unavailable, format!("a part of step {step} of job {job}: {error}"))
+    })?;
+    Ok(Arc::new(StepParts::new(sums, keys, publication.bf16_sums)))
 }
 
 /// Runs `work` on a step that was taken from the buffer. If it fails, the step is handed back.

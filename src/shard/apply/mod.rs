@@ -22,6 +22,7 @@ mod evict;
 mod finite;
 mod load;
 mod offences;
+mod preview;
 mod push;
 mod push_check;
 mod push_refusal;
@@ -51,6 +52,7 @@ use crate::optimizer::Arithmetic;
 use crate::shard::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, ShardError};
 
 pub(crate) use crate::shard::state::ShardScope;
+pub(crate) use preview::Preview;
 pub(crate) use push_check::{validate_push, validate_push_except};
 pub(crate) use push_refusal::PushRefusal;
 pub(crate) use step_parts::{Division, StepParts};

@@ -163,7 +163,7 @@ pub(super) fn change_section(
         distinct.keys(),
         |update, table| {
             bad_sums = RowUpdate::new(section, (schema, per_row), target, clock, happened)
-                .run(&distinct, update, table);
+                .run(section, &distinct, update, table);
         },
     );
     scratch.distinct = distinct;

@@ -15,7 +15,7 @@ use evershard_proto::key::id_of;
 use evershard_proto::precision::Precision;
 use evershard_proto::push_body::{Operation, Section, steps_from_floats};
 use evershard_storage::mutants::Mutant;
-use evershard_storage::table::{Probe, RowHeader, RowMut, Slot, Table};
+use evershard_storage::table::{Probe, RowHeader, RowShape, Slot, Table};
 
 use super::duplicates::Distinct;
 use super::offences::add_row;
@@ -27,16 +27,27 @@ use crate::shard::state::TableEntry;
 /// Buffers of a row update.
 #[derive(Debug, Default)]
 pub(super) struct RowUpdateScratch {
-    values: Vec<f32>,
+    pub(super) values: Vec<f32>,
     /// A 16-bit row's weights, as f32.
     wide: Vec<f32>,
+}
+
+/// Whether an id has or gets a row.
+enum Admitted {
+    No,
+    /// Not yet, after so many occurrences.
+    Counting(u32),
+    Yes {
+        fresh: bool,
+    },
 }
 
 /// One section at one index.
 #[derive(Debug)]
 pub(super) struct RowUpdate<'a> {
-    section: &'a Section<'a>,
+    operation: Operation,
     schema: &'a TableSchema,
+    shape: RowShape,
     policy: NonFinite,
     index: u64,
     arithmetic: Arithmetic,
@@ -47,7 +58,7 @@ pub(super) struct RowUpdate<'a> {
 
 impl<'a> RowUpdate<'a> {
     pub(super) fn new(
-        section: &'a Section<'a>,
+        section: &Section<'_>,
         (schema, policy): (&'a TableSchema, NonFinite),
         target: &Target<'_>,
         clock: u64,
@@ -62,8 +73,9 @@ impl<'a> RowUpdate<'a> {
             }
         };
         RowUpdate {
-            section,
+            operation: section.operation,
             schema,
+            shape: schema.shape(),
             policy,
             index: target.index,
             arithmetic: target.arithmetic,
@@ -72,9 +84,22 @@ impl<'a> RowUpdate<'a> {
         }
     }
 
+    /// For [`RowUpdate::change_copy`]. The index and the time of the step's entry are unknown, but no weight depends on them.
+    pub(super) fn of_step(
+        schema: &'a TableSchema,
+        policy: NonFinite,
+        arithmetic: Arithmetic,
+        step: u64,
+    ) -> Self {
+        let stepper = schema.optimizer().map(|optimizer| optimizer.stepper(None, step).with(arithmetic));
+        let (operation, shape, happened) = (Operation::Gradient, schema.shape(), RowUse::at(0, 0, 0));
+        RowUpdate { operation, schema, shape, policy, index: 0, arithmetic, stepper, happened }
+    }
+
     /// Changes every distinct row of the section. Answers those whose values, each of them finite, have a sum that is not.
     pub(super) fn run(
         mut self,
+        section: &Section<'_>,
         distinct: &Distinct,
         scratch: &mut RowUpdateScratch,
         mut entry: TableEntry<'_>,
@@ -83,7 +108,7 @@ impl<'a> RowUpdate<'a> {
         // Stays 0, but for a known bug.
         let mut shift = 0;
         scratch.values.clear();
-        scratch.values.resize(self.section.dim as usize, 0.0);
+        scratch.values.resize(section.dim as usize, 0.0);
         for (batch, keys) in distinct.keys().chunks(Table::BATCH).enumerate() {
             let probe = Probe::new(entry.table, keys, entry.table.shape().floats());
             for (offset, key) in keys.iter().enumerate() {
@@ -95,7 +120,7 @@ impl<'a> RowUpdate<'a> {
                     entry.table.count_use(slot);
                 }
                 let position = batch * Table::BATCH + offset - shift;
-                distinct.values(self.section, position, &mut scratch.values);
+                distinct.values(section, position, &mut scratch.values);
                 self.happened.occurrences = distinct.occurrences(position);
                 let is_gone = |slot| entry.table.row(slot).is_tombstone();
                 shift += usize::from(Mutant::GradientsShifted.is_on() && slot.is_some_and(is_gone));
@@ -113,7 +138,7 @@ impl<'a> RowUpdate<'a> {
         if self.policy == NonFinite::Reject || finite::are_finite(values) {
             return true;
         }
-        add_row(bad_sums, || finite::bad_value(id_of(self.section.table, key), values, true));
+        add_row(bad_sums, || finite::bad_value(id_of(self.schema.number(), key), values, true));
         if self.policy == NonFinite::SkipRow {
             return false;
         }
@@ -132,29 +157,71 @@ impl<'a> RowUpdate<'a> {
         if before.is_some_and(|header| header.version >= self.index) && !Mutant::VersionIgnored.is_on() {
             return;
         }
+        match self.admit(key, before) {
+            Admitted::No => {}
+            Admitted::Counting(occurrences) => self.count(key, slot, occurrences, entry),
+            Admitted::Yes { fresh } => {
+                let slot = self.slot_to_change(key, slot, entry);
+                let mut row = entry.table.row_mut(slot);
+                let mut header = row.header();
+                self.write(key, fresh, (&mut header, row.floats_mut()), scratch);
+                *row.header_mut() = header;
+            }
+        }
+    }
+
+    /// Applies `scratch.values` to a copy of a row. Returns false if the weights stay as they are.
+    pub(super) fn change_copy(
+        &mut self,
+        key: u64,
+        occurrences: u32,
+        (before, floats): (Option<RowHeader>, &mut [f32]),
+        scratch: &mut RowUpdateScratch,
+    ) -> bool {
+        self.happened.occurrences = occurrences;
+        if self.make_finite(key, &mut scratch.values, &mut None)
+            && let Admitted::Yes { fresh } = self.admit(key, before)
+        {
+            self.write(key, fresh, (&mut before.unwrap_or_default(), floats), scratch);
+            return true;
+        }
+        false
+    }
+
+    #[inline(always)]
+    fn admit(&mut self, key: u64, before: Option<RowHeader>) -> Admitted {
         let fresh = before.is_none_or(|header| !header.is_live());
-        if fresh && self.section.operation == Operation::Gradient && !self.schema.rules().admits_all() {
+        if fresh && self.operation == Operation::Gradient && !self.schema.rules().admits_all() {
             let counted = before.filter(RowHeader::is_counting).map_or(0, |header| header.steps);
             let occurrences = counted.saturating_add(self.happened.occurrences);
-            if !self.schema.rules().admits_id(id_of(self.section.table, key)) {
-                return;
+            if !self.schema.rules().admits_id(id_of(self.schema.number(), key)) {
+                return Admitted::No;
             }
             if !self.schema.rules().admits_frequency(occurrences) {
-                self.count(key, slot, occurrences, entry);
-                return;
+                return Admitted::Counting(occurrences);
             }
             self.happened.occurrences = occurrences;
         }
-        let slot = self.slot_to_change(key, slot, entry);
-        let mut row = entry.table.row_mut(slot);
+        Admitted::Yes { fresh }
+    }
+
+    #[inline(always)]
+    fn write(
+        &mut self,
+        key: u64,
+        fresh: bool,
+        (header, floats): (&mut RowHeader, &mut [f32]),
+        scratch: &mut RowUpdateScratch,
+    ) {
+        let (floats, notes) = floats.split_at_mut(self.shape.notes_at());
+        let (words, state) = floats.split_at_mut(self.shape.dim as usize);
         if fresh {
-            row.notes_mut().fill(0.0);
+            notes.fill(0.0);
         }
-        self.schema.rules().note(row.notes_mut(), self.happened);
-        let (id, operation) = (id_of(self.section.table, key), self.section.operation);
+        self.schema.rules().note(notes, self.happened);
+        let (id, operation) = (id_of(self.schema.number(), key), self.operation);
         let RowUpdateScratch { values, wide } = scratch;
         if fresh {
-            let (header, words, state) = row.split_mut();
             *header = RowHeader::default();
             let is_half = self.schema.precision().is_half();
             // Assigned weights need no initial values.
@@ -164,32 +231,37 @@ impl<'a> RowUpdate<'a> {
                 self.schema.fill_new_words(id, words, wide);
             }
         }
-        row.header_mut().version = self.index;
+        header.version = self.index;
         if self.schema.precision().is_half() {
-            self.update_half(id, &mut row, values, wide);
+            self.update_half(id, header, [words, state, notes], values, wide);
         } else {
-            let (header, weights, state) = row.split_mut();
-            self.update(header, weights, state, values);
+            self.update(header, words, state, values);
         }
     }
 
     /// Updates a 16-bit row in f32. Assigned weights are rounded to the nearest value, and computed ones stochastically.
-    fn update_half(&mut self, id: u64, row: &mut RowMut<'_>, values: &mut [f32], wide: &mut Vec<f32>) {
-        let (precision, operation) = (self.schema.precision(), self.section.operation);
+    fn update_half(
+        &mut self,
+        id: u64,
+        header: &mut RowHeader,
+        [words, state, notes]: [&mut [f32]; 3],
+        values: &mut [f32],
+        wide: &mut Vec<f32>,
+    ) {
+        let (precision, operation) = (self.schema.precision(), self.operation);
         let is_added = u32::from(operation == Operation::Add);
-        let additions = match row.notes_mut().last_mut().filter(|_| self.schema.notes_additions()) {
+        let additions = match notes.last_mut().filter(|_| self.schema.notes_additions()) {
             Some(note) => {
                 *note = f32::from_bits(note.to_bits().wrapping_add(is_added));
                 note.to_bits()
             }
             None => {
                 if operation == Operation::Add {
-                    row.header_mut().steps = self.arithmetic.next_step(row.header().steps);
+                    header.steps = self.arithmetic.next_step(header.steps);
                 }
                 0
             }
         };
-        let (header, words, state) = row.split_mut();
         wide.resize(self.schema.dim() as usize, 0.0);
         precision.widen(words, wide);
         self.update(header, wide, state, values);
@@ -205,7 +277,7 @@ impl<'a> RowUpdate<'a> {
     }
 
     fn update(&mut self, header: &mut RowHeader, weights: &mut [f32], state: &mut [f32], values: &mut [f32]) {
-        match (self.section.operation, &mut self.stepper) {
+        match (self.operation, &mut self.stepper) {
             (Operation::Gradient, Some(stepper)) => {
                 header.steps = self.arithmetic.next_step(header.steps);
                 stepper.step(weights, state, values, header.steps);
@@ -239,7 +311,7 @@ impl<'a> RowUpdate<'a> {
 
     fn slot_to_change(&self, key: u64, slot: Option<Slot>, entry: &mut TableEntry<'_>) -> Slot {
         let Some(slot) = slot else { return entry.insert(key) };
-        entry.scans.before_change(self.section.table, slot, key, entry.table.row(slot));
+        entry.scans.before_change(self.schema.number(), slot, key, entry.table.row(slot));
         slot
     }
 }

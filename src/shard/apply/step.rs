@@ -19,7 +19,7 @@ use evershard_raft::state_machine::Halt;
 use super::Target;
 use super::push::{PushScratch, change_section};
 use super::push_check::check_section;
-use crate::model::{CommandOutcome, NonFinite, Source, StepAdmission, StepAttempt, Writer};
+use crate::model::{CommandOutcome, NonFinite, Source, StepAdmission, StepAttempt, TableSchema, Writer};
 
 /// One part of a step.
 #[derive(Debug)]
@@ -68,6 +68,14 @@ pub(super) fn apply_prepared(
     Ok(if is_done { CommandOutcome::Done } else { CommandOutcome::OutOfOrder })
 }
 
+/// Under `Reject` each gradient was finite, but their sum may not be.
+pub(super) fn policy_for_sums(schema: &TableSchema) -> NonFinite {
+    match schema.non_finite() {
+        NonFinite::Reject => NonFinite::SkipRow,
+        policy => policy,
+    }
+}
+
 /// Applies one part.
 ///
 /// # Errors
@@ -96,12 +104,7 @@ pub(super) fn apply(
         if check_section(body.version, &section, schema, &scope).is_err() {
             continue;
         }
-        // Each gradient was finite, or the table would have refused it: their sum may not be.
-        let policy = match schema.non_finite() {
-            NonFinite::Reject => NonFinite::SkipRow,
-            policy => policy,
-        };
-        change_section(target, scratch, &section, (schema, policy), step, table_step)?;
+        change_section(target, scratch, &section, (schema, policy_for_sums(schema)), step, table_step)?;
     }
     target.small.lock().small.steps.record(job, step, part, of, target.index);
     scratch.offences.count(target, Source::Step { job });

@@ -49,6 +49,21 @@ impl StepParts {
         &self.offences
     }
 
+    /// Looks up keys of a table, as [`TableSum::find`] does.
+    pub(super) fn finder<'a>(&'a self, table: u32) -> impl Fn(u64) -> Option<(&'a [f32], u32)> {
+        let later = &self.tables[self.tables.partition_point(|(number, _)| *number < table)..];
+        let ranges = &later[..later.partition_point(|(number, _)| *number == table)];
+        move |key| ranges.iter().find_map(|(_, range)| range.find(key))
+    }
+
+    /// Sets `values` to a row's sum as apply will decode it.
+    pub(super) fn round_as_logged(&self, sum: &[f32], values: &mut Vec<f32>) {
+        sum.clone_into(values);
+        if self.encoding == Encoding::Bf16 {
+            values.iter_mut().for_each(|value| *value = bf16::from_f32(*value).to_f32());
+        }
+    }
+
     fn row_bytes(&self, table: &TableSum) -> usize {
         KEY_BYTES + self.encoding.row_bytes(table.dim) + usize::from(!table.occurrences.is_empty()) * 4
     }

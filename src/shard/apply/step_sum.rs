@@ -156,9 +156,26 @@ impl StepSum {
         }
         Ok(sum)
     }
+
+    /// Lets its rows be found by their keys.
+    pub(crate) fn indexed(mut self) -> Self {
+        self.tables.values_mut().for_each(TableSum::index);
+        self
+    }
 }
 
 impl TableSum {
+    fn index(&mut self) {
+        let indexed = self.places.len();
+        self.places.extend(self.keys[indexed..].iter().copied().zip(indexed as u32..));
+    }
+
+    /// A key's sum and how often it came, after [`StepSum::indexed`].
+    pub(super) fn find(&self, key: u64) -> Option<(&[f32], u32)> {
+        let place = *self.places.get(&key)? as usize;
+        Some((&self.sums[place * self.dim..][..self.dim], self.occurrences.get(place).copied().unwrap_or(1)))
+    }
+
     fn copy(&mut self, section: &Section<'_>, schema: &TableSchema) {
         self.keys.extend(section.keys());
         self.sums.extend(section.payload().as_chunks().0.iter().map(|raw| f32::from_le_bytes(*raw)));
@@ -174,10 +191,8 @@ impl TableSum {
         is_own: impl Fn(u64) -> bool,
         values: &mut Vec<f32>,
     ) {
-        let (dim, indexed, counts) = (self.dim, self.places.len(), schema.rules().counts());
-        if indexed < self.keys.len() {
-            self.places.extend(self.keys[indexed..].iter().copied().zip(indexed as u32..));
-        }
+        let (dim, counts) = (self.dim, schema.rules().counts());
+        self.index();
         values.resize(dim, 0.0);
         for (row, key) in section.keys().enumerate().filter(|(_, key)| is_own(*key)) {
             decode_row(section.encoding, section.row(row), values);

@@ -14,17 +14,21 @@
 //! Not here: sums (`apply::step_sum`), proposing (`service::step`).
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use evershard_proto::checksum;
 use evershard_proto::limits::JOBS_MAX;
 
-use evershard_proto::v1::{StepContributor, StepPublication, WorkerIdentity};
+use evershard_proto::v1::{AnnouncedParts, StepContributor, StepPublication, WorkerIdentity};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 use super::StepPart;
 use crate::model::StepAttempt;
+use crate::shard::apply::StepParts;
+use crate::shard::state::Schemas;
 
 /// A step that failed is not tried again before: whoever waits hears why.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
@@ -62,6 +66,16 @@ pub enum StepRefusal {
     },
 }
 
+/// A step whose workers have all announced their parts, and delivered them.
+#[derive(Debug)]
+pub(crate) struct AnnouncedStep {
+    pub(crate) publication: StepPublication,
+    /// By rank.
+    pub(crate) parts: Vec<Vec<StepPart>>,
+    /// With the schemas that it was made under.
+    pub(crate) sum: OnceCell<(Arc<StepParts>, Arc<Schemas>)>,
+}
+
 #[derive(Debug, Default)]
 struct Contribution {
     epoch: u64,
@@ -70,9 +84,21 @@ struct Contribution {
     whole: Option<Vec<u32>>,
     /// All of `whole` was here when that was last looked at.
     is_complete: bool,
+    /// Only early pulls rely on this. What commits is decided by `whole`.
+    announced: Option<AnnouncedParts>,
+    has_announced_parts: bool,
 }
 
 impl Contribution {
+    /// Follows every change to the parts or the announcement.
+    fn compare_with_announced(&mut self) -> bool {
+        self.has_announced_parts = self.announced.is_some_and(|announced| {
+            announced.count as usize == self.parts.len()
+                && announced.crc32 == checksum::of_list(self.parts.values().map(|part| part.checksum))
+        });
+        self.has_announced_parts
+    }
+
     fn missing(&self, wanted: &[u32]) -> Vec<u32> {
         let has = |place: &u32, checksum: &u32| {
             self.parts.get(place).is_some_and(|part| part.checksum == *checksum)
@@ -108,6 +134,9 @@ struct Collected {
     /// Why it was not applied, and when.
     failed: Option<(Instant, String)>,
     touched: Option<Instant>,
+    /// How many workers are to announce their parts.
+    announcers: usize,
+    announced: Option<Arc<AnnouncedStep>>,
 }
 
 #[derive(Debug, Default)]
@@ -173,7 +202,71 @@ impl StepBuffer {
         let contribution = state.contribution(term, worker, step)?;
         contribution.is_complete = false;
         contribution.parts.insert(place, part);
+        if contribution.compare_with_announced() {
+            self.wake_if_announced(state.collected(term, worker.job, step));
+        }
         Ok(())
+    }
+
+    /// Hears that one of `workers` contributes these parts and no others. An announcement that comes too late is ignored.
+    pub(crate) fn announce(
+        &self,
+        term: u64,
+        worker: &WorkerIdentity,
+        step: u64,
+        parts: AnnouncedParts,
+        workers: usize,
+    ) {
+        let mut state = self.state.lock();
+        let Ok(contribution) = state.contribution(term, worker, step) else { return };
+        contribution.announced = Some(parts);
+        contribution.compare_with_announced();
+        if let Some(collected) = state.collected(term, worker.job, step) {
+            collected.announcers = workers;
+            self.wake_if_announced(Some(collected));
+        }
+    }
+
+    /// Waking the pulls of all workers for each of them would take quadratic time.
+    fn wake_if_announced(&self, collected: Option<&mut Collected>) {
+        if let Some(Collected { ranks, announcers, .. }) = collected
+            && ranks.values().filter(|known| known.has_announced_parts).count() >= *announcers
+        {
+            self.changed();
+        }
+    }
+
+    /// The step, if the announced parts of all its contributors are here. All callers share one.
+    pub(crate) fn announced(&self, term: u64, publication: StepPublication) -> Option<Arc<AnnouncedStep>> {
+        let mut state = self.state.lock();
+        let Collected { ranks, announced, .. } = state.collected(term, publication.job, publication.step)?;
+        if announced.as_ref().is_none_or(|known| known.publication.contributors != publication.contributors) {
+            let whole = |one: &StepContributor| {
+                ranks.get(&one.rank).filter(|known| known.epoch == one.epoch && known.has_announced_parts)
+            };
+            let all: Vec<&Contribution> =
+                publication.contributors.iter().map(whole).collect::<Option<_>>()?;
+            let parts = all.iter().map(|known| known.parts.values().cloned().collect()).collect();
+            *announced = Some(Arc::new(AnnouncedStep { publication, parts, sum: OnceCell::new() }));
+        }
+        announced.clone()
+    }
+
+    /// The sum that early pulls have made of exactly these parts, if any.
+    pub(crate) fn early_sum(
+        &self,
+        publication: &StepPublication,
+        parts: &[Vec<StepPart>],
+        schemas: &Arc<Schemas>,
+    ) -> Option<Arc<StepParts>> {
+        let step = self.state.lock().jobs.get(&publication.job)?.announced.clone()?;
+        let (sum, made_under) = step.sum.get()?;
+        let checksums = |parts: &Vec<StepPart>| Vec::from_iter(parts.iter().map(|part| part.checksum));
+        let is_same = StepPublication { number: publication.number, ..step.publication.clone() }
+            == *publication
+            && step.parts.iter().map(checksums).eq(parts.iter().map(checksums))
+            && Arc::ptr_eq(made_under, schemas);
+        is_same.then(|| Arc::clone(sum))
     }
 
     /// Hears of all that `worker` contributes to `step`, and answers the places of what is not here.
@@ -198,6 +291,7 @@ impl StepBuffer {
         }
         // Of an earlier, longer list: a push was withdrawn.
         contribution.parts.split_off(&(wanted.len() as u32));
+        contribution.compare_with_announced();
         let was_complete = std::mem::replace(&mut contribution.is_complete, missing.is_empty());
         if missing.is_empty() && !was_complete {
             drop(state);

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 
 use crate::batch::get_row;
 use crate::bound::Bound;
-use crate::pull::{PullOptions, Wanted, pull_each};
+use crate::pull::{AfterStep, PullOptions, Pulled, Wanted, pull_each};
 use crate::{Error, Table};
 
 /// The rows of fixed ids. Refresh them early to overlap a pull with other work, and again just before use.
@@ -35,7 +35,7 @@ impl CachedRows {
     /// # Errors
     /// As [`Table::pull`].
     pub async fn refresh(&mut self) -> Result<usize, Error> {
-        refresh_together(&mut [self]).await
+        Ok(refresh_together(&mut [self], None).await?.rows)
     }
 
     /// Refreshes several copies with shared requests, and returns how many rows were transferred in all.
@@ -45,9 +45,9 @@ impl CachedRows {
     pub async fn refresh_all(copies: &mut [&mut CachedRows]) -> Result<usize, Error> {
         let mut refreshes = Vec::new();
         for copies in copies.chunk_by_mut(|one, next| one.table.bound.shares_client(&next.table.bound)) {
-            refreshes.push(refresh_together(copies));
+            refreshes.push(refresh_together(copies, None));
         }
-        Ok(try_join_all(refreshes).await?.into_iter().sum())
+        Ok(try_join_all(refreshes).await?.iter().map(|pulled| pulled.rows).sum())
     }
 
     /// `ids.len() x dim` floats. They are valid once [`CachedRows::refresh`] has succeeded.
@@ -63,8 +63,11 @@ impl CachedRows {
     }
 }
 
-/// `copies` are of one client, and not empty.
-async fn refresh_together(copies: &mut [&mut CachedRows]) -> Result<usize, Error> {
+/// `copies` are of one client, and not empty. They cannot be refreshed again after a call with `after_step`.
+pub(crate) async fn refresh_together(
+    copies: &mut [&mut CachedRows],
+    after_step: AfterStep,
+) -> Result<Pulled, Error> {
     let inner = Arc::clone(&copies[0].table.bound.inner);
     loop {
         let epoch = inner.routing.recovery_epoch();
@@ -77,7 +80,7 @@ async fn refresh_together(copies: &mut [&mut CachedRows]) -> Result<usize, Error
             }
             rows.resize(ids.len() * table.dim(), 0.0);
             let all = Wanted::all((number, table.name()), table.dim(), ids);
-            wanted.push(Wanted { newer_than: Some(&**indexes), may_be_removed: true, ..all });
+            wanted.push(Wanted { newer_than: Some(&**indexes), may_be_removed: true, after_step, ..all });
             used.push((&table.bound, number));
             outputs.push(rows);
         }
@@ -85,14 +88,14 @@ async fn refresh_together(copies: &mut [&mut CachedRows]) -> Result<usize, Error
             let dim = row.len() / 4;
             get_row(&mut outputs[position][place * dim..][..dim], row);
         };
-        let pulled = match pull_each(&inner, &wanted, PullOptions::default(), take).await {
+        let mut pulled = match pull_each(&inner, &wanted, PullOptions::default(), take).await {
             Err(error) if Bound::any_renumbered(&used, &error).await => continue,
             pulled => pulled?,
         };
         if inner.routing.recovery_epoch() == epoch {
-            let indexes = Arc::new(pulled.indexes);
+            let indexes = Arc::new(std::mem::take(&mut pulled.indexes));
             copies.iter_mut().for_each(|copy| copy.indexes = Arc::clone(&indexes));
-            return Ok(pulled.rows);
+            return Ok(pulled);
         }
     }
 }

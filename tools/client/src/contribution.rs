@@ -16,11 +16,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use evershard_proto::checksum;
 use evershard_proto::push_body::{PushBody, checksum_of, renumbered};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{
-    ArriveAtStepRequest, ContributeReply, ContributeRequest, FinishStepRequest, StepManifest,
+    AnnouncedParts, ArriveAtStepRequest, ContributeReply, ContributeRequest, FinishStepRequest, StepManifest,
     StepPublication, StepReply, StepRequest, WorkerIdentity,
 };
 use futures_util::future::{join_all, try_join_all};
@@ -171,6 +172,23 @@ impl Contribution {
             of_group.push(Part { push, body });
         }
         Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
+    }
+
+    /// What there is for each shard of `table`. `None` if other groups have parts, because the table is out of date.
+    pub(crate) fn announcement(
+        &self,
+        routing: &RoutingCache,
+        table: &RoutingTable,
+    ) -> Option<Vec<AnnouncedParts>> {
+        let mut kept = self.kept.lock();
+        kept.follow_splits(routing).ok()?;
+        let shards = Vec::from_iter(table.shards.iter().map(|shard| {
+            let parts = kept.parts.get(&shard.group).map_or(&[][..], Vec::as_slice);
+            let crc32 = checksum::of_list(parts.iter().map(|part| checksum_of(&part.body)));
+            AnnouncedParts { group: shard.group, count: parts.len() as u32, crc32 }
+        }));
+        let listed: usize = shards.iter().map(|parts| parts.count as usize).sum();
+        (listed == kept.parts.values().map(Vec::len).sum::<usize>()).then_some(shards)
     }
 
     /// True when nothing is kept.

@@ -32,6 +32,8 @@ mod cluster_pin;
 mod context;
 mod contribution;
 pub mod definition;
+#[doc(hidden)]
+pub mod early_step;
 mod endpoints;
 mod error;
 mod group_call;

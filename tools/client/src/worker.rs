@@ -57,7 +57,7 @@ pub struct Worker {
     barriers: u64,
     cursor: Bytes,
     /// What is pushed, in a job that sums its steps.
-    contribution: Option<Contribution>,
+    pub(crate) contribution: Option<Contribution>,
     /// The cursor of a summed step whose end was begun: what is pushed then would be in no step.
     ending: Option<Position>,
     /// What was begun, and may be recorded, although its end was not heard of.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use evershard_proto::limits::PULL_PART_BYTES;
 use evershard_proto::precision::Precision;
 use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
-use evershard_proto::v1::{Consistency, ErrorKind, PullReply};
+use evershard_proto::v1::{Consistency, ErrorKind, PullReply, WorkerIdentity};
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
@@ -60,6 +60,9 @@ pub struct PullInfo {
     pub indexes: BTreeMap<u64, u64>,
 }
 
+/// A worker and its BSP step, if the rows are wanted as that step leaves them.
+pub(crate) type AfterStep = Option<(WorkerIdentity, u64)>;
+
 /// Rows of one table, to be pulled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wanted<'a> {
@@ -71,12 +74,14 @@ pub(crate) struct Wanted<'a> {
     pub(crate) newer_than: Option<&'a BTreeMap<u64, u64>>,
     /// Whether rows that do not exist count as changed.
     pub(crate) may_be_removed: bool,
+    /// The same for all tables of a pull.
+    pub(crate) after_step: AfterStep,
 }
 
 impl<'a> Wanted<'a> {
     /// All rows of these ids.
     pub(crate) fn all((table, name): (u32, &'a str), dim: usize, ids: &'a [u64]) -> Self {
-        Wanted { table, name, dim, ids, newer_than: None, may_be_removed: false }
+        Wanted { table, name, dim, ids, newer_than: None, may_be_removed: false, after_step: None }
     }
 }
 
@@ -89,6 +94,8 @@ pub(crate) struct Pulled {
     pub(crate) indexes: BTreeMap<u64, u64>,
     /// Distinct rows that travelled.
     pub(crate) rows: usize,
+    /// Whether a shard has waited for the commit of [`Wanted::after_step`].
+    pub(crate) waited: bool,
 }
 
 /// Pulls `ids` into `out` (`ids.len() x dim`).
@@ -178,7 +185,7 @@ async fn pull_once(
         want_exists: options.want_exists || options.absent == Absent::Zeros,
         absent_is_newer: wanted.iter().any(|table| table.may_be_removed),
     };
-    let asking = Asking { inner, terms, marking, deadline };
+    let asking = Asking { inner, terms, marking, deadline, after_step: wanted[0].after_step };
     let (mut pieces, mut asked) = (cutter.finish().into_iter(), FuturesUnordered::new());
     // Counted in bytes, so that a batch over many shards still takes one round trip.
     let window = inner.options.pulls_in_flight.saturating_mul(PULL_PART_BYTES * wanted.len());
@@ -207,6 +214,7 @@ async fn pull_once(
             in_flight -= piece.bytes;
             let index = pulled.indexes.entry(piece.group).or_insert(answer.index);
             *index = answer.index.min(*index);
+            pulled.waited |= answer.waited;
             runs.extend(piece.runs(answer));
         }
         // One table's output fits the processor's cache, while those of all tables do not.

@@ -173,7 +173,8 @@ impl Piece {
         if answer.rows_crc32 != crc32fast::hash(&answer.rows) {
             return Err("rows were corrupted in transit".into());
         }
-        Ok(Answer { index: answer.index, rows: answer.rows, marks: answer.marks, is_partial, sections })
+        let ShardRows { index, rows, marks, waited, .. } = answer;
+        Ok(Answer { index, rows, marks, is_partial, sections, waited })
     }
 
     /// Divides its checked answer by section.
@@ -200,6 +201,7 @@ pub(super) struct Answer {
     pub(super) is_partial: bool,
     /// How each section's rows are encoded, and their bytes.
     pub(super) sections: Vec<(Precision, usize)>,
+    pub(super) waited: bool,
 }
 
 /// The part of a [`Piece`] and of its [`Answer`] that belongs to one section.
@@ -216,7 +218,7 @@ pub(super) struct Run<'a> {
 pub(super) fn of_plain_reply(reply: PullReply, marking: Marking) -> ShardRows {
     let PullReply { index, rows, exists, rows_crc32, changed, encoding } = reply;
     let marks = if marking.want_exists { exists } else { changed };
-    ShardRows { index, rows, rows_crc32, marks, encodings: vec![encoding], error: None }
+    ShardRows { index, rows, rows_crc32, marks, encodings: vec![encoding], ..ShardRows::default() }
 }
 
 #[cfg(test)]
@@ -273,7 +275,8 @@ mod tests {
         let pieces = cut(&[(1, vec![1, 2]), (3, vec![1])], &table_for_tests(1), true);
         let rows = Bytes::from(vec![0; 16]);
         let (rows_crc32, marks) = (crc32fast::hash(&rows), Bytes::from_static(&[0, 1, 1]));
-        let good = ShardRows { index: 9, rows, rows_crc32, marks, encodings: vec![0, 0], error: None };
+        let good =
+            ShardRows { index: 9, rows, rows_crc32, marks, encodings: vec![0, 0], ..ShardRows::default() };
         assert!(pieces[0].check(good.clone(), PLAIN).unwrap().is_partial);
         for bad in [
             ShardRows { rows_crc32: 0, ..good.clone() },

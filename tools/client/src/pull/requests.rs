@@ -6,9 +6,10 @@ use std::time::Instant;
 use evershard_proto::limits::{PULL_REPLY_BYTES_MAX, PULL_SECTIONS_MAX, PULL_SHARDS_MAX};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{PullManyRequest, PullRequest, ShardPull};
+use evershard_proto::v1::{PullAfterStepRequest, PullManyRequest, PullRequest, ShardPull};
 use futures_util::future::try_join_all;
 
+use super::AfterStep;
 use super::piece::{Answer, Marking, Piece, of_plain_reply};
 use crate::Error;
 use crate::context::Inner;
@@ -64,9 +65,19 @@ pub(super) struct Asking<'a> {
     pub(super) terms: ReadTerms,
     pub(super) marking: Marking,
     pub(super) deadline: Instant,
+    pub(super) after_step: AfterStep,
 }
 
 impl Asking<'_> {
+    fn request(self, shards: Vec<ShardPull>) -> Request {
+        match self.after_step {
+            Some((worker, step)) => {
+                Request::PullAfterStep(PullAfterStepRequest { worker: Some(worker), step, shards })
+            }
+            None => Request::PullMany(PullManyRequest { shards }),
+        }
+    }
+
     /// Returns when every piece has its answer, or one cannot get any.
     pub(super) async fn ask(self, bundle: Bundle) -> Result<Vec<(Piece, Answer)>, Error> {
         let Bundle { address, pieces, .. } = bundle;
@@ -89,10 +100,10 @@ impl Asking<'_> {
 
     /// One attempt. Errors are left to the retries of single pieces, which also learn of new leaders.
     async fn ask_node(self, address: &str, pieces: &[Piece]) -> Vec<Option<Answer>> {
-        let Asking { inner, terms, marking, deadline } = self;
+        let Asking { inner, terms, marking, deadline, .. } = self;
         let request =
             |piece: &Piece| ShardPull { consistency: terms.consistency.into(), ..piece.request(marking) };
-        let request = Request::PullMany(PullManyRequest { shards: pieces.iter().map(request).collect() });
+        let request = self.request(pieces.iter().map(request).collect());
         let call = GroupCall { operation: OPERATION, group: pieces[0].group, to: To::Leader, deadline };
         // If the node hangs, the retries need time too.
         let within =
@@ -107,14 +118,14 @@ impl Asking<'_> {
     }
 
     async fn ask_shard(self, piece: Piece) -> Result<(Piece, Answer), Error> {
-        let Asking { inner, terms, marking, deadline } = self;
+        let Asking { inner, terms, marking, deadline, after_step } = self;
         let request = |asked: AskedTerms| {
             let AskedTerms { consistency, max_staleness_ms, min_index } = asked;
-            if let Some(plain) = piece.plain_request(marking) {
+            if let Some(plain) = piece.plain_request(marking).filter(|_| after_step.is_none()) {
                 return Request::Pull(PullRequest { consistency, max_staleness_ms, min_index, ..plain });
             }
             let shard = ShardPull { consistency, max_staleness_ms, min_index, ..piece.request(marking) };
-            Request::PullMany(PullManyRequest { shards: vec![shard] })
+            self.request(vec![shard])
         };
         let take = |reply| match reply {
             Reply::Pull(reply) => piece.check(of_plain_reply(reply, marking), marking),

@@ -122,3 +122,15 @@ fn limits_hold_to_the_byte_before_and_after_an_upgrade() {
     history["setup"]["cluster_version"] = json!(8);
     assert_eq!(Run::of(&history).expect_valid()["operations"]["near-limit"], 12);
 }
+
+#[test]
+fn early_rows_are_those_that_the_step_commits() {
+    let job = json!({"mode": "bsp", "partitions": false});
+    let kill = json!({"fault": {"fault": "kill", "target": "leader", "shard": 0, "millis": 800}});
+    let train = step(2, json!({"train": {"job": job, "plan": {"steps": 12}}}));
+    let mut history = history(SEED, 3, 1, &[train, step(0, json!({"split": {"shard": 0}})), step(0, kill)]);
+    history["setup"]["waits_for_dead_workers"] = json!(true);
+    let mut run = Run::of(&history);
+    run.expect_valid();
+    assert!(run.events(SEED).contains("early rows of job-bsp-cursors"));
+}

@@ -1,9 +1,10 @@
 //! Training in each job mode, with cursors, data partitions or a stream, resizing, and a worker's death.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use evershard::early_step::EarlyStep;
 use evershard::streams::{SourcePartition, StreamPartition, Streams, SyncStreamRequest};
 use evershard::{
     Client, DataPass, DeadWorkerPolicy, Encoding, Error, ErrorKind, JobOptions, PartitionProgress, Table,
@@ -13,6 +14,7 @@ use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
+use super::overlap;
 use super::tables::{self, Reading};
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::{Contents, Family, NEVER, Samples, encode};
@@ -145,7 +147,8 @@ pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool
         Plan::Resize(pick) => (before + pick % (WORKERS_MAX - 1)) % WORKERS_MAX + 1,
         _ => before,
     };
-    let mut run = Run { turn, job, plan, workers: before, table, samples, era: world.era.get() };
+    let (era, has_replaced, early_rows) = (world.era.get(), Cell::new(false), Cell::new(0));
+    let mut run = Run { turn, job, plan, workers: before, table, samples, era, has_replaced, early_rows };
     if workers != before {
         job.open(turn, &world.client(), before).await?;
         run.workers = workers;
@@ -158,6 +161,9 @@ pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool
         turn.begin();
     }
     try_join_all(members.into_iter().map(|member| run.work(member))).await?;
+    if let count @ 1.. = run.early_rows.get() {
+        world.log(format_args!("    {count} early rows of {name} were those that their steps committed"));
+    }
     world.model.borrow_mut().trained.insert(name.clone(), world.now());
     tables::check(world, &name, Reading::Scan).await?;
     Ok(true)
@@ -171,6 +177,9 @@ struct Run<'a> {
     table: Table,
     samples: Rc<RefCell<Samples>>,
     era: u64,
+    /// Whether a worker has died or lost its lease.
+    has_replaced: Cell<bool>,
+    early_rows: Cell<usize>,
 }
 
 /// One worker process.
@@ -187,6 +196,8 @@ enum Stepped {
     Alive,
     Died,
     EpochFinished,
+    /// The id of a row that was pulled early, and differs from the committed one.
+    WrongEarlyRow(u64),
 }
 
 /// The ids of samples. `group` is a rank or an epoch.
@@ -222,8 +233,13 @@ impl Run<'_> {
             let delay = match (self.step(&mut member, step).await, self.plan) {
                 (Ok(Stepped::EpochFinished), _) => break,
                 (Ok(Stepped::Alive), _) => continue,
+                (Ok(Stepped::WrongEarlyRow(id)), _) => {
+                    let what = format!("worker {rank} pulled row {id} early, and its step committed another");
+                    return Err(Stop::wrong(&self.job.name(), what));
+                }
                 (Ok(Stepped::Died), Plan::Death { replace_after_ms, .. }) => {
                     world.log(format_args!("    worker {rank} of {} dies", self.job.name()));
+                    self.has_replaced.set(true);
                     member.client.close().await;
                     self.turn.begin();
                     self.turn.release.cancelled().await;
@@ -237,6 +253,7 @@ impl Run<'_> {
                 (Err(error), _) if !is_restored() && !is_fenced(&error) => return Err(error.into()),
                 _ => Duration::ZERO,
             };
+            self.has_replaced.set(true);
             drop(member);
             sleep(delay).await;
             let _catalog = world.catalog.read().await;
@@ -291,14 +308,41 @@ impl Run<'_> {
         member.cursor += u64::from(!self.job.partitions);
         let (cursor, began) = (member.cursor.to_le_bytes(), now());
         self.samples.borrow_mut().begin_tick(&ids, member.worker.clock(), began);
-        if let Ok(ticked) = timeout(limit, member.worker.tick_with_progress(&cursor, progress)).await {
+        let (clock, mut wanted) = (member.worker.clock(), ids.clone());
+        if self.turn.world.setup.waits_for_dead_workers && !self.job.partitions {
+            let next = (member.worker.rank() + 1) % self.workers;
+            wanted.extend(sample_ids(next.into(), member.cursor.saturating_sub(2) * BATCH, 3 * BATCH));
+        }
+        let early = EarlyStep::of(&member.worker).filter(|_| clock % 4 != 3);
+        let table = member.worker.table(&self.table);
+        let tick = timeout(limit, member.worker.tick_with_progress(&cursor, progress));
+        if let (Ok(ticked), early) = overlap::beside(tick, early, (&table, &wanted), clock).await {
             ticked?;
             self.samples.borrow_mut().end_tick(&ids, member.worker.clock(), self.turn.world.since(began));
+            // A worker that came too late for the step is in a later one.
+            if let Some(early) = early.filter(|_| member.worker.clock() == clock + 1 && death.is_none())
+                && let Some(id) = self.wrong_early_row(&wanted, ids.len(), &early).await?
+            {
+                return Ok(Stepped::WrongEarlyRow(id));
+            }
         }
         if !ids.is_empty() && !self.turn.repeats() {
             self.turn.progress();
         }
         Ok(if death.is_some() { Stepped::Died } else { Stepped::Alive })
+    }
+
+    /// The first `own` ids are the worker's. The early rows of a peer are void if that was replaced.
+    async fn wrong_early_row(&self, ids: &[u64], own: usize, early: &[f32]) -> Result<Option<u64>, Error> {
+        let (committed, dim) = (self.table.pull_vec(ids).await?, self.table.dim());
+        if self.turn.world.era.get() != self.era {
+            return Ok(None);
+        }
+        let count = if self.has_replaced.get() { own } else { ids.len() };
+        self.early_rows.set(self.early_rows.get() + count);
+        Ok((0..count * dim)
+            .find(|at| early[*at].to_bits() != committed[*at].to_bits())
+            .map(|at| ids[at / dim]))
     }
 
     /// The batch is empty while no partition is free. `None` ends a [`Plan::FinishEpoch`].

@@ -14,6 +14,7 @@ pub(super) mod follow;
 pub(super) mod jobs;
 pub(super) mod losses;
 pub(super) mod operator;
+mod overlap;
 pub(super) mod placement;
 mod plain;
 pub(super) mod race;

@@ -1,0 +1,88 @@
+//! Computes what a step will make of some rows, on copies. Nothing is stored.
+//!
+//! The step may begin to apply meanwhile. Every row that it has changed is then newer than [`Preview::index`], and the preview
+//! gives up instead of applying the step twice.
+
+use evershard_storage::table::{Probe, RowHeader, Table};
+
+use super::row_update::{RowUpdate, RowUpdateScratch};
+use super::{StepParts, step};
+use crate::model::TableSchema;
+use crate::optimizer::Arithmetic;
+use crate::shard::state::{Fetched, Rows, cold};
+
+/// The result of one step on one shard.
+pub(crate) struct Preview<'a> {
+    pub(crate) rows: &'a Rows,
+    /// Must be indexed.
+    pub(crate) sum: &'a StepParts,
+    pub(crate) step: u64,
+    /// A log index that includes the job's earlier steps, and no part of this one.
+    pub(crate) index: u64,
+    pub(crate) arithmetic: Arithmetic,
+    pub(crate) may_read_disk: bool,
+}
+
+impl Preview<'_> {
+    /// Gives `take` the position and the stored weights of each key whose row the step changes, in ascending order. Returns
+    /// `None` if it gives up.
+    pub(crate) fn changed_rows(
+        &self,
+        schema: &TableSchema,
+        keys: impl Iterator<Item = u64>,
+        mut take: impl FnMut(usize, &[f32]),
+    ) -> Option<()> {
+        let (shape, find) = (schema.shape(), self.sum.finder(schema.number()));
+        let (keys, sums): (Vec<_>, Vec<_>) =
+            keys.enumerate().filter_map(|(position, key)| Some((key, (position, find(key)?)))).unzip();
+        let (headers, mut floats) = self.copy_rows(schema, &keys)?;
+        let mut update =
+            RowUpdate::of_step(schema, step::policy_for_sums(schema), self.arithmetic, self.step);
+        let mut scratch = RowUpdateScratch::default();
+        for (at, row) in floats.chunks_exact_mut(shape.floats()).enumerate() {
+            let (position, (gradient, occurrences)) = sums[at];
+            self.sum.round_as_logged(gradient, &mut scratch.values);
+            if update.change_copy(keys[at], occurrences, (headers[at], row), &mut scratch) {
+                take(position, &row[..shape.dim as usize]);
+            }
+        }
+        Some(())
+    }
+
+    /// The headers and the floats of these rows as of `index`.
+    fn copy_rows(&self, schema: &TableSchema, keys: &[u64]) -> Option<(Vec<Option<RowHeader>>, Vec<f32>)> {
+        let (number, width) = (schema.number(), schema.shape().floats());
+        let (mut headers, mut floats) = (vec![None; keys.len()], vec![0.0; keys.len() * width]);
+        let mut copy = |at: usize, header: RowHeader, row: &[f32]| {
+            headers[at] = Some(header);
+            floats[at * width..][..row.len()].copy_from_slice(row);
+        };
+        let contents = || {
+            let set = self.rows.read();
+            set.table(number).map(|_| (set.generation(), set.floor(number)))
+        };
+        let (before, mut on_disk) = (contents()?, Vec::new());
+        for (batch, keys) in keys.chunks(Table::BATCH).enumerate() {
+            let set = self.rows.read();
+            let table = set.table(number)?;
+            let probe = Probe::new(table, keys, width);
+            for (offset, key) in keys.iter().enumerate() {
+                let at = batch * Table::BATCH + offset;
+                match probe.slot(table, offset).map(|slot| table.row(slot)) {
+                    Some(row) => copy(at, row.header(), row.floats()),
+                    None if !table.is_whole() && table.may_be_on_disk(*key) => on_disk.push(at),
+                    None => {}
+                }
+            }
+        }
+        if !on_disk.is_empty() {
+            self.may_read_disk.then_some(())?;
+            let (keys, mut fetched) =
+                (Vec::from_iter(on_disk.iter().map(|at| keys[*at])), Fetched::default());
+            cold::fetch(self.rows, number, schema.shape(), &keys, &mut fetched).ok()?;
+            fetched.iter().for_each(|(position, header, row)| copy(on_disk[position], header, row));
+        }
+        let is_overtaken = headers.iter().flatten().any(|header| header.version > self.index);
+        (!is_overtaken && contents()? == before && self.rows.ready()).then_some((headers, floats))
+    }
+}

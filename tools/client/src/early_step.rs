@@ -1,0 +1,85 @@
+//! Pulls the result of a BSP step before it commits. For the Python package; not a stable interface.
+//!
+//! The rows are those that the commit stores, unless a push of the step fails or one of its workers is replaced first. So all
+//! workers of the job must restart if one does.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use evershard_proto::v1::exchange_request::Request;
+use evershard_proto::v1::{AnnounceStepRequest, AnnouncedParts, WorkerIdentity};
+use futures_util::future::join_all;
+
+use crate::cached_rows::refresh_together;
+use crate::group_call::{GroupCall, To};
+use crate::{CachedRows, Client, Error, Worker};
+
+/// A shard that has not heard the announcement by then answers pulls after the commit.
+const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
+
+/// A step that has all of this worker's pushes. It can be used while the worker waits in that step's tick.
+#[derive(Debug, Clone)]
+pub struct EarlyStep {
+    client: Client,
+    worker: WorkerIdentity,
+    step: u64,
+    shards: Vec<AnnouncedParts>,
+}
+
+impl EarlyStep {
+    /// The worker's open step, whose pushes may still be in flight. `None` if the job or the cluster does not support this.
+    #[must_use]
+    pub fn of(worker: &Worker) -> Option<Self> {
+        let client = worker.client().clone();
+        let routing = &client.inner.routing;
+        let table =
+            routing.known().filter(|known| known.routing.cluster_version >= CLUSTER_VERSION_IDENTITY)?;
+        let shards = worker.contribution.as_ref()?.announcement(routing, &table)?;
+        Some(EarlyStep { client, worker: worker.identity(), step: worker.clock(), shards })
+    }
+
+    /// Tells every shard that this worker pushes no more in the step. Pulls are answered early once all workers have.
+    pub async fn announce(&self) {
+        let mut by_leader = BTreeMap::<String, Vec<AnnouncedParts>>::new();
+        for parts in &self.shards {
+            let leader = self.client.inner.routing.leader(parts.group);
+            by_leader.entry(leader.unwrap_or_default()).or_default().push(*parts);
+        }
+        join_all(Vec::from_iter(by_leader.into_iter().map(|(address, shards)| self.tell(address, shards))))
+            .await;
+    }
+
+    async fn tell(&self, address: String, shards: Vec<AnnouncedParts>) {
+        let (inner, deadline) = (&self.client.inner, Instant::now() + ANNOUNCE_WITHIN);
+        let call = |group| GroupCall { operation: "announce a step to", group, to: To::Leader, deadline };
+        let request = |shards| {
+            Request::AnnounceStep(AnnounceStepRequest { worker: Some(self.worker), step: self.step, shards })
+        };
+        let all = request(shards.clone());
+        if !address.is_empty()
+            && call(shards[0].group).attempt(inner, &address, all, ANNOUNCE_WITHIN / 2).await.is_ok()
+        {
+            return;
+        }
+        // This also finds the new leaders of shards that the worker has no rows on.
+        let mut calls = Vec::new();
+        for parts in shards {
+            let (call, request) = (call(parts.group), request(vec![parts]));
+            calls.push(async move { call.ask(inner, request, |_| Ok(())).await });
+        }
+        join_all(calls).await;
+    }
+
+    /// Returns the rows of each copy after the step, and whether a shard has waited for the commit. It transfers only what the
+    /// copies lack. The worker must tick meanwhile, because shards that cannot know the result answer when they have applied it.
+    ///
+    /// # Errors
+    /// As [`crate::Table::pull`]; FENCED. The copies must be of one client.
+    pub async fn pull(&self, mut copies: Vec<CachedRows>) -> Result<(Vec<Vec<f32>>, bool), Error> {
+        let after = Some((self.worker, self.step));
+        let waited =
+            !copies.is_empty() && refresh_together(&mut Vec::from_iter(&mut copies), after).await?.waited;
+        Ok((copies.into_iter().map(CachedRows::into_rows).collect(), waited))
+    }
+}
