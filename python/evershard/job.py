@@ -223,7 +223,7 @@ class Worker:
                 self._abandon()
                 raise
         else:
-            self._abandon()
+            self._step.abandon(*rest[:1])
 
     def _abandon(self) -> None:
         self._step.abandon()

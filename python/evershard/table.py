@@ -300,6 +300,8 @@ class Table:
         paths = [os.fspath(each) for each in ([path] if isinstance(path, (str, os.PathLike)) else path)]
         if progress is None:
             progress = sys.stderr is not None and sys.stderr.isatty()
+        # The import must not overtake a pipeline's last step.
+        self.cluster._deferred.settle()
         return dict(ctl.run(self.cluster, "table", "import", *flags, "--", *paths, progress=progress))
 
     def set_optimizer(self, optimizer: "Optimizer") -> None:

@@ -8,6 +8,8 @@ from time import perf_counter
 from typing import Any
 
 NAMES = ("lookup", "pull", "gradients", "push", "wait_for_push", "tick")
+#: Listed once a loop with ``overlap=True`` has run: the lookups and ticks that waited for a commit after all.
+WAIT_FOR_COMMIT = "wait_for_commit"
 
 #: Opens a range of this name in a profiler, or returns None while none runs. `evershard.torch` sets it.
 profiler_range: Callable[[str], Any] | None = None
@@ -27,17 +29,18 @@ class Span:
     """Adds the duration of a block to one of `NAMES`, except for the spans inside it."""
 
     def __init__(self, name: str):
-        self._name = name
+        self.name = name
 
-    def __enter__(self) -> None:
-        self._range = profiler_range and profiler_range(f"evershard.{self._name}")
+    def __enter__(self) -> Span:
+        self._range = profiler_range and profiler_range(f"evershard.{self.name}")
         self._siblings, _thread.nested = _thread.nested, 0.0
         self._start = perf_counter()
+        return self
 
     def __exit__(self, *error: object) -> None:
         elapsed = perf_counter() - self._start
-        _calls[self._name] += 1
-        _seconds[self._name] += elapsed - _thread.nested
+        _seconds[self.name] = _seconds.get(self.name, 0.0) + elapsed - _thread.nested
+        _calls[self.name] = _calls.get(self.name, 0) + 1
         _thread.nested = self._siblings + elapsed
         if self._range is not None:
             self._range.__exit__(*error)
@@ -45,8 +48,8 @@ class Span:
 
 def timings(*, reset: bool = False) -> dict[str, dict[str, float]]:
     """The ``calls`` and ``seconds`` of each part of a step, since the process started or the last `reset`."""
-    totals = {name: {"calls": _calls[name], "seconds": _seconds[name]} for name in NAMES}
+    totals = {name: {"calls": _calls[name], "seconds": _seconds[name]} for name in list(_calls)}
     if reset:
-        _calls.update(dict.fromkeys(NAMES, 0))
-        _seconds.update(dict.fromkeys(NAMES, 0.0))
+        _calls.update(dict.fromkeys(totals, 0))
+        _seconds.update(dict.fromkeys(totals, 0.0))
     return totals

@@ -206,7 +206,7 @@ def test_hosts_share_a_directory_and_equal_tensors_are_kept_once(start, tmp_path
     assert megabytes() == [4, 4, 4, 4], "two copies on each host, and none of earlier hosts"
 
 
-def share_copies(job, rank, home):
+def share_copies(job, rank, home, is_overlapped):
     """Rank 0 is alone on its host."""
 
     def count(state, body, block, copy=State.copy):
@@ -235,7 +235,7 @@ def share_copies(job, rank, home):
     is_writer = tracker._copier.is_writer
     for clock in range(8):
         if clock == 3:
-            step_of(worker).queue.overlap(True)
+            step_of(worker).queue.overlap(True, is_overlapped or None)
         if clock == 5 and is_writer:
             shutil.rmtree(home / "ABB"[rank])
         commit(True)
@@ -251,12 +251,17 @@ def share_copies(job, rank, home):
         commit(True)
     # The 16th commit compares everything, and keeps what differs at once.
     layer.weight.data[7, 7] += rank
+    if is_overlapped:
+        # Its hash is computed in the background, for the next commit.
+        worker.tick()
+        assert tracker._objects.trusts_ddp
     commit(True, reads_own=True)
     os._exit(0)
 
 
-def test_the_ranks_of_a_host_share_the_copy_of_what_is_equal(start):
-    assert exit_codes(start(share_copies, 3)) == [0, 0, 0]
+@pytest.mark.parametrize("is_overlapped", [False, True])
+def test_the_ranks_of_a_host_share_the_copy_of_what_is_equal(start, is_overlapped):
+    assert exit_codes(start(share_copies, 3, is_overlapped)) == [0, 0, 0]
 
 
 class Sampler:

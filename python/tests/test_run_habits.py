@@ -130,6 +130,7 @@ def test_an_interrupted_script_ends_like_plain_pytorch(team, tmp_path, seed):  #
         model, rule = new_model(0), es.Adagrad(lr=rate, initial_accumulator=0.1)
         options = {"directory": tmp_path, "local": lambda _: adagrad(first_group(model, habits), rate)}
         options.update(start_from=pretrained if "start_from" in habits else None, stage="later" if day else None)
+        options["overlap"] = dice.random() < 0.5
         own = es.connect(team.endpoints, namespace=team.namespace)
         with own, contextlib.suppress(Crash, KeyboardInterrupt), est.Run(own, "run", model, rule, **options) as run:
             if "load" in habits:

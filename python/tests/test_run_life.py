@@ -407,7 +407,6 @@ def test_fresh_tries_the_model_and_its_optimizer_first(team):
     frozen[1].requires_grad_(False)
     for options, match in (
         ({"local": functools.partial(torch.optim.Adam, lr=-1)}, "learning rate"),
-        ({"local": list}, "must return an optimizer"),
         ({"local": None, "model": frozen, "convert": {"exclude": "2"}}, "pass local="),
         ({"model": with_second(type("Custom", (nn.Embedding,), {}), device="meta")}, "distribution"),
     ):

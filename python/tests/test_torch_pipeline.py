@@ -259,4 +259,4 @@ def test_timings_and_the_profiler_name_the_parts_of_a_step(small, name):
     totals, names = est.timings(), {event.key for event in profile.key_averages()}
     assert totals["push"]["calls"] == totals["gradients"]["calls"] == STEPS
     assert 0 < sum(total["seconds"] for total in totals.values()) < time.perf_counter() - start
-    assert {f"evershard.{part}" for part in totals if part != "tick"} <= names
+    assert {f"evershard.{part}" for part in totals if part not in ("tick", "wait_for_commit")} <= names

@@ -1,21 +1,24 @@
-"""Digests by which ranks compare their states. They are never stored.
-
-A comparison decides what the same step's copy holds, so it cannot be left for later, and must be fast.
-"""
+"""Digests by which ranks compare their states. They are never stored."""
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
+
+from evershard._resume import devices
+from evershard._resume.codec import Section
+from evershard._step.threads import Lane
 
 DIGEST_BYTES = 16
 _PAGE_BYTES = 4096
 _WEIGHTS = np.frombuffer(hashlib.shake_128(b"evershard").digest(2 * _PAGE_BYTES), np.uint64)
 _FOLDED_BYTES_MIN = 1 << 16
 _SAMPLE_BYTES = 128
+_LATE_SECONDS_MAX = 1800
 
 
 def digest_of(buffers: Sequence[Any]) -> bytes:
@@ -31,6 +34,23 @@ def digest_of(buffers: Sequence[Any]) -> bytes:
             digest.update(np.einsum("ij,j->i", pages, _WEIGHTS))
         digest.update(buffer[end:])
     return digest.digest()
+
+
+def digest_later(section: Section) -> Callable[[], bytes]:
+    """Hashes a copy of the section's present values in the background. The result waits for that digest."""
+    own, staging = Section(), devices.Staging()
+    own.parts[:] = section.parts
+    late = set(staging.start(own.parts))
+    buffers = [one if at in late else one.copy() for at, one in enumerate(own.buffers())]
+
+    def compute() -> bytes:
+        devices.wait(staging)
+        return digest_of(buffers)
+
+    lane = Lane("evershard-digest", may_stay=lambda: True)
+    task = lane.submit(compute)
+    lane.close()
+    return functools.partial(task.result, _LATE_SECONDS_MAX)
 
 
 def sample_of(buffers: Sequence[np.ndarray]) -> bytes:

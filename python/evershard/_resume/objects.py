@@ -20,10 +20,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume import devices
 from evershard._resume.codec import Encoder, Views, decode, layouts_of
-from evershard._resume.digests import DIGEST_BYTES, digest_of, sample_of, split
+from evershard._resume.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
 from evershard._resume.snapshot import Snapshot, framed
 from evershard._resume.state import State
 from evershard._resume.team import Team
+from evershard._step.hooks import Tick
 from evershard._torch.compat import local_state, private
 from evershard._torch.device import generators_of
 from evershard._torch.grad import Remote
@@ -73,6 +74,7 @@ class Objects:
         self.has_doubt = False
         self.on_doubt: Callable[[], bool] = bool
         self._saves = 0
+        self._late_digest: Callable[[], bytes] | None = None
         self._views: Views = {}
         self._common_staging, self._rest_staging = devices.Staging(), devices.Staging()
         groups = (group for one in objects if isinstance(one, torch.optim.Optimizer) for group in one.param_groups)
@@ -90,12 +92,14 @@ class Objects:
                 if isinstance(one, (nn.Module, torch.optim.Optimizer)) or hasattr(one, "last_epoch"):
                     Encoder(lambda tensor: True).encode(_state_of(one))
 
-    def save(self, team: Team, is_writer: bool, can_share: bool = False, is_behind: bool = False) -> State:
+    def save(self, team: Team, is_writer: bool, can_share: bool = False, tick: Tick | None = None) -> State:
         """The state, which is empty unless this rank has a part in its copy. All ranks must call this.
 
-        With `is_behind`, it may have late buffers, which last until the next call.
+        For a tick in the background, it may have late buffers, which last until the next call.
         """
         self._saves += 1
+        tick = tick or Tick()
+        is_behind = tick.is_behind
         replicated = self._replicated() if team.size > 1 else None
         encoder = Encoder(lambda tensor: replicated is None or tensor.data_ptr() in replicated)
         tree = self._encode(encoder)
@@ -104,7 +108,8 @@ class Objects:
         sent = {buffer.data_ptr() for ddp in self.ddps if ddp.broadcast_buffers for buffer in ddp.buffers()}
         are_sent = [isinstance(one, torch.Tensor) and one.data_ptr() in sent for one in rest.parts]
         # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
-        is_checked = team.size > 1 and not self._saves & (self._saves - 1)
+        is_due = team.size > 1 and not self._saves & (self._saves - 1)
+        is_checked, earlier, self._late_digest = is_due and not tick.is_overlapped, self._late_digest, None
         is_large = common.size + rest.size >= max(_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK * team.size)
         shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
         self._rest_staging.start(rest.parts)
@@ -127,16 +132,19 @@ class Objects:
                 digest_of(common.buffers() if is_checked else []),
                 digest_of([text, *(digest for digest, is_sent in zip(digests, are_sent) if not is_sent)]),
                 digest_of([text, *digests]),
+                bytes(DIGEST_BYTES) if earlier is None else earlier(),
                 bytes([bool(large)]) * DIGEST_BYTES,
                 bytes([self.has_doubt]) * DIGEST_BYTES,
                 sample_of(common.buffers()) if shares else bytes(DIGEST_BYTES),
             ]
             gathered = map(set, zip(*map(split, team.gather_fixed(b"".join(own)))))
-            lengths, trusted, lasting, whole, has_large, doubts, samples = gathered
+            lengths, trusted, lasting, whole, earlier_trusted, has_large, doubts, samples = gathered
             is_temporary = any(map(any, doubts)) and self.on_doubt()
-            if len(lengths) > 1 or (len(trusted) > 1 and not is_temporary):
+            if len(lengths) > 1 or len(earlier_trusted) > 1 or (len(trusted) > 1 and not is_temporary):
                 self.trusts_ddp = False
-                return self.save(team, is_writer, can_share, is_behind)
+                return self.save(team, is_writer, can_share, tick)
+            if is_due and not is_checked and not is_temporary:
+                self._late_digest = digest_later(common)
             # The shares of ranks that differ would add up to a state that none of them has.
             shares = shares and len(samples) == 1 and not any(map(any, doubts))
             is_equal, differ = len(whole) == 1, len(lasting) > 1

@@ -41,7 +41,7 @@ class Tracker(Hook):
     def before_tick(self, tick: Tick) -> None:
         # A repeated tick may have succeeded already, and its copy may be the only valid one.
         if self._copied == self._clock:
-            self._copy(self._clock + 1, tick.is_behind)
+            self._copy(self._clock + 1, tick)
         if self._wait_for_copy is not None:
             tick.before_sending.append(self._wait_for_copy)
 
@@ -49,7 +49,7 @@ class Tracker(Hook):
         self._clock = self._clock + 1 if clock is None else clock
         if self._copied != self._clock:
             # The worker came too late for a step, and its gradients went into a later one.
-            self._copy(self._clock, False)
+            self._copy(self._clock, Tick())
         if self._copier.is_writer and self._copy_count == self._slots - 1:
             self._copier.copies.remove([self._before], on_all_hosts=True)
         self._at_tick = self._objects.fingerprint() if self._warns else None
@@ -78,8 +78,9 @@ class Tracker(Hook):
             self._wait_for_copy()
             self._wait_for_copy = None
 
-    def _copy(self, clock: int, is_behind: bool) -> None:
+    def _copy(self, clock: int, tick: Tick) -> None:
         self._finish_copy()
-        state = self._objects.save(self._team, self._copier.is_writer, self._copier.can_share, is_behind)
-        self._wait_for_copy = self._copier.write(self._run, self._copy_count % self._slots, clock, state, is_behind)
+        state = self._objects.save(self._team, self._copier.is_writer, self._copier.can_share, tick)
+        slot = self._copy_count % self._slots
+        self._wait_for_copy = self._copier.write(self._run, slot, clock, state, tick.is_behind)
         self._copied, self._copy_count = clock, self._copy_count + 1

@@ -68,6 +68,13 @@ def require_trained(model: nn.Module, is_independent: bool, is_converted: bool, 
         raise ValueError(f"the model has parameters that stay local: pass {remedy}, or freeze them")
 
 
+def check_overlap(overlap: Any, staleness: int | None) -> None:
+    if not isinstance(overlap, bool):
+        raise TypeError(f"overlap must be True or False, not {overlap!r}")
+    if overlap and staleness != 0:
+        raise ValueError(f"overlap=True is for synchronous steps: remove it, or staleness={staleness}")
+
+
 def check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mapping[str, Any]) -> None:
     if unknown := sorted(job.keys() - {"lease", "aggregate", "sums", "checkpoints"}):
         known = "lease, aggregate, sums and checkpoints"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import secrets
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import nn
-from torch.utils.hooks import RemovableHandle
 
 from evershard._run import arguments, quotas
 from evershard._run.membership import Membership
@@ -18,54 +18,21 @@ from evershard.errors import AccessDenied, Conflict, UnknownTable
 from evershard.tensor import table_dtype_name
 
 
-class LocalOptimizer:
-    """Calls ``local=``. The optimizer that trains is made after the conversion and DDP's broadcast."""
-
-    def __init__(self, local: Any, model: nn.Module):
-        self._local, self._model = local, model
-        self._trial: Any = None
-        self._has_hooks = False
-
-    def try_out(self, moving: list[Any]) -> None:
-        """Precedes the conversion of these weights."""
-        if self._local is None:
-            return arguments.require_trained(self._model, False, is_converted=True, moving=moving)
-        values = [(one, one.data) for one in moving if not one.is_meta]
-        try:
-            # An optimizer may allocate its state at once.
-            for weight, data in values:
-                weight.data = data[:0]
-            with torch.random.fork_rng(devices=[]):
-                hooks, self._trial = RemovableHandle.next_id, self._call()
-            self._has_hooks = hooks != RemovableHandle.next_id
-        finally:
-            for weight, data in values:
-                weight.data = data
-
-    def make(self) -> Any:
-        """A function that adds hooks or uses up an iterator works once. The conversion has adapted that result."""
-        trial, self._trial = self._trial, None
-        if trial is None:
-            return None if self._local is None else self._call()
-        if self._has_hooks:
-            return trial
-        try:
-            made = self._call()
-        except Exception:
-            return trial
-        pairs = zip(trial.param_groups, made.param_groups)
-        return trial if any(old["params"] and not new["params"] for old, new in pairs) else made
-
-    def _call(self) -> Any:
-        made = self._local(list(self._model.parameters()))
-        if made is not None and not hasattr(made, "param_groups"):
-            raise TypeError(f"local= must return an optimizer, not a {type(made).__name__}")
-        return made
+def _check_local(local: Any, model: nn.Module, moving: list[Any]) -> None:
+    """Tries the options of a PyTorch optimizer. The script's own function may have effects, so it runs only once."""
+    kind = local.func if isinstance(local, functools.partial) else local
+    if local is None:
+        arguments.require_trained(model, False, is_converted=True, moving=moving)
+    elif isinstance(kind, type) and kind.__module__.startswith("torch.optim."):
+        # Other errors may be due to the stand-in's device.
+        with contextlib.suppress(RuntimeError):
+            local([nn.Parameter(torch.zeros(1, 1))])
 
 
 def discard(
     job: Membership,
-    local: LocalOptimizer,
+    model: nn.Module,
+    local: Any,
     rule: Any,
     options: Mapping[str, Any],
     is_warm: bool,
@@ -90,7 +57,7 @@ def discard(
             job.cluster.remove_job(job.name)
 
     if job.found:
-        local.try_out(list(weights.values()))
+        _check_local(local, model, list(weights.values()))
     on_first_rank(remove_job, device)
 
 

@@ -15,7 +15,7 @@ from torch import nn
 
 from evershard._resume.table import Note
 from evershard._run import launch, saved
-from evershard._run.fresh import LocalOptimizer, discard
+from evershard._run.fresh import discard
 from evershard._run.membership import Membership
 from evershard._run.warm import WarmStart
 from evershard._torch.model import CONVERT_AGAIN, before_replacing, convert
@@ -59,7 +59,7 @@ def open_tables(
     rule: Any,
     fresh: bool,
     options: Mapping[str, Any],
-    local: LocalOptimizer,
+    local: Any,
     is_warm: bool,
 ) -> None:
     """Converts the model. With `fresh`, it removes the job just before the tables."""
@@ -68,7 +68,7 @@ def open_tables(
             f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
             "start again with fresh=True"
         )
-    token = before_replacing.set(functools.partial(discard, job, local, rule, options, is_warm))
+    token = before_replacing.set(functools.partial(discard, job, model, local, rule, options, is_warm))
     try:
         convert(model, job.cluster, rule, name=job.name, if_exists="replace" if fresh else "resume", **options)
     except Conflict as error:

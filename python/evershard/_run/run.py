@@ -24,7 +24,6 @@ from evershard._resume.team import Team
 from evershard._run import arguments, description, generators, launch, layers, opening, restoring, settings, stages
 from evershard._run.epoch_data import EpochData
 from evershard._run.extras import Extras, can_keep
-from evershard._run.fresh import LocalOptimizer
 from evershard._run.loaders import Loaders, has_grown, is_stateful, set_epoch
 from evershard._run.loop import Batches, Loop
 from evershard._run.marks import Marks
@@ -76,6 +75,8 @@ class Run:
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
         launch_id: is equal in all restarts of one launch, like a Kubernetes Job's uid. `fresh` discards once for each.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
+        overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
+            step later. It needs a `staleness` of 0.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
             schedulers, rates and `state` start as the script sets them.
@@ -104,6 +105,7 @@ class Run:
         fresh: bool = False,
         launch_id: str | None = None,
         step_timeout: float | None = None,
+        overlap: bool = False,
         start_from: str | Mapping[str, Any] | None = None,
         stage: str | None = None,
         device: torch.device | str | int | None = None,
@@ -121,6 +123,7 @@ class Run:
         arguments.check_life(name, model, start_from, stage, ddp)
         arguments.check_recovery(launch_id, step_timeout)
         arguments.check_job(staleness, distributed, if_lost, job)
+        arguments.check_overlap(overlap, staleness)
         distributed = staleness == 0 if distributed is None else distributed
         if distributed:
             arguments.check_ranks(dense=dense, rank=rank, workers=workers)
@@ -140,7 +143,7 @@ class Run:
         self.module = model
         #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
         self.state: dict[Any, Any] = {}
-        self._stage, self._is_distributed = stage, bool(distributed)
+        self._stage, self._is_distributed, self._overlap = stage, bool(distributed), overlap
         definition = cluster.job(name, workers, staleness, on_dead_worker="wait", **job)
         self._member = Membership(definition, rank, launch_id, stage)
         if fresh:
@@ -148,15 +151,14 @@ class Run:
         lacks_group = bool(distributed) and launch.lacks_group()
         self._owns_group = lacks_group and opening.meet_ranks(self._member, stage, fresh, self._device)
         has_ranks = bool(distributed) and workers > 1 and not self._member.is_alone
-        self._local = LocalOptimizer(local, model)
         with opening.leaving_nothing(self._member, bool(distributed)):
-            self._open(rule, dense, fresh, start_from, convert or {})
+            self._open(rule, local, dense, fresh, start_from, convert or {})
             if local is None:
                 arguments.require_trained(model, not distributed, is_converted=True)
             uses_ddp = has_ranks and not layers.is_sharded(model)
             #: The model to call. With several ranks it is wrapped in DDP, unless they are independent or use FSDP2.
             self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if uses_ddp else model
-            self._inner = self._local.make()
+            self._inner = None if local is None else local(list(model.parameters()))
             #: Steps the tables and the local parameters.
             self.optimizer = Optimizer(self.model, local=self._inner, distributed=distributed)
             self.optimizer.worker = self._member.join() if self._member.is_rank_unused else None
@@ -268,7 +270,8 @@ class Run:
             raise ValueError("reading ahead would change the loader's saved position: remove read_ahead=True")
 
         def pipelined(source: Iterator[Any]) -> Iterator[Any]:
-            return iter(pipeline(self.model, source, inputs=inputs, staleness=staleness, read_ahead=read_ahead))
+            options: dict[str, Any] = {"staleness": staleness, "read_ahead": read_ahead, "overlap": self._overlap}
+            return iter(pipeline(self.model, source, inputs=inputs, **options))
 
         return Batches(data, functools.partial(self._batches, data, pipelined))
 
@@ -306,9 +309,11 @@ class Run:
             worker.__exit__(None)
         elif worker is not None:
             with self._weights.rolling_back(error):
-                step_of(worker).abandon()
+                step_of(worker).abandon(error)
 
-    def _open(self, rule: Any, dense: Any, fresh: bool, start_from: Any, options: Mapping[str, Any]) -> None:
+    def _open(
+        self, rule: Any, local: Any, dense: Any, fresh: bool, start_from: Any, options: Mapping[str, Any]
+    ) -> None:
         """Moves the model's weights to the cluster, and its layers to their device."""
         member, model, catalog = self._member, self.module, self._member.cluster._catalog
         fresh = fresh and opening.starts_afresh(member, self._device)
@@ -323,7 +328,7 @@ class Run:
         catalog.accepts_options = self._stage is not None
         try:
             if rule is not None:
-                opening.open_tables(member, model, rule, fresh, options, self._local, warm is not None)
+                opening.open_tables(member, model, rule, fresh, options, local, warm is not None)
             if warm is not None:
                 opening.start_warm(member, warm, self._is_distributed, self._device)
             if self._has_moved:
@@ -411,6 +416,8 @@ class Run:
         try:
             loop.close(is_exhausted=False)
             loop.progress.commit(loop.place, BROKEN)
+            if self._overlap:
+                step_of(self._member.join()).drain()
             if self._agreement is not None:
                 self._agreement.end_loop(is_exhausted=False)
         except BaseException as error:

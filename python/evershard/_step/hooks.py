@@ -31,9 +31,11 @@ class Tick:
     #: Surrounds the wait for the servers, unless the tick ends in the background.
     waiting: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
 
-    def __init__(self, is_behind: bool = False):
+    def __init__(self, is_behind: bool = False, is_overlapped: bool = False):
         #: Whether it ends in the background, while the next step is computed.
         self.is_behind = is_behind
+        #: Whether ``overlap=True`` is the reason.
+        self.is_overlapped = is_behind and is_overlapped
         #: The thread that sends the tick calls these first. If one raises, the tick is not sent.
         self.before_sending: list[Callable[[], None]] = []
 

@@ -1,7 +1,8 @@
 """Pushes and ticks that end in the background, while the next step is computed.
 
 A worker sends all of its pushes and ticks through its `StepQueue`. With ``steps_in_flight`` or under a stale pipeline,
-a thread makes these calls in their order, and otherwise the caller does. Invariants:
+a thread makes these calls in their order, and otherwise the caller does. With ``overlap=True`` it makes only the ticks,
+and lookups pull the step's result meanwhile. Invariants:
 
 * at most `limit` steps are in flight when `StepQueue.tick` returns;
 * nothing follows a failed call: every later call raises its error, and the cursor is that of the last finished step;
@@ -13,6 +14,7 @@ other use of the cluster waits for it first, so a program cannot tell those call
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import weakref
 from collections import deque
@@ -24,12 +26,16 @@ import numpy as np
 from evershard._step.hooks import Tick
 from evershard._step.threads import Local, Owner, Thread, owner
 from evershard.errors import AlreadyClosed
-from evershard.timing import Span
+from evershard.timing import WAIT_FOR_COMMIT, Span
 
 if TYPE_CHECKING:
-    from evershard._evershard import WorkerHandle
+    from evershard._evershard import EarlyStep, WorkerHandle
 
 Call = Callable[["WorkerHandle"], None]
+#: A commit would compete with the next lookup for the servers' cores, so it waits up to this long for that lookup.
+HEAD_START_SECONDS = 0.03
+#: How long an exact step may still take to commit when its program exits, and when it fails.
+EXIT_SECONDS, FAILURE_SECONDS = 30.0, 1.0
 
 
 class StepQueue:
@@ -40,6 +46,12 @@ class StepQueue:
         self.limit = steps_in_flight or 1
         #: How many stale pipelines let the steps of this BSP worker end in the background.
         self.overlaps = 0
+        #: For each pipeline with ``overlap=True``: whether it does the same, because rows can be known early.
+        self.exact_overlaps: list[bool] = []
+        #: Whether no lookup may miss the last tick, and what pulls its result while it is in flight.
+        self.is_exact = False
+        self.early_step: EarlyStep | None = None
+        self._may_commit = threading.Event()
         #: While they do, from their first tick on: the clock once all ticks are over.
         self.clock_ahead: int | None = None
         self.thread: Thread | None = None
@@ -51,7 +63,7 @@ class StepQueue:
         self._unreported: bytes | None = None
         #: Pulls that the next tick must not overtake.
         self._holds: list[threading.Event] = []
-        self._is_over = self._is_abandoned = self._has_ended = False
+        self._is_over = self._is_abandoned = self._has_ended = self._has_raised = False
         self._error: BaseException | None = None
         self._changed = threading.Condition()
         if steps_in_flight:
@@ -62,11 +74,26 @@ class StepQueue:
         """Whether the next tick ends in the background."""
         return self.clock_ahead is not None or self._is_always_behind
 
-    def overlap(self, begins: bool) -> None:
-        """A stale pipeline begins or ends. The next use of the worker or its cluster waits for its last tick."""
+    @property
+    def is_committing(self) -> bool:
+        """Whether an exact tick is in flight, or has failed without the program knowing."""
+        with self._changed:
+            has_failed = self._error is not None and not self._has_raised and not self._is_abandoned
+            return self.is_exact and (has_failed or (self._ticks_in_flight > 0 and not self._is_over))
+
+    def overlap(self, begins: bool, reads_early: bool | None = None) -> None:
+        """A pipeline begins or ends. The next use of the worker or its cluster waits for its last tick.
+
+        `reads_early` is None for a stale one.
+        """
         if self.thread is None:
             self._start()
-        self.overlaps += 1 if begins else -1
+        if reads_early is None:
+            self.overlaps += 1 if begins else -1
+        elif begins:
+            self.exact_overlaps.append(reads_early)
+        else:
+            self.exact_overlaps.remove(reads_early)
         self.clock_ahead = None
 
     def push(self, group: list, and_wait: bool) -> None:
@@ -85,6 +112,7 @@ class StepQueue:
     def prepare_tick(self, backlog: Backlog) -> None:
         """Waits for the calls that must be over before the hooks of the next tick run."""
         if self.clock_ahead is not None:
+            self.release_commit()
             # The copy of the local state replaces that of the clock before.
             self._wait(lambda: not self._ticks_in_flight)
             backlog.add_queue(self)
@@ -97,25 +125,43 @@ class StepQueue:
         if not self.is_behind:
             for call in tick.before_sending:
                 call()
-            with tick.waiting():
+            with tick.waiting(), Span(WAIT_FOR_COMMIT) if self.exact_overlaps else contextlib.nullcontext():
                 self.handle.tick(cursor, tick.progress)
             clock = self.handle.clock
-            self.clock_ahead = clock if self.overlaps else None
+            self.clock_ahead = clock if self.overlaps or any(self.exact_overlaps) else None
             return clock
         progress, calls = tick.progress, tick.before_sending
+        self.early_step, self.is_exact = None, any(self.exact_overlaps) and not self.overlaps
+        early = self.handle.early_step() if self.is_exact else None
+        may_commit = self._may_commit = threading.Event()
 
         def send(handle: WorkerHandle) -> None:
+            if early is not None:
+                may_commit.wait(HEAD_START_SECONDS)
             for call in calls:
                 call()
             handle.tick(cursor, progress)
 
         self._release_holds()
-        self._add(send, cursor)
+        if self._add(send, cursor) and early is not None:
+            # Only now is it certain that the step gets no more pushes.
+            self.early_step = early
+            early.announce()
         self._wait(lambda: self._ticks_in_flight <= self.limit)
         self._unreported = None
         if self.clock_ahead is not None:
             self.clock_ahead += 1
         return None
+
+    def release_commit(self) -> None:
+        """Ends the head start of the next lookup."""
+        self._may_commit.set()
+
+    def let_commit(self, seconds: float) -> None:
+        """Before the worker is abandoned: gives an exact step some time to become durable."""
+        self.release_commit()
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_over or not self.is_committing, seconds)
 
     def hold(self, pulled: threading.Event) -> None:
         """The next tick or drain waits for this, and pushes do not. It may depend only on the calls so far."""
@@ -140,15 +186,19 @@ class StepQueue:
         """Waits for all calls, and raises their error. With `goes_on`, a tick after this is a new one."""
         if self.thread is not None:
             self._release_holds()
+            self.release_commit()
             self._wait(lambda: self._done == self._added)
             if goes_on:
                 self._unreported = None
 
     def wait(self) -> None:
-        """As `drain`, but leaves errors to the worker's next call."""
+        """As `drain`, but leaves errors to the worker's next call, unless a read would then miss an exact step."""
         with self._changed:
             self._release_holds()
+            self.release_commit()
             self._changed.wait_for(lambda: self._done == self._added or self._is_over)
+            if self.is_committing:
+                self._raise()
 
     def stop(self) -> None:
         """The thread ends after its current call, and drops the others."""
@@ -177,6 +227,7 @@ class StepQueue:
         self.thread.start()
 
     def _stop_at_exit(self) -> None:
+        self.let_commit(EXIT_SECONDS)
         if not self._is_always_behind and self._done == self._added:
             # A later exit handler may still leave the job.
             self.stop()
@@ -192,19 +243,20 @@ class StepQueue:
                 self._changed.notify_all()
             self._holds = []
 
-    def _add(self, call: Call, cursor: bytes | None = None) -> None:
-        """Only a tick has a `cursor`."""
+    def _add(self, call: Call, cursor: bytes | None = None) -> bool:
+        """Only a tick has a `cursor`. Returns whether the call is new."""
         with self._changed:
             self._raise()
             if self._is_over:
                 raise AlreadyClosed("the worker has left its job: rejoin with job.worker()")
             # An interrupted tick is queued already.
-            if cursor is None or cursor != self._unreported:
+            if is_new := cursor is None or cursor != self._unreported:
                 self._calls.append((call, cursor is not None))
                 self._added += 1
                 self._ticks_in_flight += cursor is not None
                 self._unreported = cursor
             self._changed.notify_all()
+        return is_new
 
     def _wait(self, condition: Callable[[], bool]) -> None:
         with self._changed:
@@ -217,6 +269,7 @@ class StepQueue:
 
     def _raise(self) -> None:
         if self._error is not None:
+            self._has_raised |= not isinstance(threading.current_thread(), Thread)
             raise self._error
 
     def _run(self) -> None:
@@ -234,6 +287,8 @@ class StepQueue:
                 self._changed.notify_all()
             # This frees the gradients.
             del call
+        if self.early_step is not None:
+            self.early_step.cancel()
         if self._is_abandoned:
             self.handle.abandon()
 
@@ -277,6 +332,9 @@ class Backlog:
         self._staged: PendingPush | None = None
         #: Only the thread of a worker waits for its ticks, because they may be waiting for another thread's worker.
         self._own = Local(queues=weakref.WeakSet, due=list)
+        #: An exact tick waits only for other processes, so the lookups of all threads follow it.
+        self._exact: tuple[weakref.ref[StepQueue], ...] = ()
+        self._lock = threading.Lock()
 
     @property
     def pending(self) -> list[PendingPush]:
@@ -295,6 +353,13 @@ class Backlog:
     def add_queue(self, queue: StepQueue) -> None:
         """Its worker raises its errors."""
         self._own.queues.add(queue)
+        if queue.exact_overlaps and weakref.ref(queue) not in self._exact:
+            with self._lock:
+                self._exact = (*(one for one in self._exact if one() is not None), weakref.ref(queue))
+
+    def committing(self) -> list[StepQueue]:
+        """The queues with a tick that a lookup must wait for, unless it pulls its result early."""
+        return [queue for one in self._exact if (queue := one()) is not None and queue.is_committing]
 
     def add(self, push: PendingPush, is_staged: bool) -> None:
         self._threads[push] = owner()
@@ -309,14 +374,17 @@ class Backlog:
         while self._own.due:
             self._own.due.pop()()
 
-    def settle(self, keep: int = 0) -> None:
-        """Waits for all but the last `keep` pushes, and raises the first error of this thread's."""
+    def settle(self, keep: int = 0, is_lookup: bool = False) -> None:
+        """Waits for all but the last `keep` pushes, and raises the first error of this thread's.
+
+        A lookup deals with the queues that are `committing` itself.
+        """
         self.run_due()
-        if not keep and self._own.queues:
-            with Span("tick"):
-                for queue in self._own.queues:
+        for queue in list(self._own.queues) if not keep and self._own.queues else ():
+            if not (is_lookup and queue.is_exact):
+                with Span("tick"):
                     queue.wait()
-            self._own.queues.clear()
+                self._own.queues.discard(queue)
         if not self._threads:
             return
         pushes = self._threads.copy()

@@ -6,7 +6,7 @@ import weakref
 from typing import TYPE_CHECKING, Any, Protocol
 
 from evershard._step.hooks import Hooks, Tick
-from evershard._step.queue import Backlog, StepQueue
+from evershard._step.queue import EXIT_SECONDS, FAILURE_SECONDS, Backlog, StepQueue
 from evershard.timing import Span
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Step:
         with Span("tick"):
             for hook in self.hooks.in_order:
                 hook.check_tick()
-            self.needs_tick, tick = True, Tick(self.queue.is_behind)
+            self.needs_tick, tick = True, Tick(self.queue.is_behind, any(self.queue.exact_overlaps))
             self.queue.prepare_tick(backlog)
             for hook in self.hooks.in_order:
                 hook.before_tick(tick)
@@ -110,8 +110,14 @@ class Step:
         self.has_left = True
         self.hooks.on_leave(True)
 
-    def abandon(self) -> None:
+    def abandon(self, cause: BaseException | None = None) -> None:
         """Ends the lease without leaving the job."""
+        try:
+            self.queue.let_commit(EXIT_SECONDS if isinstance(cause, SystemExit) else FAILURE_SECONDS)
+        finally:
+            self._abandon()
+
+    def _abandon(self) -> None:
         self.is_abandoned = True
         self.stepped.clear()
         try:

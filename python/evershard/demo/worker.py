@@ -194,11 +194,13 @@ def train(
     settings["sums"] = options.sums
     if options.ddp:
         settings.update(distributed="sharded", local=functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR))
+        settings["overlap"] = True
     else:
         settings.update(distributed=False, rank=options.rank, workers=options.workers)
     publishes = options.ddp and options.rank == 0
     with est.Run(cluster, options.prefix, net, directory=options.state or options.ddp, **settings) as run:
-        run.after_step(reporter.acknowledged)
+        if not options.ddp:  # It would make each overlapped step wait for its commit.
+            run.after_step(reporter.acknowledged)
         released = await_start(run.rank)
         ddp = run.model if options.ddp else None
         for batch in run.batches(loader, inputs=model.inputs_of, read_ahead=True):

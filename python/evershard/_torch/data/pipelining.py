@@ -9,6 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import torch.distributed as dist
 from torch import nn
 
 from evershard._data.leased_batches import LeasedBatches
@@ -34,6 +35,7 @@ def pipeline(
     inputs: Callable[[Any], Any] | None = None,
     staleness: int = 0,
     read_ahead: bool = False,
+    overlap: bool = False,
 ) -> Iterable[Any]:
     """Yields the batches of `loader` unchanged, and pulls the rows of the next one while the model computes.
 
@@ -49,22 +51,25 @@ def pipeline(
         read_ahead: for a loader without a preview, such as a generator. True runs it one batch early, which is
             correct only if it shares no state with the step. Otherwise no rows are pulled early, and the logger
             ``evershard`` gives the reason at level INFO.
+        overlap: in a BSP job, each step commits behind the next one's computation. Results keep their bits, and a
+            step is durable one ``tick()`` later. It changes nothing in other loops, or with a `staleness`.
 
     Raises:
         ValueError: `staleness` is negative, above 1 in a BSP job, or positive in one with ``aggregate="apart"``.
     """
-    if not isinstance(read_ahead, bool):
-        raise TypeError(f"read_ahead must be True or False, not {read_ahead!r}")
-    return stand_in(loader, functools.partial(_Loops, Settings(model, inputs, staleness), read_ahead))
+    for name, value in (("read_ahead", read_ahead), ("overlap", overlap)):
+        if not isinstance(value, bool):
+            raise TypeError(f"{name} must be True or False, not {value!r}")
+    return stand_in(loader, functools.partial(_Loops, Settings(model, inputs, staleness, overlap), read_ahead))
 
 
 class Settings:
     """What all loops of a pipeline share."""
 
-    def __init__(self, model: nn.Module, inputs: Callable[[Any], Any] | None, staleness: int):
+    def __init__(self, model: nn.Module, inputs: Callable[[Any], Any] | None, staleness: int, overlap: bool = False):
         if operator.index(staleness) < 0:
             raise ValueError(f"staleness must be at least 0, not {staleness}")
-        self.members, self.inputs, self.staleness = members_of(model), inputs, staleness
+        self.members, self.inputs, self.staleness, self.overlap = members_of(model), inputs, staleness, overlap
         #: Those whose methods may look up rows.
         self.modules = [one for one in model.modules() if any(isinstance(part, Rows) for part in one.modules())]
         #: Where the last step's ids were in its batch.
@@ -72,10 +77,10 @@ class Settings:
         self._is_explained = False
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"members": self.members, "inputs": self.inputs, "staleness": self.staleness}
+        return {"members": self.members, "inputs": self.inputs, "staleness": self.staleness, "overlap": self.overlap}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, modules=[], plan=Plan(), _is_explained=False)
+        vars(self).update({"overlap": False, **state}, modules=[], plan=Plan(), _is_explained=False)
 
     def expect(self, batch: Any) -> ahead.Batch:
         return ahead.Batch(batch if self.inputs is None else self.inputs(batch), self.plan)
@@ -117,14 +122,14 @@ class Steps:
         engine.upcoming = None
         # Only the leased iterator itself can show a batch without binding it to the next tick.
         self._is_leased |= any(open_step_of(step_of(worker)).has_batch for worker in workers)
-        for following in () if self._is_leased and not can_peek else _preview(upcoming, bool(overlapped)):
+        for following in () if self._is_leased and not can_peek else _preview(upcoming, None in overlapped.values()):
             # An error is raised again in that batch's turn.
             with contextlib.suppress(Exception):
                 engine.upcoming = settings.expect(following)
 
     def preview(self, upcoming: Callable[[], list[Any]]) -> list[Any]:
         """For a caller that previews a batch before `begin`."""
-        return _preview(upcoming, bool(self._overlapped(self._workers())))
+        return _preview(upcoming, None in self._overlapped(self._workers()).values())
 
     def wait(self) -> None:
         """Makes the steps so far visible to other clients, unless stale rows are allowed."""
@@ -155,16 +160,28 @@ class Steps:
     def _workers(self) -> set[Any]:
         return {member.effective_worker() for member in self._settings.members} - {None}
 
-    def _overlapped(self, workers: set[Any]) -> set[Any]:
-        """The BSP workers whose steps end in the background."""
+    def _overlapped(self, workers: set[Any]) -> dict[Any, bool | None]:
+        """As `Engine.workers`."""
         staleness = self._settings.staleness
+        if self._settings.overlap and not staleness:
+            summed = [one for one in workers if step_of(one).is_summed and not step_of(one).has_left]
+            return {worker: self._fails_as_one(worker) for worker in summed}
         found = {one for one in workers if staleness and one.job.staleness == 0 and not step_of(one).has_left}
         if found and (staleness > 1 or not all(step_of(worker).is_summed for worker in found)):
             raise ValueError(
                 "in a job with a staleness of 0, stale rows lack exactly one summed step: use pipeline(staleness=1) "
                 "with aggregate='sum' or 'mean', or pipeline(staleness=0)"
             )
-        return found
+        return dict.fromkeys(found)
+
+    def _fails_as_one(self, worker: Any) -> bool:
+        """Otherwise a worker could go on with rows that have the gradients of a dead peer, whose step is repeated."""
+        step, size = step_of(worker), worker.job.workers
+        if size == 1 or step.tick_ranks is not None:
+            return True
+        optimizers = {one.table_optimizer for one in self._settings.members if one.effective_worker() is worker}
+        groups = [ranks.group for one in optimizers if one is not None and (ranks := one.table_ranks()) is not None]
+        return step.on_dead_worker != "continue" and size in map(dist.get_world_size, groups)
 
     def _start(self) -> ahead.Engine:
         engine = self._engine = ahead.Engine(self._settings.members, self._settings.staleness, self._settings.modules)

@@ -140,7 +140,7 @@ class Member(Accumulating):
         optimizer, worker = self.table_optimizer, self.effective_worker()
         step = None if worker is None or worker.steps_in_flight else step_of(worker)
         # Reads may miss ticks that run in the background, and asking for the clock would wait for them.
-        clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.handle.clock
+        clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.open_clock
         return optimizer and optimizer.push_stamp, clock
 
     def _current_accumulation(self, group: Any) -> Accumulation | None:

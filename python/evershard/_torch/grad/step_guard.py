@@ -78,7 +78,7 @@ class StepGuard(Hook):
         if self._ledger is not None:
             step = step_of(self._worker)
             check = functools.partial(_check_ledger, self._ledger, self._row, self._worker.job.name, step.open_clock)
-            if step.queue.overlaps:
+            if step.queue.overlaps or clock is None:
                 step.queue.run(lambda _: check())
             else:
                 check()

@@ -2,6 +2,7 @@
 
 One thread finds the next batch's distinct ids, and pulls and pools their rows. Another sums gradients and starts their
 pushes. A stale pull of a BSP job runs after one tick and before the next, so it lacks exactly one step.
+With ``overlap=True`` it starts at the same moment, and the lookup then pulls what that step changes (early.py).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import torch
 from evershard._evershard import PendingPush, RowsAhead
 from evershard._step.threads import Lane, Local, Task
 from evershard._torch.device import Distinct, find_distinct, gather
+from evershard._torch.pull.early import read as read_early
 from evershard._torch.pull.methods import Methods
 from evershard._torch.pull.prediction import Key, Plan, Prediction, ids_in, key_of
 from evershard.errors import EvershardError
@@ -82,20 +84,20 @@ class Engine:
         self.current = Batch()
         #: The next batch, if it was previewed.
         self.upcoming: Batch | None = None
-        #: The BSP workers whose steps end in the background.
-        self.workers: set[Any] = set()
+        #: The BSP workers whose steps end in the background, each with its ``reads_early`` for `StepQueue.overlap`.
+        self.workers: dict[Any, bool | None] = {}
         self._reader = Lane("evershard-reader")
         self.writer = Lane("evershard-writer")
 
-    def overlap(self, workers: set[Any]) -> None:
+    def overlap(self, workers: dict[Any, bool | None]) -> None:
         if workers != self.workers:
-            for worker in workers ^ self.workers:
-                step_of(worker).queue.overlap(worker in workers)
+            for worker, reads_early in workers.items() ^ self.workers.items():
+                step_of(worker).queue.overlap((worker, reads_early) in workers.items(), reads_early)
             self.workers, self.upcoming = workers, None
 
     def close(self) -> None:
         self._methods.close()
-        self.overlap(set())
+        self.overlap({})
         self._reader.close()
         self.writer.close()
 
@@ -157,7 +159,7 @@ class Engine:
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
         batch.task = self._reader.submit(_fetch, batch.prediction, self.staleness, pushes, ticks, pulled)
-        for worker in self.workers:
+        for worker in self.workers if self.staleness else ():
             step_of(worker).queue.hold(pulled)
             worker.job.cluster._deferred.add_queue(step_of(worker).queue)
 
@@ -230,7 +232,7 @@ def _fetch(
             return {}
         for cluster in {one.table.cluster for one in found}:
             # The lookup repeats a pull that failed, unless the fresher rows would change the bits of a BSP job.
-            with contextlib.suppress(*(() if ticks else (EvershardError,))):
+            with contextlib.suppress(*(() if ticks and staleness else (EvershardError,))):
                 _pull(cluster, [one for one in found if one.table.cluster is cluster and not one.terms], staleness)
     finally:
         pulled.set()
@@ -310,7 +312,7 @@ def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
         with Span("wait_for_push"):
             if push._wait_for_urgent_rows():
                 return
-    cluster._deferred.settle(0 if engine is None else engine.staleness)
+    cluster._deferred.settle(0 if engine is None else engine.staleness, is_lookup=True)
 
 
 def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[torch.Tensor]:
@@ -322,9 +324,11 @@ def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | 
 def read_settled(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[np.ndarray]:
     """As `read`, after `settle`."""
     rows: list[Any] = [None] * len(parts)
-    early, late = {}, []
+    early, late, uncommitted = {}, [], read_early(cluster, parts)
     for at, (table, ids, found) in enumerate(parts):
-        if found is not None and found.terms:
+        if at in uncommitted:
+            rows[at] = uncommitted[at]
+        elif found is not None and found.terms:
             with Span("pull"):
                 rows[at] = table.pull(ids, **found.terms)
         elif found is not None and found.rows is not None:

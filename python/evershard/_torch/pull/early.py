@@ -1,0 +1,48 @@
+"""Gives a lookup the rows of a BSP step that has not committed yet, under ``overlap=True``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from evershard._step.queue import StepQueue
+from evershard._torch.device import Distinct
+from evershard.timing import WAIT_FOR_COMMIT, Span
+
+#: A table, its ids or None for a whole tensor, and their lookup.
+Part = tuple[Any, "np.ndarray | None", "Distinct | None"]
+
+
+def read(cluster: Any, parts: Sequence[Part]) -> dict[int, np.ndarray]:
+    """The rows of those parts that lack them, by position. If there are none, no exact step is in flight any more."""
+    queues = cluster._deferred.committing()
+    wanted = {at: part for at, part in enumerate(parts) if part[2] is None or part[2].rows is None} if queues else {}
+    if not wanted:
+        return {}
+    rows = _pull(cluster, queues[0], list(wanted.values())) if len(queues) == 1 else None
+    if rows is None:
+        with Span(WAIT_FOR_COMMIT):
+            for queue in queues:
+                queue.drain()
+    return dict(zip(wanted, rows or ()))
+
+
+def _pull(cluster: Any, queue: StepQueue, parts: list[Part]) -> list[np.ndarray] | None:
+    step, native = queue.early_step, cluster._unsettled()
+    if step is None or any(ids is None or (found is not None and found.terms) for _, ids, found in parts):
+        return None
+    requests: list[Any] = []
+    for table, ids, found in parts:
+        if found is not None and found.ahead is not None:
+            requests.append(found.ahead)
+            found.ahead = None
+        else:
+            requests.append((table._in(cluster, native), np.ascontiguousarray(ids)))
+    with Span("pull") as span:
+        pulled = step.pull(requests)
+        if pulled is not None and pulled[1]:
+            span.name = WAIT_FOR_COMMIT
+    queue.release_commit()
+    return None if pulled is None else [flat.reshape(-1, part[0].dim) for flat, part in zip(pulled[0], parts)]

@@ -1,0 +1,260 @@
+"""`overlap=True`: lookups get a step's result before it commits, and training keeps the bits of the default."""
+
+import itertools
+import os
+import signal
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import test_leased_ranks as leased
+import torch
+import torch.distributed as dist
+from test_long_runs import node  # noqa: F401
+from test_run import team  # noqa: F401
+from test_torch_pipeline import batches, counter, run
+from torch import nn
+from torch_models import ADAGRAD, Net, adagrad, batch, on_ranks
+
+import evershard as es
+import evershard.torch as est
+from evershard import ctl
+from evershard._step import queue
+from evershard._step.hooks import Hook, Slot
+from evershard.job import step_of
+
+ROW = torch.zeros(1, dtype=torch.long)
+OPTIMIZERS = [
+    es.SGD(lr=0.1, weight_decay=0.1, schedule=es.Cosine(8)),
+    es.SGD(lr=0.1, momentum=0.9, nesterov=True, clip_value=0.5),
+    es.Adagrad(lr=0.1, clip_norm=1.0),
+    es.Adagrad(lr=0.1, rowwise=True, schedule=es.WarmUp(4)),
+    es.Adam(lr=0.1),
+    es.AdamW(lr=0.1),
+    es.SparseAdam(lr=0.1),
+    es.RMSprop(momentum=0.5, centered=True),
+    es.FTRL(l1=0.01),
+]
+RULES = [
+    {"admission": es.Admission(filter_freq=4)},
+    {"admission": es.Admission(admit_probability=0.5), "dtype": "bf16"},
+    {"eviction": es.Eviction(expire_seconds=3600, steps_to_live=100, max_rows=1000), "dtype": "f16"},
+    {"non_finite": "skip_row"},
+    {"non_finite": "clip"},
+]
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """A commit starts only after the next lookup, or when something waits for it."""
+    monkeypatch.setattr(queue, "HEAD_START_SECONDS", 120)
+    est.timings(reset=True)
+
+
+def waits():
+    return est.timings(reset=True)["wait_for_commit"]["calls"]
+
+
+def add_one(module, optimizer, ids):
+    rows = module(ids)
+    (-rows).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    return rows.item()
+
+
+def count(module, worker, steps=5, after_tick=lambda step: None):
+    optimizer, seen = est.Optimizer(module, worker), []
+    for step, ids in enumerate(est.pipeline(module, [ROW] * steps, overlap=True)):
+        seen.append(add_one(module, optimizer, ids))
+        worker.tick()
+        after_tick(step)
+    return seen
+
+
+class BeforeSending(Hook):
+    def __init__(self, worker, call):
+        self.call = call
+        step_of(worker).hooks.add(Slot.STATE, self)
+
+    def before_tick(self, tick):
+        tick.before_sending += [self.call] * tick.is_behind
+
+
+@pytest.mark.parametrize("job", [{}, {"sums": "bf16", "aggregate": "mean"}])
+def test_every_optimizer_row_type_and_rule_keeps_its_bits(small, name, patient, job):
+    def train(overlap):
+        kinds = [(rule, {"dtype": dtype}) for rule, dtype in itertools.product(OPTIMIZERS, ["f32", "f16", "bf16"])]
+        kinds += [(es.SGD(lr=0.01), rules) for rules in RULES]
+        label = f"{name}-{overlap}"
+        tables = [
+            small.create_table(f"{label}-{at}", 3, rule, es.Normal(std=1.0, seed=at), **rest)
+            for at, (rule, rest) in enumerate(kinds)
+        ]
+        group, seen = est.EmbeddingGroup({str(at): est.Embedding(table=one) for at, one in enumerate(tables)}), []
+        with small.job(label, 1, **job).worker(0) as worker:
+            optimizer = est.Optimizer(group, worker)
+            for ids in est.pipeline(group, batches()[:7], overlap=overlap):
+                rows = torch.stack(list(group({str(at): ids for at in range(len(tables))}).values()))
+                rows.sin().sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                # Only the sum on the servers overflows.
+                for table in tables[-2:] * 2:
+                    worker.push(table, ids[0, :1], torch.full((1, 3), 3e38))
+                worker.tick()
+                seen.append(rows.detach())
+        for table in tables:
+            small.drop_table(table.name)
+        return torch.stack(seen).view(torch.int32)
+
+    assert torch.equal(train(True), train(False))
+    assert waits() == 1, "only the first tick waits"
+
+
+def test_only_lookups_see_a_step_before_it_commits(small, name):
+    def after_tick(step):
+        if step:
+            with torch.no_grad(), ThreadPoolExecutor(1) as pool:
+                assert module(ROW).item() == pool.submit(module, ROW).result(60).item() == step + 1
+            assert other.table(name).pull([0]).item() == step
+            gate.release()
+
+    module, gate = counter(small, name), threading.Semaphore(0)
+    with es.connect(small.endpoints) as other, small.job(name, 1).worker(0) as worker:
+        BeforeSending(worker, lambda: gate.acquire(timeout=60))
+        assert count(module, worker, after_tick=after_tick) == [0, 1, 2, 3, 4]
+
+
+def test_lookups_see_writes_between_steps(small, name, patient):
+    def after_tick(step):
+        (small if step % 2 else other).table(name).add([0], [[10.0]])
+
+    with es.connect(small.endpoints) as other, small.job(name, 1).worker(0) as worker:
+        assert count(counter(small, name), worker, after_tick=after_tick) == [0, 11, 22, 33, 44]
+
+
+@pytest.mark.parametrize("read", [lambda module: module(ROW), lambda module: module.table.pull([0])])
+def test_no_read_passes_a_failed_commit(small, name, read):
+    def after_tick(step):
+        if step:
+            gate.set()
+            step_of(worker).queue.thread.join(60)
+            pytest.fail(f"read {read(module)}")
+
+    module, gate = counter(small, name), threading.Event()
+    with pytest.raises(ZeroDivisionError), small.job(name, 1).worker(0) as worker:
+        BeforeSending(worker, lambda: gate.wait(60) / 0)
+        count(module, worker, after_tick=after_tick)
+    with small.job(name, 1).worker(0) as worker:
+        assert count(module, worker) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("moment", ["after_step", "end", "break", "checkpoint", "exit"])
+def test_a_step_is_durable_when_the_manual_says(team, name, tmp_path, patient, moment):  # noqa: F811
+    def note():
+        durable.append(other.job(name, 1).describe()["workers"][0]["clock"] >= job.step)
+
+    module, durable = counter(team, name), []
+    with es.connect(team.endpoints, namespace=team.namespace) as other:
+        with pytest.raises(SystemExit), est.Run(team, name, module, overlap=True, directory=tmp_path) as job:
+            if moment == "after_step":
+                job.after_step(note)
+            for ids in job.batches([ROW] * 5):
+                if job.step == 3 and moment == "checkpoint":
+                    team.checkpoint((tmp_path / "saved").as_uri(), "three")
+                    note()
+                if job.step == 3 and moment == "exit":
+                    sys.exit()
+                if job.step == 3 and moment == "break":
+                    break
+                add_one(module, job.optimizer, ids)
+            note()
+            sys.exit()
+        note()
+    assert all(durable) and job.step >= 3
+
+
+def test_independent_workers_and_old_clusters_wait_for_the_commit(small, node, name, patient):  # noqa: F811
+    def work(rank):
+        with small.job(name, 2, on_dead_worker="wait").worker(rank) as worker:
+            return count(counter(small, name), worker)
+
+    assert on_ranks(2, work) == [[0, 2, 4, 6, 8]] * 2
+    assert waits() == 10
+    with es.connect(node.endpoints) as old, old.job(name, 1).worker(0) as worker:
+        assert count(counter(old, name), worker) == [0, 1, 2, 3, 4]
+
+
+def test_rows_on_disk_keep_their_bits(binary, patient):
+    flags = ["--memory-budget=16MiB", "--flush-interval-ms=50"]
+    with es.local(1, 1, durability="memory", server_args=flags) as cluster, cluster.job("j", 1).worker(0) as worker:
+        module = est.Embedding(table=cluster.create_table("wide", 2048, es.SGD(lr=1), es.Zeros()))
+        module.table.assign(range(6000), torch.arange(6000.0)[:, None].expand(-1, 2048))
+        module.worker = worker
+        for step in est.pipeline(module, range(4), overlap=True):
+            ids = torch.arange(step, 6000, 100)
+            worker.push(module.table, ids, torch.full((60, 2048), 0.5))
+            worker.tick()
+            assert (module(ids) == ids[:, None] - 0.5).all()
+    assert waits() == 1
+
+
+def train_ranks(cluster, home, runs):
+    queue.HEAD_START_SECONDS = 120
+    for label, options, fatal_step in runs:
+        torch.manual_seed(0)
+        model = Net()
+        options = {**options, "local": lambda _, model=model: adagrad(model), "directory": home, "lease": 30}
+        with est.Run(cluster, label, model, ADAGRAD, **options) as job:
+            scheduler = torch.optim.lr_scheduler.StepLR(job.optimizer, 4, 0.5)
+            est.timings(reset=True)
+            for ids in job.batches([batch(2 * step + job.rank) for step in range(10)]):
+                loss = job.model(ids)
+                if (job.step, job.rank) == (fatal_step, 1):
+                    os.kill(os.getpid(), signal.SIGKILL)
+                loss.backward()
+                job.optimizer.step()
+                job.optimizer.zero_grad()
+                scheduler.step()
+            assert not options.get("overlap") or waits() == 1
+            weights = nn.utils.parameters_to_vector(job.materialize().parameters())
+        torch.save(weights, home / f"{label}-{dist.get_rank()}.pt")
+
+
+def test_ranks_keep_their_bits_through_kills(small, name, tmp_path):
+    def launch(*runs):
+        return leased.launch(tmp_path, 2, train_ranks, small.endpoints[0], tmp_path, runs)
+
+    ddp, sharded = (f"{name}-ddp", {"overlap": True}), (f"{name}-sharded", {"overlap": True, "distributed": "sharded"})
+    assert launch((name, {}, None), (*ddp, 5))[1] == -signal.SIGKILL
+    assert launch((*ddp, None), (*sharded, 6))[1] == -signal.SIGKILL
+    assert launch((*sharded, None)) == [0, 0]
+    expected, *others = map(torch.load, tmp_path.glob("*.pt"))
+    assert [torch.equal(one, expected) for one in others] == [True] * 5
+
+
+def test_bits_survive_server_kills_splits_and_checkpoints(binary, tmp_path):
+    def disturb():
+        other.checkpoint(tmp_path.as_uri(), "before")
+        ctl.run(other, "shard", "split", "0")
+        cluster.kill_node(other.routing()["shards"][0]["leader"] or 1)
+        other.checkpoint(tmp_path.as_uri(), "after")
+
+    def data():
+        for step in itertools.count():
+            if step == 3:
+                disturbing.append(pool.submit(disturb))
+            if step > 12 and disturbing[0].done():
+                return disturbing[0].result()
+            yield batch(step)
+
+    def train(label, loader, **options):
+        with cluster.job(label, 1, lease=60).worker(0) as worker:
+            return run(cluster, label, loader, True, worker=worker, **options)
+
+    disturbing = []
+    with es.local(3, 2) as cluster, es.connect(cluster.endpoints, timeout=60) as other, ThreadPoolExecutor(1) as pool:
+        found = train("disturbed", data(), overlap=True, read_ahead=True)
+        assert found == train("calm", [batch(step) for step in range(len(found[0]))])
