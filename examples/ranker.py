@@ -70,11 +70,12 @@ def pretrain(directory: Path) -> None:
 def train(cluster: es.Cluster, name: str, day: str, epochs: int, directory: Path) -> None:
     (rows, held_out), pretrained = ratings_of(day), torch.load(directory / "pretrained.pt")
     rule, best, dataset = es.Adagrad(lr=0.05), directory / f"{name}-{day}.pt", torch.utils.data.TensorDataset(rows)
-    with est.Run(cluster, name, Model(), rule, local=torch.optim.Adam, start_from=pretrained, stage=day) as run:
+    adam = torch.optim.Adam
+    with est.Run(cluster, name, Model(), rule, local=adam, start_from=pretrained, stage=day, overlap=True) as run:
         loader = DataLoader(dataset, BATCH, sampler=DistributedSampler(dataset, run.world_size, run.rank))
         state = run.state
         state.update(best=math.inf, best_epoch=0)
-        for epoch in run.epochs(epochs):
+        for epoch in run.epochs(epochs, data=loader):
             if epoch > state["best_epoch"] + PATIENCE:
                 break
             state["sum"] = 0.0

@@ -87,17 +87,10 @@ def main() -> None:
         rule = es.Adagrad(lr=LR, initial_accumulator=ACCUMULATOR)
         dense = functools.partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=ACCUMULATOR)
         batches = [tuple(batch_of(step, here.rank)) for step in range(options.steps)]
-        with est.Run(cluster, options.name, Model(), rule, local=dense, distributed="sharded", **restarts) as run:
+        with est.Run(
+            cluster, options.name, Model(), rule, local=dense, distributed="sharded", overlap=True, **restarts
+        ) as run:
             scheduler = StepLR(run.optimizer, 10, 0.9)
-
-            @run.after_step
-            def kill_server() -> None:
-                if (run.step - 1, run.rank) == (options.kill_server_at, 0):
-                    # A restart may call this again for the same step.
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(options.server_pid, signal.SIGKILL)
-                    print(f"killed a server after step {run.step - 1}", flush=True)
-
             for count, (user, item) in enumerate(run.batches(batches)):
                 step = run.step
                 if count == 0:
@@ -108,6 +101,11 @@ def main() -> None:
                 scheduler.step()
                 if (step, run.rank, here.restart_count) == (options.kill_at, run.world_size - 1, 0):
                     os.kill(os.getpid(), signal.SIGKILL)
+                if (step, run.rank) == (options.kill_server_at, 0):
+                    # A restart may repeat this step.
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(options.server_pid, signal.SIGKILL)
+                    print(f"killed a server after step {step}", flush=True)
         if here.rank == 0:
             trained = run.materialize().state_dict()
             expected = train_locally(options.steps, here.world_size).state_dict()

@@ -3,12 +3,15 @@
 The ranks move in step, so phases follow each other. Within a phase all resources work at once, and the slowest sets its
 time. Flushes run beside the phases, and count only if a node's disk or cores cannot do all the work of a step in that
 time. Figures per node are for the node with the most shards. Times are in ms.
+
+With overlap, the ranks wait for the push, its sum and an early pull of the changed rows. The commit, and after it the
+pull of the next batch, run behind the computation, and count only where they outlast it.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from job_shape import Job
 from popularity import Popularity
@@ -54,6 +57,9 @@ class Costs:
     #: The elapsed time of one rank's step with one row: commits and syncs.
     small_step: float
     flush_per_mb: float
+    #: With overlap, to announce a step and pull its result: of one rank, and of one shard's leader for all ranks.
+    rank_early: float = 0.0
+    early: Cpu = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -63,6 +69,8 @@ class Traffic:
     pulled_by_rank: float
     pushed_by_rank: float
     logged_by_shard: float
+    #: The share of a rank's rows that the step before has changed.
+    changed: float
 
 
 @dataclass(frozen=True)
@@ -78,22 +86,35 @@ class Estimate:
     memory_for_default_budget: float
     stores: float
     log: float
+    compute_ms: float
+    #: The phases that run during the computation.
+    behind: tuple[str, ...]
 
     @property
     def phases_ms(self) -> float:
         return sum(max(limits.values()) for limits in self.phases.values())
 
     @property
+    def behind_ms(self) -> float:
+        return sum(max(self.phases[name].values()) for name in self.behind)
+
+    @property
+    def waited_ms(self) -> float:
+        """What no computation hides."""
+        return self.phases_ms - self.behind_ms
+
+    @property
     def step_ms(self) -> float:
-        return max(self.phases_ms, *self.totals.values())
+        return max(self.waited_ms + max(self.compute_ms, self.behind_ms), *self.totals.values())
 
     @property
     def bottleneck(self) -> str:
         """The resource that cannot keep up with the phases, or else the one that sets most of their time."""
-        if self.step_ms > self.phases_ms:
+        if self.step_ms > self.waited_ms + max(self.compute_ms, self.behind_ms):
             return slowest(self.totals)
+        hidden = self.behind if self.compute_ms >= self.behind_ms else ()
         shares: Limits = {}
-        for limits in self.phases.values():
+        for limits in (limits for name, limits in self.phases.items() if name not in hidden):
             shares[slowest(limits)] = shares.get(slowest(limits), 0.0) + max(limits.values())
         return slowest(shares)
 
@@ -106,7 +127,8 @@ def traffic(job: Job) -> Traffic:
     ids = Popularity.zipf(job.table_rows, job.zipf)
     own, summed = (job.tables * ids.distinct(ranks * job.batch) for ranks in (1, job.ranks))
     pushed = summed / job.ranks if job.mode == "sharded" else own
-    return Traffic(own, pushed, (summed if job.is_bsp else own * job.ranks) / job.shards)
+    unchanged = job.tables * ids.distinct((job.ranks + 1) * job.batch) - summed
+    return Traffic(own, pushed, (summed if job.is_bsp else own * job.ranks) / job.shards, max(0.0, 1 - unchanged / own))
 
 
 def logged_row_bytes(job: Job) -> int:
@@ -211,10 +233,27 @@ def estimate(job: Job, costs: Costs, is_shared: bool = False) -> Estimate:
         phases["Push, log and apply"] = on.cpu(commit, costs.rank_push) | network | on.disk(log) | one_replica
     phases["Commits"] = {"latency": costs.small_step + (0 if is_shared else ROUND_TRIPS[job.is_bsp] * job.rtt_ms)}
 
+    behind: dict[str, Limits] = {}
+    early, rank_early = combined((led * job.overlaps, costs.early)), costs.rank_early * job.overlaps
+    if job.overlaps:
+        changed, summing = pulled * rows.changed, {"read": led * costs.leader.get("read", 0.0)}
+        logging = phases["Sum and log"] | on.cpu({**combined((1, commit), (-1, summing)), "apply": 0.0})
+        behind = {"Ticks": phases["Ticks"], "Log": logging}
+        behind |= {name: phases[name] for name in ("Apply", "Commits", "Pull")}
+        phases = {
+            "Push": phases["Push"],
+            "Sum": on.cpu(summing),
+            "Early pull": on.cpu(early, rank_early) | on.network(ranks_served * changed, changed),
+            "Round trip": {"latency": 0.0 if is_shared else job.rtt_ms},
+            **behind,
+        }
+        pulled += changed
+
     cycle_log, cycle_writes = flush_cycle(job)
     flushes = log * cycle_writes / cycle_log
     work = combined((1, pull), (1, receive), (1, commit), (1, ticks), (flushes / 1e6, {"flush": costs.flush_per_mb}))
-    totals = on.cpu(work, costs.rank_pull + costs.rank_push + costs.rank_tick) | on.disk(log + flushes)
+    of_rank = costs.rank_pull + costs.rank_push + costs.rank_tick + rank_early
+    totals = on.cpu(combined((1, work), (1, early)), of_rank) | on.disk(log + flushes)
     totals |= on.network(max(ranks_served * pulled + sent, ranks_served * pushed + received))
 
     # The bounds of docs/operations/sizing.md.
@@ -231,4 +270,6 @@ def estimate(job: Job, costs: Costs, is_shared: bool = False) -> Estimate:
         memory_for_default_budget=max(memory, budget / 0.6 + 512 * MIB),
         stores=(2 * hosted * 9 / 8 + 1) * shard_bytes,
         log=hosted * cycle_log,
+        compute_ms=job.compute_ms,
+        behind=tuple(behind),
     )

@@ -39,6 +39,8 @@ class Job:
     mode: str = choice("sharded", ["bsp", "sharded", "plain"], "sharded is BSP in which one rank pushes each row")
     sums: str = choice("f32", ["f32", "bf16"], "how a BSP job logs its sums")
     shards: int = number(128, 1, 4096, "shards")
+    overlap: str = choice("no", ["no", "yes"], "whether a BSP step commits behind the next computation")
+    compute_ms: float = number(0, 0, 1e5, "the model's computation per step, on an accelerator")
     replicas: int = number(3, 1, 15, "replicas per shard")
     nodes: int = number(32, 1, 4096, "servers")
     cores: int = number(32, 1, 4096, "cores per node")
@@ -65,6 +67,12 @@ class Job:
             raise UsageError(f"--job tables={self.tables} shards={self.shards}: their product is limited to {1 << 20}")
         if self.sums != "f32" and not self.is_bsp:
             raise UsageError(f"--job sums={self.sums} needs mode=bsp or mode=sharded: a plain job has no sums")
+        if self.overlaps and not self.is_bsp:
+            raise UsageError("--job overlap=yes needs mode=bsp or mode=sharded")
+
+    @property
+    def overlaps(self) -> bool:
+        return self.overlap == "yes"
 
     @property
     def is_bsp(self) -> bool:

@@ -4,6 +4,9 @@ One worker and three nodes (R=3, eight shards, fsync) each have a network namesp
 same RTT. A plain step is a pull and a push; a BSP step also ticks. `ping` measures all links while the steps run.
 Round trips per step are the growth of the median step over the growth of the mean RTT, both from the first RTT.
 
+`run` and `run-overlap` are steps of `est.Run`, without and with `overlap=True`. Half of each batch is rows that the
+step before has changed. A sleep stands for a computation that covers the commit, and is not counted in the step.
+
 Needs root, iproute2 and ping, and Debian's vde-wirefilter if the kernel lacks netem. The namespaces have no route out.
 """
 
@@ -22,7 +25,7 @@ import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import cli
@@ -39,6 +42,9 @@ from evershard.binary import find_binary
 WORKER, NODES = 4, (1, 2, 3)
 PAIRS = list(itertools.combinations((*NODES, WORKER), 2))
 WARM_UP_SECONDS = 0.5
+KINDS = ["plain", "BSP", "run", "run-overlap"]
+#: A kind of step, and the added RTT.
+Case = tuple[str, int]
 
 
 def options(add: cli.Add) -> None:
@@ -47,6 +53,12 @@ def options(add: cli.Add) -> None:
     add("--dim", type=cli.count, default=16)
     add("--seconds", type=cli.positive, default=3, help="per RTT, kind of step and round")
     add("--rounds", type=cli.count, default=3)
+    add("--kinds", nargs="+", choices=KINDS, default=KINDS, help="of steps")
+
+
+def compute_ms(args: cli.Args) -> int:
+    """Covers a commit and the next pull. It is equal at all RTTs: a wait at the first would lower the round trips."""
+    return 40 + 10 * max(args.rtt)
 
 
 def address(host: int) -> str:
@@ -141,37 +153,49 @@ def pinging(milliseconds: list[float]) -> Iterator[None]:
         milliseconds += map(float, re.findall(r"time=([\d.]+) ms", output.read()))
 
 
-def summary(rtts: dict[tuple[str, int], list[float]], steps: dict[tuple[str, int], list[float]]) -> str:
-    """Both arguments hold milliseconds by kind of step and added RTT."""
+def summary(rtts: dict[Case, list[float]], steps: dict[Case, list[float]], waits: dict[Case, int]) -> str:
+    """`rtts` and `steps` hold milliseconds."""
     rows, first = [], dict[str, tuple[float, float]]()
-    for kind, added in sorted(steps, key=lambda case: (case[0] == "BSP", case[1])):
+    for kind, added in sorted(steps, key=lambda case: (KINDS.index(case[0]), case[1])):
         rtt, step = statistics.mean(rtts[kind, added]), statistics.median(steps[kind, added])
         first_rtt, first_step = first.setdefault(kind, (rtt, step))
         trips = f"{(step - first_step) / (rtt - first_rtt):.1f}" if rtt > first_rtt else ""
         p99 = np.percentile(steps[kind, added], 99)
-        rows.append([kind, str(added), f"{rtt:.2f}", f"{step:.1f}", f"{p99:.1f}", trips])
-    return report.table(["step", "added RTT ms", "measured RTT ms", "p50 ms", "p99 ms", "round trips per step"], rows)
+        waited = f"{waits[kind, added]} in {len(steps[kind, added])} steps" if kind == "run-overlap" else ""
+        rows.append([kind, str(added), f"{rtt:.2f}", f"{step:.1f}", f"{p99:.1f}", trips, waited])
+    times = ["added RTT ms", "measured RTT ms", "p50 ms", "p99 ms"]
+    return report.table(["step", *times, "round trips per step", "wait_for_commit"], rows)
 
 
 def measure(args: cli.Args, directory: Path) -> None:
     links = connect_hosts(Netem if args.netem else Wirefilter, directory)
     workload = Workload(rows=100_000, dim=args.dim, batch=args.batch, zipf=0)
-    rtts: dict[tuple[str, int], list[float]] = defaultdict(list)
-    steps: dict[tuple[str, int], list[float]] = defaultdict(list)
-    with start_cluster(directory) as cluster:
+    rtts: dict[Case, list[float]] = defaultdict(list)
+    steps: dict[Case, list[float]] = defaultdict(list)
+    waits: dict[Case, int] = defaultdict(int)
+    with start_cluster(directory) as cluster, ExitStack() as stack:
         system.fill(cluster, workload)
-        job = cluster.job("bench", 1, 0, aggregate="sum")
-        with system.job_client(job, workload, 0) as bsp:
-            kinds = {"plain": system.operation(cluster, workload, "step"), "BSP": bsp}
-            # In turns, so that a change in the machine's speed affects all cases.
-            for _, added in itertools.product(range(args.rounds), args.rtt):
-                for link in links:
-                    link.set_rtt(added)
-                for kind, step in kinds.items():
-                    runner.repeat(step, WARM_UP_SECONDS)
+        bsp = stack.enter_context(system.job_client(cluster.job("bench", 1, 0, aggregate="sum"), workload, 0))
+        operations, runs = {"plain": system.operation(cluster, workload, "step"), "BSP": bsp}, {}
+        for kind in sorted(set(args.kinds) - set(operations)):
+            import network_run
+
+            runs[kind] = stack.enter_context(network_run.start(cluster, kind, args.dim, kind == "run-overlap"))
+        # In turns, so that a change in the machine's speed affects all cases.
+        for _, added in itertools.product(range(args.rounds), args.rtt):
+            for link in links:
+                link.set_rtt(added)
+            for kind in args.kinds:
+                if kind in runs:
                     with pinging(rtts[kind, added]):
-                        steps[kind, added] += list(1e3 * runner.repeat(step, args.seconds))
-    print(summary(rtts, steps))
+                        times, waited = network_run.measure(runs[kind], args.batch, compute_ms(args), args.seconds)
+                    waits[kind, added] += waited
+                else:
+                    runner.repeat(operations[kind], WARM_UP_SECONDS)
+                    with pinging(rtts[kind, added]):
+                        times = list(1e3 * runner.repeat(operations[kind], args.seconds))
+                steps[kind, added] += times
+    print(summary(rtts, steps, waits))
 
 
 def require(*tools: str) -> None:
@@ -191,6 +215,7 @@ def run(args: cli.Args) -> None:
     if not args.netem:
         require("wirefilter")
     print(f"delay by {'netem' if args.netem else 'wirefilter'}; {args.batch} ids of {args.dim} floats per step")
+    print(f"a step of est.Run also sleeps for {compute_ms(args)} ms")
     # The servers, links and mounts all end with the first process of these namespaces.
     private = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     with tempfile.TemporaryDirectory(prefix="evershard-") as directory:

@@ -6,8 +6,10 @@ import itertools
 import json
 import os
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from functools import partial
@@ -91,17 +93,25 @@ def costs_of(results: dict[str, Result]) -> Costs:
         ticks=cost(shard["ticks_ms"]),
         small_step=cost(shard["small_step_ms"]),
         flush_per_mb=cost(results["flushes"]["cpu_ms_per_mb"]),
+        rank_early=cost(rank.get("early", 0)),
+        early={kind: cost(ms) for kind, ms in shard.get("early_ms", {}).items()},
     )
 
 
 def saved_costs(path: Path, job: Job) -> Costs:
-    """From the last slices in the file that ran under this job's load."""
+    """From the last slices in the file that ran under this job's load. Those with overlap also serve without it."""
+    load = job.load() | ({"overlap": job.overlap} if job.overlaps else {})
+
+    def fits(line: Result) -> bool:
+        keys = ["dim", "optimizer"] if line["case"] == "flushes" else list(load)
+        return all(line["job"].get(key) == load[key] for key in keys)
+
     try:
         lines = [json.loads(line) for line in path.read_text("utf-8-sig").splitlines() if line.strip()]
-        results = {line["case"]: line for line in lines if job.load().items() <= line["job"].items()}
+        results = {line["case"]: line for line in lines if fits(line)}
         if missing := [name for name in COST_SLICES if name not in results]:
             raise cli.UsageError(
-                f"--from-json {path} has no {missing[0]} slice for {words_of(job.load())}: "
+                f"--from-json {path} has no {missing[0]} slice for {words_of(load)}: "
                 "measure it with --json instead"
             )
         return costs_of(results)
@@ -130,7 +140,7 @@ def describe(job: Job, estimate: Estimate) -> str:
     lines += [
         f"{'All phases':<21}{estimate.phases_ms:8.1f}",
         f"{'All work and flushes':<21}{max(estimate.totals.values()):8.1f}  {ranked(estimate.totals)}",
-        f"step: {estimate.step_ms:.1f} ms, without the model's computation and any exchange between ranks",
+        f"step: {estimate.step_ms:.1f} ms, with {job.compute_ms:g} ms of computation and no exchange between ranks",
         f"bottleneck: {estimate.bottleneck}",
         f"writes per node and step: {estimate.log_per_step / 1e6:.1f} MB of log, "
         f"{estimate.flushes_per_step / 1e6:.1f} MB of flushes and compaction",
@@ -138,6 +148,11 @@ def describe(job: Job, estimate: Estimate) -> str:
         f"or {gb(estimate.memory_for_default_budget)} with the default budget",
         f"disk per node: up to {gb(disk)}: {gb(estimate.stores)} of stores and {gb(estimate.log)} of log",
     ]
+    if estimate.behind:
+        lines.append(
+            f"overlap: a step waits for {estimate.waited_ms:.1f} ms, and computation can hide "
+            f"{estimate.behind_ms:.1f} ms ({', '.join(estimate.behind)})"
+        )
     if disk > job.disk_gb * 1e9:
         lines.append(f"warning: that exceeds disk_gb={job.disk_gb:g}: use larger disks or more nodes")
     return "\n".join(lines)
@@ -145,7 +160,8 @@ def describe(job: Job, estimate: Estimate) -> str:
 
 def figures_of(estimate: Estimate) -> Result:
     phases = {name: {"ms": max(limits.values()), "limit": slowest(limits)} for name, limits in estimate.phases.items()}
-    return {"step_ms": estimate.step_ms, "bottleneck": estimate.bottleneck, "by_phase": phases, **asdict(estimate)}
+    times = {"step_ms": estimate.step_ms, "waited_ms": estimate.waited_ms, "behind_ms": estimate.behind_ms}
+    return {**times, "bottleneck": estimate.bottleneck, "by_phase": phases, **asdict(estimate)}
 
 
 def size(args: cli.Args) -> None:
@@ -170,13 +186,37 @@ def disk_rate() -> float:
         return blocks * len(block) / 1e6 / runner.timed(write)[1]
 
 
+def overlapped_steps(own: slices.Rank, batches: Iterator[slices.Batch], job: Job, reader: Executor) -> Iterator[None]:
+    """The calls of `est.pipeline(overlap=True)`, in its order."""
+
+    def pull_after(committed: Callable[[], bool], batch: slices.Batch) -> list:
+        committed()
+        return own.pull_ahead(batch)
+
+    queue, batch = own.queue, next(batches)
+    queue.overlap(True, True)
+    own.tick()  # The first tick waits for its commit.
+    for following in batches:
+        ahead = reader.submit(pull_after, queue.marker(threading.Event()), following)
+        time.sleep(job.compute_ms / 1e3)
+        own.push(batch)
+        own.tick()
+        slices.pull_early(queue.early_step, ahead.result(runner.TIMEOUT_SECONDS))
+        queue.release_commit()
+        batch = following
+        yield
+
+
 @contextmanager
 def training_rank(endpoints: Sequence[str], job: Job, rank: int) -> Iterator[runner.Operation]:
     sampler = Popularity.zipf(job.table_rows, job.zipf).sampler(np.random.default_rng(rank))
     drawn = [[sampler.rng.permutation(sampler.distinct(job.batch)) for _ in range(job.tables)] for _ in range(BATCHES)]
     batches = itertools.cycle(drawn)
-    with slices.joined(endpoints, job, [rank]) as (own,):
-        yield lambda: own.step(next(batches))
+    with slices.joined(endpoints, job, [rank]) as (own,), ThreadPoolExecutor(1) as reader:
+        if job.overlaps:
+            yield overlapped_steps(own, batches, job, reader).__next__
+        else:
+            yield lambda: own.step(next(batches), job.compute_ms)
 
 
 def require_fit(job: Job, words: Sequence[str]) -> None:
@@ -211,6 +251,9 @@ def check(args: cli.Args) -> None:
         time.sleep(1)  # The followers apply the last rows.
         ranks = partial(training_rank, cluster.endpoints, job)
         run = runner.measure(ranks, monitor.pids(cluster), job.ranks, args.job_seconds)
+        if job.overlaps:
+            early = monitor.metrics(cluster).get("early_pulls_total", 0.0)
+            print(f"check: shards answered {early:.0f} pulls before their step had committed")
     measured, cpu = 1e3 * job.ranks / run["batches_per_s"], job.ranks * (run["server_cpu_ms"] + run["client_cpu_ms"])
     error, computed_cpu = estimate.step_ms / measured - 1, estimate.totals["shared cores"] * job.cores
     print(f"check: CPU per step: computed {computed_cpu:.1f} ms, measured {cpu:.1f} ms")

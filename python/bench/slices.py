@@ -1,4 +1,7 @@
-"""Slices of a job that is too large for this machine, each run under its full load. They use only the API of 0.3.0."""
+"""Slices of a job that is too large for this machine, each run under its full load.
+
+Without overlap, they use only the API of 0.3.0.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,8 @@ from usage import MIB
 from workload import LEARNING_RATE, values
 
 import evershard as es
+import evershard.job
+from evershard import _evershard
 
 OPTIMIZERS: dict[str, Any] = {
     "sgd": es.SGD(lr=LEARNING_RATE),
@@ -54,6 +59,8 @@ def require_support(job: Job) -> None:
     """Rejects a job whose slices cannot run here."""
     if job.sums != "f32" and "sums" not in inspect.signature(es.Cluster.job).parameters:
         raise UsageError(f"--job sums={job.sums}: the installed evershard package is too old for it")
+    if job.overlaps and not hasattr(_evershard.WorkerHandle, "early_step"):
+        raise UsageError("--job overlap=yes: the installed evershard package is too old for it")
     of_rank = job_model.traffic(job).pulled_by_rank * job.row_bytes
     if (most := max(of_rank, of_rank * job.ranks / job.shards, job.batch * job.row_bytes)) > STEP_BYTES_MAX:
         raise UsageError(
@@ -99,10 +106,42 @@ class Rank:
         if self.worker:
             self.worker.tick()
 
-    def step(self, batch: Batch) -> None:
+    def step(self, batch: Batch, compute_ms: float = 0.0) -> None:
         self.pull(batch)
+        if compute_ms:
+            time.sleep(compute_ms / 1e3)
         self.push(batch)
         self.tick()
+
+    @property
+    def queue(self) -> Any:
+        assert self.worker
+        return evershard.job.step_of(self.worker).queue
+
+    def pull_ahead(self, batch: Batch) -> list[Any]:
+        """Starts a pull in the background, as a pipeline does."""
+        native = self.cluster._unsettled()
+        wanted = [(table._in(self.cluster, native), ids.astype(np.uint64)) for table, ids in zip(self.tables, batch)]
+        return _evershard.RowsAhead.start([one for one in wanted if len(one[1])], [])
+
+
+def pull_early(step: Any, ahead: list[Any]) -> None:
+    if step is None or step.pull(ahead) is None:
+        raise RuntimeError("a pull of a step's result has failed")
+
+
+def early_step(meter: Meter, ranks: list[Rank], pushed: list[Batch], following: list[Batch]) -> list[Used]:
+    """What overlap adds to a step: the announcements, and the early pulls of the next batches."""
+    ahead: list[list[Any]] = []
+    meter.measure(lambda: ahead.extend(map(Rank.pull_ahead, ranks, following)))
+    meter.measure(lambda: list(map(Rank.push, ranks, pushed)))
+    steps = [rank.queue.handle.early_step() for rank in ranks]
+    announcing = meter.measure(lambda: [step.announce() for step in steps])
+    # A shard's first pull makes the sum, which a step without overlap needs too.
+    meter.measure(lambda: pull_early(steps[0], ranks[0].pull_ahead([np.arange(1)])))
+    pulling = meter.measure(lambda: list(map(pull_early, steps, ahead)))
+    meter.measure(lambda: runner.together(lambda rank: ranks[rank].tick(), len(ranks)))
+    return [announcing, pulling]
 
 
 @contextmanager
@@ -110,6 +149,7 @@ def joined(endpoints: Sequence[str], job: Job, ranks: Sequence[int], name: str =
     """These ranks of the job, in this process."""
     gradients, timeout = next(values(job.batch, job.dim)), runner.TIMEOUT_SECONDS
     options: dict[str, Any] = {} if job.sums == "f32" else {"sums": job.sums}
+    options |= {"on_dead_worker": "wait"} if job.overlaps else {}
     with ExitStack() as stack:
         clusters = [stack.enter_context(es.connect(endpoints, timeout=timeout)) for _ in ranks[:CONNECTIONS]]
         tables = [list(map(cluster.table, table_names(job))) for cluster in clusters]
@@ -160,10 +200,11 @@ def one_rank(job: Job) -> Result:
         def step() -> Result:
             calls = {"pull": lambda: rank.pull(pulled), "push": lambda: rank.push(pushed), "tick": rank.tick}
             used = {name: meter.measure(call) for name, call in calls.items()}
-            return {
-                "client_ms": {name: one.client for name, one in used.items()},
-                "server_ms": {name: one.servers() for name, one in used.items()},
-            }
+            client = {name: one.client for name, one in used.items()}
+            if job.overlaps:
+                changed = [ids[: round(len(ids) * rows.changed)] for ids in pulled]
+                client["early"] = sum(one.client for one in early_step(meter, [rank], [changed], [pulled]))
+            return {"client_ms": client, "server_ms": {name: one.servers() for name, one in used.items()}}
 
         counts = {"rows_pulled": sum(map(len, pulled)), "rows_pushed": sum(map(len, pushed))}
         return counts | mean_step(meter, step)
@@ -188,6 +229,17 @@ def shard_batches(job: Job, kept_rows: int) -> Iterator[tuple[list[Batch], list[
             first = int(rng.integers(job.ranks))
             pushed.append(shares[first:] + shares[:first] if job.mode == "sharded" else pulled[-1])
         yield list(zip(*pulled)), list(zip(*pushed))
+
+
+def following_batches(pulled: list[Batch], changed: float, kept_rows: int) -> list[Batch]:
+    """Batches of the same sizes, which have this share of their rows in common with the step of `pulled`."""
+    rng, tables = np.random.default_rng(0), []
+    for table in zip(*pulled):
+        used = np.unique(np.concatenate(table))
+        unused = np.setdiff1d(np.arange(max(kept_rows, len(used) + max(map(len, table)))), used, assume_unique=True)
+        others = [rng.choice(unused, len(ids), replace=False) for ids in table]
+        tables.append([np.where(rng.random(len(ids)) < changed, ids, other) for ids, other in zip(table, others)])
+    return list(zip(*tables))
 
 
 def shard_step(
@@ -241,7 +293,17 @@ def one_shard(job: Job) -> Result:
             small_step = median(runner.repeat(lambda: alone.step([np.arange(1)]), 0.5))
         with joined(cluster.endpoints, job, range(job.ranks)) as ranks:
             meter = Meter(cluster)
-            figures = mean_step(meter, lambda: shard_step(cluster, meter, ranks, *next(batches)))
+
+            def step() -> Result:
+                found = shard_step(cluster, meter, ranks, *next(batches))
+                if job.overlaps:
+                    pulled, pushed = next(batches)
+                    following = following_batches(pulled, job_model.traffic(job).changed, kept_rows)
+                    used = early_step(meter, ranks, pushed, following)
+                    found["early_ms"] = job_model.combined(*((1, one.by_kind()) for one in used))
+                return found
+
+            figures = mean_step(meter, step)
     return figures | {"small_step_ms": round(1e3 * small_step, 3)}
 
 

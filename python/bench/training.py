@@ -5,6 +5,9 @@ docs/reference/performance.md says how to install them. Evershard has three repl
 
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
+`speed` runs the `--cases`. Those named `run` use `est.Run`: by default, with `overlap=True`, or one step stale. With
+`-state` they also keep `--state-mb` of local state. The others use the lower layer. Ratios are within one invocation.
+
 `resume` compares the step of a BSP job with and without `est.resume` of 10 MB, in alternating runs.
 
 `ranks` measures the CPU time of one DDP rank for 2 and 8 ranks, beside TorchRec. `--auc` instead
@@ -55,12 +58,14 @@ class Loop(NamedTuple):
 
 
 LOOPS = {
-    "plain loop": Loop(False, None),
+    "plain": Loop(False, None),
     "exact": Loop(False, 0),
-    "exact, BSP": Loop(True, 0),
-    "staleness 1": Loop(False, 1),
-    "staleness 1, BSP": Loop(True, 1),
+    "exact-bsp": Loop(True, 0),
+    "stale": Loop(False, 1),
+    "stale-bsp": Loop(True, 1),
 }
+RUNS = [f"run{mode}{state}" for mode in ("", "-overlap", "-stale") for state in ("", "-state")]
+SPEED_CASES = ["fbgemm", "torchrec", *RUNS, *LOOPS]
 
 
 class Times(NamedTuple):
@@ -70,14 +75,16 @@ class Times(NamedTuple):
     thread_cpu: float
     worker_cpu: float
     server_cpu: float
+    #: The calls of `wait_for_commit` in all timed steps.
+    waits: float
 
 
 class Model(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, layers: int = 10) -> None:
         super().__init__()
         self.tables = nn.ModuleList(nn.Embedding(size, DIM) for size in SIZES)
         # 10.5 MB for `est.resume` to keep. The sleep stands for their work.
-        self.layers = nn.ModuleList(nn.Linear(512, 512) for _ in range(10))
+        self.layers = nn.ModuleList(nn.Linear(512, 512) for _ in range(layers))
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         return torch.cat([table(column) for table, column in zip(self.tables, ids.T)], 1)
@@ -112,13 +119,15 @@ def measure(
 
     for step, ids in enumerate(loader):
         if step == WARM_UP:
+            est.timings(reset=True)
             start = now()
         rows = model(ids)
         time.sleep(args.accelerator_ms / 1e3)
         rows.mean(1).square().mean().backward()
         for ending in endings:
             ending()
-    return Times(*(now() - start) * 1e3 / (step + 1 - WARM_UP))
+    times = (now() - start) * 1e3 / (step + 1 - WARM_UP)
+    return Times._make([*times, est.timings().get("wait_for_commit", {}).get("calls", 0)])
 
 
 def train(model: Any, cluster: Any, loop: Loop, loader: Any, args: cli.Args, resumes: bool = False) -> Times:
@@ -145,27 +154,48 @@ def torchrec_step(loader: list[torch.Tensor], args: cli.Args) -> Times:
         dist.destroy_process_group()
 
 
+def run_step(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Times:
+    model, rule = Model(layers=0), es.Adagrad(lr=RATE)
+    model.register_buffer("state", torch.rand(args.state_mb * 250_000 if "state" in case else 1))
+
+    def change_state() -> None:
+        """The sleep stands for the update of the other values."""
+        model.get_buffer("state")[:1].add_(1)
+
+    with est.Run(cluster, case, model, rule, device=args.device, overlap="overlap" in case) as job:
+        endings = [job.optimizer.step, job.optimizer.zero_grad, change_state]
+        steps = job.batches(loader, staleness=int("stale" in case))
+        return measure(job.model, steps, endings, monitor.pids(cluster), args)
+
+
+def speed_of(case: str, loader: list[torch.Tensor], args: cli.Args) -> Times:
+    if case == "fbgemm":
+        return measure(fused_kernel(), loader, [], [], args)
+    if case == "torchrec":
+        return torchrec_step(loader, args)
+    with system.local(3) as cluster:
+        if case in RUNS:
+            return run_step(case, cluster, loader, args)
+        return train(converted(cluster, args), cluster, LOOPS[case], loader, args)
+
+
 def speed(args: cli.Args) -> None:
-    loader, peer, rows = batches(WARM_UP + args.steps), None, []
-    if importlib.util.find_spec("fbgemm_gpu"):
-        peer = measure(fused_kernel(), loader, [], [], args)
-        rows.append(["FBGEMM", *(f"{one:.1f}" for one in peer[:3]), "", "", ""])
-    else:
-        print(f"skipping FBGEMM: {report.INSTALL_PEERS}")
-    if peer is not None and importlib.util.find_spec("torchrec"):
-        run = torchrec_step(loader, args)
-        rows.append(["TorchRec", *(f"{one:.1f}" for one in run[:3]), "", f"{peer.step / run.step:.2f}", ""])
-    else:
-        print(f"skipping TorchRec: {report.INSTALL_PEERS}")
-    for case, loop in LOOPS.items():
-        with system.local(3) as cluster:
-            run = train(converted(cluster, args), cluster, loop, loader, args)
-        ratios = ["", ""]
-        if peer is not None:
-            ratios = [f"{peer.step / run.step:.2f}", f"{run.thread_cpu / peer.thread_cpu:.2f}"]
-        rows.append([case, *(f"{one:.1f}" for one in run), *ratios])
+    loader, found, rows = batches(WARM_UP + args.steps), dict[str, Times](), []
+    packages = {"fbgemm": ["fbgemm_gpu"], "torchrec": ["fbgemm_gpu", "torchrec"]}
+    for case in args.cases:
+        if all(map(importlib.util.find_spec, packages.get(case, []))):
+            found[case] = speed_of(case, loader, args)
+            print(f"{case}: {found[case].step:.1f} ms")
+        else:
+            print(f"skipping {case}: {report.INSTALL_PEERS}")
+    peer = found.get("fbgemm")
+    for case, run in found.items():
+        bare = found.get(case.removesuffix("-state")) if "state" in case else None
+        row = [case, *(f"{one:.1f}" if one else "" for one in run[:4])]
+        row += [f"{peer.step / run.step:.2f}", f"{run.thread_cpu / peer.thread_cpu:.2f}"] if peer else ["", ""]
+        rows.append([*row, f"{run.step / bare.step:.2f}" if bare else "", f"{run.waits:g}" * ("overlap" in case)])
     times = ["step ms", "thread CPU ms", "worker CPU ms", "server CPU ms"]
-    print(report.table(["case", *times, "speed ratio", "thread ratio"], rows))
+    print(report.table(["case", *times, "speed ratio", "thread ratio", "step over stateless", "wait_for_commit"], rows))
 
 
 def resume(args: cli.Args) -> None:
@@ -210,12 +240,17 @@ def options(add: cli.Add) -> None:
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
     add("--device", default="cpu", help="of the model in `speed` and `resume`, such as cuda")
     add("--steps", type=cli.count, help="timed steps of each case (default: 200, and 100 for `ranks`)")
-    add("--only", choices=["speed", "resume", "ranks"], help="run one of the cases")
+    add("--only", choices=["speed", "resume", "ranks"], help="run one of the parts")
+    add("--cases", nargs="+", choices=SPEED_CASES, metavar="CASE", help=f"run only these: {', '.join(SPEED_CASES)}")
+    add("--state-mb", type=cli.count, default=120, help="local state of the cases that end in -state")
     add("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
     add("--seeds", type=cli.count, default=3, help="runs of --auc for each staleness")
 
 
 def run(args: cli.Args) -> None:
+    if args.cases and (args.auc or args.only not in (None, "speed")):
+        raise cli.UsageError("--cases selects from `speed`: remove --only and --auc")
+    args.only, args.cases = "speed" if args.cases else args.only, args.cases or SPEED_CASES
     print(f"PyTorch {torch.__version__}")
     torch.set_num_threads(1)
     rank_steps, args.steps = args.steps or 100, args.steps or 200

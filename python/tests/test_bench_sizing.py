@@ -76,6 +76,29 @@ def test_bytes_set_the_phases_when_cpu_is_free() -> None:
     assert phase_times(replace(fast_disk, mode="plain"), FREE) == pytest.approx(plain, rel=1e-6)
 
 
+def test_the_share_of_changed_rows_agrees_with_sampling_and_with_the_slice() -> None:
+    job = Job(rows=4_000_000, tables=4, ranks=16, shards=2)
+    expected = traffic(job).changed
+    sampler = Popularity.zipf(job.table_rows, job.zipf).sampler(np.random.default_rng(0))
+    own, *before = (sampler.distinct(job.batch) for _ in range(job.ranks + 1))
+    assert np.isin(own, np.concatenate(before)).mean() == pytest.approx(expected, abs=0.03)
+    pulled, pushed = next(slices.shard_batches(job, 50_000))
+    for wanted, changed in zip(zip(*slices.following_batches(pulled, expected, 50_000)), zip(*pushed)):
+        assert np.isin(np.concatenate(wanted), np.concatenate(changed)).mean() == pytest.approx(expected, abs=0.03)
+
+
+def test_overlap_hides_no_more_than_the_computation() -> None:
+    def steps(overlap: str) -> list[float]:
+        job = replace(ROUND, overlap=overlap, rtt_ms=2)
+        return [estimate(replace(job, compute_ms=ms), costs).step_ms for ms in (0, 99, 500)]
+
+    costs = replace(FREE, rank_pull=23, leader={"read": 40, "apply": 100}, rank_early=3, early={"read": 14})
+    # Pull 23, push 4, sum and log 20, apply 100, commits 15.
+    assert steps("no") == pytest.approx([162, 162 + 99, 162 + 500])
+    # It waits for push 4, sum 20, early pull 7 and a round trip of 2. Log 12, apply, commits and pull take 150.
+    assert steps("yes") == pytest.approx([33 + 150, 33 + 150, 33 + 500])
+
+
 def test_bf16_sums_halve_the_logged_values() -> None:
     assert estimate(replace(ROUND, sums="bf16"), FREE).log_per_step == pytest.approx(6 * 2000 * (496 + 8))
 
@@ -160,6 +183,8 @@ def test_saved_slices_serve_another_cluster(tmp_path: Path, capsys: pytest.Captu
         ("size --job nodes=2", "replicas=3 needs as many nodes"),
         ("size --job rows=100", "less than one row per table and shard"),
         ("size --job mode=plain sums=bf16", "a plain job has no sums"),
+        ("size --job mode=plain overlap=yes", "overlap=yes needs mode=bsp"),
+        ("size --from-json {dir}/good --job overlap=yes", "overlap=yes: measure it"),
         ("one-shard --job shards=1", "a slice is limited"),
         ("check --job rows=1e11", "GB of memory"),
         ("check --job cores=64", "this machine's hardware"),

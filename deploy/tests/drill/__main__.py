@@ -29,7 +29,7 @@ RELAPSE_SECONDS = 5
 class Cost(NamedTuple):
     #: The longest time between two steps.
     stalled: float
-    #: From the fault's end to the end of the first step that began later.
+    #: From the fault's end until a step that began later is known to be durable.
     recovery: float
     #: Applied steps that were trained again.
     steps: int
@@ -57,7 +57,7 @@ def drill(home: pathlib.Path, faults: list[str]) -> list[str]:
     """Returns the requirements that were missed."""
     missed = []
     with contextlib.ExitStack() as cleanup:
-        site = Deployment(cleanup, home / "disturbed", "--pause=0.1")
+        site = Deployment(cleanup, home / "disturbed", "--pause=0.1", "--overlap")
         wait_for("the first steps", lambda: len(site.steps()) >= 60, HANG_SECONDS)
         wait_for("a checkpoint", lambda: site.ask("checkpoint", "list", "--from", TARGET).get("checkpoints"))
         print(f"{'fault':22}{'stalled (s)':>14}{'recovery (s)':>14}{'steps lost':>14}", flush=True)
@@ -70,7 +70,7 @@ def drill(home: pathlib.Path, faults: list[str]) -> list[str]:
                 missed.append(f"{fault}: the job returned to a checkpoint")
         (site.mailbox / "finish").touch()
         found = site.result(LIMIT_SECONDS)
-    print(f"repeating the {found['steps']} steps undisturbed, on a new cluster", flush=True)
+    print(f"repeating the {found['steps']} steps undisturbed and without overlap, on a new cluster", flush=True)
     with contextlib.ExitStack() as cleanup:
         site = Deployment(cleanup, home / "undisturbed", f"--steps={found['steps']}")
         expected = site.result(HANG_SECONDS + found["steps"])

@@ -25,7 +25,7 @@ TORCHRUN = ["--nnodes=2", "--nproc-per-node=1", "--master-addr=trainer-1", "--ma
 
 
 class Step(NamedTuple):
-    """A step that the tables have applied, as rank 0 has reported it."""
+    """A step that the tables have applied, as rank 0 has reported it when the next one ended."""
 
     number: int
     began: float

@@ -34,15 +34,12 @@ def should_finish() -> bool:
 def train(run: est.Run, steps: int, pause: float) -> None:
     scheduler = torch.optim.lr_scheduler.StepLR(run.optimizer, 50, 0.99)
     began: dict[int, float] = {}
-
-    @run.after_step
-    def report() -> None:
-        if run.rank == 0 and run.step in began:
-            with open(MAILBOX / "steps", "a") as file:
-                print(json.dumps([run.step, began.pop(run.step), time.time()]), file=file)
-
     for step in run.batches(range(steps)):
         began[step + 1] = time.time()
+        # A step is durable once the next has ended. `after_step` would wait for each commit, and end the overlap.
+        if run.rank == 0 and (durable := step - 1) in began:
+            with open(MAILBOX / "steps", "a") as file:
+                print(json.dumps([durable, began.pop(durable), time.time()]), file=file)
         if should_finish():
             break
         if run.rank == 1 and (MAILBOX / "hang").exists():
@@ -62,15 +59,16 @@ def main() -> None:
     parser.add_argument("--checkpoints", required=True)
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--pause", type=float, default=0)
+    parser.add_argument("--overlap", action="store_true")
     options = parser.parse_args()
 
     torch.manual_seed(0)
     head = nn.Linear(2 * DIM, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1)
     model = nn.Sequential(nn.Embedding(IDS, DIM), nn.Flatten(), *head)
     every = es.CheckpointEvery(options.checkpoints, steps=50, keep_last=3)
-    recovery = {"checkpoints": every, "if_lost": "restore", "step_timeout": 30}
+    settings = {"checkpoints": every, "if_lost": "restore", "step_timeout": 30, "overlap": options.overlap}
     with es.connect(options.endpoints) as cluster:
-        with est.Run(cluster, "drill", model, es.Adagrad(lr=0.1), local=torch.optim.Adam, **recovery) as run:
+        with est.Run(cluster, "drill", model, es.Adagrad(lr=0.1), local=torch.optim.Adam, **settings) as run:
             train(run, options.steps, options.pause)
         if run.rank == 0:
             weights = run.materialize().state_dict()
