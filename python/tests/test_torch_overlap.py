@@ -22,6 +22,7 @@ import evershard.torch as est
 from evershard import ctl
 from evershard._step import queue
 from evershard._step.hooks import Hook, Slot
+from evershard._torch.grad import exchange
 from evershard.job import step_of
 
 ROW = torch.zeros(1, dtype=torch.long)
@@ -49,6 +50,7 @@ RULES = [
 def patient(monkeypatch):
     """A commit starts only after the next lookup, or when something waits for it."""
     monkeypatch.setattr(queue, "HEAD_START_SECONDS", 120)
+    monkeypatch.setattr(exchange, "HALVED_FLOATS_MIN", 0)
     est.timings(reset=True)
 
 

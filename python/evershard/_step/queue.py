@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from evershard._evershard import EarlyStep, WorkerHandle
 
 Call = Callable[["WorkerHandle"], None]
-#: A commit would compete with the next lookup for the servers' cores, so it waits up to this long for that lookup.
+#: A commit would compete for cores with the next batch's lookups, so it waits up to this long for them.
 HEAD_START_SECONDS = 0.03
 #: How long an exact step may still take to commit when its program exits, and when it fails.
 EXIT_SECONDS, FAILURE_SECONDS = 30.0, 1.0

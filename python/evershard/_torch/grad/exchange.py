@@ -32,6 +32,8 @@ from evershard.timing import Span
 
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
+#: Fewer gradients are not worth summing on two threads.
+HALVED_FLOATS_MIN = 1 << 19
 _calls = itertools.count()
 
 
@@ -249,9 +251,9 @@ def _differentiable_sums(request: Request, pooling: Pooling, grad: torch.Tensor)
     return torch.autograd.grad(output, rows, grad.reshape(output.shape), create_graph=torch.is_grad_enabled())[0]
 
 
-def _sums(requests: list[Request], grads: Download) -> list[np.ndarray]:
+def _sums(requests: list[Request], grads: Download, part: slice = slice(None)) -> list[np.ndarray]:
     """The gradient of the rows that each request pushes."""
-    gradients = list(zip(requests, grads.result()))
+    gradients = list(zip(requests, grads.result()))[part]
     pooled = iter(sum_gradients([(request.pooling, grad) for request, grad in gradients if request.pooling]))
     sums = []
     for request, grad in gradients:
@@ -271,6 +273,11 @@ def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: D
         return None
     # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
     check = engine.writer.submit(_are_finite, memory, grads) if engine.staleness else None
+    if any(engine.workers.values()) and not grads.copied and sum(map(torch.numel, originals)) >= HALVED_FLOATS_MIN:
+        # Between two overlapped steps, the training thread has nothing else to do.
+        half = len(requests) // 2
+        first = engine.writer.submit(_sums, requests, grads, slice(half))
+        return PendingSums(first, check, lambda: _sums(requests, grads, slice(half, None)))
     return PendingSums(engine.writer.submit(_sums, requests, grads), check)
 
 

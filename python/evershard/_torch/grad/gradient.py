@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from contextvars import ContextVar
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -150,15 +151,17 @@ class PendingSums:
 
     Args:
         check: whether they are finite; None if their push does not start in the background.
+        rest: computes the sums that follow those of the task, in the thread that would otherwise wait.
     """
 
-    def __init__(self, sums: Task, check: Task | None):
-        self._sums, self._check = sums, check
+    def __init__(self, sums: Task, check: Task | None, rest: Callable[[], list[np.ndarray]] = list):
+        self._sums, self._check, self._rest = sums, check, rest
         self._rows: list[np.ndarray] | None = None
 
     def rows(self) -> list[np.ndarray]:
         if self._rows is None:
-            self._rows = self._sums.result()
+            rest = self._rest()
+            self._rows, self._rest = self._sums.result() + rest, list
         return self._rows
 
     def passes_check(self) -> bool:

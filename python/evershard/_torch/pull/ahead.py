@@ -152,6 +152,8 @@ class Engine:
 
     def start_upcoming(self) -> None:
         """Starts the next batch's pulls, behind the pushes and ticks that it may not miss."""
+        for worker in self.workers:
+            step_of(worker).queue.release_commit()
         batch = self.upcoming
         if batch is None or batch.task is not None or batch.prediction.is_empty:
             return

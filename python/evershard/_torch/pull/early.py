@@ -44,5 +44,4 @@ def _pull(cluster: Any, queue: StepQueue, parts: list[Part]) -> list[np.ndarray]
         pulled = step.pull(requests)
         if pulled is not None and pulled[1]:
             span.name = WAIT_FOR_COMMIT
-    queue.release_commit()
     return None if pulled is None else [flat.reshape(-1, part[0].dim) for flat, part in zip(pulled[0], parts)]
