@@ -7,6 +7,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import pytest
 import test_leased_ranks as leased
 import torch
@@ -260,3 +261,23 @@ def test_bits_survive_server_kills_splits_and_checkpoints(binary, tmp_path):
     with es.local(3, 2) as cluster, es.connect(cluster.endpoints, timeout=60) as other, ThreadPoolExecutor(1) as pool:
         found = train("disturbed", data(), overlap=True, read_ahead=True)
         assert found == train("calm", [batch(step) for step in range(len(found[0]))])
+
+
+def test_waiting_pulls_are_bounded_and_hold_up_no_push(binary, v1, monkeypatch):
+    for scope in ("NODE", "STREAM", "GROUP"):
+        monkeypatch.setenv(f"EVERSHARD_{scope}_IN_FLIGHT_BYTES", str(16 << 20))
+    pb = v1.parameter_pb2
+    with es.local(1, 1, durability="memory") as cluster, cluster.job("j", 1).worker(0) as worker:
+        table, group = cluster.create_table("t", 64, es.SGD(lr=1)), cluster.routing()["shards"][0]["group"]
+        with grpc.insecure_channel(cluster.endpoints[0].removeprefix("http://")) as channel:
+            (job,) = v1.job_pb2_grpc.JobServiceStub(channel).ListJobs(v1.job_pb2.ListJobsRequest(), timeout=60).jobs
+            # Each asks for 1 MiB, of a step that is never announced.
+            shard = {"group": group, "tables": [table.number], "counts": [4096], "keys": bytes(8 * 4096)}
+            pull = {"worker": {"job": job.number, "epoch": worker.epoch}, "shards": [shard]}
+            requests = [pb.ExchangeRequest(id=at, pull_after_step=pull) for at in range(1000)]
+            replies = v1.parameter_pb2_grpc.ParameterServiceStub(channel).Exchange(iter(requests), timeout=60)
+            worker.push(table, [1], torch.ones(1, 64))
+            errors = [one.error if one.HasField("error") else one.pull_many.shards[0].error for one in replies]
+        worker.tick()
+    assert [one.kind for one in errors] == [pb.ERROR_KIND_EXHAUSTED] * 1000
+    assert {"memory limit" in one.message for one in errors} == {False, True}

@@ -15,6 +15,7 @@ mod load;
 mod non_finite;
 mod overtaken;
 mod prepared;
+mod preview;
 mod reference;
 mod replay;
 mod rules;
