@@ -8,6 +8,7 @@ Not here: operations over several tables, see :class:`evershard.Cluster`.
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from typing import TYPE_CHECKING, Any, Iterable, Iterator, Optional, Tuple, Union
@@ -279,6 +280,7 @@ class Table:
 
         Returns:
             How the input was read: ``rows``, ``dim``, ``id_source``, ``vector_source``, ``notes`` and more.
+            The logger ``evershard`` also gets each note, at level INFO.
 
         Raises:
             EvershardError: The input is corrupt, ambiguous or of another width. No row was written then.
@@ -302,7 +304,10 @@ class Table:
             progress = sys.stderr is not None and sys.stderr.isatty()
         # The import must not overtake a pipeline's last step.
         self.cluster._deferred.settle()
-        return dict(ctl.run(self.cluster, "table", "import", *flags, "--", *paths, progress=progress))
+        report = dict(ctl.run(self.cluster, "table", "import", *flags, "--", *paths, progress=progress))
+        for note in report["notes"]:
+            logging.getLogger("evershard").info("import into table %r: %s", self.name, note)
+        return report
 
     def set_optimizer(self, optimizer: "Optimizer") -> None:
         """Gives the table other hyper-parameters: all of them as ``optimizer`` says, its defaults included.

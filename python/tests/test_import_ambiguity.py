@@ -106,3 +106,27 @@ def test_one_bad_value_after_many_plain_rows(ctl, form, cell):
     header, row = form.split("|")
     rows = [row.format(key, 0.5) for key in range(9000)]
     assert "900" in ctl.refuses(write("a", "".join([header, *rows, row.format(9000, cell)])))
+
+
+def halves(*stems):
+    return [write(f"in/{stem}.npy", part) for stem, part in zip(stems, np.split(VECTORS[:, 0], 2))]
+
+
+@pytest.mark.parametrize("stems", [("bias_0", "bias_1"), ("scores_0", "scores_1"), ("v2_scores-01", "v2_scores-02")])
+def test_listed_1d_parts_of_one_length_are_joined(ctl, stems):
+    first, last = halves(*stems)
+    [note] = ctl.reads(first, last, ids=NUMBERS, vectors=VECTORS[:, :1])["notes"]
+    assert f"2 files, from {first} to {last}, as rows of one value" in note and "numpy.stack" in note
+
+
+def test_a_directory_with_the_parts_of_a_bias(ctl):
+    halves("item_bias_0", "item_bias_1")
+    ctl.reads("in", ids=NUMBERS, vectors=VECTORS[:, :1])
+
+
+def test_a_vector_per_file_is_not_joined(ctl):
+    halves("item_0", "item_1")
+    assert "one vector" in ctl.refuses("in")
+    assert ctl.reads("in", "--row-numbers", ids=NUMBERS, vectors=VECTORS[:, :1])["notes"] == []
+    for stems in [("item_3", "item_17"), ("item_7", "item_8"), ("0", "1")]:
+        assert "one vector" in ctl.refuses(*halves(*stems))

@@ -1,6 +1,7 @@
 """How `table import` decodes Parquet, NumPy and text files."""
 
 import gzip
+import re
 from decimal import Decimal
 
 import numpy as np
@@ -136,6 +137,40 @@ def test_text(ctl, case):
 @pytest.mark.parametrize("case", BAD_TEXTS)
 def test_doubtful_text_is_refused(ctl, case):
     ctl.refuses(write("a.csv", BAD_TEXTS[case]))
+
+
+JSON_LINES = lines('{{"id": {}, "v": [{}, {}, {}, {}]}}')
+HEADER = "id,name,d0,d1,d2,d3\n"
+NAMED = lines("{},cat,{},{},{},{}")
+CAUSES = {
+    "csv-fence": (f"```csv\n{CSV}```\n", "line 9 .* code fence"),
+    "json-fence": (f"```jsonl\n{JSON_LINES}```\n", "line 1 .* code fence"),
+    "json-comment": (f"// items\n{JSON_LINES}", "line 1 is a comment"),
+    "json-late-comment": (f"{JSON_LINES}# end\n", "line 7 is a comment"),
+    "json-quotes": (lines('{{"id": {}, "v": ["{}", "{}", "{}", "{}"]}}'), "'v' has lists of numbers in quotes"),
+    "nul": (HEADER + NAMED.replace("42,cat", "42,cat\0"), "line 4 .*NUL"),
+    "units-as-header": (f"{HEADER},,-,-,-,-\n{NAMED}", "id,name.* row of units"),
+    "units-as-row": (f"{HEADER},,m,m,m,\n{NAMED}", "line 2.* row of units"),
+    "empty-column": (HEADER + NAMED.replace("cat", ""), "column 'name' is empty.*'d0..d3'"),
+    "header-only": (HEADER, "a header but no rows"),
+}
+
+
+@pytest.mark.parametrize("case", CAUSES)
+def test_a_refusal_names_its_cause(ctl, case):
+    text, cause = CAUSES[case]
+    assert re.search(cause, ctl.refuses(write("a", text)))
+
+
+def test_the_flags_that_refusals_name_give_the_rows(ctl):
+    ctl.reads(write("a", CAUSES["json-comment"][0]), "--skip-lines", "1")
+    ctl.reads(write("a", CAUSES["empty-column"][0]), "--array", "d0..d3")
+
+
+def test_words_may_look_like_fences_and_comments(ctl):
+    words = ["```", "//", "#", "{}", "a", "~~~"]
+    ctl.reads(write("a", lines("{} {} {} {} {}", words)), "--hash-ids", ids=es.hash_ids(words))
+    ctl.reads(write("a.npy", VECTORS), "--ids", write("b", "\n".join(words)), "--hash-ids", ids=es.hash_ids(words))
 
 
 def test_a_numeric_header_needs_a_flag(ctl):

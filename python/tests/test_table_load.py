@@ -32,6 +32,16 @@ def test_load_raises_the_refusal_and_takes_the_options(table):
     assert by_id(*table.export()) == by_id(es.hash_ids(WORDS), VECTORS)
 
 
+def test_load_says_how_it_joined_1d_parts(small, name, tmp_path, caplog):
+    table = small.create_table(name, dim=1)
+    paths = [write(tmp_path / f"bias_{n}.npy", part) for n, part in enumerate(np.split(VECTORS[:, 0], 2))]
+    with caplog.at_level("INFO", "evershard"):
+        [note] = table.load(paths)["notes"]
+    assert "as rows of one value" in note and note in caplog.text
+    assert by_id(*table.export()) == by_id(range(6), VECTORS[:, :1])
+    small.drop_table(name)
+
+
 def test_a_terminal_gets_a_progress_bar(table, capsys, monkeypatch):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     table.load(write("a.npy", VECTORS))

@@ -141,6 +141,13 @@ pub(crate) fn choose(
             "the input has {name}.ids without {name}.vectors: name all files of the export"
         )));
     }
+    if chosen.is_none() {
+        check_quotes(if candidates.is_empty() {
+            &free[..]
+        } else {
+            encoded.map(std::slice::from_ref).unwrap_or_default()
+        })?;
+    }
     if let (None, Some(field)) = (&chosen, encoded) {
         return Err(ImportError::Input(format!(
             "'{}' may hold the vectors in a form that import does not read, such as bytes, base64, or sparse or nested lists: store them as flat lists of numbers. If other fields are the vectors, name them with --array",
@@ -154,11 +161,34 @@ pub(crate) fn choose(
             listed(names(&all)),
             unread.first().map_or(String::new(), |entry| format!("; {}", entry.describe()))
         ))),
-        None => Err(ImportError::NoArray {
-            name: name.clone(),
-            existing: listed(candidates.iter().map(|fields| describe(&names(fields))).collect()),
-        }),
+        None => Err(undecided(name, &candidates, options)),
     }
+}
+
+/// Lists the candidates. A column without values has no type, which may be why there are several.
+fn undecided(name: &str, candidates: &[Vec<&Field>], options: &ImportOptions) -> ImportError {
+    let existing = listed(candidates.iter().map(|fields| describe(&names(fields))).collect());
+    let error = ImportError::NoArray { name: name.into(), existing };
+    let blank = candidates.iter().flatten().find(|field| options.array.is_none() && field.source.is_blank());
+    match blank {
+        Some(field) if field.rows() == 0 => {
+            ImportError::Input(format!("the input has a header but no rows, so import {error}"))
+        }
+        Some(field) => ImportError::Input(format!("column '{}' is empty, so import {error}", field.name)),
+        None => error,
+    }
+}
+
+fn check_quotes(fields: &[&Field]) -> Result<(), ImportError> {
+    for field in fields.iter().filter(|field| field.kind == Kind::Text) {
+        if field.source.first_text().is_some_and(|text| list::has_quoted_numbers(&text)) {
+            return Err(ImportError::Input(format!(
+                "'{}' has lists of numbers in quotes: write them without quotes. If other fields are the vectors, name them with --array",
+                field.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses the only float array if it may just accompany vectors that are quantized or encoded.

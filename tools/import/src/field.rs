@@ -36,6 +36,11 @@ pub(crate) trait Source: std::fmt::Debug + Send + Sync {
         None
     }
 
+    /// Whether it is known without reading that it has no values.
+    fn is_blank(&self) -> bool {
+        false
+    }
+
     /// Whether it is known without reading that all its `rows` are valid, finite weights.
     fn is_finite(&self, _rows: u64) -> bool {
         false

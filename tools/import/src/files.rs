@@ -89,7 +89,13 @@ pub(crate) fn open_all(
     for file in &files {
         let mut names = HashSet::new();
         if let Some(field) = file.fields.iter().find(|field| !names.insert(&field.name)) {
-            return Err(malformed(&file.path, format!("two columns are named {}", field.name)));
+            let hint = file.titles.last().map_or(String::new(), |title| {
+                format!(
+                    ": the line below {} was read as the header. Remove it if it is a row of units",
+                    quoted(title.as_bytes())
+                )
+            });
+            return Err(malformed(&file.path, format!("two columns are named {}{hint}", field.name)));
         }
         let titles =
             file.titles.iter().map(|title| format!("skipped the title line {}", quoted(title.as_bytes())));
@@ -156,7 +162,7 @@ impl Opener<'_> {
             Format::Word2vec => {
                 word2vec::open(&blob).map_err(failed(&blob.path, "read the binary word2vec file"))?
             }
-            Format::JsonLines => text::open_json(&blob, self.options)?,
+            Format::JsonLines => text::open_json(&blob, 0, self.options)?,
             Format::Text => text::open(&blob, self.options)?,
         };
         self.files.push(file);

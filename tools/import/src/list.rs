@@ -59,6 +59,12 @@ pub(crate) fn length(cell: &[u8]) -> Option<usize> {
     is_list.then(|| items(cell).count() - usize::from(has_trailing_comma(cell)))
 }
 
+/// Whether a cell starts like `["0.5", "1"]`.
+pub(crate) fn has_quoted_numbers(cell: &[u8]) -> bool {
+    let mut pieces = cell.split(|byte| matches!(*byte, b'"' | b'\''));
+    pieces.next().is_some_and(|start| start.trim_ascii() == b"[") && pieces.next().and_then(number).is_some()
+}
+
 /// Python prints a tuple of one value as `(0.5,)`.
 fn has_trailing_comma(cell: &[u8]) -> bool {
     cell.ends_with(b",)")

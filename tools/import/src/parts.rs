@@ -73,7 +73,7 @@ fn stem(path: &Path) -> String {
 }
 
 /// What `ids_3.npy` and `vectors_3.npy` have in common.
-fn pair_key(path: &Path) -> (Option<&Path>, Vec<u64>) {
+pub(crate) fn pair_key(path: &Path) -> (Option<&Path>, Vec<u64>) {
     (
         path.parent(),
         stem(path).split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok()).collect(),

@@ -78,7 +78,8 @@ impl Import {
         if shape.iter().try_fold(4_u64, |bytes, size| bytes.checked_mul(*size.max(&1))).is_none() {
             return Err(ImportError::Input(format!("the input declares the impossible shape {shape:?}")));
         }
-        let if_new = flattened::doubt(&parts, &options);
+        let if_new = flattened::doubt(&parts, paths, &options);
+        notes.extend(flattened::note(&parts, &options));
         match &parts[0].ids {
             None if options.hash_ids => {
                 return Err(ImportError::Input(

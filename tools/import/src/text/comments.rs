@@ -14,6 +14,13 @@ pub(super) struct Comments {
     header: u64,
 }
 
+/// Whether a line opens or closes a block of code in Markdown.
+pub(super) fn is_fence(line: &[u8]) -> bool {
+    let line = line.trim_ascii();
+    (line.starts_with(b"```") || line.starts_with(b"~~~"))
+        && line.iter().all(|byte| *byte == line[0] || byte.is_ascii_alphabetic())
+}
+
 fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     line.split(|byte| b" \t,;|[](){}\"".contains(byte)).filter(|token| !token.is_empty())
 }

@@ -7,6 +7,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::LINES;
+use super::comments::is_fence;
 use super::records::{CELLS_MAX, Record, Records, decode};
 use crate::blob::Blob;
 use crate::format::JSON_DOCUMENT;
@@ -35,11 +36,35 @@ impl<'de> Visitor<'de> for Members<'de> {
     }
 }
 
+/// The refusal of a line that people add to JSON.
+fn stray(record: &Record) -> Option<io::Error> {
+    match record.bytes.trim_ascii() {
+        line if is_fence(line) => Some(record.error("is a Markdown code fence: remove both fences")),
+        [b'#', ..] | [b'/', b'/' | b'*', ..] => Some(record.error(
+            "is a comment, which JSON Lines does not allow: remove it, or pass --skip-lines for comments at the top",
+        )),
+        _ => None,
+    }
+}
+
+/// Whether the first line, apart from comments and fences, is an object.
+pub(super) fn starts_with_object(text: &[u8]) -> io::Result<bool> {
+    let (mut records, mut record) = (Records::new(text, LINES, 0)?, Record::default());
+    while records.read(&mut record)? {
+        if record.used() > 0 && stray(&record).is_none() {
+            return Ok(members(&record).is_ok_and(|found| !found.is_empty()));
+        }
+    }
+    Ok(false)
+}
+
 fn members(record: &Record) -> io::Result<Vec<(String, &RawValue)>> {
     match serde_json::from_slice(&record.bytes) {
         Ok(Members(members)) => Ok(members),
         Err(error) if error.is_eof() && record.line == 1 => Err(io::Error::other(JSON_DOCUMENT)),
-        Err(error) => Err(record.error(format!("is not a valid JSON object at column {}", error.column()))),
+        Err(error) => Err(stray(record).unwrap_or_else(|| {
+            record.error(format!("is not a valid JSON object at column {}", error.column()))
+        })),
     }
 }
 
@@ -53,8 +78,9 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    pub(super) fn scan(blob: &Blob) -> io::Result<Self> {
-        let (mut records, mut record) = (Records::new(decode(blob)?, LINES, 0)?, Record::default());
+    pub(super) fn scan(blob: &Blob, skipped_lines: u64) -> io::Result<Self> {
+        let (mut records, mut record) =
+            (Records::new(decode(blob)?, LINES, skipped_lines)?, Record::default());
         let (mut keys, mut rows, mut widest, mut has_scalars) = (Keys::default(), 0_u64, 0, false);
         while records.read(&mut record).map_err(|error| {
             if rows == 0 { io::Error::other(format!("{error}; perhaps {JSON_DOCUMENT}")) } else { error }

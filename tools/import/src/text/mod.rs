@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use evershard_proto::limits::DIM_MAX;
 
-use self::comments::Comments;
-use self::header::Preamble;
+use self::comments::{Comments, is_fence};
+use self::header::{Preamble, is_numeric};
 use self::profile::Profile;
 use self::reading::Reading;
 pub use self::reading::separator;
-use self::records::{Dialect, NONE, Record, Records, Text};
+use self::records::{Dialect, NONE, Record, Records, Text, ZERO_BYTE};
 use crate::blob::Blob;
 use crate::cell::{self, Cell, Convert};
 use crate::chunks::{self, CHUNK, Chunks};
@@ -63,8 +63,17 @@ fn control_separator(line: &[u8]) -> Option<u8> {
 pub(crate) fn open(blob: &Blob, options: &ImportOptions) -> Result<InputFile, ImportError> {
     let (path, skipped_lines) = (&blob.path, options.skip_lines.unwrap_or(0));
     let (text, is_cut) = records::sample(blob, skipped_lines).map_err(failed(path, "read"))?;
-    if text.contains(&0) {
-        return Err(ImportError::NotKnown { path: path.clone() });
+    if let Some(at) = memchr::memchr(0, &text) {
+        // A few letters may be the signature of a binary format.
+        if at <= 4 || cell::is_binary(&text[..at]) {
+            return Err(ImportError::NotKnown { path: path.clone() });
+        }
+        let ends = |end: u8| memchr::memchr_iter(end, &text[..at]).count() as u64;
+        let line = skipped_lines + 1 + ends(b'\n').max(ends(b'\r'));
+        return Err(malformed(path, format!("line {line} {ZERO_BYTE}")));
+    }
+    if options.separator.is_none() && json::starts_with_object(&text).map_err(failed(path, "read"))? {
+        return open_json(blob, skipped_lines, options);
     }
     let Reading { dialect, preamble, first, .. } =
         Reading::choose(&text, is_cut, has_extension(path, &["csv"]), options)
@@ -113,15 +122,19 @@ pub(crate) fn open(blob: &Blob, options: &ImportOptions) -> Result<InputFile, Im
     .into_file(options)
 }
 
-pub(crate) fn open_json(blob: &Blob, options: &ImportOptions) -> Result<InputFile, ImportError> {
-    let keys = json::Keys::scan(blob).map_err(failed(&blob.path, "read"))?;
+pub(crate) fn open_json(
+    blob: &Blob,
+    skipped_lines: u64,
+    options: &ImportOptions,
+) -> Result<InputFile, ImportError> {
+    let keys = json::Keys::scan(blob, skipped_lines).map_err(failed(&blob.path, "read"))?;
     let (names, preamble) =
         (keys.names.clone(), Preamble { names: Some(keys.names.clone()), ..Preamble::default() });
     Table {
         blob: blob.clone(),
         dialect: LINES,
         json: Some(keys),
-        skipped_lines: 0,
+        skipped_lines,
         preamble,
         names,
         profiles: Vec::new(),
@@ -246,7 +259,7 @@ impl Table {
                 let hint = if self.dialect.separator == b' ' && record.used() > width {
                     ": if keys contain spaces, separate the cells by tabs"
                 } else {
-                    ""
+                    self.row_hint(&record)
                 };
                 return Err(record.error(format!("has {} cells instead of {width}{hint}", record.used())));
             }
@@ -262,6 +275,20 @@ impl Table {
         }
         self.profiles.iter_mut().for_each(Profile::finish);
         Ok(Scanned { rows, empty_row, comments: records.comments })
+    }
+
+    /// What a refused record may be instead of a row.
+    fn row_hint(&self, record: &Record) -> &'static str {
+        let has_numbers = self.profiles.iter().any(|profile| profile.floats > 0);
+        if self.json.is_some() {
+            ""
+        } else if is_fence(&record.bytes) {
+            ". It is a Markdown code fence: remove both fences"
+        } else if has_numbers && record.cells.len() > 1 && !record.iter().any(is_numeric) {
+            ". The line has no numbers: remove it if it is a row of units or a second header"
+        } else {
+            ""
+        }
     }
 
     /// Refuses a table that is too wide from its first row. Two integer columns may be an index and ids.
@@ -348,7 +375,8 @@ impl Table {
                         let hint = if table.profiles[at].is_empty() {
                             ": the whole column is empty. If it is not a dimension, name the others with --array"
                         } else {
-                            ""
+                            records.split_rest(&mut record).map_err(failed(path, "read"))?;
+                            table.row_hint(&record)
                         };
                         return Err(malformed(
                             path,
@@ -404,6 +432,10 @@ impl Source for Column {
 
     fn has_id_values(&self) -> Option<bool> {
         Some(self.0.profiles[self.1].has_id_values)
+    }
+
+    fn is_blank(&self) -> bool {
+        self.0.profiles[self.1].is_empty()
     }
 
     fn is_finite(&self, rows: u64) -> bool {

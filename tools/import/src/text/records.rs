@@ -12,6 +12,8 @@ use crate::cell::number;
 
 pub(super) const RECORD_BYTES_MAX: usize = 4 << 20;
 pub(super) const CELLS_MAX: usize = 1 << 19;
+pub(super) const ZERO_BYTE: &str =
+    "has a zero byte (NUL): remove it if it is padding. Otherwise the file is corrupt or not text";
 /// The separator of a file with one cell on each line.
 pub(super) const NONE: u8 = b'\n';
 
@@ -142,7 +144,7 @@ impl<R: BufRead> Records<R> {
         }
         record.line = self.line;
         if memchr(0, &record.bytes).is_some() {
-            return Err(record.error("has a zero byte, so the file is corrupt or not text"));
+            return Err(record.error(ZERO_BYTE));
         }
         self.split(record, 0, self.wanted).map(|()| true)
     }
