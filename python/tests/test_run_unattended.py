@@ -21,6 +21,7 @@ from test_run_life import loop, open_run, stored
 
 import evershard as es
 from evershard._run import backstop, launch, peers, ranks, watchdog
+from evershard._step import queue
 from evershard._torch.compat import private
 
 # ruff: noqa: F811
@@ -99,6 +100,26 @@ def the_first_works_on_alone(new_run, home):
 def test_a_rank_may_outlast_one_that_has_exited_on_purpose(start):
     done = start(the_first_works_on_alone)
     assert [one.returncode for one in done] == [0, 0], done
+
+
+def the_second_never_sends_its_tick(new_run, home):
+    def batches():
+        yield IDS
+        queue.HEAD_START_SECONDS = 90 * run.rank
+        yield from (IDS, IDS)
+
+    with new_run(lease=3, overlap=True) as run:
+        for ids in run.batches(batches()):
+            if run.step == 2 and run.rank:
+                run._peers.stop(SystemExit()), os._exit(0)
+            if run.step == 2:
+                break
+            run.model(ids).sum().backward(), run.optimizer.step(), run.optimizer.zero_grad()
+
+
+def test_a_rank_does_not_wait_for_an_overlapped_step_that_cannot_commit(start):
+    done = start(the_second_never_sends_its_tick)[0]
+    assert done.returncode == 1 and "rank 1 on host host-1" in done.stderr, done.stderr
 
 
 def the_second_bypasses_ddp_and_stays(new_run, home):

@@ -583,7 +583,10 @@ class Run:
 
     def _is_exchanging(self) -> bool:
         is_meeting = self._agreement is not None and self._agreement.is_meeting
-        return is_meeting or (self._progress is not None and self._progress.is_committing)
+        return is_meeting or (self._progress is not None and self._progress.is_committing) or self._is_behind()
+
+    def _is_behind(self) -> bool:
+        return self._member.worker is not None and step_of(self._member.worker).queue.is_committing
 
     def _is_timed(self) -> bool:
         loop = self._loop
@@ -594,7 +597,7 @@ class Run:
         loop, agreement, worker = self._loop, self._agreement, self._member.worker
         if loop is None or not loop.is_open or agreement is None or worker is None:
             return self._is_exchanging()
-        return not loop.has_batch or (agreement.has_open_pass and not step_of(worker).stepped)
+        return not loop.has_batch or self._is_behind() or (agreement.has_open_pass and not step_of(worker).stepped)
 
     def _say(self, text: str) -> None:
         if self._member.is_alone or not (self._is_distributed and self.rank):

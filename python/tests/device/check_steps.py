@@ -387,11 +387,12 @@ def test_the_state_leaves_the_device_behind_the_next_step(small, name, tmp_path,
     assert_equal(dict(kept.state_dict()), state_of(2))
 
 
-def test_a_run_repeats_the_devices_dropout(small, name, tmp_path):
-    def run(title, stop=None):
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_run_repeats_the_devices_dropout(small, name, tmp_path, overlap):
+    def run(title, stop=None, overlap=overlap):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.Dropout(), nn.Linear(DIM, 1)).to(DEVICE)
-        with est.Run(small, title, model, ADAGRAD, local=torch.optim.Adam, directory=tmp_path) as run:
+        with est.Run(small, title, model, ADAGRAD, local=torch.optim.Adam, directory=tmp_path, overlap=overlap) as run:
             for ids in run.batches(batches(1)):
                 if run.step == stop:
                     raise InterruptedError
@@ -402,7 +403,7 @@ def test_a_run_repeats_the_devices_dropout(small, name, tmp_path):
 
     with pytest.raises(InterruptedError):
         run(name, 2)
-    assert_equal(run(name), run(f"{name}-whole"))
+    assert_equal(run(name), run(f"{name}-whole", overlap=False))
 
 
 def test_the_script_of_the_guide_keeps_its_tables_off_the_device(small, name, monkeypatch):
