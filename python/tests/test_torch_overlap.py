@@ -12,6 +12,7 @@ import pytest
 import test_leased_ranks as leased
 import torch
 import torch.distributed as dist
+from test_large_jobs import metrics
 from test_long_runs import node  # noqa: F401
 from test_run import team  # noqa: F401
 from test_torch_pipeline import batches, counter, run
@@ -201,6 +202,8 @@ def test_rows_on_disk_keep_their_bits(binary, patient):
             worker.push(module.table, ids, torch.full((60, 2048), 0.5))
             worker.tick()
             assert (module(ids) == ids[:, None] - 0.5).all()
+        counted = metrics(*cluster.endpoints)
+    assert counted["early_pulls_total"] >= 3 and counted["pull_cold_rows_total"]
     assert waits() == 1
 
 

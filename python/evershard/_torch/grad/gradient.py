@@ -7,8 +7,8 @@ The rows stay on the host. The gradient reports the model's device, and so do th
 from __future__ import annotations
 
 import functools
-from contextvars import ContextVar
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
