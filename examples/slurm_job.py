@@ -40,9 +40,10 @@ def main() -> None:
     torch.manual_seed(0)
     users, items = torch.randint(IDS, (2, SAMPLES))
     data = TensorDataset(users, items, (users > items).float())
+    rule = es.Adagrad(lr=0.1)
     with (
         es.connect(options.endpoints, timeout=120) as cluster,
-        est.Run(cluster, options.name, Model(), es.Adagrad(lr=0.1), local=lambda p: torch.optim.Adam(p, 0.01)) as run,
+        est.Run(cluster, options.name, Model(), rule, local=lambda p: torch.optim.Adam(p, 0.01), overlap=True) as run,
     ):
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9)
         loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, run.world_size, run.rank), num_workers=1)
