@@ -54,7 +54,7 @@ pub(super) enum Source {
 #[derive(new)]
 pub(super) struct EarlyPulls<'a> {
     steps: &'a StepHandler,
-    door: &'a ParameterDoor,
+    service: &'a ParameterDoor,
 }
 
 impl EarlyPulls<'_> {
@@ -67,7 +67,7 @@ impl EarlyPulls<'_> {
         let workers = self.publication(&worker, step).map(|known| known.contributors.len());
         let tell = |parts: &AnnouncedParts| -> Result<(), RequestError> {
             let (replica, term) = leading(&self.steps.replicas, parts.group)?;
-            self.steps.check_worker(&self.door.tenant, parts.group, &worker)?;
+            self.steps.check_worker(&self.service.tenant, parts.group, &worker)?;
             let is_applied = replica.machine.step_progress(worker.job).is_some_and(|known| known.has(step));
             if let Some(workers) = workers.filter(|_| !is_applied) {
                 replica.steps.announce(term, &worker, step, *parts, workers);
@@ -78,9 +78,9 @@ impl EarlyPulls<'_> {
         told.into_iter().find_map(Result::err).map_or(Ok(ContributeReply {}), Err)
     }
 
-    /// The room that a pull holds until it is answered.
+    /// The memory that a pull reserves until it is answered.
     pub(super) fn admit(&self, request: &PullAfterStepRequest) -> Result<OwnedSemaphorePermit, RequestError> {
-        self.door.budget.admit_early(request.encoded_len() + request.shards.len() * WAITING_BYTES)
+        self.service.budget.admit_early(request.encoded_len() + request.shards.len() * WAITING_BYTES)
     }
 
     /// Waits until each shard can answer, or has failed.
@@ -89,7 +89,7 @@ impl EarlyPulls<'_> {
         request: &PullAfterStepRequest,
     ) -> Result<Vec<Result<Source, RequestError>>, RequestError> {
         let worker = RequestError::need_worker(request.worker)?;
-        check_limits(&request.shards, self.door.puller.asked_bytes(&request.shards))?;
+        check_limits(&request.shards, self.service.puller.asked_bytes(&request.shards))?;
         let mut waits = Vec::new();
         for pull in &request.shards {
             check_sections(pull)?;
@@ -132,7 +132,7 @@ impl EarlyPulls<'_> {
         let (until, mut waited) = (Instant::now() + WAIT_MAX, false);
         while Instant::now() < until {
             let (replica, term) = leading(&self.steps.replicas, group)?;
-            self.steps.check_worker(&self.door.tenant, group, worker)?;
+            self.steps.check_worker(&self.service.tenant, group, worker)?;
             let mut changes = replica.steps.watch();
             let progress = replica.machine.step_progress(worker.job).unwrap_or_default();
             if progress.has(step) {
@@ -172,12 +172,12 @@ impl EarlyPulls<'_> {
         let (group, number) = (pull.group, step.publication.step);
         let machine = Arc::clone(&self.steps.replicas.shard(group)?.machine);
         let before = self.read_before(&pull, machine.rows().applied()).await?;
-        let bytes = self.door.puller.asked_bytes(std::slice::from_ref(&pull));
+        let bytes = self.service.puller.asked_bytes(std::slice::from_ref(&pull));
         let is_cold = machine.rows().may_lack_rows();
         let update =
             move || early_rows::after_step(&machine, (&step.publication, &sum), (&pull, before), is_cold);
         let updated = if is_cold {
-            self.door.cold_pool.run_in(self.door.budget.admit_cold(bytes, group)?, update).await
+            self.service.cold_pool.run_in(self.service.budget.admit_cold(bytes, group)?, update).await
         } else {
             self.steps.read_pool.run_unless(bytes <= INLINE_BYTES_MAX, update).await
         };
@@ -200,7 +200,7 @@ impl EarlyPulls<'_> {
     }
 
     async fn read_plainly(&self, pull: ShardPull) -> Result<ShardRows, RequestError> {
-        self.door.puller.pull_shard(&self.door.tenant, pull, true).await
+        self.service.puller.pull_shard(&self.service.tenant, pull, true).await
     }
 }
 

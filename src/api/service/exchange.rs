@@ -212,20 +212,20 @@ pub(super) fn serve(
 /// Gives its permits back while it waits, and then takes those for its reply. `None` when the node is shutting down.
 async fn pull_after_step(
     streams: &Streams,
-    door: &ParameterDoor,
+    service: &ParameterDoor,
     pull: PullAfterStepRequest,
     permits: Permits,
     stream: &Arc<Semaphore>,
 ) -> Option<(Result<Reply, RequestError>, Permits)> {
-    let pulls = EarlyPulls::new(&streams.steps, door);
-    let _room = match pulls.admit(&pull) {
-        Ok(room) => room,
+    let pulls = EarlyPulls::new(&streams.steps, service);
+    let _waiting = match pulls.admit(&pull) {
+        Ok(permit) => permit,
         Err(error) => return Some((Err(error), permits)),
     };
     drop(permits);
     let sources = pulls.wait(&pull).await;
-    let cost = door.puller.asked_bytes(&pull.shards).min(PULL_REPLY_BYTES_MAX);
-    let permits = reserve(door, cost, stream, door.tenant.turn(cost).await).await?;
+    let cost = service.puller.asked_bytes(&pull.shards).min(PULL_REPLY_BYTES_MAX);
+    let permits = reserve(service, cost, stream, service.tenant.turn(cost).await).await?;
     match sources {
         Ok(sources) => Some((Ok(Reply::PullMany(pulls.read(pull.shards, sources).await)), permits)),
         Err(error) => Some((Err(error), permits)),
@@ -268,10 +268,17 @@ async fn admit(
     reserve(door, cost, stream, turn).await
 }
 
-async fn reserve(door: &ParameterDoor, cost: usize, stream: &Arc<Semaphore>, turn: Turn) -> Option<Permits> {
-    let ours =
-        Arc::clone(stream).acquire_many_owned(permits(cost, door.budget.bounds.stream_bytes)).await.ok()?;
-    Some((ours, door.budget.admit_to_node(cost).await?, turn))
+async fn reserve(
+    service: &ParameterDoor,
+    cost: usize,
+    stream: &Arc<Semaphore>,
+    turn: Turn,
+) -> Option<Permits> {
+    let ours = Arc::clone(stream)
+        .acquire_many_owned(permits(cost, service.budget.bounds.stream_bytes))
+        .await
+        .ok()?;
+    Some((ours, service.budget.admit_to_node(cost).await?, turn))
 }
 
 /// Small pulls and contributions rarely wait, and a task of their own would cost more than they do.
