@@ -80,7 +80,7 @@ fn backup(problem: &BackupProblem) -> Finding {
         ),
         Kind::Paused => (
             format!("the checkpoint schedule of {owner} is paused: {detail}"),
-            "give the job a target of its own, or turn its schedule off",
+            "give the schedule a target of its own, or turn it off",
         ),
         Kind::Archive => (
             format!("the log cannot be archived: {detail}"),

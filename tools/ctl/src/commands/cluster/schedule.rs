@@ -57,7 +57,7 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
     match global.output {
         Output::Json => output::json(&json!({ "checkpoints": view }))?,
         Output::Table => {
-            output::text_line(&view.map_or("no scheduled checkpoints".to_owned(), |it| it.to_text()))?
+            output::text_line(&view.map_or("no scheduled checkpoints".to_owned(), |it| it.to_text(false)))?
         }
     }
     Ok(ExitCode::SUCCESS)

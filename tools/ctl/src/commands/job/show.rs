@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use super::view::ScheduleView;
 use crate::cli::{Global, Output};
 use crate::colour::Tone;
 use crate::connection::Connection;
@@ -29,7 +28,7 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
             output::text_line(
                 &job.checkpoints
                     .as_ref()
-                    .map_or_else(|| "no scheduled checkpoints".to_owned(), ScheduleView::to_text),
+                    .map_or_else(|| "no scheduled checkpoints".to_owned(), |it| it.to_text(true)),
             )?;
             let rows = job.workers.iter().map(|worker| {
                 let waits: Vec<String> = worker.waits_for.iter().map(u32::to_string).collect();

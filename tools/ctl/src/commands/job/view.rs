@@ -171,8 +171,8 @@ impl ScheduleView {
         }
     }
 
-    /// A line each: what is to be made, what was, what was not.
-    pub(crate) fn to_text(&self) -> String {
+    /// A line each: what is to be made, what was, what was not. Only a job's schedule has steps.
+    pub(crate) fn to_text(&self, has_steps: bool) -> String {
         let by_time = (self.every_ms > 0).then(|| format!("{} s", self.every_ms as f64 / 1000.0));
         let by_steps = (self.every_steps > 0).then(|| format!("{} steps", self.every_steps));
         let every: Vec<String> = by_time.into_iter().chain(by_steps).collect();
@@ -183,7 +183,8 @@ impl ScheduleView {
         let mut text = format!("checkpoints every {} to {}; {kept}", every.join(" or "), self.to);
         text += &match &self.last {
             Some(last) => {
-                format!("\n  last made: {}, at step {}, {}", last.name, last.step, ago(last.age_ms))
+                let step = if has_steps { format!(", at step {}", last.step) } else { String::new() };
+                format!("\n  last made: {}{step}, {}", last.name, ago(last.age_ms))
             }
             None => "\n  last made: none that is known".to_owned(),
         };
