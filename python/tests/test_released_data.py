@@ -3,14 +3,16 @@
 Each archive in released/ holds the data directories of three nodes killed with SIGKILL, a base and an incremental
 checkpoint, and the values that the release computed. That of 0.1.0 also has a log archive and row counts. That of
 0.1.1 has neither, but a shard was split between its checkpoints. That of 0.2.0 has both, and a second namespace.
-That of 0.3.0 adds a job that trains on a stream, with the local state of `est.resume`.
+That of 0.3.0 adds a job that trains on a stream, with the local state of `est.resume`. That of 0.4.0 adds an
+`est.Run` that stopped in the middle of an epoch.
 
-To record a release as 0.3.0 was recorded, use its own build, never a later one:
+To record a release as 0.4.0 was recorded, use its own build, never a later one:
 
     release=$EVERSHARD_CACHE/release-COMMIT    # built by scripts/test-upgrade.sh
     PYTHONPATH=$release EVERSHARD_BIN=$release/bin/evershard python python/tests/test_released_data.py VERSION
 """
 
+import functools
 import itertools
 import json
 import lzma
@@ -30,7 +32,7 @@ import evershard.torch as est
 
 FIXTURES = Path(__file__).parent / "released"
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 18800  # The nodes of earlier releases start at 19100, 19400 and 19700.
+BASE_PORT = 18500  # The nodes of earlier releases start at 18800, 19100, 19400 and 19700.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
 TABLES = {
@@ -121,7 +123,40 @@ def assert_continues_online(cluster):
     assert train_online(cluster) == (4, weight, momentum, [1] * 12 + [0] * 2)
 
 
-@pytest.fixture(params=["0.1.0", "0.1.1", "0.2.0", "0.3.0"])
+def train_run(cluster, until=None):
+    """Continues three epochs of four batches. Returns the steps that it took, and the weights.
+
+    All values are small multiples of a power of two, so they do not depend on PyTorch's kernels.
+    """
+    model = torch.nn.ModuleDict({"rows": torch.nn.Embedding(8, 2), "head": torch.nn.Linear(2, 1)})
+    for parameter in model.parameters():
+        torch.nn.init.ones_(parameter)
+    data, steps = [torch.arange(first, first + 3) for first in range(4)], []
+    local = functools.partial(torch.optim.SGD, lr=1.0, momentum=0.5)
+    with (
+        tempfile.TemporaryDirectory() as copies,
+        est.Run(cluster, "run", model, es.SGD(lr=1.0), local=local, directory=copies, sums="bf16") as run,
+    ):
+        scheduler = torch.optim.lr_scheduler.StepLR(run.optimizer, 1, 0.5)
+        for epoch in run.epochs(3):
+            for ids in run.batches(data):
+                if run.step == until:
+                    return steps, None
+                steps.append((run.step, epoch, int(ids[0])))
+                run.optimizer.zero_grad()
+                (run.model["rows"](ids).sum() + run.model["head"](ids[:2].float())).backward()
+                run.optimizer.step()
+            scheduler.step()
+        return steps, torch.cat([value.flatten() for value in run.materialize().state_dict().values()]).numpy()
+
+
+def assert_continues_run(cluster, released):
+    steps, weights = train_run(cluster)
+    assert steps == [(step, *divmod(step, 4)) for step in range(6, 12)]
+    np.testing.assert_array_equal(weights, np.load(released / "run.npy"))
+
+
+@pytest.fixture(params=["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0"])
 def released(request, binary, tmp_path):
     # A minimal Debian has no xz program.
     archive = lzma.decompress((FIXTURES / f"{request.param}.tar.xz").read_bytes())
@@ -150,7 +185,7 @@ def test_an_incremental_checkpoint(released):
         assert_continues(cluster, released)
 
 
-@pytest.mark.parametrize("released", ["0.3.0"], indirect=True)
+@pytest.mark.parametrize("released", ["0.3.0", "0.4.0"], indirect=True)
 def test_local_state_and_stream_offsets(released):
     with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
         assert_continues_online(cluster)
@@ -159,7 +194,16 @@ def test_local_state_and_stream_offsets(released):
         assert_continues_online(cluster)
 
 
-@pytest.mark.parametrize("released", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
+@pytest.mark.parametrize("released", ["0.4.0"], indirect=True)
+def test_a_run_in_the_middle_of_an_epoch(released):
+    with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
+        assert_continues_run(cluster, released)
+    with es.local(1, 3, server_args=FLAGS) as cluster:
+        cluster.restore((released / "checkpoints").as_uri(), "increment")
+        assert_continues_run(cluster, released)
+
+
+@pytest.mark.parametrize("released", ["0.1.0", "0.2.0", "0.3.0", "0.4.0"], indirect=True)
 def test_a_base_checkpoint_and_the_log_archive(binary, released):
     with es.local(1, 2, server_args=FLAGS) as cluster:
         checkpoints = (released / "checkpoints").as_uri()
@@ -171,6 +215,8 @@ def test_a_base_checkpoint_and_the_log_archive(binary, released):
 
 
 def record(work, version):
+    with es.local(1, 1) as undisturbed:
+        np.save(work / "run.npy", train_run(undisturbed)[1])
     checkpoints = (work / "checkpoints").as_uri()
     flags = [*FLAGS, "--archive", checkpoints, "--archive-interval-ms", "100"]
     with es.local(3, 2, work / "cluster", base_port=BASE_PORT, server_args=flags) as cluster:
@@ -187,6 +233,7 @@ def record(work, version):
         np.save(work / "stored.npy", train(cluster, 2))
         train_namespace(cluster)
         train_online(cluster)
+        train_run(cluster, until=6)
         time.sleep(2)  # For the archive.
         for node in (1, 2, 3):
             cluster.kill_node(node)
@@ -206,7 +253,8 @@ def record(work, version):
             np.save(work / "continued.npy", train(cluster, 3))
             np.save(work / "namespace.npy", train_namespace(cluster))
             assert_continues_online(cluster)
-        for name in ("checkpoints", "stored.npy", "continued.npy", "namespace.npy"):
+            assert_continues_run(cluster, work)
+        for name in ("checkpoints", "stored.npy", "continued.npy", "namespace.npy", "run.npy"):
             archive.add(work / name, name)
 
 
