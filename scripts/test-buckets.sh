@@ -11,8 +11,12 @@ azurite="$EVERSHARD_CACHE/azurite-3.37.0"
 stores_path="$seaweedfs/bin:$node/bin:$azurite/node_modules/.bin:$PATH"
 if [ ! -e "$azurite/.complete" ]; then
     say "installing Azurite with npm into $azurite"
-    PATH="$stores_path" npm install --loglevel error --no-audit --no-fund --ignore-scripts --prefix "$azurite" azurite@3.37.0
-    touch "$azurite/.complete"
+    if PATH="$stores_path" npm install --loglevel error --no-audit --no-fund --ignore-scripts --prefix "$azurite" azurite@3.37.0; then
+        touch "$azurite/.complete"
+    else
+        rm -rf "$azurite"
+        say "npm could not install Azurite, so the Azure tests will be skipped"
+    fi
 fi
 [ -n "${EVERSHARD_BIN:-}" ] || scripts/build.sh
 EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"

@@ -11,6 +11,7 @@ import json
 import os
 import pathlib
 import re
+import shutil
 import socket
 import socketserver
 import subprocess
@@ -133,6 +134,8 @@ def seaweedfs(tmp_path_factory):
 @pytest.fixture(scope="module")
 def azurite(tmp_path_factory):
     """The endpoint of a storage account with a container named `bucket`."""
+    if not shutil.which("azurite-blob"):
+        pytest.skip("Azurite is not installed")
     [port] = free_ports(1)
     command = ["azurite-blob", "--blobHost", HOST, "--blobPort", str(port), "--disableTelemetry"]
     with store(command, tmp_path_factory.mktemp("azurite"), port, AZURITE_ACCOUNTS=f"{ACCOUNT}:{SECRET}"):
