@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +24,7 @@ PROGRAMS = tuple(name for name in (*SERVER_PROGRAMS, "evershardctl") if name not
 # scripts/build.sh names further packages. A separate cargo command would select other features and recompile.
 ALSO = os.environ.get("EVERSHARD_WHEEL_ALSO", "").split()
 PACKAGES = (*PROGRAMS, "evershard-python", *ALSO)
+TARGETS_WITHOUT_ROCKSDB = ("--lib", "--bin=evershardctl", "--bin=evershard-chaos")
 # Replaces each omitted program. The installer rewrites the first line, and evershard.binary recognizes the second.
 PLACEHOLDER = "#!python\nfrom evershard.binary import run_omitted\n\nrun_omitted({name!r})\n"
 # A profile of Cargo.toml. scripts/build.sh chooses `release`.
@@ -29,14 +33,30 @@ MODULE = "evershard/_evershard.abi3.so"
 NOTICES = "THIRD-PARTY-NOTICES"
 
 
-def rocksdb_variables(root: Path) -> dict[str, str]:
-    """Provides RocksDB, and returns the variables that make cargo link it."""
-    source = os.environ.get("EVERSHARD_WHEEL_ROCKSDB") or "source"
-    if source == "source":
-        directory = subprocess.check_output(["bash", "scripts/rocksdb.sh"], cwd=root, text=True).strip()
-        return {"ROCKSDB_LIB_DIR": directory, "ROCKSDB_STATIC": "1"}
-    if source != "conda-forge":
-        sys.exit(f"EVERSHARD_WHEEL_ROCKSDB is 'source' or 'conda-forge', not {source!r}.")
+@contextlib.contextmanager
+def compiling_rocksdb(root: Path) -> Iterator[str]:
+    """Compiles RocksDB on the cores that the block leaves idle, and then waits for it. Yields its directory."""
+    script = ["bash", "scripts/rocksdb.sh"]
+    directory = subprocess.check_output([*script, "--directory"], cwd=root, text=True).strip()
+
+    def in_background() -> None:
+        # Not a new session, because Linux may apply priorities only within one.
+        os.setpgrp()
+        os.nice(19)
+
+    with subprocess.Popen(script, cwd=root, stdout=subprocess.DEVNULL, preexec_fn=in_background) as build:
+        try:
+            yield directory
+            build.wait()
+        finally:
+            if build.poll() is None:
+                os.killpg(build.pid, signal.SIGTERM)
+    if build.returncode:
+        raise subprocess.CalledProcessError(build.returncode, script)
+
+
+def conda_rocksdb_variables(root: Path) -> dict[str, str]:
+    """Installs conda-forge's RocksDB, and returns the variables that make cargo link it."""
     if not shutil.which("micromamba"):
         sys.exit("EVERSHARD_WHEEL_ROCKSDB=conda-forge needs micromamba on the PATH.")
     command = ["bash", "-c", "source scripts/common.sh && conda_rocksdb"]
@@ -58,11 +78,21 @@ def compile_release(root: Path) -> Path:
     target = root / (os.environ.get("CARGO_TARGET_DIR") or "target")
     # An abi3 module needs no interpreter. Without one, PyO3 is not recompiled for each environment.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYO3_NO_PYTHON": "1"}
+    cargo = ["cargo", "build", "--profile", PROFILE, "--locked", *(word for name in PACKAGES for word in ("-p", name))]
+    rocksdb = None if OMITTED or env.get("ROCKSDB_LIB_DIR") else env.get("EVERSHARD_WHEEL_ROCKSDB") or "source"
     try:
-        if not OMITTED and not env.get("ROCKSDB_LIB_DIR"):
-            env.update(rocksdb_variables(root))
-        packages = [word for name in PACKAGES for word in ("-p", name)]
-        subprocess.check_call(["cargo", "build", "--profile", PROFILE, "--locked", *packages], cwd=root, env=env)
+        if rocksdb == "source":
+            # With this variable, rustc would copy the archive into a crate. Without it, only the linker reads it.
+            env.pop("ROCKSDB_STATIC", None)
+            # The server's crate compiles on one core for minutes.
+            with compiling_rocksdb(root) as directory:
+                env["ROCKSDB_LIB_DIR"] = directory
+                subprocess.check_call([*cargo, *TARGETS_WITHOUT_ROCKSDB], cwd=root, env=env)
+        elif rocksdb == "conda-forge":
+            env.update(conda_rocksdb_variables(root))
+        elif rocksdb:
+            sys.exit(f"EVERSHARD_WHEEL_ROCKSDB is 'source' or 'conda-forge', not {rocksdb!r}.")
+        subprocess.check_call(cargo, cwd=root, env=env)
     except subprocess.CalledProcessError as error:
         sys.exit(f"`{' '.join(error.cmd)}` failed; see above.")
     return target / PROFILE

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Builds librocksdb.a once per machine into a cache outside the checkout and prints the folder that holds it.
+# With --directory, it only prints the folder.
 #
 # Cargo would build RocksDB's 343 C++ files again for every clean target folder; with ROCKSDB_LIB_DIR pointing here the
 # archive is only linked. The folder's name carries the version and the flags, so another version or
@@ -16,11 +17,11 @@ FILES_AT_ONCE=12
 CACHE="${EVERSHARD_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/evershard}"
 CXX="${CXX:-g++}"
 COMPILER="$($CXX -dumpfullversion 2>/dev/null || echo none)"
-DIR="$CACHE/rocksdb-$ROCKSDB_SYS_VERSION-lz4-O2-$($CXX -dumpmachine 2>/dev/null || echo none)-cxx$COMPILER"
+DIR="$CACHE/rocksdb-$ROCKSDB_SYS_VERSION-with-lz4-O2-$($CXX -dumpmachine 2>/dev/null || echo none)-cxx$COMPILER"
 
 say() { echo "evershard: $*" >&2; }
 
-if [ -f "$DIR/librocksdb.a" ]; then
+if [ -f "$DIR/librocksdb.a" ] || [ "${1:-}" = --directory ]; then
     echo "$DIR"
     exit 0
 fi
@@ -60,6 +61,11 @@ started=$(date +%s)
         unit = sprintf("%s/unit-%02d.cc", work, int((NR - 1) / at_once))
         printf "#include \"%s\"\n", $1 > unit
     }'
+
+# Unless ROCKSDB_STATIC is set, this archive follows lz4-sys on the linker's command line, and GNU ld does not search backwards.
+for name in lz4 lz4hc; do
+    "$CXX" -x c -O3 -fPIC -ffunction-sections -c "$LZ4/liblz4/lib/$name.c" -o "$WORK/$name.o"
+done
 
 export CXX SYS LZ4
 compile() {

@@ -12,7 +12,6 @@ done
 if [[ "$*" =~ wheel|sdist ]]; then scripts/dist.sh; else scripts/setup.sh build; fi
 # After a build of the packages, the other steps share its cache.
 if [[ "$*" =~ wheel|sdist ]]; then use_portable_toolchain; fi
-[ "$*" = client ] || use_static_rocksdb
 CARGO_TARGET_DIR="$(realpath -m "$CARGO_TARGET_DIR")"
 unset EVERSHARD_BIN EVERSHARD_WHEEL_CLIENT_ONLY PYTHONPATH
 scratch="$(mktemp -d)"
@@ -89,10 +88,11 @@ check_client() (
     install_client_and_run "git+file://$PWD"
 )
 
-check_cargo() {
+check_cargo() (
+    use_static_rocksdb
     env -C "$scratch" cargo install --locked --git "file://$PWD" --root "$scratch/cargo" evershard
     "$scratch/cargo/bin/evershard" --version
-}
+)
 
 for step in "$@"; do
     say "checking $step"

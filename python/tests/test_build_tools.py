@@ -17,6 +17,7 @@ from evershard.binary import find_server
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "scripts/check-tools.sh"
+SLEEP = shutil.which("sleep")
 
 
 @pytest.fixture
@@ -125,6 +126,31 @@ def test_the_default_install_has_the_server(install, tools):
     programs = {"evershard", "evershardctl", "evershard-doctor", "evershard-chaos"}
     assert install() == {"rocksdb", "evershard-python", *programs}
     assert find_server() == str(tools / "installed/evershard")
+
+
+def until(condition):
+    return f"for _ in {'x ' * 600}; do {condition} && break; {SLEEP} 0.1; done; {condition} || exit 9"
+
+
+def test_rocksdb_compiles_beside_the_libraries_and_before_the_programs(install, tools):
+    rocksdb = f"[ $1 ] && exit; echo > started; {until('[ -e libraries ]')}; {SLEEP} 0.2; echo > archive"
+    program(tools / "checkout/scripts/rocksdb.sh", rocksdb)
+    libraries = f"{until('[ -e started ]')}; echo > libraries"
+    order = f'case "$*" in *--lib*) {libraries};; build*) [ -e archive ] || exit 1; esac'
+    program(tools / "cargo", f"{order}\n{(tools / 'cargo').read_text()}")
+    assert "evershard" in install()
+
+
+def test_a_failure_of_either_compiler_ends_the_install(install, tools):
+    script = tools / "checkout/scripts/rocksdb.sh"
+    program(script, "[ $1 ]")
+    with pytest.raises(SystemExit, match=r"rocksdb\.sh` failed"):
+        install()
+    program(script, f"[ $1 ] && exit; echo > started; {SLEEP} 60; echo > archive")
+    program(tools / "cargo", f"{until('[ -e started ]')}; exit 1")
+    with pytest.raises(SystemExit, match=r"`cargo build .* failed"):
+        install()
+    assert not (tools / "checkout/archive").exists()
 
 
 def test_a_client_only_install_says_how_to_get_a_server(install, tools, monkeypatch):
