@@ -10,7 +10,7 @@ python_lint=$!
 
 # Clippy runs as part of the test build (scripts/rustc.sh). Huge pages make the compiler faster.
 build=(cargo build --lib --tests --examples "${WORKSPACE[@]}")
-MALLOC_CONF=thp:always "${build[@]}"
+MALLOC_CONF=thp:always "${build[@]}" --timings
 # This repeats the warnings, and prints nothing else.
 [ -z "$("${build[@]}" --quiet 2>&1)" ] || fail "rustc or clippy warned"
 wait "$python_lint" || fail "ruff or mypy failed"

@@ -1,11 +1,26 @@
 #!/usr/bin/env bash
-# Compiles this workspace's crates in test builds. Cargo passes the path of rustc, and its arguments.
-#
-# Clippy lints while it compiles, which saves a second pass over every crate and dependency. Test binaries and examples are not
-# optimized, unless their own code does most of the work. Cargo's profiles cannot express that.
+# Compiles every crate of a test build, with options that Cargo's profiles cannot express. Cargo passes the path of rustc,
+# and its arguments.
+
+# For this workspace's crates, it is both of Cargo's wrappers. The inner one keeps them apart from builds without Clippy.
+[ "$1" != "$0" ] || shift
+
 case "${CARGO_PKG_NAME:-} ${CARGO_CRATE_NAME:-} $* " in
-    */examples/*.rs" "*) set -- "$@" -C opt-level=0 ;;
-    "evershard-raft "* | "evershard-storage "* | "evershard cluster "* | "evershard simulation "*) ;;
-    *" --test "*) set -- "$@" -C opt-level=0 ;;
+    */examples/*.rs" "*) is_optimized=false ;;
+    # In these test binaries, their own code does most of the work.
+    "evershard-raft "* | "evershard-storage "* | "evershard cluster "* | "evershard simulation "*) is_optimized=true ;;
+    *" --test "*) is_optimized=false ;;
+    *) is_optimized=true ;;
 esac
-exec clippy-driver "$@"
+if ! "$is_optimized"; then
+    set -- "$@" -C opt-level=0
+elif [[ " $* " = *" opt-level=1 "* ]]; then
+    # LLVM takes most of the build. Inlining small functions and cleaning up once gives nearly the speed of its level 1.
+    cleanup='sroa,early-cse,simplifycfg,instcombine<no-verify-fixpoint>,memcpyopt'
+    set -- "$@" -C no-prepopulate-passes -C "passes=cgscc(inline,function($cleanup),function-attrs),globaldce" \
+        -C 'llvm-args=-inline-threshold=40 -fast-isel'
+fi
+
+# Clippy lints while it compiles, which saves a second pass over every crate and dependency.
+[[ "${CARGO_PKG_NAME:-}" != evershard* ]] || set -- clippy-driver "$@"
+exec "$@"

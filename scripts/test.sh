@@ -30,5 +30,5 @@ fi
 
 say "Python tests (after $SECONDS s)"
 use_development_package "$scratch"
-"$VENV/bin/python" -m pytest -q -rfEs -n 3 --dist loadfile python/tests
+"$VENV/bin/python" -m pytest -q -rfEs --durations 10 -n 3 --dist loadfile python/tests
 say "all passed in $SECONDS s"
