@@ -165,7 +165,8 @@ def test_a_refused_token_and_an_expired_certificate(binary, tmp_path):
 
 
 def test_a_node_can_be_removed_while_a_new_one_fills(binary):
-    with es.local(3, 4, server_args=[*CALM, "--snapshot-rate=1MiB", "--log-retain-bytes=0"]) as cluster:
+    flags = [*CALM, "--snapshot-rate=1MiB", "--log-retain-bytes=0", "--flush-interval-ms=200"]
+    with es.local(3, 4, server_args=flags) as cluster:
         table = cluster.create_table("items", dim=64, optimizer=es.SGD(lr=1.0))
         table.push(np.arange(60_000), np.random.default_rng(0).random((60_000, 64)))
 

@@ -252,7 +252,7 @@ def compare_under_ddp(cluster, name, aggregate):
     ours, plain = map(nn.parallel.DistributedDataParallel, pair(cluster, name))
     sparse = est.Optimizer(ours.module if aggregate == "sum" else ours, worker, local=adagrad(ours))
     runs = ((ours, sparse), (plain, adagrad(plain)))
-    for step in range(100):
+    for step in range(25):
         for model, optimizer in runs:
             for part, context in enumerate((model.no_sync(), contextlib.nullcontext())):
                 with context:

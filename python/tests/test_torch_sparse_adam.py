@@ -44,14 +44,21 @@ def test_rarely_used_rows_take_the_same_steps(small, name, staleness):
     assert_same(ours, plain)
 
 
-def test_the_step_count_follows_a_conversion_and_a_checkpoint(small, name, tmp_path):
+@pytest.fixture
+def private(small, name):
+    """A namespace whose checkpoints do not include the tables and jobs of other tests."""
+    with es.connect(small.endpoints, namespace=name) as cluster:
+        yield cluster
+
+
+def test_the_step_count_follows_a_conversion_and_a_checkpoint(private, name, tmp_path):
     torch.manual_seed(0)
     plain = make()
     ours = copy.deepcopy(plain)
     train(plain, plain_optimizer(plain), range(18))
     before = plain_optimizer(ours)
     train(ours, before, range(6))
-    est.include_tables(est.convert(ours, small, RULE, name=name), tmp_path.as_uri())
+    est.include_tables(est.convert(ours, private, RULE, name=name), tmp_path.as_uri())
     optimizer = est.Optimizer(ours)
     train(ours, optimizer, range(6, 12))
     saved = copy.deepcopy((ours.state_dict(), optimizer.state_dict()))

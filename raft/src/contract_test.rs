@@ -43,7 +43,7 @@ impl StoreBuilder<TypeConfig<Tokio>, LogStore<Tokio>, Applier<Tokio>, Guard> for
         &self,
     ) -> Result<(Guard, LogStore<Tokio>, Applier<Tokio>), StorageError<TypeConfig<Tokio>>> {
         let folder = tempfile::tempdir().expect("tempdir");
-        let options = LogOptions::new(folder.path().join("log"));
+        let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::new(folder.path().join("log")) };
         let (log, _) = Log::open(options, Arc::new(RealDisk), Driver::Threaded).expect("log");
         let limits = RaftLimits::default();
         let executor = ApplyThreads::start(1).expect("threads");

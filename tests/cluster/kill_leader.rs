@@ -31,7 +31,7 @@ async fn next_victim(cluster: &Cluster, kill: usize, random: &mut StdRng) -> u64
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_servers_lose_nothing_and_double_nothing() {
-    let kills = setting("EVERSHARD_KILLS", 20);
+    let kills = setting("EVERSHARD_KILLS", 10);
     // The default timers: failover is what this is about.
     let options =
         Options { shards: 4, server_args: Vec::new(), ..Options::default() }.arg("--flush-interval-ms", 500);

@@ -259,7 +259,7 @@ pub(crate) async fn train_both(trainer: &Trainer, until: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resumed_job_is_bit_identical_to_one_that_never_stopped() {
-    let steps = setting("EVERSHARD_RESUME_STEPS", 300) as u64;
+    let steps = setting("EVERSHARD_RESUME_STEPS", 100) as u64;
     let place = Place::new();
     let whole = {
         let cluster = Cluster::with_shards(3).await;

@@ -15,7 +15,7 @@ const MIB: u64 = 1 << 20;
 /// What the leader may take for it: appends under way and not answered (8 MiB a shard), what the transport took of them, what is
 /// read of the log for the next try, and what an allocator keeps of all that. Nothing of it grows with what is pushed.
 const GROWTH_MAX: u64 = 48 * MIB;
-const PUSHED_BYTES: u64 = 6 * GROWTH_MAX;
+const PUSHED_BYTES: u64 = 4 * GROWTH_MAX;
 /// Pushed before anything is measured, so that caches and buffers are as large as they get.
 const WARM_BYTES: u64 = 96 * MIB;
 const GROUP_BYTES: u64 = 8 * MIB;

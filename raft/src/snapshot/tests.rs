@@ -249,8 +249,8 @@ impl Scene {
         for (name, bytes) in scene_files {
             std::fs::write(machine.source.join(name), bytes).expect("written");
         }
-        let (log, _) =
-            Log::open(LogOptions::new("/log"), Arc::new(SimDisk::new(1)), Driver::Manual).expect("a log");
+        let options = LogOptions { segment_bytes: 4096, ..LogOptions::new("/log") };
+        let (log, _) = Log::open(options, Arc::new(SimDisk::new(1)), Driver::Manual).expect("a log");
         let traffic = SnapshotTraffic::new(&limits());
         let wire = Wire::new(folder.path().join("incoming"), &traffic);
         let source = links(&folder, &machine, &log);

@@ -52,7 +52,7 @@ async fn who_closes_a_group_second_waits_as_long_and_does_not_forget_the_next_re
     let gate = Arc::new(Gate { threads, is_shut: AtomicBool::new(false), kept: Mutex::new(None) });
     let options = RaftOptions::new("test-cluster", 1, folder.path());
     let registry = GroupRegistry::new(options, Arc::clone(&gate) as _).expect("registry");
-    let log_options = LogOptions::new(folder.path().join("log"));
+    let log_options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::new(folder.path().join("log")) };
     let (log, _) = Log::open(log_options, Arc::new(RealDisk), Driver::Threaded).expect("log");
     let open = |replica: u64| {
         let adder = Adder::open(&folder.path().join(format!("replicas/{replica}")), false, None);

@@ -101,7 +101,7 @@ impl Cluster {
         let mut options = RaftOptions::new("test-cluster", id, &data);
         options.timing = slow_timing();
         (self.tune)(&mut options);
-        let log_options = LogOptions::new(data.join("log"));
+        let log_options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::new(data.join("log")) };
         let (log, recovery) = tokio::task::spawn_blocking(move || {
             Log::open(log_options, Arc::new(RealDisk), Driver::Threaded).expect("log")
         })
