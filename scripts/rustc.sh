@@ -13,12 +13,14 @@ case "${CARGO_PKG_NAME:-} ${CARGO_CRATE_NAME:-} $* " in
     *) is_optimized=true ;;
 esac
 if ! "$is_optimized"; then
-    set -- "$@" -C opt-level=0
+    # At this level, codegen units share all functions, so more of them cost nothing.
+    set -- "$@" -C opt-level=0 -C codegen-units=16
 elif [[ " $* " = *" opt-level=1 "* ]]; then
     # LLVM takes most of the build. Inlining small functions and cleaning up once gives nearly the speed of its level 1.
+    # Do not add -fast-isel: above level 0, it produces a server that crashes.
     cleanup='sroa,early-cse,simplifycfg,instcombine<no-verify-fixpoint>,memcpyopt'
     set -- "$@" -C no-prepopulate-passes -C "passes=cgscc(inline,function($cleanup),function-attrs),globaldce" \
-        -C 'llvm-args=-inline-threshold=40 -fast-isel'
+        -C llvm-args=-inline-threshold=40
 fi
 
 # Clippy lints while it compiles, which saves a second pass over every crate and dependency.
