@@ -8,7 +8,8 @@ export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$EVERSHARD_CACHE/target}"
 VENV="${VENV:-.venv}"
 # Every test command selects the same packages, features and options, so that nothing is compiled twice. Each codegen unit compiles
 # its own copy of every async function that it awaits. So there are few, and then incremental compilation saves little.
-WORKSPACE=(--locked --workspace --features evershard/failpoints
+# Without CFLAGS, jemalloc would compile at level 3.
+WORKSPACE=(--locked --workspace --features evershard/failpoints --config 'env.CFLAGS="-O1 -g0"'
     --config 'build.rustc-wrapper="scripts/rustc.sh"' --config 'build.rustc-workspace-wrapper="scripts/rustc.sh"'
     --config profile.dev.incremental=false --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
 

@@ -48,9 +48,9 @@ def test_initial_and_assigned_weights_are_the_nearest_values(cluster, name, dtyp
 
 @pytest.mark.parametrize("how", ["push", "add", "add with adam"])
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_updates_far_below_the_gap_add_up(cluster, name, dtype, how):
+def test_updates_far_below_the_gap_add_up(small, name, dtype, how):
     optimizer = es.Adam() if how == "add with adam" else es.SGD(1.0)
-    table = cluster.create_table(name, 64, optimizer, es.Constant(1.0), dtype=dtype)
+    table = small.create_table(name, 64, optimizer, es.Constant(1.0), dtype=dtype)
     ids, gap = np.arange(200), GAP_AT_ONE[dtype]
     step = np.full((200, 64), gap / 16, np.float32)
     for _ in range(160):

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use evershard_proto::v1::meta_command::Command;
@@ -49,12 +49,19 @@ struct Protocol {
     mutant: Option<Mutant>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
-struct Meta(Arc<MetaState>);
+/// The state and its cached encoding. Most actions change neither.
+#[derive(Debug, Clone)]
+struct Meta(Arc<MetaState>, Arc<OnceLock<Vec<u8>>>);
+
+impl PartialEq for Meta {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
 
 impl Hash for Meta {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.0.encode_to_vec().hash(hasher);
+        self.1.get_or_init(|| self.0.encode_to_vec()).hash(hasher);
     }
 }
 
@@ -139,6 +146,7 @@ impl Shard {
 impl World {
     fn run(&mut self, command: Command) -> Option<MetaOutcome> {
         let outcome = apply(Arc::make_mut(&mut self.meta.0), MetaCommand { command: Some(command) });
+        self.meta.1 = Arc::default();
         outcome.error.is_empty().then_some(outcome)
     }
 
@@ -377,7 +385,10 @@ impl Model for Protocol {
 
     fn init_states(&self) -> Vec<World> {
         let mut world = World {
-            meta: Meta(Arc::new(MetaState { cluster_version: self.version, ..MetaState::default() })),
+            meta: Meta(
+                Arc::new(MetaState { cluster_version: self.version, ..MetaState::default() }),
+                Arc::default(),
+            ),
             workers: [None; 2],
             shards: Default::default(),
             attempts: Vec::new(),
@@ -410,6 +421,13 @@ impl Model for Protocol {
         );
         actions.extend((0..2).flat_map(|shard| [Apply(shard), LoseLeader(shard)]));
         actions.extend((0..world.attempts.len()).flat_map(|at| [Prepare(at, 0), Prepare(at, 1), Decide(at)]));
+        // `act` would refuse these too, but only after the world has been cloned.
+        actions.retain(|action| match *action {
+            Kill(_) | LoseLeader(_) | Split(_) | RemoveJob => world.faults > 0,
+            Expire(rank) | Replace(rank) => world.workers[rank as usize].is_none(),
+            Raise => self.raises,
+            _ => true,
+        });
     }
 
     fn next_state(&self, world: &World, action: Action) -> Option<World> {
