@@ -23,6 +23,12 @@ elif [[ " $* " = *" opt-level=1 "* ]]; then
         -C llvm-args=-inline-threshold=40
 fi
 
-# Clippy lints while it compiles, which saves a second pass over every crate and dependency.
-[[ "${CARGO_PKG_NAME:-}" != evershard* ]] || set -- clippy-driver "$@"
+if [[ "${CARGO_PKG_NAME:-}" = evershard* ]]; then
+    # Keeps `debug_assert!` and overflow checks, without the pointer checks in every instance of the standard library's generics.
+    # The storage crate handles raw pointers, and keeps those too.
+    [ "$CARGO_PKG_NAME" = evershard-storage ] ||
+        set -- "$@" -C debug-assertions=off -C overflow-checks=on --cfg debug_assertions -A explicit_builtin_cfgs_in_flags
+    # Clippy lints while it compiles, which saves a second pass over every crate and dependency.
+    set -- clippy-driver "$@"
+fi
 exec "$@"

@@ -565,3 +565,13 @@ fn the_licence_is_there() {
     let text = read(Path::new("LICENSE")).expect("LICENSE is text");
     assert!(text.contains("Apache License") && text.contains("Version 2.0"));
 }
+
+/// `scripts/rustc.sh` overrides the profile's settings for both.
+#[test]
+fn the_test_build_checks_assertions_and_overflow() {
+    use std::hint::black_box;
+    use std::panic::catch_unwind;
+
+    assert!(catch_unwind(|| debug_assert!(black_box(false))).is_err());
+    assert!(catch_unwind(|| black_box(u8::MAX) + 1).is_err());
+}
