@@ -13,7 +13,7 @@ scripts/setup.sh test
 use_rocksdb
 export EVERSHARD_KILLS="${EVERSHARD_KILLS:-200}" EVERSHARD_TEST_POWER_CUTS="${EVERSHARD_TEST_POWER_CUTS:-30}"
 export EVERSHARD_TEST_HANG_SECONDS="${EVERSHARD_TEST_HANG_SECONDS:-30}" EVERSHARD_TEST_ROUNDS="${EVERSHARD_TEST_ROUNDS:-5}"
-export EVERSHARD_TEST_FREEZE=1
+export EVERSHARD_TEST_FREEZE=1 EVERSHARD_TEST_ALL_VICTIMS=1
 
 # A memory cgroup in which a test can make one of its own and move a server into it: of version 1, of version 2, or the part of that in which
 # we are. Nothing where there is none.

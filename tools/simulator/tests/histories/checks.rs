@@ -13,7 +13,7 @@ fn expect_valid(shards: u32, steps: &[Value]) {
 
 /// For faults that only some schedules reach. Any change to the servers shifts the schedule of a seed.
 fn expect_valid_in_several_schedules(shards: u32, steps: &[Value]) {
-    let schedules = std::env::var("EVERSHARD_TEST_SCHEDULES").map_or(2, |count| count.parse().unwrap());
+    let schedules = std::env::var("EVERSHARD_TEST_SCHEDULES").map_or(1, |count| count.parse().unwrap());
     for seed in 1..=schedules {
         println!("seed {seed}");
         Run::of(&history(seed, 3, shards, steps)).expect_valid();

@@ -1,4 +1,4 @@
-//! Each server is killed at each step of a split, a move, a drain, a restore, a checkpoint and a BSP step, under load.
+//! Servers are killed at each step of a split, a move, a drain, a restore, a checkpoint and a BSP step, under load.
 
 use evershard_chaos::explore::simulation::crash_points;
 use serde_json::json;
@@ -6,6 +6,15 @@ use serde_json::json;
 use crate::support::{Run, history, step};
 
 const NODES: u64 = 4;
+
+/// The server that reaches the point, and one of the others in turn. `make chaos` kills each.
+fn victims(point: usize) -> Vec<u64> {
+    if std::env::var_os("EVERSHARD_TEST_ALL_VICTIMS").is_some() {
+        (0..NODES).collect()
+    } else {
+        vec![0, 1 + point as u64 % (NODES - 1)]
+    }
+}
 
 /// Runs every other crash point, from `first`.
 fn crash_at_points(first: usize) {
@@ -17,7 +26,8 @@ fn crash_at_points(first: usize) {
         };
         let mut steps =
             vec![step(0, json!({"write": {"table": "bulk", "change": "push", "times": 1, "salt": 1}}))];
-        for victim in 0..NODES {
+        let victims = victims(point);
+        for victim in &victims {
             steps.extend([
                 step(1, load.clone()),
                 step(0, json!({"crash": {"point": point, "victim": victim}})),
@@ -27,7 +37,7 @@ fn crash_at_points(first: usize) {
         let report = Run::of(&history(1, NODES, 1, &steps)).expect_valid();
         // An earlier crash can leave the next operation with nothing to do.
         let crashes = report["operations"]["crash"].as_u64().unwrap_or(0);
-        assert!(crashes >= NODES / 2, "{name} was reached {crashes} times");
+        assert!(crashes >= victims.len() as u64 / 2, "{name} was reached {crashes} times");
     }
 }
 

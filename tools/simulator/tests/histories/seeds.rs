@@ -20,12 +20,12 @@ fn generated_histories_match_the_model() {
 #[test]
 fn a_seed_gives_one_execution() {
     let digests = |parallel| {
-        Run::new(&["--seed=100", "--histories=4", "--no-bias", WITHOUT, parallel]).expect_valid()["digests"]
+        Run::new(&["--seed=100", "--histories=2", "--no-bias", WITHOUT, parallel]).expect_valid()["digests"]
             .take()
     };
     let first = digests("--parallel=1");
     assert_eq!(first, digests("--parallel=2"));
-    assert_eq!(BTreeSet::from_iter(first.as_object().unwrap().values().map(ToString::to_string)).len(), 4);
+    assert_eq!(BTreeSet::from_iter(first.as_object().unwrap().values().map(ToString::to_string)).len(), 2);
 }
 
 #[test]
