@@ -62,6 +62,13 @@ def interruptible():
 
 
 @pytest.fixture(scope="session", autouse=True)
+def quick_loader_shutdown():
+    """A DataLoader iterator that the garbage collector finds in a cycle waits this long for each worker."""
+    if module := sys.modules.get("torch.utils.data._utils"):
+        module.MP_STATUS_CHECK_INTERVAL = 0.5
+
+
+@pytest.fixture(scope="session", autouse=True)
 def private_ports():
     """Confines `es.local` to a block of ports, so that no parallel test takes the port of a starting or killed node.
 
