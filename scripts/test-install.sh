@@ -16,13 +16,14 @@ CARGO_TARGET_DIR="$(realpath -m "$CARGO_TARGET_DIR")"
 unset EVERSHARD_BIN EVERSHARD_WHEEL_CLIENT_ONLY PYTHONPATH
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
+TIMEFORMAT='pip install: %0R s elapsed, %0U s user CPU, %0S s system CPU'
 
 # Installs requirement $1 into an empty virtual environment and uses it from outside the checkout, not activated.
 install_and_run() (
     venv="$(mktemp -d -p "$scratch")"
     "$VENV/bin/python" -m venv "$venv"
     cd /
-    "$venv/bin/pip" install --quiet --disable-pip-version-check "$1"
+    time "$venv/bin/pip" install --quiet --disable-pip-version-check "$1"
     for program in evershard evershardctl evershard-doctor evershard-chaos; do
         "$venv/bin/$program" --help > /dev/null
     done
@@ -45,7 +46,7 @@ install_client_and_run() (
     venv="$(mktemp -d -p "$scratch")"
     "$VENV/bin/python" -m venv "$venv"
     cd /
-    env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CXX=false LIBCLANG_PATH="$scratch/none" EVERSHARD_WHEEL_CLIENT_ONLY=1 \
+    time env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CXX=false LIBCLANG_PATH="$scratch/none" EVERSHARD_WHEEL_CLIENT_ONLY=1 \
         "$venv/bin/pip" install --quiet --disable-pip-version-check "$1"
     PATH="$scratch/none" "$venv/bin/python" - << 'PYTHON'
 import os, subprocess, sys
