@@ -8,7 +8,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 const DIM: usize = 64;
-const ROWS: u64 = 4096;
+/// Two rounds stay below the 2 MiB from which a flush may rewrite the store, which also writes the clean rows.
+const ROWS: u64 = 2048;
 /// Of one round: every row once, its floats and nothing else.
 const PAYLOAD: f64 = (ROWS * DIM as u64 * 4) as f64;
 /// A key, a version, a number of steps, what tells the layout: less than this beside the floats of a row.
@@ -128,19 +129,15 @@ async fn each_part_counts_what_it_must() {
     assert_eq!(flushed % ROWS as f64, 0.0, "whole rows, each as large as the others: {flushed}");
     assert!(flushed <= PAYLOAD + ROWS as f64 * BESIDE_MAX, "each row once: {flushed}");
 
-    // More of the same rows, each round flushed before the next: runs that overlap, which are compacted.
-    let mut rounds = 1.0;
-    while run.last.iter().any(|node| node.compaction < PAYLOAD / 2.0) {
-        assert!(rounds < 100.0, "a hundred runs of the same rows, and nothing is compacted: {:?}", run.last);
-        run.push().await;
-        run.settle().await;
-        rounds += 1.0;
-    }
-    assert!(run.pushed().await >= rounds * PAYLOAD);
-    run.wait("each log has every round", |place, now| now.log - idle[place].log >= rounds * PAYLOAD).await;
-    run.wait("and is flushed", |_, now| now.flush >= rounds * flushed).await;
+    // A second round makes half of the store obsolete, which starts a compaction.
+    run.push().await;
+    run.settle().await;
+    assert!(run.pushed().await >= 2.0 * PAYLOAD);
+    run.wait("each log has both rounds", |place, now| now.log - idle[place].log >= 2.0 * PAYLOAD).await;
+    run.wait("and is flushed", |_, now| now.flush >= 2.0 * flushed).await;
+    run.wait("and compacted", |_, now| now.compaction >= PAYLOAD / 2.0).await;
     for node in run.settle().await {
-        assert_eq!(node.flush, rounds * flushed, "every row once a round, {rounds} rounds: {node:?}");
+        assert_eq!(node.flush, 2.0 * flushed, "every row once a round: {node:?}");
     }
 }
 
