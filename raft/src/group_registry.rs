@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evershard_storage::log::GroupLog;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
 
 use crate::bootstrap::GroupHost;
@@ -123,10 +123,21 @@ impl GroupRegistry {
             }
         };
         let reserved = Reserved { registry: self, group };
-        let opened = self.host.open(group, replica, state_machine, log).await?;
+        let opened = self.start(group, replica, state_machine, log).await?;
         self.groups.write().insert(group, Slot::Open(opened.clone()));
         drop(reserved);
         Ok(opened)
+    }
+
+    /// Boxed, so that openraft's core is compiled in this crate, and not in each one that awaits [`Self::open`].
+    fn start(
+        &self,
+        group: u64,
+        replica: u64,
+        state_machine: Arc<dyn StateMachine>,
+        log: GroupLog,
+    ) -> BoxFuture<'_, Result<Group, GroupError>> {
+        Box::pin(self.host.open(group, replica, state_machine, log))
     }
 
     /// Where a node is reached from now on. Memberships say it too, but a group may need that node

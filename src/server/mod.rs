@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use evershard_proto::v1::{FILE_DESCRIPTORS, parameter_service_server, table_service_server};
 use evershard_security::{Protocol, SecurityError};
+use futures_util::future::LocalBoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
 use tokio::task::{JoinError, JoinSet};
@@ -100,7 +101,16 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), Se
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_with(
+pub fn run_with(
+    config: ServerConfig,
+    recorder: PrometheusHandle,
+    stop: CancellationToken,
+) -> LocalBoxFuture<'static, Result<(), ServerError>> {
+    // Boxed, so that the future is compiled in this crate, and not in each program that awaits it.
+    Box::pin(run_node(config, recorder, stop))
+}
+
+async fn run_node(
     config: ServerConfig,
     recorder: PrometheusHandle,
     stop: CancellationToken,

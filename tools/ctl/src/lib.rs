@@ -27,7 +27,8 @@ use clap::Parser;
 use cli::Cli;
 
 /// Runs a command line, the program's name included, and returns the exit code. This library is not a stable interface.
-pub fn run(words: impl IntoIterator<Item = OsString>) -> u8 {
+// Not generic, so that the commands are compiled in this crate, and not in each caller.
+pub fn run(words: Vec<OsString>) -> u8 {
     // clap exits with 2 on wrong usage by itself.
     let cli = Cli::parse_from(words);
     colour::choose(cli.flags.color);

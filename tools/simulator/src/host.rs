@@ -70,7 +70,7 @@ impl Host for SimulatedHost {
             let code = match words.first().and_then(|word| word.to_str()) {
                 Some("server") => code_of(serve(words, is_scarce, stop)),
                 Some("clone") => code_of(clone(words)),
-                _ => evershardctl::run([OsString::from("evershardctl")].into_iter().chain(words)),
+                _ => evershardctl::run([OsString::from("evershardctl")].into_iter().chain(words).collect()),
             };
             kernel::end_process(id, i32::from(code) << 8);
         };
