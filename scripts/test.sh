@@ -5,17 +5,18 @@ source "$(dirname "$0")/common.sh"
 scripts/lint.sh
 use_rocksdb
 
-say "doc tests (after $SECONDS s)"
-cargo test --doc "${WORKSPACE[@]}" --quiet
-
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
 export EVERSHARD_TEST_SKIPPED="$scratch/skipped"
 export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
 
-say "Rust tests that need a real disk (after $SECONDS s)"
+say "doc tests, and Rust tests that need a real disk (after $SECONDS s)"
+# The former use one core, and the latter mostly wait.
+cargo test --doc "${WORKSPACE[@]}" --quiet > "$scratch/doc" 2>&1 &
+doc_tests=$!
 on_disk='test(/^(kill_leader|all_killed|power_cut)::/) or (package(evershard-storage) and not binary(store_crash))'
 cargo nextest run "${WORKSPACE[@]}" -E "$on_disk"
+wait "$doc_tests" || fail "doc tests failed: $(cat "$scratch/doc")"
 
 # The other tests would mostly wait for each other's fsync calls.
 if [ -z "${TMPDIR:-}" ] && free="$(findmnt -nb -o AVAIL -O rw,nonoexec /dev/shm | tail -n 1)" && [ "$free" -gt $((6 << 30)) ]; then
