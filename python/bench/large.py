@@ -243,7 +243,7 @@ def row_bytes(_args: cli.Args) -> None:
     for dtype in ("f32", "bf16"):
         with system.local(1) as cluster:
             load(cluster.create_table("rows", 64, es.Adagrad(lr=0.01, rowwise=True), dtype=dtype), rows)
-            monitor.settle(cluster, 120)
+            monitor.settle(cluster)
             stored = usage.disk_bytes(cluster.dir / "node-1/data/replicas")
             memory = monitor.metrics(cluster)["memory_used_bytes"]
             print(f"bytes per row in {dtype}: {stored / rows:.0f} on disk, {memory / rows:.0f} in memory")

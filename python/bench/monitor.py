@@ -77,8 +77,11 @@ def write_amplification(before: dict[str, float], after: dict[str, float]) -> di
     return {p: grown.get(f'disk_written_bytes_total{{part="{p}"}}', 0.0) / pushed for p in parts if pushed}
 
 
-def settle(cluster: es.LocalCluster, timeout: float) -> None:
-    """Waits until flush and compaction have nothing left to do, or for `timeout` seconds."""
+def settle(cluster: es.LocalCluster, timeout: float = 120) -> None:
+    """Waits until flush and compaction have nothing left to do, or for `timeout` seconds.
+
+    A replicated shard may postpone its flush until a minute after its last write.
+    """
     deadline, idle = time.monotonic() + timeout, 0
     while time.monotonic() < deadline:
         before = usage.sample_cpu(pids(cluster))

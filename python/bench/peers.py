@@ -75,7 +75,7 @@ def run_evershard(
             system_evershard.fill_dense(cluster)
         else:
             system_evershard.fill(cluster, workload)
-        monitor.settle(cluster, 60)
+        monitor.settle(cluster)
         # A run inherits the backlog of the previous one. Only the last ends in a restart, which empties memory.
         for number, workers in enumerate(args.workers, 1):
             result = system_evershard.measure(cluster, workload, case, workers, seconds)

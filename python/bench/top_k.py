@@ -45,7 +45,7 @@ def run(args: cli.Args) -> None:
         random = np.random.default_rng(0)
         for ids, rows in workload.all_rows():
             table.assign(ids, random.standard_normal(rows.shape, np.float32))
-        monitor.settle(cluster, 60)
+        monitor.settle(cluster)
         pids = monitor.pids(cluster)
         rates = {
             case: runner.measure(partial(searcher, table, case), pids, 1, args.seconds)["batches_per_s"]
