@@ -295,5 +295,6 @@ def test_scaling_up_and_down_restarts_no_pod(release):
 def test_a_new_install_continues_with_the_old_volumes(release):
     run("helm", "uninstall", "evershard")
     release.wait("the pods to go", lambda: not release.servers())
-    run("helm", "install", "evershard", CHART, "--set=image=server:1")
+    # The example job's schedule still writes to the claim.
+    run("helm", "install", "evershard", CHART, "--set=image=server:1,checkpointClaim=checkpoints")
     release.assert_intact()
