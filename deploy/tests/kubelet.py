@@ -92,6 +92,8 @@ class Pod:
                 files = {key: base64.b64decode(text) for key, text in secrets[source["secretName"]]["data"].items()}
             else:
                 source = volume["configMap"]
+                if self.process and source["name"] not in config_maps:
+                    continue  # A running pod keeps its files. An uninstall deletes their source before the pod.
                 files = {key: text.encode() for key, text in config_maps[source["name"]]["data"].items()}
             files = {item["path"]: files[item["key"]] for item in source.get("items", [])} or files
             project(directory, files, source["defaultMode"], self._group)
