@@ -1,6 +1,4 @@
-"""Evershard: a parameter server for distributed ML training that does not lose anything.
-
-Every push that returned survives the crash of any minority of the servers, and is applied exactly once::
+"""The client of Evershard, a fault-tolerant parameter server::
 
     import evershard as es
 
@@ -9,7 +7,13 @@ Every push that returned survives the crash of any minority of the servers, and 
     rows = items.pull(ids)            # integers [n] -> float32[n, 16]
     items.push(ids, grads)            # returns when a quorum has them
 
-PyTorch modules are in :mod:`evershard.torch`, errors in :mod:`evershard.errors`.
+Ids are integers of any shape, taken as 64 bits: arrays, CPU tensors or lists. Their rows have the shape
+``[*ids.shape, dim]``. Gradients and values are cast to float32.
+
+A `Cluster` is thread-safe. Calls release the GIL and respond to Ctrl-C. Clusters, tables, tensors and jobs can be
+pickled. After a fork or unpickling they reconnect with a new session.
+
+``__version__`` is the package's version. The PyTorch layer is :mod:`evershard.torch`.
 """
 
 from evershard import _moved, errors  # noqa: F401 - _moved registers import aliases

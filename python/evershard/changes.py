@@ -21,6 +21,7 @@ class Change:
 class FollowProgress(Change):
     """Has nothing to apply, but its token must be stored before the next change is applied."""
 
+    #: The checkpoint's name.
     checkpoint: str
     #: Whether the copy now equals the checkpoint.
     complete: bool

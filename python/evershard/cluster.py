@@ -74,7 +74,7 @@ def connect(
 
 
 class Cluster:
-    """A cluster of Evershard servers. Made by :func:`evershard.connect`; use it as a context manager, or ``close()`` it."""
+    """A connection to a cluster, from :func:`evershard.connect`. As a context manager, it closes on exit."""
 
     def __init__(self, urls: Union[str, Sequence[str]], **options: Any):
         parts = urls.split(",") if isinstance(urls, str) else list(urls)
@@ -105,23 +105,22 @@ class Cluster:
         eviction: Optional[Eviction] = None,
         dtype: Any = "f32",
     ) -> Table:
-        """Creates a sparse table of rows, one for any 64-bit id; or finds it, when it exists as given.
+        """Creates a sparse table with a row for any 64-bit id, or opens it if it exists with this definition.
 
         Args:
-            name: permanent until dropped.
-            dim: values a row.
-            optimizer: what :meth:`Table.push` does with gradients. None: the table takes ``assign`` and ``add`` only.
-            initializer: what rows never pushed read as; zeros by default.
-            non_finite: what becomes of NaN and infinities in a push: "reject" refuses it whole with NonFiniteGradient, "skip_row"
-                leaves their rows out, "clip" makes 0 and the largest finite values of them. `evershardctl table show` says who
-                pushed them.
-            admission: which ids a gradient makes a row for; all by default.
-            eviction: which rows go by themselves; none by default.
-            dtype: how weights are stored: "f32", "bf16" or "f16", or such a dtype of numpy or PyTorch. Pulls return
-                ``float32`` in any case.
+            name: unique among tables and tensors.
+            dim: values per row.
+            optimizer: the update rule for :meth:`Table.push`. Without one, the table takes only ``assign`` and ``add``.
+            initializer: the values of rows that were never written; zeros by default.
+            non_finite: the policy for NaN and infinity in a push. ``"reject"`` raises ``NonFiniteGradient``,
+                ``"skip_row"`` leaves those rows out, and ``"clip"`` replaces them with 0 and the largest finite values.
+                ``evershardctl table show`` says who pushed them.
+            admission, eviction: rules for creating and deleting rows. By default every pushed id gets a row for good.
+            dtype: how weights are stored: ``"f32"``, ``"bf16"``, ``"f16"``, or such a dtype of NumPy or PyTorch.
+                Pulls always return ``float32``.
 
         Raises:
-            Conflict: the table exists with another definition; that may be since :meth:`Table.set_optimizer` changed it.
+            Conflict: the name exists with another definition, also after ``set_optimizer`` or ``set_rules``.
         """
         native = self._connection()
         kinds = (_definition(optimizer), _definition(initializer))
@@ -155,19 +154,19 @@ class Cluster:
         optimizer: Optional[Optimizer] = None,
         initializer: Optional[Initializer] = None,
     ) -> Tensor:
-        """Creates a dense tensor; or finds it, when it exists as given.
+        """Creates a dense tensor, or opens it if it exists with this definition.
 
         Args:
-            name: permanent until dropped; tables and tensors share their names.
-            shape: at most 8 sizes, each at least 1; ``()`` for a single value.
-            dtype: ``float32``, ``float16`` or ``bfloat16`` (a name, or a dtype of numpy or PyTorch): what the tensor's users
-                have it in. The servers keep ``float32``.
-            optimizer: what :meth:`Tensor.push` does with gradients; not row-wise, and without ``clip_norm``, which are about
-                the rows of sparse tables. None: the tensor takes ``assign`` and ``add`` only.
-            initializer: what it reads as before it is changed; zeros by default.
+            name: unique among tables and tensors.
+            shape: at most 8 sizes, each at least 1; ``()`` for a scalar.
+            dtype: the clients' type: ``float32``, ``float16`` or ``bfloat16``, as a name or a dtype of NumPy or
+                PyTorch. The servers keep ``float32``.
+            optimizer: the update rule for :meth:`Tensor.push`. It cannot be row-wise or have ``clip_norm``. Without
+                one, the tensor takes only ``assign`` and ``add``.
+            initializer: its initial values; zeros by default.
 
         Raises:
-            Conflict: the tensor exists with another definition.
+            Conflict: the name exists with another definition.
         """
         return self._create_tensors([(name, shape, dtype, optimizer, initializer)])[0]
 
@@ -300,35 +299,32 @@ class Cluster:
         sums: str = "f32",
         checkpoints: Optional[CheckpointEvery] = None,
     ) -> Job:
-        """A training run of several workers; made with its first worker, or found as defined.
+        """Returns the job called `name`. The cluster creates it when its first worker joins.
 
         Args:
-            name: of the job.
-            workers: ranks are 0 to ``workers - 1``. Another number resizes an existing job whose workers have stopped.
-            staleness: how many steps the fastest may be ahead of the slowest. 0: all step together, and their gradients are
-                summed, in the order of ranks, and applied once, when the step ends; None: nobody waits.
-            on_dead_worker: when a worker's lease ends, the others ``"continue"`` without it, ``"wait"`` for a
-                replacement, or the job ends (``"abort"``).
-            lease: seconds; a worker that was not heard of for this long is dead. Renewed in the background.
-            aggregate: with a staleness of 0, ``"sum"`` (the default) applies the sum of the workers' gradients, ``"mean"`` that
-                sum over their number, workers with an empty batch included, ``"apart"`` each push when it comes, as
-                with other stalenesses.
-            sums: ``"bf16"`` rounds each step's summed gradients to bfloat16 before they are logged and applied, which nearly
-                halves the servers' log and replication traffic.
-            checkpoints: has the servers make checkpoints of the namespace while the job gets on; with its first worker. None leaves
-                the schedule that the job has, ``CheckpointEvery("")`` ends it.
+            workers: the number of ranks. Another number resizes an existing job whose workers have stopped.
+            staleness: how many steps the fastest worker may lead the slowest, or None for any number. With 0 (BSP),
+                the gradients of a step are summed in the order of the ranks, and applied once when it ends.
+            on_dead_worker: whether the others ``"continue"``, ``"wait"`` for a replacement, or ``"abort"`` the job.
+            lease: the seconds of silence after which a worker is dead. A background thread renews it.
+            aggregate: under BSP, ``"sum"`` (the default) applies the sum of the gradients, ``"mean"`` divides it by the
+                number of workers, including those with an empty batch, and ``"apart"`` applies each push on arrival.
+            sums: ``"bf16"`` rounds each step's summed gradients to bfloat16 before they are logged and applied, which
+                nearly halves the servers' log and replication traffic.
+            checkpoints: a :class:`CheckpointEvery` for the namespace, which the first worker sets. None keeps the job's
+                schedule, and ``CheckpointEvery("")`` ends it.
 
         Raises:
-            Conflict: by the first worker, when the job exists with another definition, or must be resized and has live workers.
+            Conflict: on joining, if the job exists with another definition, or needs resizing while workers are live.
         """
         return Job(self, name, workers, staleness, on_dead_worker, lease, aggregate, checkpoints, sums)
 
     def jobs(self) -> List[Dict[str, Any]]:
-        """All jobs, each as :meth:`Job.describe` tells it."""
+        """The :meth:`Job.describe` of every job."""
         return self._connection().jobs()
 
     def remove_job(self, name: str) -> None:
-        """Forgets a job, its clocks and cursors; its workers are fenced. Tables stay as they are.
+        """Deletes a job with its clocks, cursors and local state, and fences its workers. Other tables stay.
 
         Raises:
             UnknownJob: there is none of that name.
@@ -340,23 +336,27 @@ class Cluster:
     def checkpoint(
         self, url: str, name: str, *, metadata: Optional[Mapping[str, str]] = None, base: bool = False
     ) -> Dict[str, Any]:
-        """Creates a checkpoint of the namespace: exact at one point between two steps of every job, while training goes on.
+        """Writes a checkpoint of the namespace, taken between two steps of every job. Training continues meanwhile.
+
+        The checkpoint waits for each worker's next tick, unless the job sums its steps (``staleness=0``). In other
+        jobs, a worker that calls this from its loop stalls its job for a minute. Call it from another thread or
+        program, or use ``checkpoints=`` of :meth:`job`.
+
+        A name can be reused if this cluster made that checkpoint before a restore, at the step where the job is now. So
+        a job that is restored to ``step-3`` can save ``step-6`` again. The earlier one stays as
+        ``step-6.superseded-<creation time in ms>`` until you delete or prune it.
 
         Args:
             url: a directory or bucket, as every server sees it: ``"file:///ckpt"``, ``"s3://bucket/model"``.
-            name: 1 to 63 of ``a-z 0-9 . _ -``.
-            metadata: whatever you want to find again with ``evershardctl checkpoint show``.
-            base: write all rows, although there is a checkpoint to build upon.
-
-        Not for a worker to call between two ticks, unless its job sums its steps (a staleness of 0): the checkpoint waits for the
-        worker's next tick. Call it from another thread or program, or see ``checkpoints=`` of :meth:`job`.
+            name: 1 to 63 characters from ``a-z 0-9 . _ -``.
+            metadata: a dict of strings, which ``evershardctl checkpoint show`` prints.
+            base: writes all rows instead of the changes.
 
         Returns:
-            When all of it is there: ``{"name", "bytes_total", "bytes_added", "hold_ms", "wait_ms"}``; workers were held for
-            ``hold_ms``.
+            ``{"name", "bytes_total", "bytes_added", "hold_ms", "wait_ms"}``. Workers paused for ``hold_ms``.
 
         Raises:
-            Conflict: there is one of that name, unless a restarted ``evershard.torch.Run`` repeats the call that made it.
+            Conflict: the name exists and cannot be reused. A restarted ``Run`` may repeat the call that made it.
             Unavailable: workers, shards or the target did not answer. There is no checkpoint then.
         """
         return self._connection().checkpoint(str(url), name, {**self._catalog.checkpoint_mark(), **dict(metadata or {})}, base)
@@ -371,33 +371,43 @@ class Cluster:
         replicas: int = 0,
         from_namespace: Optional[str] = None,
     ) -> Dict[str, Any]:
-        """Puts a checkpoint in the place of everything in the namespace, or of some tables.
+        """Replaces the namespace's contents, or some tables, with a checkpoint. Nothing changes until it is
+        verified.
 
-        Until all of it is there, counted and digested, nothing changes. After a whole restore all workers are fenced: they join
-        again, and go on from their cursors. After one of tables, reopen them with :meth:`table` to write to them.
+        A full restore fences all workers, which join again and continue from their cursors. After a restore of
+        tables, reopen them with :meth:`table` to write to them.
+
+        A restore of tables does not roll back data progress, local state, clocks or schedules.
+
+        An open handle follows only a table of the same name and shape, and only if it has not written
+        (docs/guide/tables.md). ``set_optimizer`` counts as a write, and a pickled or forked handle behaves like its
+        original until its first call. After a full restore, a client that pushes before it pulls can get
+        ``UnknownTable`` or ``Unavailable`` once. If another cluster's checkpoint gives a handle's number to another
+        table, the handle raises ``UnknownTable``.
 
         Args:
-            url: as for :meth:`checkpoint`.
-            name: of the checkpoint.
-            tables: only these, each in the place of the table of its name; the others stay as they are.
-            shards: how many there are afterwards; 0: as many as now.
-            replicas: of each shard; 0: as many as now.
-            from_namespace: the namespace that made the checkpoint, if it is another one. This forks it.
+            url, name: as for :meth:`checkpoint`.
+            tables: restores only these tables.
+            shards, replicas: the numbers after the restore; 0 keeps the current one. Other values need the namespace
+                ``"*"``, or a cluster that uses only the default namespace.
+            from_namespace: the checkpoint's namespace if it is another one, or ``"*"``. This forks it.
 
         Returns:
             ``{"name", "shards", "rows", "bytes", "tables": [{"name", "rows", "digest"}], "jobs"}``.
 
         Raises:
-            Conflict: the namespace has a table or job that the checkpoint has nothing for: drop it first.
+            Conflict: the namespace has a table or job that the checkpoint lacks, and that is not the package's own.
+                Drop it first.
         """
         return self._connection().restore(str(url), name, list(tables), shards, replicas, from_namespace)
 
     def checkpoints(self, url: str) -> List[Dict[str, Any]]:
-        """The namespace's checkpoints at a target, the newest last. This process reads the target itself, through ``evershardctl``.
+        """The namespace's checkpoints at a target, the newest last. It runs ``evershardctl``, which needs access to
+        it.
 
         Returns:
-            For each ``{"name", "created_ms", "bytes_total", "bytes_added", "tables", "rows", "steps", "hold_ms"}``, and
-            ``"problem"`` if it cannot be read.
+            For each ``{"name", "created_ms", "bytes_total", "bytes_added", "tables", "rows", "steps", "hold_ms"}``,
+            with ``"incomplete"`` if it has dead jobs, and ``"problem"`` if it cannot be read.
         """
         return ctl.checkpoints(self, str(url))
 

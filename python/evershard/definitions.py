@@ -1,9 +1,10 @@
-"""What a table is made of: optimizers, initialisers, and rules for which rows there are, as plain values.
+"""The update rules, initial values and row rules of a table, as arguments of :meth:`evershard.Cluster.create_table`.
 
-They are the arguments of :meth:`evershard.Cluster.create_table`; optimizers are those of :meth:`evershard.Table.set_optimizer`
-too. The learning rate of an optimizer is constant unless it has a ``schedule`` (:mod:`evershard.schedules`).
+The optimizers run on the servers (docs/guide/optimizers.md). Their arguments are those of ``torch.optim``, with
+``beta1`` and ``beta2`` for ``betas``. ``clip_value`` limits each element of a gradient and ``clip_norm`` the norm of
+each row; 0 turns a limit off. ``schedule`` scales the learning rate.
 
-Not here: their arithmetic, which runs on the servers.
+An initial value depends only on the seed, the id and the column, so tables with one seed start out equal.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ class SGD:
 class Adagrad:
     """Adagrad (Duchi et al. 2011), as ``torch.optim.Adagrad`` with ``lr_decay=0``.
 
-    ``rowwise=True`` keeps one accumulator a row, of mean squares, in place of one a weight.
+    ``rowwise=True`` keeps one accumulator per row, of mean squares, instead of one per weight.
+    ``initial_accumulator`` is the initial sum of squares.
     """
 
     lr: float = 0.01
@@ -123,7 +125,16 @@ class RMSprop:
 
 @dataclasses.dataclass(frozen=True)
 class FTRL:
-    """FTRL-proximal (McMahan et al. 2013); ``lr`` is the paper's alpha. Weights start best from zeros."""
+    """FTRL-proximal (McMahan et al. 2013). Weights start best from zeros.
+
+    ``lr`` is the paper's alpha and ``beta`` its smoothing term. ``l1`` and ``l2`` are the regularization strengths.
+
+    Each gradient ``g`` updates a weight ``w`` as follows::
+
+        z += g - w * (sqrt(n + g * g) - sqrt(n)) / lr
+        n += g * g
+        w = 0 if abs(z) <= l1 else (sign(z) * l1 - z) / ((beta + sqrt(n)) / lr + l2)
+    """
 
     lr: float = 0.1
     beta: float = 1.0
@@ -166,7 +177,7 @@ class Constant:
 
 @dataclasses.dataclass(frozen=True)
 class TruncatedNormal:
-    """Normal, without what lies outside ``mean + std * [low, high]``."""
+    """Normal, limited to ``mean + std * [low, high]``. The range must include 0, and be at least 1 wide."""
 
     mean: float = 0.0
     std: float = 0.01
@@ -180,6 +191,7 @@ class Glorot:
     """Glorot and Bengio 2010 (Xavier): ``fan_in`` is how many rows are expected, ``fan_out`` the dim when 0.
 
     A tensor takes both from its shape when they are 0, as ``torch.nn.init.xavier_uniform_`` does.
+    The values are uniform unless ``normal``, and multiplied by ``gain``.
     """
 
     fan_in: int = 0
@@ -191,10 +203,18 @@ class Glorot:
 
 @dataclasses.dataclass(frozen=True)
 class Admission:
-    """Which ids a gradient makes a row for; until then an id reads as one that was never pushed.
+    """When a gradient creates a row. Until then, the id reads as one that was never pushed. Both rules must admit
+    it.
 
-    ``filter_freq``: by its n-th occurrence, repetitions within a push included; the push that reaches it trains the row.
-    ``admit_probability``: this share of all ids, by a hash of ``seed`` and id; 0 and 1 mean all. Both must admit an id.
+    A PyTorch module counts the lookups whose gradients it pushes, over all passes and ranks, at a client cost per
+    repeat. A table that is opened by name always pays that cost, because the client does not know its rules. To avoid
+    it, open the table with ``create_table`` or ``optimizer=``.
+
+    The counts of unadmitted ids never decay. Only ``expire_seconds``, ``steps_to_live`` or ``max_rows`` removes them.
+
+    Args:
+        filter_freq: admits an id at its n-th occurrence, counting repeats within a push. That push trains the row.
+        admit_probability: admits this share of all ids, by a hash of ``seed`` and the id. 0 and 1 admit all.
     """
 
     filter_freq: int = 0
@@ -204,12 +224,21 @@ class Admission:
 
 @dataclasses.dataclass(frozen=True)
 class Eviction:
-    """Which rows go by themselves, as soon as one rule says so; 0 is no rule.
+    """When the servers delete a row. One rule is enough, and 0 turns a rule off.
 
-    ``expire_seconds``: not changed for longer. ``steps_to_live``: not changed while the table's step (which follows the clocks of its
-    pushes) grew by more. ``min_l2``: the norm of the weights is below. ``max_rows``: of more rows than that over all
-    shards, those that came least often. ``half_life_steps``: with ``max_rows``, the counts are halved every so
-    many steps, so that new ids can replace former favourites.
+    Leaders scan every ``eviction_interval_ms``, at up to a million rows per second, and spare rows that change
+    meanwhile. ``max_rows`` evicts at most 65,536 rows per shard and scan, and none from a shard within its share. Like
+    ``expire_seconds``, it records the time of each write, so ``checkpoint diff`` finds two equal runs different.
+
+    Time without a leader, and between a checkpoint and its restore, does not count. A restore that merges shards
+    continues from their lowest time and step, which can only delay evictions.
+
+    Args:
+        expire_seconds: the row has not changed for this long.
+        steps_to_live: it has not changed for this many steps of the table, which follow the clocks of its pushes.
+        min_l2: the norm of its weights is below this.
+        max_rows: the table has more rows than this, and the row is among the least frequent.
+        half_life_steps: with ``max_rows``, halves the frequencies this often, so that new ids can replace old ones.
     """
 
     expire_seconds: int = 0
@@ -226,10 +255,12 @@ class Eviction:
 
 @dataclasses.dataclass(frozen=True)
 class CheckpointEvery:
-    """Checkpoints of the cluster that the servers make while a job gets on: see ``Cluster.job(checkpoints=...)``.
+    """A job's checkpoint schedule, for ``checkpoints=``. The servers run it while the job trains.
 
-    ``url`` is a directory or bucket as every server sees it. ``seconds`` after the one before, and whenever all workers have done
-    ``steps`` more; 0 is neither. Of those that this schedule made the last ``keep_last`` stay; 0: all.
+    Args:
+        url: a directory or bucket, as every server sees it.
+        seconds, steps: the interval in time, and in steps of all workers. 0 turns one off.
+        keep_last: how many of this schedule's checkpoints to keep. 0 keeps all.
     """
 
     url: str
@@ -242,5 +273,7 @@ class CheckpointEvery:
         return str(self.url), round(self.seconds * 1000), self.steps, self.keep_last
 
 
+#: The type of any update rule.
 Optimizer = Union[SGD, Adagrad, Adam, AdamW, SparseAdam, RMSprop, FTRL]
+#: The type of any initializer.
 Initializer = Union[Zeros, Constant, Uniform, Normal, TruncatedNormal, Glorot]

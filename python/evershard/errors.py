@@ -1,8 +1,10 @@
-"""Everything Evershard raises, by kind. Each is an :class:`EvershardError`; the message names the table, node or id.
+"""Exceptions and warnings. Both ``evershard`` and ``evershard.errors`` export them.
 
-Some are also the built-in exception that Python code would expect (``ValueError``, ``KeyError``, ``TimeoutError``).
+The client retries failovers and backpressure until its ``timeout``. Any call that reaches a server can then raise
+`Unavailable`, `DeadlineExceeded`, `AccessDenied`, `AlreadyClosed` or, on a dropped table, `UnknownTable`. A bad value
+raises `InvalidArgument`, and a wrong type ``TypeError``.
 
-Not here: programming errors such as a wrong argument type, which raise ``TypeError``.
+Calling ``push`` again creates a new push, so do that only for ids that were not applied: see `PartialPush`.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ class AccessDenied(EvershardError, PermissionError):
 
 
 class UnknownTable(EvershardError, KeyError):
-    """No table of that name (or it was dropped); nothing was changed."""
+    """The table does not exist, or was dropped or replaced by a restore; nothing was changed. Create or reopen it."""
 
     __str__ = Exception.__str__
 
@@ -84,15 +86,15 @@ class NoOptimizer(InvalidArgument):
 
 
 class TooLarge(InvalidArgument):
-    """Over a limit that the message names; nothing was changed."""
+    """A size limit or a quota, which the message names, was exceeded; nothing was changed."""
 
 
 class Conflict(EvershardError):
-    """What exists is in the way, such as a table or job of that name with another definition; nothing was changed."""
+    """The call clashes with an existing object, such as a table with another definition; nothing was changed."""
 
 
 class Corrupt(EvershardError):
-    """Bytes changed on their way or at rest, and a checksum told."""
+    """A checksum did not match. Check the network and the hardware."""
 
 
 class WrongCluster(EvershardError):
@@ -100,18 +102,18 @@ class WrongCluster(EvershardError):
 
 
 class Unavailable(EvershardError, ConnectionError):
-    """Nobody answered, or no leader; the message names what was tried.
+    """No node answered, or a shard has no leader. The message names what was tried.
 
-    Raised by a push, nothing of it was applied: one that may have reached a server raises :class:`PartialPush` instead.
-    Creating or dropping a table may have happened all the same; doing it again is safe.
+    A push that raises this was not applied. Creating or dropping a table may have taken effect, and is safe to repeat.
     """
 
 
 class DeadlineExceeded(Unavailable, TimeoutError):
     """The call did not complete within the timeout.
 
-    A push that raises this was not applied and never will be, so it is safe to repeat. A push that times out with an
-    unknown outcome raises :class:`PartialPush` instead.
+    A push that raises this was not applied and never will be, so it is safe to repeat. In a BSP job that sums its
+    steps, repeat it before the tick. A push that times out with an unknown outcome raises :class:`PartialPush` instead.
+    Other calls, such as ``tick``, ``create_table`` and ``drop_table``, may have taken effect.
     """
 
 
@@ -120,7 +122,10 @@ class Exhausted(EvershardError):
 
 
 class SessionExpired(EvershardError):
-    """The session has ended, and nothing was applied. A push of unknown outcome raises :class:`PartialPush`."""
+    """The session has ended, and nothing was applied. Retry the call; a worker must join its job again.
+
+    A push of unknown outcome raises :class:`PartialPush` instead.
+    """
 
 
 class UnknownJob(EvershardError, KeyError):
@@ -130,22 +135,26 @@ class UnknownJob(EvershardError, KeyError):
 
 
 class Fenced(EvershardError):
-    """Another incarnation of the worker has its rank, or its lease ended: nothing that it pushes is taken any more.
+    """The worker has lost its rank, to a successor or because its lease ended. Its pushes are no longer applied.
 
-    Join the job again for the rank: the new worker's ``clock`` and ``cursor`` say where to go on.
+    Join the job again. The new worker's ``clock`` and ``cursor`` say where to continue.
     """
 
 
 class JobAborted(EvershardError):
-    """A worker of the job died, and the job was made with ``on_dead_worker="abort"``."""
+    """A worker died in a job with ``on_dead_worker="abort"``. Remove the job, or start another."""
 
 
 class LocalStateLost(EvershardError):
-    """Neither the job's hosts nor the cluster have the local state of its clock. Restore a checkpoint, or accept older state."""
+    """No host and no cluster has the local state of the job's clock. Restore a checkpoint, or pass ``if_lost=``."""
 
 
 class StreamError(EvershardError):
-    """An event of a stream was deleted before it was trained, or does not decode. All events before it were yielded."""
+    """An event of a stream was deleted before it was trained, or does not decode. All events before it were yielded.
+
+    Fix the cause, or skip the event with ``evershardctl job seek``. A source raises
+    ``StreamError(message, partition, offset)``.
+    """
 
     def __init__(self, message: str, partition: str, offset: int):
         super().__init__(message)
@@ -173,15 +182,19 @@ class PartialPush(EvershardError):
         self.applied = applied
         #: Ids whose gradients were certainly not applied.
         self.refused = refused
-        #: Ids whose outcome is not known, or that were not sent in time; `retry` settles both while the session lasts.
+        #: Ids that may be applied, also later, or were not sent in time. `retry` settles both while the session lasts.
         self.unknown = unknown
         self._resume: Any = None
 
     def retry(self) -> None:
-        """Sends again what was not acknowledged, under its old numbers: each id ends up applied exactly once.
+        """Resends the unknown ids so that each is applied exactly once. Refused ids are not resent: push those
+        again.
 
-        Possible once, in the process that pushed, while this error is alive. Raises a new :class:`PartialPush`, which can
-        be retried again, when it still cannot be acknowledged; ids that were refused are not sent again.
+        Call it once, in the process that pushed. If it fails too, it raises a new :class:`PartialPush` to retry.
+
+        Raises:
+            InvalidArgument: nothing is left to resend, for example because the session has expired. Push the unknown
+                ids again only if a duplicate is acceptable.
         """
         if self._resume is None:
             raise InvalidArgument(
@@ -204,7 +217,13 @@ class Internal(EvershardError):
 
 
 class EvershardWarning(UserWarning):
-    """Base of all warnings of the package."""
+    """Base of all warnings of the package. Most messages name their fix. Filter them by class::
+
+        warnings.simplefilter("error", es.LoopWarning)  # stop at a mistake in the loop
+        warnings.simplefilter("ignore", es.PerformanceWarning)
+
+    Brief faults of a stream's source or of `follow` go to Python's ``logging`` instead.
+    """
 
 
 class LoopWarning(EvershardWarning):

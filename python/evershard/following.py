@@ -45,6 +45,9 @@ def follow(
 
     Store the token of every change, also of one that you ignore. The process may then die at any point.
 
+    The ``evershard.*`` tables are left out. `tables` leaves out others, but their changes are still read. This runs
+    ``evershardctl``, which needs access to the target.
+
     Args:
         url: a directory or bucket, as for :meth:`evershard.Cluster.checkpoint`.
         after: the token that was stored last; None for an empty copy.

@@ -34,7 +34,7 @@ __all__ = ["Job", "Worker"]
 
 
 class Job:
-    """Made by :meth:`evershard.Cluster.job`. May be pickled."""
+    """A training job, from :meth:`evershard.Cluster.job`."""
 
     # For jobs that an earlier release pickled.
     _sums = "f32"
@@ -70,18 +70,19 @@ class Job:
         return self.staleness == 0 and self._aggregate != "apart"
 
     def worker(self, rank: Optional[int] = None, *, steps_in_flight: int = 0) -> "Worker":
-        """Takes a rank, as a new incarnation of its worker: whoever had it is fenced when this returns.
+        """Joins the job, fences the rank's previous worker and returns a :class:`Worker`.
+
+        Steps in flight are sent in order, so a replacement still repeats at most one. Use ``push_async`` with them,
+        because ``push``, ``barrier``, ``clock`` and ``cursor`` wait for them.
 
         Args:
-            rank: 0 to ``workers - 1``; the number of ranks there are, to add one more. By default ``$RANK``, as
-                ``torchrun`` sets it.
-            steps_in_flight: how many steps may be ended, and their pushes and ticks not over, while the next is computed: so
-                many steps hide what holds these up (docs/guide/training-modes.md). They add to the job's staleness: at the beginning of its
-                step *c* the worker reads, from every other worker, at least the first *c - staleness - steps_in_flight*
-                steps, and as many of its own, but for the staleness. 0 in a job with a staleness of 0.
+            rank: from 0, by default ``$RANK``. The current number of ranks adds a rank.
+            steps_in_flight: how many steps may still be pushing while the next one is computed. They add to the job's
+                staleness: at its step *c*, the worker reads at least the first *c - staleness - steps_in_flight* steps
+                of every other worker, and *c - steps_in_flight* of its own. It is 0 in a job with a staleness of 0.
 
         Raises:
-            JobAborted: a worker died, and the job was made to end then.
+            JobAborted: a worker died under ``on_dead_worker="abort"``.
         """
         if rank is None:
             given = os.environ.get("RANK")
@@ -100,7 +101,7 @@ class Job:
         return Worker(self, handle, 0 if self.staleness == 0 else steps_in_flight)
 
     def describe(self) -> Dict[str, Any]:
-        """Everybody's state now.
+        """The current state of the job and its workers.
 
         Returns:
             ``{"name", "staleness", "aborted", "workers": [{"rank", "state", "epoch", "clock", "cursor",
@@ -120,13 +121,13 @@ class Job:
 
 
 class Worker:
-    """An incarnation of a rank. Use it as a context manager: it leaves its job at the end.
+    """One process's membership of a job. As a context manager, it leaves the job on a normal exit.
 
-    When the block ends with an exception, or it cannot leave then, its lease ends, and the job's policy decides what becomes of
-    the others; a replacement goes on from the last tick.
+    After an exception, or if it cannot leave, its lease ends and ``on_dead_worker`` applies. A replacement continues
+    from the last tick. Calls raise ``Fenced`` once the worker has lost its rank.
 
-    A signal handler that interrupts a call of the worker cannot use it (``RuntimeError``): the call goes on when the handler is over.
-    Raise an exception there, as ``sys.exit()`` does, and the block ends.
+    A signal handler that has interrupted one of its calls cannot use it (``RuntimeError``). Raise an exception there,
+    as ``sys.exit()`` does, to end the block.
     """
 
     def __init__(self, job: Job, handle: "_evershard.WorkerHandle", steps_in_flight: int = 0):
@@ -144,13 +145,13 @@ class Worker:
 
     @property
     def clock(self) -> int:
-        """Steps that the rank has done, by whichever incarnation; those in flight are waited for."""
+        """The rank's completed steps. Reading it waits for steps in flight."""
         self._step.drain()
         return self._step.handle.clock
 
     @property
     def cursor(self) -> bytes:
-        """What the rank's last tick said; empty before the first. Steps in flight are waited for."""
+        """The cursor of the rank's last tick, or empty. Reading it waits for steps in flight."""
         self._step.drain()
         return self._step.handle.cursor
 
@@ -183,20 +184,21 @@ class Worker:
         self._push_many(items, False)
 
     def tick(self, cursor: bytes = b"") -> None:
-        """Ends the step, and returns when the job's staleness allows the next one. With steps in flight: when no more than those
-        are; it then raises what went wrong with an earlier step, and so does every later call. Take the rank again to go on, at
-        the cursor of the last step that is over. It also records the batch last taken from :class:`evershard.Partitions`
-        or :class:`evershard.Stream`.
+        """Ends the step, and returns when the job's staleness allows the next one.
+
+        It also records the batch last taken from :class:`evershard.Partitions` or :class:`evershard.Stream`. With steps
+        in flight, an error can belong to an earlier step, and every later call raises it too. Join again to continue
+        from the last finished step.
 
         Args:
-            cursor: bytes, at most 16 KiB; where a replacement would go on.
+            cursor: up to 16 KiB of bytes, from which a replacement resumes.
 
         Raises:
-            Fenced, JobAborted: it is over for this worker.
-            DeadlineExceeded: the cluster did not answer; the step may have ended, and the same call may be made again.
-            PartialPush, or what else :meth:`push` raises: an asynchronous push of the step (``backward()`` makes such) is not whole,
-                or not there at all. The step has not ended. Push again what is ``refused``, and ``retry()`` what is ``unknown``: the
-                next call ends the step without what is still missing then.
+            Fenced, JobAborted: these are final for this worker.
+            DeadlineExceeded: the step may have ended. Repeat the call.
+            PartialPush: an asynchronous push of this step, as from ``backward()``, has failed. Its other errors are
+                raised here too. The step stays open: push the ``refused`` ids again and ``retry()`` the ``unknown``
+                ones, because the next tick ends the step without whatever is missing.
         """
         if not isinstance(cursor, (bytes, bytearray, memoryview)):
             # bytes(3) would be three zeros.
@@ -204,11 +206,16 @@ class Worker:
         self._step.tick(bytes(cursor), self.job.cluster._deferred)
 
     def barrier(self) -> None:
-        """Waits until every worker has come to its barrier of the same number."""
+        """Waits until all workers have reached the same barrier.
+
+        Call the same barriers in every step, because a replacement repeats them. A worker that has pushed and waits
+        here for a dead worker blocks checkpoints. Under BSP with ``"sum"`` or ``"mean"``, barriers are numbered within
+        each step and do not wait for a worker that has ticked, so a replacement can join after missing steps.
+        """
         self._step.barrier()
 
     def leave(self) -> None:
-        """Its part is done: nobody waits for it any more. When this raises, it may be called again."""
+        """Leaves the job, so that no worker waits for this one. It can be repeated after an error."""
         self._step.leave()
 
     def __enter__(self) -> "Worker":

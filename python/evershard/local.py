@@ -55,6 +55,10 @@ def local(
     the one installed with this package, or ``evershard`` on ``PATH``, or ``bin/evershard`` of the checkout around the
     working directory.
 
+    Raises:
+        InvalidArgument: there is no server binary, as in a client-only install.
+        EvershardError: the servers failed to start.
+
     Example::
 
         with es.local() as cluster:
@@ -64,7 +68,7 @@ def local(
 
 
 class LocalCluster(Cluster):
-    """A :class:`~evershard.Cluster` that owns its servers. Made by :func:`evershard.local`."""
+    """A :class:`~evershard.Cluster` that owns its servers, with node ids from 1. Made by :func:`evershard.local`."""
 
     def __init__(
         self,
@@ -122,7 +126,11 @@ class LocalCluster(Cluster):
         return int((self.dir / f"node-{node}" / "pid").read_text())
 
     def kill_node(self, node: int) -> None:
-        """Ends a node with SIGKILL, as a crash would, and waits for it to exit. It stays dead until :meth:`start_node`."""
+        """Sends SIGKILL to a node, which stays dead until :meth:`start_node`.
+
+        Raises:
+            Unavailable: it has not exited after 120 s.
+        """
         pid, deadline = self.pid(node), time.monotonic() + READY_SECONDS
         os.kill(pid, signal.SIGKILL)
         while not _has_exited(pid):

@@ -27,6 +27,11 @@ class Partitions:
                 worker.push(table, *gradients(batch))
                 worker.tick()
 
+    Leasing waits for steps in flight. After a ``break``, a new iterator repeats a batch that was taken but not pushed.
+    ``barrier()`` raises, except under BSP with ``"sum"`` or ``"mean"``. Without failures, `drop_last` drops at most one
+    batch per worker or loader process in an epoch. With `lookahead`, several workers without DDP get empty batches at
+    an epoch's end.
+
     Args:
         partitions: paths, strings, integers, ranges or tuples of these; the same list on every worker.
         batch_size: samples per batch. A batch can span partitions, and is shorter when none is free.
@@ -77,6 +82,7 @@ class Partitions:
         Raises:
             Conflict: the epoch began with other partitions or another seed, or an earlier one is unfinished.
             RuntimeError: a batch was requested before the previous one's tick.
+            InvalidArgument: under DDP, the job's settings are unsuitable (docs/guide/leased-data.md).
         """
         return LeasedBatches(lambda: self._source(worker, epoch))
 

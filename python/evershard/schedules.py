@@ -1,9 +1,6 @@
-"""Learning-rate schedules: what an optimizer's ``lr`` is multiplied by, a function of the worker's clock.
+"""Factors for an optimizer's ``lr``, as functions of the worker's clock. Pass one as its ``schedule=``.
 
-They are the ``schedule=`` of any optimizer. The clock is :meth:`evershard.Worker.tick`'s, and travels with each push; outside
-a job it is 0, so a table with a warm-up then stays at its first step. A push with an ``lr`` of its own is not scheduled.
-
-Not here: their arithmetic, which runs on the servers (docs/guide/optimizers.md).
+Outside a job the clock is 0, so a warm-up stays at its first step. A push with an ``lr`` of its own is not scheduled.
 """
 
 from __future__ import annotations
@@ -40,7 +37,10 @@ class StepDecay:
 
 @dataclasses.dataclass(frozen=True)
 class Cosine:
-    """Half a cosine from 1 to ``floor``, which holds from step ``steps`` on; counted from the end of a warm-up, if any."""
+    """``floor + (1 - floor) * (1 + cos(pi * step / steps)) / 2``, and ``floor`` from step ``steps`` on.
+
+    Steps count from the end of the warm-up.
+    """
 
     steps: int
     floor: float = 0.0
@@ -51,4 +51,5 @@ class Cosine:
         return {"warmup_steps": self.warmup_steps, "cosine_steps": self.steps, "cosine_floor": self.floor}
 
 
+#: The type of any schedule.
 Schedule = Union[WarmUp, StepDecay, Cosine]

@@ -28,6 +28,16 @@ class Stream:
             worker.push(table, *gradients(events))
             worker.tick()
 
+    A thread reads and decodes the next batch during ``tick``, which waits for it. So ``decode`` never overlaps the rest
+    of the loop, except under ``Prefetch``. One empty step records a partition's move to another worker, or an offset
+    that advances without events. Under DDP the ranks agree on each step with a small collective, every 50 ms while the
+    stream is quiet, and an idle rank derives its empty batch from one pickled event of another rank.
+
+    A fault of the source is logged while the other partitions train. It raises after 5 minutes, or after 10 s if the
+    source cannot be listed at the start of a loop. A partition with lag that is missing on its worker's host, or one
+    that has become shorter, raises after 65 s, which covers NFS's default cache. Events that `min_batch_size` holds
+    back at an error are not yielded, and a seek skips those of its partition.
+
     Args:
         source: a :class:`Kafka`, a :class:`Files` or another :class:`StreamSource`; the same on every worker.
         batch_size: the most events in a batch.

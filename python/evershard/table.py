@@ -29,7 +29,7 @@ __all__ = ["Table"]
 
 
 class Table:
-    """Made by :meth:`evershard.Cluster.create_table` or :meth:`evershard.Cluster.table`. May be pickled."""
+    """A sparse table, from :meth:`evershard.Cluster.create_table` or :meth:`evershard.Cluster.table`."""
 
     _pickled_binding: Tuple[int, bool]
 
@@ -38,10 +38,11 @@ class Table:
         self.cluster: Any = cluster
         #: Its name.
         self.name: str = handle.name
-        #: Values a row.
+        #: Values per row.
         self.dim: int = handle.dim
+        #: How its weights are stored: ``"f32"``, ``"bf16"`` or ``"f16"``.
         self.dtype: str = handle.dtype
-        #: Its permanent number, never used again after a drop.
+        #: The servers' id, which a drop does not free but a restore can change.
         self.number: int = handle.number
         self._handle = handle
         self._native = native
@@ -54,11 +55,17 @@ class Table:
         They are also logged so, except in a synchronous job, which logs their sum: see ``sums`` of :meth:`Cluster.job`.
 
         Args:
-            encoding: ``"f32"``; ``"bf16"`` or ``"f16"``: half the bytes, rounded to nearest, ties to even; ``"int8"``: about a
-                quarter, with one scale a row, and what was rounded away added to the id's next gradient by this process.
+            encoding: ``"f32"``; ``"bf16"`` or ``"f16"``: half the bytes, rounded to nearest, ties to even; ``"int8"``:
+                about a quarter, with one scale a row, and what was rounded away added to the id's next gradient by this
+                process.
 
-        Repeated ids are summed in float32 before they are encoded, and the optimizer computes in float32. A gradient that is
-        finite and too large for the encoding (``f16``: 65520 and above) goes by the table's policy, as an infinity would.
+        Repeated ids are summed in float32 before they are encoded, and the optimizer computes in float32. A gradient
+        that is finite and too large for the encoding (``f16``: 65520 and above) goes by the table's policy, as an
+        infinity would.
+
+        With ``"int8"`` the client keeps up to 256 MiB of rounding errors, favoring recent ids. They are not
+        checkpointed. A restart, ``assign``, ``remove`` or a failed push can drop one, which loses less than one
+        quantization step per value.
         """
         native = self.cluster._connection()
         return Table(self.cluster, self._in(self.cluster, native).with_encoding(encoding), native)
@@ -76,16 +83,22 @@ class Table:
     ) -> Union[np.ndarray, Tuple[np.ndarray, np.ndarray]]:
         """Reads rows. Writes nothing: an id never pushed reads as the table's initial value, the same every time.
 
+        With ``"bounded"``, a follower that cannot meet the bound, or that is being rebuilt, moved or filled, is skipped
+        unless `node` pins the read. A bound below the servers' round-trip time sends reads to the leader. An
+        unresponsive follower delays one pull by up to a second, and is then avoided for a second. The rows of one pull
+        can reflect different log indexes.
+
         Args:
             ids: integers of any shape; repeats are fine.
             out: ``float32[*ids.shape, dim]``, C-contiguous, to read into; a new array by default.
-            create: False for evaluation: rows that do not exist read as zeros, not as the initial values that their first
-                push would begin with, and the flags of ``return_exists`` are returned too.
+            create: False for evaluation: rows that do not exist read as zeros, not as the initial values that their
+                first push would begin with, and the flags of ``return_exists`` are returned too.
             return_exists: also tell which rows were ever pushed or assigned, and not removed.
-            consistency: ``"leader"`` reads every acknowledged push; ``"linearizable"`` the same, whatever the servers' clocks
-                do, for one more round trip between them; ``"bounded"`` reads from followers everything that was acknowledged
-                ``max_staleness_ms`` before the call, and this connection's own acknowledged pushes; ``"any"`` takes the answer
-                of a replica that may lag. The last two go to the leader when no follower answers.
+            consistency: ``"leader"`` reads every acknowledged push; ``"linearizable"`` the same, whatever the servers'
+                clocks do, for one more round trip between them; ``"bounded"`` reads from followers everything that was
+                acknowledged ``max_staleness_ms`` before the call, and this connection's own acknowledged pushes;
+                ``"any"`` takes the answer of a replica that may lag. The last two go to the leader when no follower
+                answers.
             max_staleness_ms: with ``"bounded"``, which needs it.
             node: with ``"any"`` or ``"bounded"``: the node whose replicas answer, and no others.
 
@@ -164,7 +177,10 @@ class Table:
         native.assign(self._in(self.cluster, native), array, rows)
 
     def add(self, ids: Any, values: Any) -> None:
-        """Adds ``values`` ``[*ids.shape, dim]`` to the rows' weights, past the optimizer. Exactly once."""
+        """Adds ``values`` ``[*ids.shape, dim]`` to the rows' weights, past the optimizer. Exactly once.
+
+        Except with Adam, AdamW and momentum, it counts in a 16-bit row's exported ``steps``.
+        """
         native = self.cluster._connection()
         array, rows = self._checked(ids, values)
         native.add(self._in(self.cluster, native), array, rows)
@@ -175,10 +191,12 @@ class Table:
         native.remove(self._in(self.cluster, native), as_ids(ids)[0])
 
     def clear(self) -> None:
-        """Removes all rows, optimizer state included, on each shard at once. Exactly once.
+        """Removes all rows and their optimizer state, exactly once and atomically per shard.
 
-        In order with this connection's own pushes: rows pushed before are gone, rows pushed after it stay. Pushes of others
-        that are under way meanwhile come before it on some shards, and after it on others.
+        It is ordered with this connection's pushes. A concurrent push of another client can come before it on some
+        shards, and after it on others.
+
+        The next flush frees the disk space, or compaction does in files that other tables share.
         """
         native = self.cluster._connection()
         native.clear(self._in(self.cluster, native))
@@ -190,7 +208,10 @@ class Table:
         max_staleness_ms: Optional[int] = None,
         node: Optional[int] = None,
     ) -> int:
-        """How many rows exist: pushed or assigned, and not removed. The other arguments are those of :meth:`pull`."""
+        """How many rows exist: pushed or assigned, and not removed. The other arguments are those of :meth:`pull`.
+
+        After a server's restart, it may wait for a replica to count its rows.
+        """
         bound = _checked_bound(consistency, max_staleness_ms)
         native = self.cluster._connection()
         return native.size(self._in(self.cluster, native), consistency, bound, node)
@@ -202,11 +223,14 @@ class Table:
         max_staleness_ms: Optional[int] = None,
         node: Optional[int] = None,
     ) -> Iterator[Tuple[np.ndarray, np.ndarray]]:
-        """The rows that exist, in pieces of about a megabyte: ``uint64[n]`` ids and ``float32[n, dim]`` weights.
+        """Yields the existing rows in unordered chunks of about 1 MB: ``uint64[n]`` ids and ``float32[n, dim]``
+        weights.
 
-        Memory is that of one piece, on both sides. In no particular order. Each piece is its shard as of one moment, the
-        pieces of a shard are of ever later ones: a row that exists all the time comes exactly once, one that is made or
-        removed meanwhile may come or not. The arguments are those of :meth:`pull`; failovers are waited for.
+        A row that exists throughout comes exactly once. One that is created or removed meanwhile may be missing. Each
+        chunk shows its shard at one moment, and the scan continues through failovers. The arguments are those of
+        :meth:`pull`.
+
+        Each chunk briefly blocks writes, to read the shard's unflushed rows.
         """
         bound = _checked_bound(consistency, max_staleness_ms)
         native = self.cluster._connection()
@@ -226,14 +250,26 @@ class Table:
         max_staleness_ms: Optional[int] = None,
         node: Optional[int] = None,
     ) -> Tuple[np.ndarray, np.ndarray]:
-        """The exact best rows for queries of shape ``[*S, dim]``: ``uint64[*S, k]`` ids and ``float32[*S, k]`` scores.
+        """The exact best rows for queries of shape ``[*S, dim]``: ``uint64[*S, k]`` ids and ``float32[*S, k]``
+        scores.
 
         The servers scan the rows that exist. If there are fewer than ``k``, the other places have a score of NaN.
+
+        Such a place has the id ``2**64 - 1``. Rows are ranked by their float64 score and then by id, and non-finite
+        rows are left out. The cosine with a vector of zeros is 0. `k` is at most 16,384, and a query can exclude
+        262,144 ids.
+
+        Shards scan in parallel on each node's ``read_threads``, which yield to other work. A scan may outlast the
+        client's timeout. A failover restarts one shard's scan, and a split restarts all.
 
         Args:
             metric: ``"dot"`` or ``"cosine"`` (highest first), or ``"l2"`` (lowest distance first).
             exclude: ids to leave out for all queries, or a sequence with the ids of each query.
             consistency, max_staleness_ms, node: as for :meth:`pull`.
+
+        Raises:
+            NonFiniteGradient: a query is not finite.
+            TooLarge: the search exceeds a limit.
         """
         vectors, shape = as_rows(queries)
         if not shape or shape[-1] != self.dim:
@@ -310,20 +346,16 @@ class Table:
         return report
 
     def set_optimizer(self, optimizer: "Optimizer") -> None:
-        """Gives the table other hyper-parameters: all of them as ``optimizer`` says, its defaults included.
+        """Replaces all hyperparameters with those of `optimizer`, including its defaults. Weights and state stay.
 
-        They are in force for every push, of any client, that begins after this returned; a push under way may be applied
-        with the ones or the others on each shard. Weights and optimizer state stay. Setting what is set already is fine.
+        The change applies to every push of any client that starts after this returns. A push in flight can get the
+        old or the new values on each shard. Afterwards, :meth:`evershard.Cluster.create_table` needs the new optimizer.
 
-        Args:
-            optimizer: of the kind that the table has: ``es.Adagrad(lr=0.01)`` for a table of ``es.Adagrad(...)``.
+        The servers finish an interrupted change, and of concurrent changes the same one wins on every shard.
+        ``initial_accumulator`` affects only untrained rows.
 
         Raises:
-            Conflict: another kind of optimizer, which would keep other state in the rows.
-            InvalidArgument: numbers that make no sense.
-            UnknownTable: the table was dropped.
-
-        After this, :meth:`evershard.Cluster.create_table` with the old optimizer raises ``Conflict``.
+            Conflict: it is another kind of optimizer, which keeps other state in the rows.
         """
         self.cluster._set_optimizer(self, optimizer)
 
@@ -331,6 +363,14 @@ class Table:
         """Replaces the table's admission rule, its eviction rule, or both. A rule that is not given stays as it is.
 
         The rows and their counts stay. After this, :meth:`evershard.Cluster.create_table` needs the new rules.
+
+        A scan that began under the old rules evicts nothing more once this has returned. Every value can change, but
+        only some rules can be turned on or off:
+
+        - ``min_l2`` and ``admit_probability``: always;
+        - ``expire_seconds`` and ``filter_freq``: in a table with ``max_rows``;
+        - ``steps_to_live`` and ``half_life_steps``: while the other one stays on, or replaces it;
+        - ``max_rows``: never.
 
         Raises:
             Conflict: the change turns a rule on or off for which rows or pushes carry data, such as ``max_rows``.
@@ -340,7 +380,9 @@ class Table:
         self.cluster._set_rules(self, admission, eviction)
 
     #: TensorFlow's words for the same.
+    #: An alias of :meth:`pull`.
     lookup = pull
+    #: An alias of :meth:`push`.
     apply_gradients = push
 
     def __repr__(self) -> str:

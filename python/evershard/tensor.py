@@ -48,7 +48,7 @@ def dtype_name(dtype: Any) -> str:
 
 
 class Tensor:
-    """Made by :meth:`evershard.Cluster.create_tensor` or :meth:`evershard.Cluster.tensor`. May be pickled."""
+    """A dense tensor, from :meth:`evershard.Cluster.create_tensor` or :meth:`evershard.Cluster.tensor`."""
 
     _pickled_binding: Tuple[int, bool]
 
@@ -59,11 +59,11 @@ class Tensor:
         self.name: str = handle.name
         #: Its sizes; ``()`` of a single value.
         self.shape: Tuple[int, ...] = tuple(handle.shape)
-        #: What its users have it in: ``"float32"``, ``"float16"`` or ``"bfloat16"``.
+        #: The clients' type: ``"float32"``, ``"float16"`` or ``"bfloat16"``.
         self.dtype: str = handle.dtype
-        #: Its permanent number, never used again after a drop.
+        #: The servers' id, which a drop does not free but a restore can change.
         self.number: int = handle.number
-        #: Blocks that it lies in.
+        #: The number of blocks that store it.
         self.blocks: int = handle.blocks
         #: Multiples of this many rows (and the last row) are borders of blocks: see :meth:`assign`.
         self.aligned_rows: int = handle.aligned_rows
@@ -74,12 +74,12 @@ class Tensor:
 
     @property
     def size(self) -> int:
-        """All elements."""
+        """The number of elements."""
         return int(np.prod(self.shape, dtype=np.int64))
 
     @property
     def numpy_dtype(self) -> np.dtype:
-        """What :meth:`pull` gives."""
+        """The dtype that :meth:`pull` returns."""
         return np.dtype(_NUMPY[self.dtype])
 
     def with_encoding(self, encoding: str) -> "Tensor":
@@ -114,10 +114,14 @@ class Tensor:
     def pull_if_newer(
         self, out: np.ndarray, version: Optional["_evershard.TensorVersion"] = None
     ) -> "_evershard.TensorVersion":
-        """Brings ``out``, which holds the tensor as of ``version``, up to date: only blocks changed since then travel.
+        """Brings ``out``, which holds the tensor as of ``version``, up to date: only blocks changed since then
+        travel.
+
+        It saves bandwidth, but not server reads. A version survives failovers, but not a restore.
 
         Args:
-            out: as for :meth:`pull`. When the call fails some of it may be newer already, and ``version`` is still right.
+            out: as for :meth:`pull`. When the call fails some of it may be newer already, and ``version`` is still
+                right.
             version: what the last call for this array returned; None reads everything. One that means nothing any more
                 (the tensor's shards were rebuilt) reads everything, too.
 
@@ -148,12 +152,15 @@ class Tensor:
     ) -> None:
         """Applies a gradient with the tensor's optimizer, exactly once; returns when a quorum of replicas has it.
 
+        A slice is checked against the handle's cached definition, so reopen the tensor after adding weight decay.
+
         Args:
-            grad: of the tensor's shape, or of that of its rows ``start`` to ``stop``; cast to ``float32`` when it is not.
-            start, stop: the gradient of these rows only; blocks without any of them are left alone. Rows that share a block
-                with others can be pushed with SGD and Adagrad, without momentum and weight decay, for which a gradient of
-                zero is none; with the other optimizers they begin and end at multiples of :attr:`aligned_rows` (or at the
-                last row).
+            grad: of the tensor's shape, or of that of its rows ``start`` to ``stop``; cast to ``float32`` when it is
+                not.
+            start, stop: the gradient of these rows only; blocks without any of them are left alone. Rows that share a
+                block with others can be pushed with SGD and Adagrad, without momentum and weight decay, for which a
+                gradient of zero is none; with the other optimizers they begin and end at multiples of
+                :attr:`aligned_rows` (or at the last row).
             lr: learning rate for this push, in place of the tensor's.
             encoding: how the gradient travels, as for :meth:`with_encoding`; this handle's own by default.
 
@@ -178,7 +185,7 @@ class Tensor:
         """Sets the tensor, or its rows ``start`` to ``stop``, to ``values``; optimizer state is kept. Exactly once.
 
         Blocks change one by one, and whole: rows begin and end at multiples of :attr:`aligned_rows` (or at the last row).
-        Whoever pulls meanwhile may see some blocks of the one and some of the other.
+        A concurrent pull can see both old and new blocks.
         """
         self._store(values, start, stop, False)
 

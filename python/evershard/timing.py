@@ -47,7 +47,22 @@ class Span:
 
 
 def timings(*, reset: bool = False) -> dict[str, dict[str, float]]:
-    """The ``calls`` and ``seconds`` of each part of a step, since the process started or the last `reset`."""
+    """The ``calls`` and ``seconds`` of each part of a step, since the process started or the last `reset`.
+
+    No time is counted twice, and a pipeline's background threads are left out.
+
+    | Key | Time spent |
+    |---|---|
+    | ``lookup`` | Finding distinct ids, gathering and pooling. A pipeline's expected lookups count as one call |
+    | ``pull`` | Waiting for rows |
+    | ``gradients`` | Summing gradients after the backward pass |
+    | ``push`` | Sending gradients, and waiting for them unless a pipeline or a job does |
+    | ``wait_for_push`` | Waiting for a pipeline's pushes |
+    | ``tick`` | In ``worker.tick()`` |
+    | ``wait_for_commit`` | With ``overlap=True``, waiting for a step whose result was not available early |
+
+    The last key appears with the first such wait. A commit that only outlasts the computation counts under the others.
+    """
     totals = {name: {"calls": _calls[name], "seconds": _seconds[name]} for name in list(_calls)}
     if reset:
         _calls.update(dict.fromkeys(totals, 0))

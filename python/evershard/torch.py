@@ -1,27 +1,12 @@
-"""PyTorch models whose weights are on an Evershard cluster (docs/guide/pytorch.md).
+"""Trains PyTorch models whose embeddings are on an Evershard cluster: ``import evershard.torch as est``.
 
-::
+Most programs need only :class:`Run` (docs/guide/training-loop.md). It is built from :func:`convert`,
+:class:`Optimizer`, :func:`resume` and :func:`pipeline`, which also work in a loop of your own.
+``EmbeddingCollection`` and ``EmbeddingBagCollection`` need TorchRec.
 
-    model = evershard.torch.convert(model, cluster, optimizer=es.Adagrad(lr=0.05))
-    sparse = evershard.torch.Optimizer(model)       # worker=w inside a job
-    loss.backward(); sparse.step(); sparse.zero_grad()
-
-* :class:`Run` is a whole training loop that continues after a restart. :func:`load` reads its model.
-* :func:`convert` turns a model's embeddings into tables; :func:`materialize` returns a plain PyTorch copy.
-* :func:`pipeline` overlaps pulls and pushes with the rest of a step; :func:`timings` shows where its time goes.
-  :func:`pipeline_trainer` does the same for a ``Trainer`` of Lightning or transformers.
-* :func:`resume` keeps the local layers, their optimizer and the scheduler in step with a job.
-* :func:`include_tables` makes the tables follow a framework's checkpoints.
-* :class:`Embedding` and :class:`EmbeddingBag` replace those of ``torch.nn``. ``EmbeddingCollection`` and
-  ``EmbeddingBagCollection`` replace those of TorchRec, and need it installed.
-* :class:`DenseParameters` keeps a module's other parameters and its buffers on the cluster.
-* :class:`EmbeddingGroup` pulls several of these in one round trip; :class:`Prefetch` pulls batches ahead.
-* :class:`PartitionDataset` yields the batches that a job leases to a worker.
-* :func:`from_environment` and :func:`job_from_environment` read the environment of ``torchrun``.
-
-With an :class:`Optimizer`, ``backward()`` accumulates gradients and ``step()`` pushes them. Without one, each
-``backward()`` ends with one summed push, except for modules in eval mode or in an ``accumulate()`` block.
-Gradient clipping and ``GradScaler`` therefore need an :class:`Optimizer`.
+With an :class:`Optimizer`, ``backward()`` accumulates gradients and ``step()`` pushes them. In the older style without
+one, each ``backward()`` ends with one summed push of the rank's own gradients, except for modules in eval mode or in an
+``accumulate()`` block. Gradient clipping, schedulers and ``GradScaler`` then skip the tables.
 
 A push returns when a quorum of replicas has it, or raises an :class:`evershard.EvershardError`. If the
 optimizer, module or group has a ``worker``, the push is part of that worker's step: it only starts, and
