@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._torch.compat.pinning import host_bytes
 from evershard._torch.device import bus, module_of
 
 #: Each tensor in the pinned buffer starts at a multiple of this, which suits every dtype.
@@ -61,7 +62,7 @@ class Staging:
         first, *others = {tensor.device for tensor in found.values()}
         with torch.inference_mode(False):
             if len(self._buffer) < total:
-                self._buffer = torch.empty(total, dtype=torch.uint8, device="cpu", pin_memory=True)
+                self._buffer = host_bytes(total, is_pinned=True)
             snapshot = self._snapshot_on(first, total) if takes_snapshot and not others else None
         target, memory = self._buffer if snapshot is None else snapshot, self._buffer.numpy()
         for (at, tensor), start, size in zip(found.items(), starts, sizes):

@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._torch.compat.pinning import host_bytes
+
 #: Vectorized kernels need aligned operands.
 _ALIGNMENT = 64
 
@@ -38,7 +40,7 @@ def upload(arrays: Sequence[np.ndarray], device: torch.device) -> list[torch.Ten
     starts = np.cumsum([0, *(-(-array.nbytes // _ALIGNMENT) * _ALIGNMENT for array in arrays)]).tolist()
     # A lookup with gradients may use what was sent in inference mode.
     with torch.inference_mode(False):
-        staged = torch.empty(max(starts[-1], _ALIGNMENT), dtype=torch.uint8, device="cpu", pin_memory=_can_pin(device))
+        staged = host_bytes(max(starts[-1], _ALIGNMENT), _can_pin(device))
         memory = staged.numpy()
         for array, start in zip(arrays, starts):
             memory[start : start + array.nbytes].view(array.dtype).reshape(array.shape)[...] = array
@@ -101,7 +103,7 @@ class Download:
         if by_dtype:
             parts = [torch.cat([tensors[at].detach().reshape(-1) for at in places]) for places in by_dtype.values()]
             packed = torch.cat([one.view(torch.uint8) for one in parts]) if parts[1:] else parts[0].view(torch.uint8)
-            staged = torch.empty(len(packed), dtype=torch.uint8, device="cpu", pin_memory=_can_pin(device))
+            staged = host_bytes(len(packed), _can_pin(device))
             staged.copy_(packed, non_blocking=_can_pin(device))
             if _can_pin(device):
                 self._events.append(recorded(device))
