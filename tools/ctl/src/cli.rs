@@ -31,7 +31,14 @@ pub(crate) use crate::settings::Global;
   evershardctl scrub                                      check that replicas are bit-identical
 
 Precedence: flags, environment (EVERSHARD_*), current context (`evershardctl context --help`), defaults.
-Exit codes: 0 success, 1 failure, 2 usage error, 3 cluster unavailable."
+
+Data goes to stdout and diagnostics to stderr. Destructive commands print the cluster and namespace that they
+act on, and prompt, or need --yes without a terminal. NO_COLOR disables colour. --timeout limits connecting,
+metadata requests and digests, but not bulk transfers or replica moves. Within it, a command retries by
+itself.
+
+Exit codes: 0 success, 1 failure, 2 usage error or not confirmed, 3 cluster unavailable or outcome unknown (a
+retry may succeed), 130 interrupted."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]

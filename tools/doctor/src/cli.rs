@@ -12,7 +12,8 @@ use crate::commands::{clone, log, row, set_aside};
     name = "evershard-doctor",
     version,
     after_help = "\
-DIR is the `evershard server --data` directory (D/node-<id>/data for `evershard dev --dir D`).
+DIR is the `evershard server --data` directory (D/node-<id>/data for `evershard dev --dir D`). The doctor
+locks it, so the node must be stopped. Only set-aside and clone need a writable mount.
 
 Examples:
   evershard-doctor check /data/es                             check for corruption

@@ -34,7 +34,10 @@ enum CertsCommand {
     #[command(mut_arg("nodes", |arg| arg.required(true)))]
     Issue(Nodes),
     /// Create a token and add it to access.toml.
-    #[command(after_help = "Examples:
+    #[command(after_help = "\
+In a namespace, the higher of --role and --grant counts. Each node checks --expires against its own clock.
+
+Examples:
   evershardctl certs add-token alice --role admin
   evershardctl certs add-token ads-team --grant ads=admin --grant search=read --expires 90d")]
     AddToken {

@@ -19,6 +19,8 @@ Run it on the copy of each node, with the same --cluster-id and --peers, and nev
 keeps all tables and jobs. Its sessions end, and its checkpoint schedules pause until they get other targets.
 Its cluster version becomes at least 10. See docs/operations/copies.md.
 
+A node that --peers leaves out is down in the clone. The clone's archive goes to a folder with the new id.
+
 Example:
   evershard-doctor clone /copy/es --cluster-id staging --peers 1=http://s1:7400,2=http://s2:7400")]
 pub(crate) struct CloneArgs {

@@ -24,6 +24,21 @@ use crate::output;
 Workers pause between two steps while every shard records its snapshot position (hold_ms). Rows are written in
 the background, from followers where possible. Data already at the target is not rewritten.
 
+A cluster writes three checkpoints at a time. Others wait in order, for up to a day, without pausing their
+workers. A worker that does not reach its tick delays the checkpoint and its own job; other jobs continue
+after half a second. If a split or a move removes an uploading replica, the checkpoint starts over up to three
+times.
+
+A delta reads only the changed rows, unless another replica uploads it or over an eighth of the rows changed.
+Earlier deltas are merged at the target when a shard has 16, or when they exceed half of its base, which makes
+that checkpoint slower. A shard gets a new base:
+- with --base, which uploads every file again, and so repairs a corrupt one with the same rows;
+- after a full restore, an unsafe recovery or a rollback of the disks;
+- if the deltas exceed half of the base and the last one alone an eighth, or more rows were removed than are
+  left;
+- if a file of its chain is missing, changed or unreadable. Earlier checkpoints then stay unreadable;
+- if it was split after a clear, or with over 262,144 recently changed rows.
+
 Examples:
   evershardctl checkpoint create --to file:///ckpt --name day-1
   evershardctl checkpoint create --to s3://bucket/model --name day-1 --set epoch=3

@@ -27,6 +27,9 @@ use crate::progress;
 Compares both checkpoints row by row, skipping tables with identical files. No cluster is needed. Rows are
 equal if their weights, optimizer state and step counts are bit-identical; row versions are ignored.
 
+A table that was recreated or restored with --tables in between cannot be compared, because its key order
+differs.
+
 Examples:
   evershardctl checkpoint diff day-1 day-2 --from file:///ckpt
   evershardctl checkpoint diff day-1 day-1 --from file:///ckpt --from-b s3://bucket/copy --exit-code

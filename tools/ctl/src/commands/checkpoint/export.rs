@@ -27,6 +27,10 @@ ITEMS.slots.exp_avg. Parquet output is one file per table, with columns id and v
 with the shape in the file metadata). Safetensors output larger than --file-bytes is split into several files
 with an index. Ids are unordered. Existing files are never overwritten. No cluster is needed.
 
+Writing npz or dense Parquet temporarily needs twice a table's size on disk. With --since, sparse tables are
+read from the newer deltas alone, except across a newer base, a clear or a restore. A restored or recreated
+table may be written whole, with all earlier ids removed.
+
 Examples:
   evershardctl checkpoint export day-1 --from file:///ckpt --out model --format safetensors
   evershardctl checkpoint export day-1 --from s3://bucket/model --out . --format npz --table items --with-slots

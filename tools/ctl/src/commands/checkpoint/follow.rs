@@ -57,6 +57,16 @@ Reads only the rows that changed, and applies removals, dense tensors and droppe
 eviction rules, and nothing else may write to them. The position is stored in the job evershard.follow, so the
 command continues where it was stopped.
 
+A table that was cleared, restored or recreated is rewritten while reads continue, and so are all tables after
+a new base of a shard. If its definition has changed, or a tensor was restored to before some blocks were
+first written, the copy is recreated and readers must reopen it. With another URL or source namespace, only
+that source's tables are rewritten. Failures and non-finite rows are reported and retried, or end the command
+with --once. JSON output has one line per checkpoint.
+
+With more than 100 checkpoints at the target, a poll reads only the file evershard-latest, which the servers
+write. The target is then listed every 2 ms per checkpoint, so once a minute with 30,000. That listing finds
+checkpoints that were copied there, replayed, or written by an older release.
+
 Examples:
   evershardctl --endpoints serving:7400 checkpoint follow --from s3://bucket/model
   evershardctl --namespace serving checkpoint follow --from file:///ckpt --from-namespace default --once")]

@@ -29,6 +29,34 @@ use crate::error::CtlError;
 
 /// Manage checkpoints in a directory or bucket.
 #[derive(Debug, Subcommand)]
+#[command(after_help = "\
+The commands list, show, verify, diff, export, delete and prune need no cluster.
+
+URLs: a URL is refused if a part of it would be dropped or changed, because two runs could then share a target
+without knowing. That applies to # (write %23), %2F, control characters, a trailing space, a backslash in a
+directory, and a port or .. in a bucket. A trailing / makes no difference.
+
+Other files: Evershard deletes only what has its own names, directly in the folders manifests, files, writing,
+pruning, schedules and archive/CLUSTER/GROUP. Another program's JSON in manifests is ignored, but a .json file
+there that does not parse counts as a corrupt checkpoint.
+
+Credentials, here and on the servers:
+- S3: keys may come with AWS_SESSION_TOKEN. The profile (AWS_PROFILE or default, from ~/.aws or
+  AWS_CONFIG_FILE and AWS_SHARED_CREDENTIALS_FILE) supplies the keys, region and endpoint_url that the
+  environment does not set. With keys in the environment, only a named profile is read. Without AWS_REGION,
+  AWS_DEFAULT_REGION or a profile's region, it is us-east-1. Refused: an unknown profile; one with role_arn,
+  credential_process, SSO or login_session; AWS_ROLE_ARN alone.
+- Google: a service_account or authorized_user file, also at gcloud's default path. Refused: other file types,
+  such as external_account; GOOGLE_CREDENTIALS; GOOGLE_OAUTH_ACCESS_TOKEN; CLOUDSDK_AUTH_ACCESS_TOKEN.
+- Azure: AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_KEY also work. Refused: a connection string without a key or
+  signature; AZURE_CLIENT_CERTIFICATE_PATH.
+- For another endpoint, set AWS_ENDPOINT_URL or AZURE_STORAGE_ENDPOINT. Without TLS, also set
+  AWS_ALLOW_HTTP=true or AZURE_ALLOW_HTTP=true. TLS uses the system's certificates.
+
+Retries: a request times out after 60 s, or after a longer AWS_TIMEOUT, GOOGLE_TIMEOUT or AZURE_TIMEOUT (such
+as 5m; use the same on every node). Timeouts, broken connections, throttling and other temporary errors are
+retried until the timeout plus 20 s has passed. A checkpoint, restore or replay fails after four such periods
+without progress. Other errors fail at once. None stops a node or delays another target.")]
 pub(crate) enum CheckpointCommand {
     /// Create a consistent checkpoint at a step boundary of every job, while training continues.
     Create(create::CreateArgs),

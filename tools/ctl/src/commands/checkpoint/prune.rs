@@ -33,6 +33,11 @@ Keeps the newest checkpoint and any that match a retention rule. Deletes files t
 references, including those of aborted checkpoints. No files are deleted while a checkpoint is being written,
 and checkpoints started during a prune wait for it. Safe to interrupt: the next prune resumes the work.
 
+It also keeps a dead job's last complete checkpoint, and with --keep-hourly or --keep-daily any that is dated
+over an hour ahead. No data file is deleted while a manifest is unreadable. A checkpoint waits up to two
+minutes for a prune, and a killed prune blocks checkpoints for 40 s. A killed checkpoint blocks the deletion
+of files for ten minutes. --grace is needed only for writers too old to create marker files.
+
 Examples:
   evershardctl checkpoint prune --to file:///ckpt --keep-last 3 --dry-run
   evershardctl checkpoint prune --to s3://bucket/model --keep-last 3 --keep-hourly 24 --keep-daily 7 --yes"

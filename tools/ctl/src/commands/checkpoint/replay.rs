@@ -33,6 +33,21 @@ Creates a new checkpoint without changing the cluster. You can inspect, compare,
 any other. The servers must have been archiving their log since before the source checkpoint (`evershard
 server --archive URL`). Each shard is replayed on one node, which needs disk space for it.
 
+Replay is idempotent. SSP and ASP jobs, and other jobs caught in a step, return to a step that all shards
+have, and some shards may include later pushes. --to-step and --to-time cross splits, and upload each split
+shard once more. --to-index leaves the other shards at the checkpoint. Refused are:
+- a point after a full restore, an unsafe recovery or a gap (a backlog above the servers'
+  --archive-hold-bytes);
+- a point at which only some shards have replaced or dropped a table;
+- a step that ran both before and after a restore, and an index after a split;
+- a time among entries that lost their times, because a shard's servers all restarted before the first upload;
+- any time, and --to-latest, if a wrong clock has put a shard's time over a minute ahead. --to-step still
+  works.
+
+If an unsafe recovery or a rollback lost archived entries, the archive continues in a new folder, and earlier
+checkpoints replay along the lost history. To find that out, a restarted cluster archives nothing until every
+shard has had a leader.
+
 Examples:
   evershardctl checkpoint replay day-1 --from s3://bucket/model --to-step ml:120000
   evershardctl checkpoint replay day-1 --from file:///ckpt --to-time 2026-12-20T09:30:00Z --as before-the-nan

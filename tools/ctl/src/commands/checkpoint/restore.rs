@@ -49,6 +49,13 @@ checkpoint.
 With --tables, only the named tables are loaded and replaced. Training on other tables continues and no worker
 is fenced; clients must reopen the replaced tables.
 
+Any restore cancels pending splits. A full restore removes the package's own evershard.* tables and jobs by
+itself, and divides the keys evenly over the shards. A shard without a quorum blocks it unless --force
+abandons that shard, whose replicas can then serve clients that are partitioned with them until they learn of
+the restore. A restore of tables or of one namespace takes effect once every shard has dropped the former
+tables. If a shard has no leader, the command fails and says that the restore is committed; it completes once
+the shard has one.
+
 Examples:
   evershardctl checkpoint restore day-1 --from file:///ckpt --dry-run
   evershardctl checkpoint restore day-1 --from file:///ckpt

@@ -14,6 +14,14 @@ use crate::placement::{ChangeFlags, Operation};
 #[command(after_help = "\
 --cancel cancels the moves that only balance, and pauses balancing until the next `cluster rebalance`.
 
+That also pauses automatic splits. The command is refused if the servers have --auto-balance=false.
+
+Like every command that moves or splits replicas, it prints the remaining moves and bytes, the phase, an
+estimate and any obstacles. --timeout limits each poll, not the total. It exits with 1 if the goal is not
+reached and no move runs or is planned for five seconds. JSON output has operation, state (done, started,
+cancelled or dry-run), replicas, balance_paused, draining, running, planned, splits, obstacles and, while rows
+are copied, copies.
+
 Examples:
   evershardctl cluster rebalance --dry-run
   evershardctl cluster rebalance")]

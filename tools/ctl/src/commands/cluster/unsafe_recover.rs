@@ -22,6 +22,16 @@ instead. Acknowledged pushes that had not reached the survivor are lost and cann
 Never restart a stopped lost node with its old data: wipe it and start it empty, and it is rebuilt. Leave
 running nodes as they are: their corrupt replicas are replaced.
 
+Only groups without a quorum are changed. If a shard has two quarantined replicas on otherwise healthy nodes,
+leave those nodes running and name them in --lost-nodes. A replica that was still being copied is no survivor:
+- A running split is cancelled.
+- If the survivor was catching up on a finished split, the halves are filled from its copy of the old shard.
+- If it was receiving a moved replica or catching up on a restore, the command recovers the other groups and
+  fails, naming these shards. Recover them on another node, or restore a checkpoint with --force.
+
+Clients that predate recovery epochs are locked out afterwards. Groups of a restore that only the lost nodes
+knew of occupy disk until their node is wiped.
+
 Example, with node 1 left of three:
   evershardctl cluster unsafe-recover --survivor http://10.0.0.1:7400 --lost-nodes 2,3 --cluster-id 6f1c...-...")]
 pub(crate) struct UnsafeRecoverArgs {

@@ -20,7 +20,10 @@ use crate::settings::{ConfigFile, Settings, overriding};
 Contexts are stored in the file named by EVERSHARD_CONFIG, else $XDG_CONFIG_HOME/evershard/ctl.toml, else
 ~/.config/evershard/ctl.toml. The current context is chosen by --context, else EVERSHARD_CONTEXT, else the
 last `context use`. A context named by --context overrides environment variables; otherwise they
-override it.")]
+override it.
+
+The file is TOML. `current` names a context, and each [contexts.NAME] can have endpoints (a list), namespace,
+output, timeout, tls_ca and token_file.")]
 pub(crate) enum ContextCommand {
     /// List all contexts and mark the default.
     #[command(after_help = "Example:\n  evershardctl context list")]

@@ -13,10 +13,23 @@ use crate::output;
 
 pub(crate) const HELP: &str = "\
 Exit codes:
-  0  healthy, possibly with warnings about certificates or quotas
-  1  degraded: a node, disk, replica, checkpoint or archive has failed, or a namespace is at its byte quota
-  3  unavailable: a shard or the meta group has no leader with a live majority, or no node answers
+  0  healthy, possibly with warnings about certificates that expire within 14 days, quotas at 90%, and up to ten
+     stalled or dead jobs
+  1  degraded: a node is down, not ready or displaced by another server; a link fails, or a client needs a relay;
+     a certificate has expired; a disk is low or stalled; a group has too few live voters; a schedule, its prune
+     or the archive fails or has made no progress for 30 s; a checkpoint waits for a stalled worker; or a
+     namespace is at its byte quota
+  3  unavailable: a shard or the meta group has no leader with a live majority, a shard lacks a table after an
+     unsafe recovery, or no node answers
      denied: the credentials were refused, so the cluster's state is unknown
+
+It judges by the nodes that answer within about two seconds. JSON output has status, reasons (each problem's
+text) and findings (problems and warnings, with verdict, text and remedy).
+
+A link loses packets once TCP had to resend 5% of the segments of the last 30 probes, which take 12 s, and
+until 30 probes in a row lose none. A burst of under 4 s is not reported, and neither is delay from distance
+or a busy CPU. A node relays up to 2,048 client connections, and the destination logs the relay's address as
+the caller's.
 
 Example:
   evershardctl health --output json | jq -r '.reasons[]'";

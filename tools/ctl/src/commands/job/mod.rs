@@ -22,9 +22,18 @@ pub(crate) use view::JobView;
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobCommand {
     /// Show every job.
-    #[command(
-        after_help = "Example:\n  evershardctl job list --output json | jq '.jobs[] | {name, slowest, fastest}'"
-    )]
+    #[command(after_help = "\
+A job's state is one of:
+- running: a worker is live.
+- stalled: a worker is live, but no step has ended for 30 s, or for five times the last step's duration if
+  that is longer. A stream with nothing to train is not stalled, and a new meta leader starts the timer again.
+- dead: no worker is live, and one has lost its lease.
+- finished: every worker has left.
+- waiting: a worker has yet to join, and none is live or dead.
+- aborted: a worker died under on_dead_worker=abort.
+
+Example:
+  evershardctl job list --output json | jq '.jobs[] | {name, slowest, fastest}'")]
     List,
     /// Show a job: each worker's clock and the workers it is waiting for.
     #[command(after_help = "Example:\n  evershardctl job show ml")]

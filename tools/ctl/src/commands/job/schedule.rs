@@ -18,6 +18,13 @@ use crate::output;
 Checkpoints are named JOB-000001, JOB-000002 and so on. None is created while the job is idle. If the server
 cannot write to the target, the command fails and the schedule is unchanged. `job show` reports its status.
 
+A failed checkpoint is retried after 15 s or, while workers train, after ten times the pause that it caused.
+
+A restored job keeps its schedule. It continues within about 5 s if the original cluster was shut down, and 30
+s after it is lost. --keep-last then covers the job's earlier checkpoints up to the restored one. If ml-000002
+is restored, for example, ml-000001 and ml-000002 are deleted in time, but the old cluster's ml-000003 stays,
+because that cluster may still be training. A new job of the same name inherits nothing.
+
 Examples:
   evershardctl job schedule ml --to file:///ckpt --every-minutes 10 --keep-last 6
   evershardctl job schedule ml --to s3://bucket/ml --every-steps 5000

@@ -15,6 +15,10 @@ use crate::placement::{ChangeFlags, Operation};
 #[command(after_help = "\
 The lower half keeps the shard's ID. Rerunning the command after the split has finished splits that half.
 
+The upper half gets the lowest free ID, so a cancelled split can leave a gap. Clearing a table restarts a
+running split, and a repair postpones it. Each node takes part in one split at a time, and fewer run if their
+number times the number of sessions would exceed 4096.
+
 Examples:
   evershardctl shard split 3
   evershardctl shard split 3 --cancel")]

@@ -30,9 +30,13 @@ pub(crate) enum TableCommand {
     )]
     List,
     /// Show a table's optimizer, initialiser, size and sources of non-finite pushes.
-    #[command(
-        after_help = "Example:\n  evershardctl table show items\n  evershardctl table show items --output json | jq .non_finite_counts.sources"
-    )]
+    #[command(after_help = "\
+Non-finite values are counted by session or rank (up to 64), with the last 16 events. The counts reset on
+restart, include each rejected attempt, and trust what clients report.
+
+Example:
+  evershardctl table show items
+  evershardctl table show items --output json | jq .non_finite_counts.sources")]
     Show {
         /// The table's name.
         table: String,

@@ -16,6 +16,29 @@ input could be ids. Input with several readings is refused, with the flags that 
 
 All input is checked before the first row is written. Repeating an import gives the same result.
 
+Text is UTF-8, or UTF-16 with a byte order mark. Without a header, the columns are c1, c2 and so on. A line
+that starts with # is a comment, unless it could be a row or names the columns. A cell can hold a vector as
+[0.5, 1], [[0.5 1]], {0.5,1}, tensor([0.5, 1]) or 0.5;1.0. Decimal commas are read, but 1,234 is refused
+unless another value shows that the mark is decimal. Parquet may use any codec but LZO. Names in a torch.save
+file are joined: model.emb.weight.
+
+The vectors are the array or exported table named like --table, a list column `vector`, or the only candidate.
+Numbered columns are read in numeric order. Negative ids are read as two's complement. Float ids that may have
+been rounded, and keys such as 007 and 7 that are one number, are refused. --hash-ids does not trim spaces,
+and hashes a UUID as its lower-case text with hyphens. A dense tensor needs each row number once as an id.
+
+Directories are read recursively, part-2 before part-10. Each part uses its own ids, or those of a file beside
+it with the same number: ids_3.npy for vectors_3.npy. Row numbers continue across parts. Names that start with
+. or _ are ignored, except for exported tables, and other files that are not data are reported as skipped.
+
+Limits: a line has at most 4 MiB, and a pickle 32 MiB without its tensor data. A Parquet page may exceed 128
+MiB if the footer confirms its size, but the lengths of its delta-encoded strings may not. TMPDIR needs 8
+bytes per id, and 4 per value for each of Fortran order, one column per dimension, and a dense tensor with
+ids. It also takes unpacked bzip2, xz, compressed binary files, Parquet pages above 16 MiB and categorical
+dictionaries.
+
+--separator does not apply to an --ids file.
+
 Examples:
   evershardctl table import vectors.npy --ids ids.npy --table items --dry-run
   evershardctl table import glove.txt --hash-ids --table words --optimizer sgd
