@@ -13,7 +13,8 @@ Ids are integers of any shape, taken as 64 bits: arrays, CPU tensors or lists. T
 A `Cluster` is thread-safe. Calls release the GIL and respond to Ctrl-C. Clusters, tables, tensors and jobs can be
 pickled. After a fork or unpickling they reconnect with a new session.
 
-``__version__`` is the package's version. The PyTorch layer is :mod:`evershard.torch`.
+``__version__`` is the package's version. The other references are docs/reference/python-torch.md,
+docs/reference/cli.md, docs/reference/configuration.md and docs/reference/metrics.md.
 """
 
 from evershard import _moved, errors  # noqa: F401 - _moved registers import aliases

@@ -1,0 +1,68 @@
+"""The command reference, from what the programs print for `--help`."""
+
+from __future__ import annotations
+
+import functools
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+PROGRAMS = ("evershard", "evershardctl", "evershard-doctor", "evershard-chaos")
+INTRODUCTION = """\
+# Commands
+
+This is the `--help` of every command. A flag that a program or a group of commands lists is not repeated under each of
+its commands. `evershard-bench`, which measures the Rust client, comes only from `make build` and has its own help."""
+#: Its flags have a page of their own, and defaults that depend on the host.
+SERVER = "The flags are the [settings](configuration.md)."
+
+
+@functools.cache
+def help_of(*command: str | Path) -> str:
+    """Runs with an empty environment, because help texts show the values of variables."""
+    return subprocess.check_output([*command, "--help"], env={}, encoding="utf-8", timeout=60)
+
+
+def subcommands(*command: str | Path) -> list[str]:
+    section = help_of(*command).partition("\nCommands:\n")[2].partition("\n\n")[0]
+    return [name for name in re.findall(r"^  (\S+)", section, re.MULTILINE) if name != "help"]
+
+
+def options(section: str) -> Iterator[str]:
+    """The items of a list of arguments or flags, in either of clap's layouts."""
+    for item in re.split(r"\n(?= {2}[-<\[]| {6}--)", "\n" + section)[1:]:
+        name, text = [*re.split(r"\s{2,}", item.strip(), maxsplit=1), ""][:2]
+        if not name.endswith(("--help", "--version")):
+            parts = " ".join(re.sub(r"\n +- ", " ", re.sub(r"(?<=[^:\s])\n +- ", "; ", text)).split()).split("`")
+            parts[::2] = [re.sub(r"([<*])", r"\\\1", part) for part in parts[::2]]
+            yield f"- `{name}`: {'`'.join(parts)}".rstrip(": ")
+
+
+def describe(program: Path, path: tuple[str, ...], inherited: frozenset[str]) -> Iterator[str]:
+    name = " ".join([program.name, *path])
+    about, _, rest = ("\n" + help_of(program, *path)).partition("\nUsage: ")
+    usage, _, rest = rest.partition("\n\n")
+    yield f"{'#' * (len(path) + 2)} {name}"
+    yield about.strip()
+    yield f"```text\n{usage}\n```"
+    items, notes = [], []
+    for section in re.split(r"\n\n(?=\S)", rest.rstrip()):
+        title, _, body = section.partition(":\n")
+        if re.match(r" {2}[-<\[]| {6}--", body) and "\n" not in title:
+            items += options(body)
+        elif title != "Commands":
+            notes.append(section)
+    if name == "evershard server":
+        yield SERVER
+    else:
+        yield "\n".join(item for item in items if item not in inherited)
+    if notes:
+        yield "```text\n" + "\n\n".join(notes) + "\n```"
+    for child in subcommands(program, *path):
+        yield from describe(program, (*path, child), inherited | set(items))
+
+
+def page(directory: Path) -> str:
+    blocks = [block for name in PROGRAMS for block in describe(directory / name, (), frozenset())]
+    return "\n\n".join([INTRODUCTION, *filter(None, blocks)])
