@@ -1,7 +1,7 @@
 """Step time of a click model with 26 tables, beside FBGEMM and TorchRec: `make bench-training`.
 
 A sleep stands for the accelerator. The peers run in the worker's process and are neither replicated nor durable;
-docs/reference/performance.md says how to install them. Evershard has three replicas with fsync.
+docs/internals/benchmarks.md says how to install them. Evershard has three replicas with fsync.
 
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
