@@ -29,14 +29,22 @@ def subcommands(*command: str | Path) -> list[str]:
     return [name for name in re.findall(r"^  (\S+)", section, re.MULTILINE) if name != "help"]
 
 
-def options(section: str) -> Iterator[str]:
-    """The items of a list of arguments or flags, in either of clap's layouts."""
+def prose(text: str) -> str:
+    """One line, in which Markdown finds no tag or emphasis."""
+    parts = " ".join(text.split()).split("`")
+    parts[::2] = [part.replace("<", "&lt;").replace("*", "\\*") for part in parts[::2]]
+    return "`".join(parts)
+
+
+def options(section: str) -> Iterator[tuple[str, str]]:
+    """The name and the list item of each argument or flag, in either of clap's layouts."""
     for item in re.split(r"\n(?= {2}[-<\[]| {6}--)", "\n" + section)[1:]:
         name, text = [*re.split(r"\s{2,}", item.strip(), maxsplit=1), ""][:2]
+        values = re.findall(r"\n +- ([\w-]+):? *(.*)", text)
+        text = re.sub(r"Possible values:(\n +- .*)+", "", text)
+        lines = [f"- `{name}`: {prose(text)}", *(f"    - `{value}`: {prose(meaning)}" for value, meaning in values)]
         if not name.endswith(("--help", "--version")):
-            parts = " ".join(re.sub(r"\n +- ", " ", re.sub(r"(?<=[^:\s])\n +- ", "; ", text)).split()).split("`")
-            parts[::2] = [re.sub(r"([<*])", r"\\\1", part) for part in parts[::2]]
-            yield f"- `{name}`: {'`'.join(parts)}".rstrip(": ")
+            yield name, "\n".join(line.rstrip(": ") for line in lines)
 
 
 def describe(program: Path, path: tuple[str, ...], inherited: frozenset[str]) -> Iterator[str]:
@@ -44,19 +52,20 @@ def describe(program: Path, path: tuple[str, ...], inherited: frozenset[str]) ->
     about, _, rest = ("\n" + help_of(program, *path)).partition("\nUsage: ")
     usage, _, rest = rest.partition("\n\n")
     yield f"{'#' * (len(path) + 2)} {name}"
-    yield about.strip()
+    yield from map(prose, about.split("\n\n"))
     yield f"```text\n{usage}\n```"
-    items, notes = [], []
+    items: dict[str, str] = {}
+    notes = []
     for section in re.split(r"\n\n(?=\S)", rest.rstrip()):
         title, _, body = section.partition(":\n")
         if re.match(r" {2}[-<\[]| {6}--", body) and "\n" not in title:
-            items += options(body)
+            items.update(options(body))
         elif title != "Commands":
             notes.append(section)
     if name == "evershard server":
         yield SERVER
     else:
-        yield "\n".join(item for item in items if item not in inherited)
+        yield "\n".join(item for flag, item in items.items() if flag not in inherited)
     if notes:
         yield "```text\n" + "\n\n".join(notes) + "\n```"
     for child in subcommands(program, *path):
