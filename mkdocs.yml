@@ -1,9 +1,70 @@
-# The manual as a site: `make docs`. The hook takes the home page and the navigation from README.md.
+# The manual as a site: `make docs`. The hook adds README.md as index.md, and the files that pages link to.
 site_name: Evershard
 site_description: A fault-tolerant parameter server for distributed ML training
 strict: true
 hooks:
   - scripts/docs_site.py
+
+nav:
+  - Home: index.md
+  - Start:
+      - install.md
+      - guide/tutorial.md
+      - concepts.md
+      - comparison.md
+  - Train:
+      - guide/pytorch.md
+      - guide/training-loop.md
+      - guide/restarts.md
+      - guide/many-ranks.md
+      - guide/gpu.md
+      - guide/pipelining.md
+      - guide/frameworks.md
+      - guide/leased-data.md
+      - guide/streams.md
+      - guide/tables.md
+      - guide/optimizers.md
+      - guide/training-modes.md
+      - guide/serving.md
+      - guide/import-export.md
+  - Operate:
+      - operations/deploy.md
+      - operations/kubernetes.md
+      - operations/security.md
+      - operations/namespaces.md
+      - operations/sizing.md
+      - operations/scaling.md
+      - operations/monitoring.md
+      - operations/backup-restore.md
+      - operations/copies.md
+      - operations/disaster-recovery.md
+      - operations/upgrade.md
+  - Look up:
+      - guarantees.md
+      - limitations.md
+      - operations/troubleshooting.md
+      - reference/performance.md
+      - reference/stability.md
+      - guide/rust.md
+      - guide/grpc.md
+      - operations/chaos-testing.md
+      - CHANGELOG.md
+  - Reference:
+      - reference/python.md
+      - reference/python-torch.md
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/metrics.md
+  - Contribute:
+      - CONTRIBUTING.md
+      - internals/architecture.md
+      - internals/pytorch-step.md
+      - internals/invariants.md
+      - internals/decisions.md
+      - internals/formats.md
+      - internals/testing.md
+      - internals/fault-matrix.md
+      - internals/benchmarks.md
 
 validation:
   omitted_files: warn

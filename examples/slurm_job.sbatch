@@ -4,7 +4,7 @@
 #   EVERSHARD_ENDPOINTS=https://es-1:7400,https://es-2:7400 sbatch --nodes 4 examples/slurm_job.sbatch
 #   sbatch examples/slurm_job.sbatch    # on one node, with a server of its own
 #
-# Arguments go to slurm_job.py. See docs/operations/slurm.md.
+# Arguments go to slurm_job.py. See docs/guide/many-ranks.md.
 #SBATCH --job-name=evershard-example
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=1

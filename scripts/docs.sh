@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the manual as a searchable site in site/. A broken link, or a page that README.md does not list, is an error.
+# Builds the manual as a searchable site in site/. A broken link, or a page that mkdocs.yml does not list, is an error.
 # With the argument `serve`, serves it on loopback instead. DOCS_VENV names the virtual environment for MkDocs.
 source "$(dirname "$0")/common.sh"
 

@@ -1,7 +1,6 @@
 """MkDocs hooks that build the site from pages written to be read in the repository.
 
-README.md becomes the home page, and its table of pages becomes the navigation. Files outside docs/ that a page
-links to are copied into the site.
+README.md becomes the home page. Files outside docs/ that a page links to are copied into the site.
 """
 
 from __future__ import annotations
@@ -28,13 +27,6 @@ def repository_path(file: Any) -> str:
 
 def target(page: str, link: str) -> str:
     return posixpath.normpath(posixpath.join(posixpath.dirname(page), link))
-
-
-def on_config(config: Any) -> None:
-    manual = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Manual\n")[2]
-    config.nav = [{"Home": "index.md"}]
-    for section, links in re.findall(r"^\| ([^|]+) \| (\[.*) \|$", manual, re.MULTILINE):
-        config.nav.append({section: [site_path(path) for path in re.findall(r"\]\(([^)]+)\)", links)]})
 
 
 def on_files(files: Any, config: Any) -> None:

@@ -1,4 +1,4 @@
-"""Batches from data partitions that a job leases to its workers (docs/guide/training-modes.md)."""
+"""Batches from data partitions that a job leases to its workers (docs/guide/leased-data.md)."""
 
 from __future__ import annotations
 

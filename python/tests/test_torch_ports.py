@@ -1,4 +1,4 @@
-"""Complete ports: third-party models through a server kill, TorchRec's collections, the example and the guide."""
+"""Complete ports: third-party models through a server kill, TorchRec's collections and the example."""
 
 import pathlib
 import re
@@ -131,18 +131,3 @@ def test_the_torchrun_example_survives_the_death_of_a_rank_and_a_server(doomed, 
     assert "rank 0 starts at step 12" in output and "rank 1 starts at step 12" in output
     assert "killed a server after step 18" in output and _has_exited(leader)
     assert float(re.search(r"difference from plain PyTorch: (\S+)", output)[1]) < 1e-5
-
-
-def test_the_code_of_the_guide_runs(binary, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    names = {}
-    pages = ("pytorch", "training-loop", "run-life", "pipelining", "many-ranks", "leased-data")
-    text = "".join((ROOT / f"docs/guide/{page}.md").read_text() for page in pages)
-    try:
-        for code in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
-            try:
-                exec(code, names)
-            except ModuleNotFoundError as error:
-                assert error.name == "torchrec"
-    finally:
-        names["cluster"].close()

@@ -20,7 +20,7 @@ from .engine import Host, Network
 SERVERS = ["server-1", "server-2", "server-3"]
 ENDPOINTS = ",".join(f"https://{name}:7400" for name in SERVERS)
 TARGET = "s3://drill/checkpoints"
-# docs/operations/unattended.md says why this is not the c10d rendezvous.
+# docs/guide/many-ranks.md says why this is not the c10d rendezvous.
 TORCHRUN = ["--nnodes=2", "--nproc-per-node=1", "--master-addr=trainer-1", "--max-restarts=100"]
 
 

@@ -120,7 +120,7 @@ fn rows_have_ids_where_the_cluster_knows_them_and_that_is_shorter() {
     assert_eq!(later, [5; 4]);
 }
 
-/// Figures for docs/guide/gradient-compression.md, not a test: bytes and time of a push with keys and with ids.
+/// Figures for docs/guide/pipelining.md, not a test: bytes and time of a push with keys and with ids.
 #[test]
 #[ignore = "a measurement: --release, --ignored, --nocapture"]
 fn measure_bytes_and_time_of_a_push_of_zipf_ids() {

@@ -1,0 +1,60 @@
+"""Runs the guides' examples. Blocks marked `python` run, and those marked `py` are fragments."""
+
+import importlib.util
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+
+import evershard as es
+import evershard.torch as est
+
+ROOT = Path(__file__).resolve().parents[2]
+GUIDES = ROOT / "docs/guide"
+# These have tests of their own.
+ELSEWHERE = {"pytorch", "tutorial", "gpu", "grpc"}
+PAGES = [page for page in sorted(GUIDES.glob("*.md")) if page.stem not in ELSEWHERE and "```python" in page.read_text()]
+
+
+def blocks(page, language="python"):
+    return re.findall(rf"```{language}\n(.*?)```", page.read_text(), re.DOTALL)
+
+
+@pytest.fixture(scope="module")
+def ported(binary):
+    """The names of the porting guide's first example, on which the other guides build."""
+    names = {}
+    exec(blocks(GUIDES / "pytorch.md")[0], names)
+    with names["cluster"]:
+        yield names
+
+
+def test_the_rest_of_the_porting_guide(ported):
+    names = dict(ported)
+    for code in blocks(GUIDES / "pytorch.md")[1:]:
+        if "import torchrec" not in code or importlib.util.find_spec("torchrec"):
+            exec(code, names)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_a_guide_needs_only_the_ported_model(page, ported, binary, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(binary).parent), prepend=os.pathsep)
+    names = dict(ported)
+    for code in blocks(page):
+        exec(code, names)
+
+    if page.stem == "restarts":
+        (script,) = [code for code in blocks(page, "sh") if "checkpoint restore" in code]
+        script = script.replace("http://10.0.0.1:7400", names["cluster"].endpoints[0])
+        subprocess.run(["sh", "-ec", script], check=True, timeout=120)
+        with es.connect(names["cluster"].endpoints, namespace="team") as team:
+            assert not torch.equal(est.load(team, "saved", names["Model"]()).user.weight, names["weights"])
+
+
+def test_the_readme_of_the_package(binary):
+    (code,) = blocks(ROOT / "python/README.md")
+    exec(code, {})
