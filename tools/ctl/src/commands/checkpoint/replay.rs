@@ -68,7 +68,7 @@ pub(crate) struct ReplayArgs {
 /// Where the log is, and what the result is called.
 #[derive(Debug, Clone, Default, Args)]
 pub(super) struct MadeArgs {
-    /// Log archive location [default: the servers' configured archive, or else --from].
+    /// Log archive location [default: --from if it has the log, or else the servers' archive].
     #[arg(long, value_name = "URL", requires = "point")]
     archive: Option<String>,
     /// Name of the new checkpoint [default: derived from the source name and the target point].
