@@ -281,6 +281,20 @@ def test_a_topic_of_the_same_name_raises_after_a_restart(small, name):
     assert counts(table, 5) == [1] * 5
 
 
+def test_a_new_job_starts_at_the_end_and_its_restart_at_its_offsets(small, name):
+    table, job, mock = counter(small, name), small.job(name, 1), Broker()
+    mock.send(name, [0, 1], 0)
+    source = es.Kafka(mock.address, name, int, QUICK, start="end")
+    with Team(job, source).start(0) as team:
+        team.until(lambda: len(partitions(job)) == 4)
+        mock.send(name, [2, 3])
+        team.until(lambda: counts(table, 4)[2:] == [1, 1])
+    mock.send(name, [4, 5, 6])
+    with Team(job, source).start(0) as team:
+        team.until(lambda: all(counts(table, 7)[4:]))
+    assert counts(table, 7) == [0, 0, 1, 1, 1, 1, 1]
+
+
 def test_a_job_starts_while_a_partition_has_no_leader(small, name, monkeypatch):
     mock = FaultyBroker()
     mock.send(name, [0], 0)

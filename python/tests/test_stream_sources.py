@@ -3,6 +3,7 @@
 import bz2
 import contextlib
 import ctypes
+import datetime
 import errno
 import gzip
 import io
@@ -400,6 +401,43 @@ def test_a_broker_that_is_down_hides_only_its_partitions(monkeypatch):
             assert (reader.partitions(), reader.unavailable) == ({"0": (0, 2), "1": (0, 1)}, {"1"})
         mock.call("broker_set_down", 2)
         assert (reader.partitions(), reader.unavailable) == ({"0": (0, 2), "1": (0, 1)}, {"1"})
+
+
+def test_start_moves_the_first_offsets_once(faulty, monkeypatch):
+    class Consumer(faulty.kafka.Consumer):
+        def offsets_for_times(self, asked, timeout):
+            """The mock says of every time that no event is that recent. Partition 0 has one, two hours ago."""
+            found = super().offsets_for_times(asked, timeout)
+            is_known = abs(asked[0].offset - 1000 * (now - 7200)) < 60_000
+            return [type(one)("start", 0, 1) if is_known and not one.partition else one for one in found]
+
+    now = time.time()
+    monkeypatch.setattr(faulty.kafka, "Consumer", Consumer)
+    faulty.send("start", [0, 1], 0)
+    faulty.send("start", [2], 1)
+    times = [now - 7200, datetime.timedelta(hours=2), datetime.datetime.fromtimestamp(now - 7200)]
+    for start, expected in [("beginning", [0, 0]), *((one, [1, 1]) for one in times), ("end", [2, 1])]:
+        with contextlib.closing(es.Kafka(faulty.address, "start", config=QUICK, start=start).open()) as reader:
+            assert [reader.partitions()[name][0] for name in "01"] == expected, start
+            if start == "end":
+                faulty.send("start", [0], 0)
+                assert reader.partitions()["0"] == (2, 3)
+    for start in ("latest", 0, now * 1000, None, float("nan"), datetime.timedelta(hours=-1)):
+        with pytest.raises(es.InvalidArgument, match="start must be"):
+            es.Kafka(faulty.address, "start", start=start)
+
+
+def test_a_reader_needs_no_permission_for_a_group():
+    mock, events = FaultyBroker(), []
+    mock.send("clicks", [0], 0)
+    find_coordinator, refused = ctypes.c_int16(10), mock.kafka.KafkaError.GROUP_AUTHORIZATION_FAILED
+    for _ in range(100):
+        mock.call("push_request_errors", find_coordinator, ctypes.c_size_t(1), refused)
+    with contextlib.closing(opened(es.Kafka(mock.address, "clicks", int, QUICK))) as reader:
+        for count in (1, 2):
+            read_until(reader, events, {}, lambda count=count: len(events) == count)
+            mock.send("clicks", [count], 0)
+    assert events == [0, 1]
 
 
 def test_a_wrong_topic_address_or_config_is_named(broker, monkeypatch):

@@ -62,6 +62,21 @@ class Files:
     Writers add files and append to them. A line counts once its newline is written, and empty lines are no events.
     Names that start with ``.`` or ``_`` are ignored. Renaming or rewriting any other file raises.
 
+    A UTF-8 byte order mark is removed. Headers are events, and a line break always ends an event, also inside a quoted
+    CSV cell. UTF-16, compressed files, archives, Parquet, Arrow and Avro raise. A step covers at most 32,768 files,
+    even if its batch is then short.
+
+    A file's fingerprint covers its first 1,024 bytes and the 1,024 before the offset. A file that is replaced by a
+    longer copy, or that disappears and returns, continues at its offset. Recognizing a rename after a restart needs
+    inode numbers that are equal on all hosts, as on NFS; otherwise it counts as a copy, which is trained again. The job
+    remembers a deleted file until 1,024 new ones were added, and while it knows no more files than a source may list. A
+    new file with the name of a forgotten one is trained from its start. A restored job does not miss a deleted file
+    that its checkpoint never knew.
+
+    Each worker checks every file's size in the background, and pauses 20 times as long as that takes, between 1 and
+    20 s. It fetches the records of all files when its loop starts and when the meta leader changes, and opens every
+    file at the start. Each checkpoint's manifest has all records too.
+
     Args:
         directory: includes its subdirectories. Every worker must see the same files in it.
         decode: makes an event from a line, which is ``bytes`` without the line ending. By default the line is the

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
@@ -36,6 +37,8 @@ _RESERVED = {"bootstrap.servers", "metadata.broker.list", "auto.commit.enable", 
 DEFAULTS = {"group.id": "evershard", "fetch.queue.backoff.ms": 10}
 #: Errors of a connection. The listing decides when they have lasted too long.
 _DISCONNECTED = {"_TRANSPORT", "_ALL_BROKERS_DOWN", "_RESOLVE", "_TIMED_OUT"}
+#: The client reports this once, and keeps fetching the assigned partitions.
+_GROUP_REFUSED = "GROUP_AUTHORIZATION_FAILED"
 #: Errors after which the client repeats its fetch. After others it may skip messages.
 _RETRIED = {
     "_TIMED_OUT_QUEUE",
@@ -57,12 +60,19 @@ _RETRIED = {
 }
 #: Seconds after which a fetch error counts as over, and a failed request for the topic's id is repeated.
 _QUIET_SECONDS = 60.0
+#: Unix times from 2001 to 2286. Another number is probably an offset, or in milliseconds.
+_TIME_MIN, _TIME_MAX = 1e9, 1e10
 
 
 class Kafka:
     """A Kafka topic, as a source for :class:`evershard.Stream`. Needs ``pip install 'evershard[kafka]'``.
 
-    A new job starts at the oldest retained events, and reads only committed transactions.
+    It reads only committed transactions. It joins no consumer group, so it needs no permission for one.
+
+    A partition that is added later starts at offset 0. `config` cannot change the properties for commits, offset resets
+    or isolation. A fingerprint covers the ids of the cluster and the topic, and the last trained message, so a mirror
+    with the same offsets continues. Brokers before Kafka 2.8 have no topic id. On those, and across clusters, nothing
+    is checked once compaction has removed that message.
 
     Args:
         brokers: ``host:port`` addresses, in a list or separated by commas.
@@ -70,6 +80,10 @@ class Kafka:
         decode: makes an event from a message's value, which is ``bytes``, or None for a tombstone. By default the
             value is the event.
         config: more properties of the librdkafka consumer, such as those for TLS and SASL.
+        start: where a new job starts: ``"beginning"``, ``"end"``, or at the first events from a time on. A time is a
+            ``datetime``, a ``timedelta`` before now, or seconds as from ``time.time()``. A partition without such
+            events starts at its end. A restarted job ignores this, and continues at its offsets. If retention is
+            deleting old events, a job that starts at the beginning can lose them before it has trained them.
     """
 
     def __init__(
@@ -78,6 +92,8 @@ class Kafka:
         topic: str,
         decode: Callable[[Any], Any] | None = None,
         config: Mapping[str, Any] | None = None,
+        *,
+        start: str | float | datetime.datetime | datetime.timedelta = "beginning",
     ):
         _library()
         brokers = brokers if isinstance(brokers, str) else ",".join(brokers)
@@ -93,12 +109,30 @@ class Kafka:
                     "remove it, and move an offset with `evershardctl job seek`"
                 )
         self.identity = f"Kafka topic {topic!r}"
-        self._topic, self._decode = topic, decode
+        self._topic, self._decode, self._start = topic, decode, _start_of(start)
         self._config = {**DEFAULTS, **(config or {}), **_FIXED, "bootstrap.servers": brokers}
 
     def open(self) -> StreamReader:
         """Connects to the brokers."""
         return _Reader(self)
+
+
+def _start_of(start: Any) -> int:
+    """As Kafka's requests for offsets take it: milliseconds, or a constant."""
+    if isinstance(start, str) and start in ("beginning", "end"):
+        return int(_library().OFFSET_END if start == "end" else _library().OFFSET_BEGINNING)
+    if isinstance(start, datetime.datetime):
+        seconds = start.timestamp()
+    elif isinstance(start, datetime.timedelta) and start >= datetime.timedelta():
+        seconds = time.time() - start.total_seconds()
+    elif isinstance(start, (int, float)) and _TIME_MIN <= start < _TIME_MAX:
+        seconds = start
+    else:
+        raise InvalidArgument(
+            "start must be 'beginning', 'end', a datetime, a timedelta of at least 0, or seconds as from time.time(), "
+            f"not {start!r}"
+        )
+    return max(round(seconds * 1000), 0)
 
 
 def _library() -> Any:
@@ -152,8 +186,10 @@ class _Reader(CheckedReader):
         self._error: Exception | None = None
 
     def partitions(self) -> dict[str, tuple[int, int]]:
+        """The job takes a partition's first offset only when it starts its stream, so that offset is `start`."""
         listing, self.unavailable = self._lister.partitions()
-        return listing
+        starts = self._lister.starts
+        return {name: (max(first, min(starts.get(name, 0), end)), end) for name, (first, end) in listing.items()}
 
     def read(self, count: int) -> tuple[list[Any], dict[str, int]]:
         if self._error is None and (self._origin, self._doubts) != (self._lister.origin, self._lister.doubts):
@@ -235,8 +271,9 @@ class _Reader(CheckedReader):
                 del self._unchecked[name]
                 self._consumer.incremental_unassign([self._at(name, offsets[name])])
                 self._consumer.incremental_assign([self._at(name, offsets[name])])
-            elif error.name() not in _DISCONNECTED and not self._is_brief(name, error):
-                return kept, ends, self._explain(name, offsets.get(name), error)
+            elif error.name() not in (*_DISCONNECTED, _GROUP_REFUSED) and not self._is_brief(name, error):
+                # An error without a topic is not about partition 0.
+                return kept, ends, self._explain(name, offsets.get(name) if message.topic() else None, error)
         return kept, ends, None
 
     def _has_expired(self, name: str) -> bool:
@@ -258,7 +295,8 @@ class _Reader(CheckedReader):
         if error.name() not in ("_AUTO_OFFSET_RESET", "_LOG_TRUNCATION"):
             return failure(source, name, offset, f"the fetch failed ({error.str()}). Fix the cause", "OFFSET")
         if offset < first:
-            problem = f"retention has deleted the events before offset {first}. Start a new job"
+            remedy = "Start a new job with es.Kafka(start='end') or a recent time"
+            problem = f"retention has deleted the events before offset {first}. {remedy}"
             return failure(source, name, offset, problem, first)
         problem = f"the brokers no longer have this offset ({error.str()}). Start a new job"
         return failure(source, name, offset, problem, "OFFSET")
@@ -271,6 +309,8 @@ class _Lister:
         self.origin = _Origin()
         #: Counts the signs that the topic may have been replaced or truncated.
         self.doubts = 0
+        #: The offset of `start` in each partition, as of its first listing.
+        self.starts: dict[str, int] = {}
         self._source, self._kafka = source, _library()
         self._consumer = self._kafka.Consumer(source._config)
         self._admin: Any = None
@@ -330,13 +370,18 @@ class _Lister:
         return found
 
     def _ranges(self, numbers: list[int], seconds: float) -> dict[str, tuple[int, int]]:
-        def offsets(which: int) -> dict[int, int]:
+        def offsets(which: int, numbers: list[int] = numbers) -> dict[int, int]:
             asked = [self._kafka.TopicPartition(self._source._topic, number, which) for number in numbers]
             found = self._consumer.offsets_for_times(asked, seconds) if asked else []
-            return {one.partition: one.offset for one in found if one.error is None and one.offset >= 0}
+            return {one.partition: one.offset for one in found if one.error is None and (one.offset >= 0 or which >= 0)}
 
         firsts, ends = offsets(self._kafka.OFFSET_BEGINNING), offsets(self._kafka.OFFSET_END)
-        return {str(number): (first, ends[number]) for number, first in firsts.items() if number in ends}
+        start, new = self._source._start, [one for one in firsts if one in ends and str(one) not in self.starts]
+        starts = ends if start == self._kafka.OFFSET_END else dict.fromkeys(new, 0)
+        starts = offsets(start, new) if start >= 0 else starts
+        # A negative offset says that no event is that recent.
+        self.starts.update({str(one): ends[one] if starts[one] < 0 else starts[one] for one in new if one in starts})
+        return {str(one): (firsts[one], ends[one]) for one in firsts if one in ends and str(one) in self.starts}
 
     def _identify(self, cluster: Any) -> _Origin:
         """The topic's id is optional: brokers before Kafka 2.8 have none, and the request needs a controller."""
