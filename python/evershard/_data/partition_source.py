@@ -67,7 +67,8 @@ class PartitionSource:
         while self._undealt or any(self._unread) or any(self._is_waiting) or self._lease():
             leased = self._receive().leased
             if leased is not None:
-                self._progress += leased.progress
+                # Before PyTorch 2.10, a loader that pins memory turns tuples into lists.
+                self._progress += [(partition, offset, is_done) for partition, offset, is_done in leased.progress]
                 if leased.samples:
                     return leased._replace(progress=self.take_progress())
             elif self._has_plenty():
