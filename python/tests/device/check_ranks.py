@@ -1,5 +1,6 @@
 """Two DDP ranks whose process group takes only the device's tensors, as NCCL does. The test runs this file."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -7,11 +8,14 @@ import sys
 import pytest
 import torch
 import torch.distributed as dist
-from check_steps import assert_equal, train
+from check_steps import Clicks, assert_equal, batches, train, weights_of
 from on_device import BACKEND, DEVICE, traffic
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+from torch_models import ADAGRAD
 
 import evershard as es
+import evershard.torch as est
 
 #: The most waits for the device in a step.
 WAITS = {"pipeline": 5, "sharded pipeline job clip scaler resume": 10}
@@ -28,6 +32,29 @@ def test_ranks_have_the_cpus_result_and_few_waits(small, name, tmp_path):
     finally:
         for rank in ranks:
             rank.kill()
+
+
+def train_run(cluster, name, directory, device, stop=None, **options):
+    model, loader = Clicks(2), DataLoader(batches(2, dist.get_rank()), None, pin_memory=True)
+    model.head = torch.nn.Sequential(torch.nn.Dropout(), model.head)
+    options.update(local=torch.optim.Adam, device=device, directory=directory)
+    with contextlib.suppress(InterruptedError):
+        with est.Run(cluster, name, model, ADAGRAD, **options) as run:
+            for ids in run.batches(loader):
+                if run.step == stop:
+                    raise InterruptedError
+                run.model(ids).backward()
+                run.optimizer.step()
+                run.optimizer.zero_grad()
+        return weights_of(model)
+
+
+def check_run(cluster, name, directory, device):
+    """A restart with overlap and shares ends as a plain run does."""
+    options = {"overlap": True, "distributed": "sharded"}
+    expected = train_run(cluster, f"{name}-whole", directory, device)
+    train_run(cluster, name, directory, device, 2, **options)
+    assert_equal(train_run(cluster, name, directory, device, **options), expected)
 
 
 def main(endpoint, name, directory, rank):
@@ -47,6 +74,7 @@ def main(endpoint, name, directory, rank):
             weights, step = run(f"{name}-{number}", device, None)
             assert_equal(weights, run(f"{name}-{number}-cpu", "cpu", on_cpu)[0])
             assert not step or step["waits"] <= waits, step
+        check_run(cluster, f"{name}-run", directory, device)
     dist.destroy_process_group()
 
 

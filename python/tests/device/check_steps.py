@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import ctypes
+import gc
 import pathlib
 import threading
 
@@ -12,6 +13,7 @@ import torch
 from on_device import DEVICE, traffic
 from torch import nn
 from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
 from torch_models import ADAGRAD, DIM, ROWS, on_ranks
 
 import evershard as es
@@ -404,6 +406,41 @@ def test_a_run_repeats_the_devices_dropout(small, name, tmp_path, overlap):
     with pytest.raises(InterruptedError):
         run(name, 2)
     assert_equal(run(name), run(f"{name}-whole", overlap=False))
+
+
+def train_run(cluster, name, directory, data, device=DEVICE):
+    """Returns the weights, and for each batch whether it was pinned."""
+    pinned, options = [], {"local": torch.optim.Adam, "device": device, "directory": directory}
+    with est.Run(cluster, name, Clicks(2), ADAGRAD, **options) as run:
+        run.module.history.pools_natively = lambda: False
+        for ids in run.batches(data):
+            pinned.append(ids.is_pinned())
+            run.model(ids).backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+        del run.module.history.pools_natively
+    return weights_of(run.module), pinned
+
+
+@pytest.mark.parametrize(("is_leased", "workers"), [(False, 0), (True, 0), (False, 1), (True, 1)])
+def test_a_run_takes_a_pinning_loader(small, name, tmp_path, is_leased, workers):
+    data = est.PartitionDataset(None, [0], 8, lambda _: torch.cat(batches(2))) if is_leased else batches(2)
+    options = {"num_workers": workers, "multiprocessing_context": "fork"} if workers else {}
+    weights, pinned = train_run(small, name, tmp_path, DataLoader(data, None, pin_memory=True, **options))
+    assert pinned == [True] * STEPS
+    assert_equal(weights, train_run(small, f"{name}-cpu", tmp_path, batches(2), "cpu")[0])
+
+
+def test_a_loaders_process_frees_no_pinned_memory_of_an_earlier_run(small, name, tmp_path):
+    loader = DataLoader(batches(2), None, num_workers=1, multiprocessing_context="fork")
+    loader.worker_init_fn = lambda _: gc.collect()
+    gc.disable()
+    try:
+        train_run(small, name, tmp_path, batches(2))
+        assert len(list(loader)) == STEPS and not gc.isenabled()
+    finally:
+        gc.enable()
+    assert len(list(loader)) == STEPS and gc.isenabled()
 
 
 def test_the_script_of_the_guide_keeps_its_tables_off_the_device(small, name, monkeypatch):

@@ -5,9 +5,14 @@
 - A non-blocking copy to pinned memory arrives only when the host waits. The source of one from pinned memory must not
   change until then.
 - A copy to the host on a second stream reads its source as late as it can, and needs ``wait_stream`` first.
-- The process group `BACKEND` takes only its tensors.
+- The process group `BACKEND` takes only its tensors. Its collectives end later, before the device's next operation.
+- A forked process that frees pinned memory exits with `ABORTED`.
+- Inside `another_current_device`, whatever does not name the device's index raises.
+- As in the oldest supported PyTorch, pinning a batch turns its tuples into lists, and the device's ``GradScaler`` has
+  no kernel for host tensors.
 
-`traffic` counts copies and waits. It has one device, no sparse tensors, and says nothing about speed.
+`traffic` counts copies and waits, `blocked` has the waits in collectives, and the module counts memory as
+``torch.cuda`` does. It has one device, no sparse tensors and no graphs, and says nothing about speed.
 A process can register only one such device, before its first backward pass.
 """
 
@@ -15,22 +20,33 @@ import collections
 import contextlib
 import ctypes
 import functools
+import os
 import threading
+import time
+import weakref
 
 import torch
 import torch.distributed as dist
 from torch.utils import _device, backend_registration
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten
+from torch.utils.data._utils import pin_memory as pinning
 
 NAME, BACKEND = "simulated", "simulated_collectives"
 #: Its keys are "up", "down" and "waits".
 traffic = collections.Counter()
+#: For each collective, the seconds until it ended. NCCL aborts a process when that exceeds the group's timeout.
+blocked = []
+ABORTED = 134
 
 _aten = torch.ops.aten
 _CPU_KERNEL = torch.DispatchKeySet(torch.DispatchKey.CPU)
 #: These take indices from the host.
 _INDEXING = (_aten.index, _aten._index_put_impl_, _aten.index_put_)
 _generator = torch.Generator()
+#: The size of each live allocation by its address, and the largest sum since the last reset.
+_allocated, _peak = {}, [0]
+_collectives, _collectives_lock = collections.deque(), threading.RLock()
 
 
 class Stream:
@@ -50,6 +66,7 @@ class Stream:
             self.started += 1
 
     def wait(self, position=None):
+        _end_collectives()
         with self._lock:
             traffic["waits"] += 1
             while self.ended < (self.started if position is None else position):
@@ -71,6 +88,7 @@ class Event:
     stream, position = _stream, 0
 
     def record(self, stream=None):
+        _require_index(stream and DEVICE)
         self.stream = stream or _current.stream
         self.position = self.stream.started
 
@@ -84,7 +102,13 @@ class Module(backend_registration._DummyBackendModule):
     Event, Stream = Event, Stream
     default_generators = (_generator,)
 
+    is_current = True
+
+    def current_device(self):
+        return int(not self.is_current)
+
     def current_stream(self, device=None):
+        _require_index(device)
         return _current.stream
 
     @contextlib.contextmanager
@@ -98,7 +122,17 @@ class Module(backend_registration._DummyBackendModule):
     def mem_get_info(self, device=None):
         return 16 << 30, 16 << 30
 
+    def memory_allocated(self, device=None):
+        return sum(_allocated.copy().values())
+
+    def max_memory_allocated(self, device=None):
+        return _peak[0]
+
+    def reset_peak_memory_stats(self, device=None):
+        _peak[0] = self.memory_allocated()
+
     def synchronize(self, device=None):
+        _require_index(device)
         _stream.wait()
 
     def set_device(self, device):
@@ -108,17 +142,42 @@ class Module(backend_registration._DummyBackendModule):
         _generator.manual_seed(seed)
 
     def get_rng_state(self, device=None):
+        _require_index(device)
         return _generator.get_state()
 
     def set_rng_state(self, state, device=None):
+        _require_index(device)
         _generator.set_state(state)
 
     def get_amp_supported_dtype(self):
         return [torch.float16, torch.bfloat16]
 
 
-backend_registration._setup_privateuseone_for_python_backend(NAME, Module())
+_module = Module()
+backend_registration._setup_privateuseone_for_python_backend(NAME, _module)
 DEVICE = torch.device(NAME, 0)
+
+
+def _require_index(device):
+    if not _module.is_current and (device is None or str(device) == NAME):
+        raise RuntimeError(f"this goes to the current device, which is not {DEVICE}")
+
+
+@contextlib.contextmanager
+def another_current_device():
+    """As in a script that moves its model to ``cuda:1``, and never calls ``set_device``."""
+
+    def to(tensor, *args, **kwargs):
+        for one in (*args, *kwargs.values()):
+            if isinstance(one, (str, torch.device)):
+                _require_index(one)
+        return original(tensor, *args, **kwargs)
+
+    original, torch.Tensor.to, _module.is_current = torch.Tensor.to, to, False
+    try:
+        yield
+    finally:
+        torch.Tensor.to, _module.is_current = original, True
 
 
 # Memory. A tensor of the device has a storage that only claims to be there.
@@ -138,12 +197,28 @@ def _on_cpu(tensor):
 
 
 def _on_device(tensor):
+    storage = tensor.untyped_storage()
+    if storage.data_ptr() not in _allocated:
+        _allocated[storage.data_ptr()] = storage.nbytes()
+        weakref.finalize(storage, _allocated.pop, storage.data_ptr()).atexit = False
+        _peak[0] = max(_peak[0], _module.memory_allocated())
     return _share(tensor, torch._C._acc.create_empty_tensor((0,), tensor.dtype))
 
 
 def _pinned(tensor):
     tensor.untyped_storage().is_simulated_pinned = True
+    weakref.finalize(tensor.untyped_storage(), _free_pinned, os.getpid()).atexit = False
     return tensor
+
+
+def _free_pinned(owner):
+    if os.getpid() != owner:
+        os._exit(ABORTED)
+
+
+def _pin_batch(batch, *device, pin=pinning.pin_memory):
+    pinned = pin(batch, *device)
+    return list(pinned) if type(pinned) is tuple else pinned
 
 
 def _is_pinned(tensor, device=None):
@@ -156,6 +231,7 @@ def _bytes(tensor):
 
 
 def _copy(source, target, non_blocking=False):
+    _end_collectives()
     if not isinstance(source, torch.Tensor):
         _on_cpu(target).fill_(source)
         return target
@@ -231,6 +307,7 @@ def _operate(operator, *args, **kwargs):
     traits, pairs = _traits_of(operator), []
     if traits.needs_no_values:
         return operator.redispatch(_CPU_KERNEL, *args, **kwargs)
+    _end_collectives()
 
     def check(one):
         if isinstance(one, torch.Generator) or (one.is_cpu and one.dim()):
@@ -268,6 +345,18 @@ def _empty(*size, pin_memory=False, **options):
     return _pinned(tensor) if pin_memory else tensor
 
 
+class _NoHostUnscaling(TorchDispatchMode):
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        if operator.overloadpacket is _aten._amp_foreach_non_finite_check_and_unscale_ and args[1].is_cpu:
+            raise NotImplementedError(f"{operator} has no kernel for the CPU")
+        return operator(*args, **kwargs or {})
+
+
+def _unscale(scaler, *args, unscale=torch.amp.GradScaler._unscale_grads_):
+    with _NoHostUnscaling() if scaler._device == NAME else contextlib.nullcontext():
+        return unscale(scaler, *args)
+
+
 def _moved_storage(storage, device=None):
     """``deepcopy`` and ``torch.load`` would need an allocator of the device."""
     whole = _aten.empty([0], dtype=torch.uint8, device=storage.device).set_(storage)
@@ -277,6 +366,7 @@ def _moved_storage(storage, device=None):
 # The default device applies to the functions that PyTorch has listed once.
 _device._device_constructors()
 _plain_empty, torch.empty = torch.empty, _empty
+pinning.pin_memory, torch.amp.GradScaler._unscale_grads_ = _pin_batch, _unscale
 torch.UntypedStorage.clone = _moved_storage
 torch.serialization.register_package(
     0, lambda storage: None, lambda storage, place: _moved_storage(storage, DEVICE) if NAME in place else None
@@ -297,6 +387,14 @@ for _key in ("PrivateUse1", "AutogradPrivateUse1"):
 # Collectives.
 
 
+def _end_collectives():
+    with _collectives_lock:
+        while _collectives:
+            work, began = _collectives.popleft()
+            work.wait()
+            blocked.append(time.monotonic() - began)
+
+
 class Group(dist.ProcessGroup):
     _device_types = (DEVICE,)
 
@@ -311,7 +409,12 @@ class Group(dist.ProcessGroup):
         tensors = [one for one in tree_flatten(args)[0] if isinstance(one, torch.Tensor)]
         if any(one.is_cpu for one in tensors):
             raise RuntimeError(f"{name} of {BACKEND} got a tensor of the CPU")
-        getattr(self._transport, name)(*_mapped(_on_cpu, args), *kwargs.values()).wait()
+        with _collectives_lock:
+            _end_collectives()
+            work = getattr(self._transport, name)(*_mapped(_on_cpu, args), *kwargs.values())
+            _collectives.append((work, time.monotonic()))
+            if name == "barrier":
+                _end_collectives()
         future = torch.futures.Future()
         future.set_result(tensors)
         return torch._C._distributed_c10d._create_work_from_future(future)
