@@ -41,6 +41,7 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
     """Loads the state that `objects` had at the job's clock, and keeps it at every ``worker.tick()`` from then on.
 
     Call it on every rank, after the objects are built and before the first step. Returns the clock.
+    It discards the gradients of an interrupted step, and from then on warns of mistakes in the loop.
 
     Args:
         worker: has not ticked yet.
@@ -52,6 +53,11 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
 
     Raises:
         LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
+        InvalidArgument: the job's settings do not suit DDP.
+        TypeError: an object has no state, or one that cannot be saved. An object other than a model, an optimizer or a
+            scheduler is first saved, and checked, by the first tick.
+        ValueError: another number of objects was saved.
+        RuntimeError: the worker has already resumed or trained.
     """
     if not isinstance(worker, Worker):
         raise TypeError(f"resume() takes the job's worker first, not a {type(worker).__name__}")

@@ -32,7 +32,7 @@ def load(
     Args:
         model: built like the trained one. Its embeddings may be on the meta device.
         consistency, max_staleness_ms: of the lookups, as for `convert`. Tables that are open already keep theirs.
-        timeout: seconds to wait for a running trainer's upload.
+        timeout: seconds to wait for a running trainer's upload, before it raises ``DeadlineExceeded``.
 
     Raises:
         UnknownJob: there is no such run.

@@ -66,6 +66,16 @@ class Run:
     workers have no process group, and restart one at a time. With a `staleness` other than 0, their pushes apply on
     arrival: results are not reproducible, and a restart may apply its interrupted step twice.
 
+    A restart runs the script from its first line. Finished loops yield nothing, and changes to the state are undone
+    when the script arrives at its last commit. Other effects of that code can repeat. The state also covers added
+    parameter groups, the schedulers of kept optimizers, and changes by ``requires_grad_()`` and ``eval()``. Create
+    schedulers, and call `keep` and `after_step`, before the first loop. Doing so later raises ``RuntimeError``.
+    An existing job is joined at the first loop, which fences its earlier workers and raises the errors of `resume`.
+
+    A restart warns, and continues from its stored state, if the initial options of the optimizers, the rule or the
+    schedulers have changed, or the number of ranks. After a load, an unfreezing or a step that bypassed DDP, the ranks
+    compare their parameters. If some have begun to differ, all ranks raise ``RuntimeError`` instead of committing.
+
     Args:
         name: of the job, and the prefix of the tables.
         model: not wrapped in DDP. FSDP2 may have sharded it.
@@ -73,10 +83,15 @@ class Run:
         local: makes the optimizer of the other parameters from ``model.parameters()``.
         dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
-        launch_id: is equal in all restarts of one launch, like a Kubernetes Job's uid. `fresh` discards once for each.
+            That is when ``TORCHELASTIC_RESTART_COUNT`` or ``SLURM_RESTART_COUNT`` reports a restart, and the same
+            ``SLURM_JOB_ID``, or else ``TORCHELASTIC_RUN_ID``, started the run last. Any other start discards again,
+            including an elastic torchrun's change of membership. The token's role, the quotas, the rule and the job's
+            settings are checked before anything is deleted. The function in `local` runs afterwards.
+        launch_id: is equal in all restarts of one launch, like a Kubernetes Job's uid, and replaces those variables.
+            `fresh` discards once for each id. The run remembers the last 400.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
-            step later. It needs a `staleness` of 0.
+            step later. It needs a `staleness` of 0. A function of `after_step` makes each step wait for its commit.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
             schedulers, rates and `state` start as the script sets them.
@@ -84,6 +99,7 @@ class Run:
         convert, ddp: more arguments of `convert`, and of ``DistributedDataParallel``.
         staleness: of the job: how many steps a worker may be ahead of the slowest, or None for any number.
         distributed: as for `Optimizer`. False makes workers independent, and is the default unless `staleness` is 0.
+            They refuse `local`, `fresh` and `ddp`, and with ``staleness=0`` a process group of several ranks.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
         if_lost: as for `resume`, or ``"restore"`` to return to the last complete checkpoint of the job's schedule.
         directory: as for `resume`.
@@ -188,7 +204,11 @@ class Run:
 
     @property
     def step(self) -> int:
-        """How many optimizer steps this rank has taken, in all of its starts."""
+        """How many optimizer steps this rank has taken, in all of its starts.
+
+        It raises ``RuntimeError`` before the first loop. Test a limit on it before the step, or a finished script
+        takes one more step when it is started again.
+        """
         return int(self._started("step").at["steps"] + self._steps.count())
 
     @property
@@ -218,7 +238,10 @@ class Run:
         return function
 
     def materialize(self) -> nn.Module:
-        """An independent PyTorch copy of the model, without DDP. After ``device=``, it is on the CPU."""
+        """An independent PyTorch copy of the model, without DDP. After ``device=``, it is on the CPU.
+
+        Its local parameters are loaded only once a loop has started.
+        """
         if not isinstance(self._error, AlreadyClosed):
             self._raise_pending()
         return materialize_on_host(self.module) if self._has_moved else materialize(self.module)
@@ -227,6 +250,11 @@ class Run:
         """Yields the unfinished epochs below `count`, and commits the end of each.
 
         `data` is what the epochs give to `batches`. A restart warns if it differs, even if no epoch is left.
+        Without it, finished epochs are skipped unseen.
+
+        The end of an epoch is not committed while gradients are accumulated across it, or if a table has
+        ``SparseAdam`` or a ``schedule``, which count commits. A restart then repeats the code since the last step.
+        It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
         """
         count = operator.index(count)
         if self._next is not None:
@@ -260,6 +288,25 @@ class Run:
         self, data: Any, *, inputs: Callable[[Any], Any] | None = None, staleness: int = 0, read_ahead: bool = False
     ) -> Iterable[Any]:
         """Yields the batches that are not trained yet. A step commits when the next is requested or the loop ends.
+
+        Call ``optimizer.step()`` at most once per batch. Inside `epochs`, this calls ``set_epoch`` of a loader, its
+        sampler and its dataset. At the end of a loop the ranks wait for each other and get rank 0's buffers, so
+        evaluation needs no collective. A rank raises ``RuntimeError`` there if another has waited 5 s in an extra pass.
+
+        All ranks must ``break`` at the same step. A script that ends with a ``break``, or with a loop outside `epochs`
+        whose data has grown, continues there when it is started again. If a variable still refers to the iterator
+        after a ``break``, or before Python 3.12 a generator such as tqdm's wraps it, the step commits only at the next
+        loop, the end of the epoch or the end of the run. After Python 3.15, a ``break`` commits at those points or at
+        the next use of the model or the cluster, which all ranks must then reach before their next collective.
+
+        After a restart, a loader with ``state_dict()`` continues from its state. Any other is read again up to its
+        position, so it must yield the same batches for the same epoch and generators. The restart warns if the batch
+        size differs, there are fewer batches, or a sampled checksum of the first or last trained batch differs.
+        It prints ``cannot compare`` and the reason if it cannot check, for example if a loader with a state cannot
+        be copied, has over 1 MiB of state, or holds over about 256 MiB outside a map-style dataset.
+        Of a finished loop, it reads both batches of a list or array, and the first of a ``DataLoader`` with PyTorch's
+        samplers or of a loader with a state. The last batch does not count if it is on a device, or if the loader
+        draws from a global generator.
 
         Args:
             data: a loader or other iterable, :class:`evershard.Partitions`, a :class:`PartitionDataset` or its

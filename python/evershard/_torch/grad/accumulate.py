@@ -62,6 +62,7 @@ class Accumulating:
         """A context manager: ``backward()`` in the block pushes nothing, the end of the block pushes the sums.
 
         The block's end raises what the push raises. When the block ends with an exception, nothing is pushed.
+        Nesting raises ``RuntimeError``.
         """
         return Accumulation(self)
 

@@ -61,6 +61,7 @@ class DenseParameters(Member):
     that applies only in eval mode or without gradients. Tensors are always read from the leaders.
 
     Persistent buffers, such as BatchNorm's statistics, are pulled with the parameters and written with the gradients.
+    From 2^24 on, ``num_batches_tracked`` has a second tensor with the suffix ``.excess``. It stays exact up to 2^34.
 
     If an ``optimizer`` is given and all tensors are still zero, the first pull publishes the module's initial values. One
     process writes them while the others wait, so this is safe on all ranks and after a restart.
@@ -73,6 +74,10 @@ class DenseParameters(Member):
         lr: learning rate of every push, in place of the tensors'; may be changed between steps.
         gradient_encoding: how gradients travel, as for :meth:`evershard.Tensor.with_encoding`.
         worker: as for :class:`Embedding`.
+
+    Raises:
+        ValueError: the module has no trainable parameters.
+        TypeError: a parameter has another dtype than those three.
 
     Example::
 

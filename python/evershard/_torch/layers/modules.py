@@ -63,7 +63,8 @@ class Embedding(Rows):
         sparse: has no effect, because only the rows that were used are ever updated.
         device, dtype: of the output; ``to()`` changes them. They do not affect how the table stores rows.
         consistency, max_staleness_ms: of the lookups, as for :meth:`evershard.Table.pull`. With another level than
-            ``"leader"``, each lookup is a round trip of its own.
+            ``"leader"``, each lookup is a round trip of its own, which a pipeline does not start early. In a job,
+            ``"bounded"`` and ``"any"`` need ``staleness=None``. Operations on ``weight`` read from leaders.
     """
 
     def __init__(

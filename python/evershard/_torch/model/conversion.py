@@ -108,6 +108,7 @@ def convert(
         if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
             and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
         max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
+            Above it, such an operation raises ``TooLarge``.
         table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
         admission, eviction: the tables' rules, as for :meth:`evershard.Cluster.create_table`.
         unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None.
@@ -121,6 +122,7 @@ def convert(
     Raises:
         Conflict: a table exists with another dim, optimizer, dtype, seed or rule, or nothing is left to convert
             and the model was converted with other settings.
+        ValueError: the model is wrapped, or an option is invalid.
     """
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise ValueError("convert the model before wrapping it in DistributedDataParallel")

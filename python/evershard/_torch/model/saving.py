@@ -38,6 +38,9 @@ def include_tables(
         url: a directory or bucket for server-side checkpoints, as every server sees it.
         prune_with: the directory of the framework's checkpoints. When the last file in it that refers to a
             server-side checkpoint is gone, a later save deletes that checkpoint.
+
+    Raises:
+        ValueError: the tables are on several clusters, or `prune_with` is given without a dedicated `url`.
     """
     members = members_of(model)
     clusters = {table.cluster for member in members for table, _ in member.cluster_weights()}

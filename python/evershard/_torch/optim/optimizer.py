@@ -168,7 +168,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def worker(self) -> Any:
-        """The worker of the model's modules and groups. Assign a new one after joining a job again."""
+        """The worker of the model's modules and groups. Assigning a new one after a rejoin discards all gradients."""
         if self.table_run is not None:
             self.table_run.join()
         workers = {member.effective_worker() for member in self.table_members} - {None}
@@ -195,7 +195,13 @@ class Optimizer(torch.optim.Optimizer):
                 self._local.zero_grad(set_to_none=True)
 
     def step(self, closure: Any = None) -> Any:
-        """Pushes all gradients. Without a worker or a pipeline, it returns when a quorum of replicas has them."""
+        """Pushes all gradients. Without a worker or a pipeline, it returns when a quorum of replicas has them.
+
+        Raises:
+            NonFiniteGradient: on all ranks, if the tables' gradient is not finite. Nothing has changed, so the loop
+                can skip the batch with ``zero_grad()``.
+            RuntimeError: the last backward pass ran under ``no_sync()``, or a newer optimizer has taken over.
+        """
         with torch.enable_grad():
             loss = None if closure is None else closure()
         self._push()
@@ -216,7 +222,7 @@ class Optimizer(torch.optim.Optimizer):
             self._checks.after_zero_grad(self)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Adds local parameters to the `local` optimizer."""
+        """Adds local parameters to the `local` optimizer, or raises ``ValueError`` without one."""
         if isinstance(param_group, _Group):
             super().add_param_group(param_group)
         elif self._local is None:

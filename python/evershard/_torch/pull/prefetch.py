@@ -76,11 +76,12 @@ class Prefetched:
 
 
 class Prefetch:
-    """An iterator over ``batches`` that gives each as a :class:`Prefetched`; see the head of this module.
+    """Pulls the rows of the next batches on a thread, which makes them stale. Yields a :class:`Prefetched` for each.
 
     Args:
         group: the :class:`evershard.torch.EmbeddingGroup` that will take them; its ``worker`` must be set before.
         batches: iterated over by the thread. A ``DataLoader`` starts its processes here, before the thread.
+            Do not pass a `PartitionDataset` or its loader.
         inputs: called by the thread: the group's inputs for a batch. By default the batch itself.
         depth: how many batches ahead; 1 is double buffering. 0: each is pulled when it is asked for.
 
