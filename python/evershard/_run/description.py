@@ -10,6 +10,7 @@ from torch import nn
 from evershard._resume.table import Note, StateTable
 from evershard._run.layers import key_of, plain_key
 from evershard._torch.layers import DenseParameters, Rows, counters, find_members
+from evershard._torch.tables import plain_integer
 from evershard.cluster import Cluster
 
 
@@ -37,10 +38,14 @@ def read(cluster: Cluster, name: str, model: nn.Module, layers: Mapping[str, Any
     if found := StateTable(cluster, name).read(Note.DESCRIPTION):
         return found
     embeddings = {
-        plain_key(path): {"table": key_of(name, path).rstrip("."), "rows": one.num_embeddings, "is_dynamic": False}
+        plain_key(path): {"table": key_of(name, path).rstrip("."), "rows": _rows_of(one), "is_dynamic": False}
         for path, one in model.named_modules(remove_duplicate=False)
         if isinstance(one, (nn.Embedding, nn.EmbeddingBag, Rows)) and key_of(path, "weight") not in layers
     }
     tables = set(cluster.tables()) - {one["table"] for one in embeddings.values()}
     tensors = {one.removeprefix(f"{name}.dense."): one for one in tables if one.startswith(f"{name}.dense.")}
     return {"embeddings": embeddings, "dense": {"": f"{name}.dense"} if tensors else {}, "tensors": tensors}
+
+
+def _rows_of(embedding: nn.Module) -> int | None:
+    return plain_integer(embedding.num_embeddings)

@@ -71,7 +71,7 @@ def find_rank(rank: int | None, workers: int | None) -> tuple[int, int]:
         return (dist.get_rank(), world_size()) if world_size() else from_environment()[:2]
     if rank is None or workers is None or not 0 <= operator.index(rank) < operator.index(workers):
         raise InvalidArgument(f"pass rank= and workers= together, with 0 <= rank < workers, not {rank} and {workers}")
-    return rank, workers
+    return operator.index(rank), operator.index(workers)
 
 
 def leave_ranks() -> None:

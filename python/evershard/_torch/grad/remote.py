@@ -417,7 +417,7 @@ def _narrowed(name: str, args: tuple, kwargs: dict) -> tuple[Any, _Index | None,
     if isinstance(index, torch.Tensor) and index.dtype == torch.int32:
         places = places.int()
     if kwargs.get("padding_idx") is not None:
-        padding = kwargs["padding_idx"] + (count if kwargs["padding_idx"] < 0 else 0)
+        padding = int(kwargs["padding_idx"]) + (count if kwargs["padding_idx"] < 0 else 0)
         kwargs = {**kwargs, "padding_idx": next(iter(np.flatnonzero(distinct == padding).tolist()), None)}
     narrowed = (places, *given[1:]) if isinstance(given, tuple) else places
     return table, (distinct.view(np.uint64), inverse.reshape(-1)), (*args[:at], narrowed, *args[at + 1 :]), kwargs

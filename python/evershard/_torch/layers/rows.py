@@ -22,7 +22,7 @@ from evershard.errors import InvalidArgument, ModelWarning, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member
 from evershard._torch.device import download, Distinct, Pooling
-from evershard._torch.tables import upload
+from evershard._torch.tables import plain_integer, upload
 from evershard._torch.layers.weight import TableWeight
 from evershard.job import require_current, step_of
 
@@ -103,6 +103,7 @@ class Rows(Member, private.OwnWeights):
         device=None, dtype=torch.float32, **options,
     ):
         super().__init__()
+        num_embeddings, padding_idx = plain_integer(num_embeddings), plain_integer(padding_idx)
         if num_embeddings is not None and num_embeddings < 0:
             raise ValueError(f"num_embeddings must be at least 0, or None for any id, not {num_embeddings}")
         if None not in (padding_idx, num_embeddings) and not -num_embeddings <= padding_idx < num_embeddings:
@@ -160,6 +161,11 @@ class Rows(Member, private.OwnWeights):
         module.saves_rows, module.state_origins = module.weight_handle.source.fits, (secrets.randbits(62),)
         module.list_handles()
         return module.requires_grad_(not freeze)
+
+    def normalize_sizes(self) -> None:
+        """For a module of PyTorch or from a pickle, whose sizes may be NumPy or tensor integers."""
+        for name in ("num_embeddings", "embedding_dim", "padding_idx"):
+            vars(self)[name] = plain_integer(vars(self).get(name))
 
     def stores_padding(self) -> bool:
         """Whether the padding row is read from the table. Otherwise it is zeros."""
@@ -320,6 +326,7 @@ class Rows(Member, private.OwnWeights):
         # Older pickles have neither options nor a handle.
         super().__setstate__({**OPTIONS, "weight_handle": Handle(torch.empty(0, device="cpu")), **renamed_attributes(state)})
         vars(self).pop("_copying", None)
+        self.normalize_sizes()
         if not torch_state.materializing.get():
             if not isinstance(self.weight_handle, Handle):
                 raise RuntimeError("a weight was copied before its module: copy evershard.torch.materialize(model) instead")

@@ -357,6 +357,7 @@ def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_re
             module._reset = type(module).reset_parameters
         module.__class__ = ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
         vars(module).update(attributes, table=table, lr=None, weight_handle=handle, is_table_reader=is_reader)
+        module.normalize_sizes()
         module.state_origins = () if is_reader else (secrets.randbits(62),)
         if module.dynamic_rows is not None and module.dynamic_rows.unbounded:
             module.num_embeddings = None

@@ -11,7 +11,7 @@ from torch import nn
 
 from evershard._torch.grad import local_optimizers
 from evershard._torch.layers import Embedding
-from evershard._torch.tables import rules, upload
+from evershard._torch.tables import plain_integer, rules, upload
 from evershard.definitions import Constant, Normal, Uniform
 from evershard.errors import Conflict, OptimizerWarning
 from evershard.hashing import hash_ids
@@ -62,13 +62,13 @@ def open_table(
     """Creates or finds the module's table, and returns it once it has its initial rows."""
     is_uploaded = False
     weight = module.weight
-    rows, dim = weight.shape
+    (rows, dim), padding = weight.shape, plain_integer(module.padding_idx)
     initializer = _initializer(module, config, _seed(seed, name))
     if optimizer is None:
         table = Embedding(None, dim, table=name, cluster=cluster).table
         is_generated = dynamic is None and bool(table.pull([-1]).any())
         # Only a dynamic table lacks this row, and a reader must not add it.
-        if is_generated and module.padding_idx is not None and not upload.has_row(table, module.padding_idx):
+        if is_generated and padding is not None and not upload.has_row(table, padding):
             dynamic = Dynamic()
         if dynamic is not None:
             return Opened(table, False, dynamic)
@@ -92,14 +92,14 @@ def open_table(
                 table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
             except Conflict as second:
                 raise _explain(first, second) from None
-            if is_generated and table.size() <= (module.padding_idx is not None):
+            if is_generated and table.size() <= (padding is not None):
                 raise Conflict(
                     f"table {name!r} was created from the meta device and would ignore these weights: "
                     "drop it, and convert the model that has the weights first"
                 ) from None
     if is_generated:
-        if module.padding_idx is not None:
-            upload.upload_rows(table, torch.zeros(1, dim, device="cpu"), module.padding_idx)
+        if padding is not None:
+            upload.upload_rows(table, torch.zeros(1, dim, device="cpu"), padding)
     elif optimizer is not None and not weight.is_meta:
         is_uploaded = upload.upload_rows(table, weight, finish=lambda: _carry_state(table, module.weight))
     elif not upload.has_row(table, rows - 1):
