@@ -10,9 +10,10 @@ the number of `SCHEDULED` itself, and counts only once that number has changed.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from evershard.definitions import Admission, Eviction
@@ -35,6 +36,16 @@ class Definition(NamedTuple):
     layout: tuple = ()
 
 
+class Retunable(NamedTuple):
+    """In place of an update rule: also opens a table whose rule has other options. The caller sets its own later."""
+
+    rule: Any
+
+
+def rule_in(optimizer: Any) -> Any:
+    return optimizer.rule if isinstance(optimizer, Retunable) else optimizer
+
+
 _UNKNOWN = Definition()
 
 
@@ -49,10 +60,7 @@ class Catalog:
         self.retuned: set[str] = set()
         #: Tables that this client has dropped.
         self.dropped: set[str] = set()
-        #: Set by a `Run` while it opens its tables: it accepts other options of their rules, and sets its own later.
-        self.accepts_options = False
-        #: Set by a `Run`: the metadata by which the servers recognize a checkpoint that it repeats.
-        self.checkpoint_mark: Callable[[], dict[str, str]] = dict
+        self._checkpoint_marks: list[Callable[[], dict[str, str]]] = []
         self._warned: set[str] = set()
 
     def get(self, name: str) -> Definition:
@@ -119,12 +127,25 @@ class Catalog:
         return True
 
     def accept_options(self, conflict: Exception, names: Sequence[str]) -> bool:
-        """Whether `accepts_options` applies: the tables differ only in the options of their update rule."""
+        """For a `Retunable` rule: whether the tables differ only in its options."""
         fields = re.findall(r"[:;] (\w+) is (\w*)[^;]*?, not (\w*)", str(conflict))
-        if not (self.accepts_options and len(fields) == 1 and fields[0][:2] == ("optimizer", fields[0][2])):
+        if not (len(fields) == 1 and fields[0][:2] == ("optimizer", fields[0][2])):
             return False
         self.retuned.update(names)
         return True
+
+    @contextlib.contextmanager
+    def marking_checkpoints(self, mark: Callable[[], dict[str, str]]) -> Iterator[None]:
+        """Inside this block, checkpoints get the metadata by which the servers recognize one that a run repeats."""
+        self._checkpoint_marks.append(mark)
+        try:
+            yield
+        finally:
+            self._checkpoint_marks.remove(mark)
+
+    def checkpoint_mark(self) -> dict[str, str]:
+        """That of the innermost `marking_checkpoints`."""
+        return self._checkpoint_marks[-1]() if self._checkpoint_marks else {}
 
     def check_push_outside_job(self, table: Any, rate: float | None) -> None:
         """Warns or raises if a push without a worker will not use the expected rate."""

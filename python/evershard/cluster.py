@@ -21,7 +21,7 @@ import numpy as np
 from evershard import _evershard, ctl
 from evershard.arrays import as_ids
 from evershard._step.queue import Backlog
-from evershard.catalog import Catalog, Definition, names_other_rules
+from evershard.catalog import Catalog, Definition, Retunable, names_other_rules, rule_in
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
 from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
 from evershard.job import Job
@@ -123,6 +123,7 @@ class Cluster:
             Conflict: the name exists with another definition, also after ``set_optimizer`` or ``set_rules``.
         """
         native = self._connection()
+        may_retune, optimizer = isinstance(optimizer, Retunable), rule_in(optimizer)
         kinds = (_definition(optimizer), _definition(initializer))
         rules = (_definition(admission), _definition(eviction))
         dtype = table_dtype_name(dtype)
@@ -131,7 +132,7 @@ class Cluster:
             handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)
         except Conflict as conflict:
             if names_other_rules(conflict) or not self._catalog.accept_scheduled(self, name, definition):
-                if not self._catalog.accept_options(conflict, [name]):
+                if not (may_retune and self._catalog.accept_options(conflict, [name])):
                     raise
             handle = native.table(name)
         self._catalog.add(name, definition)
@@ -173,8 +174,9 @@ class Cluster:
     def _create_tensors(self, tensors: Sequence[tuple]) -> List[Tensor]:
         """Several at the same time: the arguments of `create_tensor` each."""
         native = self._connection()
-        definitions, known = [], {}
+        definitions, known, may_retune = [], {}, False
         for name, shape, dtype, optimizer, initializer in tensors:
+            may_retune, optimizer = isinstance(optimizer, Retunable), rule_in(optimizer)
             sizes = [int(size) for size in (np.atleast_1d(shape) if np.ndim(shape) == 0 else shape)]
             if any(size < 1 for size in sizes):
                 raise InvalidArgument(f"tensor {name!r}: each size in its shape must be at least 1, not {sizes}")
@@ -184,7 +186,7 @@ class Cluster:
             handles = native.create_tensors(definitions)
         except Conflict as conflict:
             if not all(self._catalog.accept_scheduled(self, *entry) for entry in known.items()):
-                if not self._catalog.accept_options(conflict, list(known)):
+                if not (may_retune and self._catalog.accept_options(conflict, list(known))):
                     raise
             handles = [native.tensor(name) for name in known]
         for entry in known.items():

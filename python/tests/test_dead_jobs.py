@@ -27,8 +27,8 @@ import evershard.torch as est
 from evershard import ctl
 from evershard._resume import call
 from evershard._resume.store import Record
-from evershard._run import peers, watchdog
-from evershard._run.membership import Membership
+from evershard._run.ranks import peers, watchdog
+from evershard._run.stored.membership import Membership
 from evershard.job import step_of
 
 # ruff: noqa: F811

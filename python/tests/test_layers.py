@@ -19,12 +19,13 @@ import pytest
 import torch
 
 import evershard as es
-from evershard._torch.compat import private, table
+from evershard._torch.compat import patches, private
 
 PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
 #: The client is the rest of the package, which works without PyTorch.
 ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py"]
+RUN_FOLDERS = ["stored", "ranks", "position", "weights", "opening"]
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
 CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_send_optimizer", "_set_optimizer", "_source", "_unsettled"}
@@ -195,6 +196,15 @@ def test_a_layer_uses_only_the_interfaces_of_earlier_layers():
     assert [f"{path}: {one}" for path, tree in trees().items() for one in layer_intrusions(part_of(path), tree)] == []
 
 
+def test_a_folder_of_the_run_imports_only_earlier_ones():
+    def place(path):
+        return RUN_FOLDERS.index(path.split("/")[1]) if path.count("/") > 1 else len(RUN_FOLDERS)
+
+    own = {path: tree for path, tree in trees().items() if path.startswith("_run/")}
+    used = [(path, f"{at}/{name}") for path, tree in own.items() for at, name in imports(tree) if at.startswith("_run")]
+    assert used and [(path, other) for path, other in used if place(other) > place(path)] == []
+
+
 @pytest.mark.parametrize(
     "source",
     [
@@ -232,8 +242,8 @@ def pytorch_names():
     modules = [torch.nn.modules.module, torch.nn.parallel.distributed, torch.optim.lr_scheduler]
     modules += [sys.modules[torch.optim.Optimizer.__module__], torch.distributed.distributed_c10d]
     modules += [torch.utils.data.dataloader]
-    if table.PATCHES["plan load"].applies:
-        modules.append(importlib.import_module(table.PATCHES["plan load"].module))
+    if patches.PATCHES["plan load"].applies:
+        modules.append(importlib.import_module(patches.PATCHES["plan load"].module))
     names = {name for module in modules for name in re.findall(r"\b_[A-Za-z]\w*", inspect.getsource(module))}
     natives = (torch, torch._C, torch.Tensor, torch.UntypedStorage, torch.autograd, torch.autograd.Variable)
     return names.union(*map(dir, (*natives, torch.distributed, torch.distributed.Reducer)))
@@ -295,17 +305,17 @@ def test_a_boundary_holds(find, allowed, examples):
     assert [f"{path}: {found}" for path, tree in checked.items() for found in find(tree)] == []
 
 
-@pytest.mark.parametrize("name", table.PATCHES)
+@pytest.mark.parametrize("name", patches.PATCHES)
 def test_pytorch_has_each_patched_function(name):
-    patch = table.PATCHES[name]
+    patch = patches.PATCHES[name]
     assert not patch.applies or callable(getattr(patch.owner(), patch.attribute))
-    assert any(f'"{name}"' in text for path, text in sources().items() if not path.endswith("table.py"))
+    assert any(f'"{name}"' in text for path, text in sources().items() if not path.endswith("compat/patches.py"))
 
 
 def test_a_missing_function_is_reported(monkeypatch):
-    monkeypatch.setitem(table.PATCHES, "gone", table.Patch("torch.nn", "Module", "_gone"))
+    monkeypatch.setitem(patches.PATCHES, "gone", patches.Patch("torch.nn", "Module", "_gone"))
     with pytest.warns(es.ModelWarning, match="lacks _gone of Module"):
-        table.wrap("gone", print)
+        patches.wrap("gone", print)
 
 
 def test_pytorch_has_each_private_name():
@@ -317,7 +327,7 @@ def test_pytorch_has_each_private_name():
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}
             used |= set(filter(is_private, names - own))
-    root, known = Path(torch.__file__).parent, {*pytorch_names(), *dir(sys), table.PATCHES["dispatch"].attribute}
+    root, known = Path(torch.__file__).parent, {*pytorch_names(), *dir(sys), patches.PATCHES["dispatch"].attribute}
     paths = ["_dynamo/eval_frame.py", "distributed/algorithms/_checkpoint/checkpoint_wrapper.py", "_ops.py"]
     for path in (*paths, "nn/utils/clip_grad.py"):
         known.update(re.findall(r"\w+", (root / path).read_text(encoding="utf-8")))
@@ -326,4 +336,4 @@ def test_pytorch_has_each_private_name():
     known.add("_initial_iter_for_state_dict")  # This is torchdata's.
     missing = {name for name in used - known if not hasattr(torch.ops.aten, name)}
     assert {"_version", "_task_info", *private.SINCE} <= used
-    assert {name for name in missing if private.SINCE.get(name, (0, 0)) <= table.VERSION} == set()
+    assert {name for name in missing if private.SINCE.get(name, (0, 0)) <= patches.VERSION} == set()

@@ -15,7 +15,7 @@ from test_run_life import loop, new_model, open_run, stored, train
 from torch import nn
 
 import evershard as es
-from evershard._run import ranks, watchdog
+from evershard._run.ranks import agreement, watchdog
 from evershard._torch.ranks import loading_ranks
 
 # ruff: noqa: F811
@@ -152,7 +152,7 @@ def main(endpoints, namespace, home):
     warnings.simplefilter("error", es.EvershardWarning)
     dist.init_process_group("gloo", f"file://{home}/store", rank=int(os.environ["RANK"]), world_size=2)
     cluster = es.connect(endpoints, namespace=namespace)
-    ranks.STALL_SECONDS, watchdog.GRACE_SECONDS = 0.5, 60
+    agreement.STALL_SECONDS, watchdog.GRACE_SECONDS = 0.5, 60
     one_validates(cluster)
     each_skips_the_others_batches(cluster)
     a_layer_is_unfrozen(cluster)

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
-from evershard._run.journal import Journal
+from evershard._run.stored.journal import Journal
 from evershard.job import step_of
 
 # ruff: noqa: F811

@@ -20,7 +20,7 @@ from test_run_agreement import plain
 from test_run_life import loop, open_run, stored
 
 import evershard as es
-from evershard._run import backstop, launch, peers, ranks, watchdog
+from evershard._run.ranks import agreement, backstop, launch, peers, watchdog
 from evershard._step import queue
 from evershard._torch.compat import private
 
@@ -30,7 +30,7 @@ from evershard._torch.compat import private
 def main(case, endpoints, namespace, home):
     rank, home = int(os.environ["RANK"]), Path(home)
     socket.gethostname = lambda: f"host-{rank}"
-    peers.POLL_SECONDS = watchdog.GRACE_SECONDS = ranks.STALL_SECONDS = 0.1
+    peers.POLL_SECONDS = watchdog.GRACE_SECONDS = agreement.STALL_SECONDS = 0.1
     if "MASTER_PORT" not in os.environ and os.environ["WORLD_SIZE"] != "1":
         dist.init_process_group("gloo", f"file://{home}/store", rank=rank, world_size=2)
     cluster = es.connect(endpoints, namespace=namespace)
@@ -77,7 +77,7 @@ def test_a_frozen_rank_is_named_and_exits_too_when_it_wakes(start, team):
 def the_second_is_cut_off(new_run, home):
     def cut_off():
         if run.rank:
-            run._member.silence_seconds, peers.workers_of = 0.5, lambda *_: time.sleep(90)
+            run._parts.member.silence_seconds, peers.workers_of = 0.5, lambda *_: time.sleep(90)
         dist.recv(torch.zeros(1), 1 - run.rank)
 
     with new_run() as run:
@@ -94,7 +94,7 @@ def the_first_works_on_alone(new_run, home):
         loop(run)
         if run.rank:
             sys.exit()
-        eventually(lambda: run._peers.lost), time.sleep(1)
+        eventually(lambda: run._parts.peers.lost), time.sleep(1)
 
 
 def test_a_rank_may_outlast_one_that_has_exited_on_purpose(start):
@@ -111,7 +111,7 @@ def the_second_never_sends_its_tick(new_run, home):
     with new_run(lease=3, overlap=True) as run:
         for ids in run.batches(batches()):
             if run.step == 2 and run.rank:
-                run._peers.stop(SystemExit()), os._exit(0)
+                run._parts.peers.stop(SystemExit()), os._exit(0)
             if run.step == 2:
                 break
             run.model(ids).sum().backward(), run.optimizer.step(), run.optimizer.zero_grad()
@@ -139,16 +139,16 @@ def test_a_rank_does_not_wait_for_one_that_has_raised(start):
 
 def the_loader_hangs(new_run, home):
     def stuck_in_the_loader():
-        run._watchdog._step_timeout = 0.5
+        run._parts.watchdog._step_timeout = 0.5
         threading.Event().wait(90)
 
     # The limit is short only where a busy machine cannot change the outcome.
     with new_run(step_timeout=60) as run:
         loop(run)
         time.sleep(0.5)
-        run._watchdog._step_timeout = 0.5
+        run._parts.watchdog._step_timeout = 0.5
         time.sleep(1)
-        run._watchdog._step_timeout = 60
+        run._parts.watchdog._step_timeout = 60
         loop(run, batches(stuck_in_the_loader))
 
 

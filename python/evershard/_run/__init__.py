@@ -1,5 +1,22 @@
 """`evershard.torch.Run`: a training loop over ``convert``, ``Optimizer``, ``resume`` and ``pipeline``.
 
 A restarted script runs from its first line again. The loops that it had finished yield nothing, and the state is put in
-place when the script arrives where that state was saved. So the code before that place may run twice, but counts once.
+place when the script *arrives* where that state was saved. So the code before that place may run twice, but counts
+once::
+
+    Run(...)                      opening/parts.py converts the model, and joins the ranks
+    for epoch in run.epochs(3):   opening/starting.py loads the state; position/loops.py skips finished epochs
+        ...                       a restart repeats this code, and then undoes its changes
+        for b in run.batches(x):  position/loop.py continues the loader, and the script has arrived
+            ...                   position/progress.py commits the step together with the position
+
+Each folder imports only from those above it:
+
+* `stored`: what a run keeps on the cluster besides its state, and this process's worker.
+* `ranks`: the process group, and what keeps its ranks together or ends them.
+* `position`: where the script is in its loops and its data, and the commits.
+* `weights`: keeps rows and layers together through loads and exceptions.
+* `opening`: from the arguments of `Run` to a loaded state.
+
+run.py and reading.py have the public interface.
 """

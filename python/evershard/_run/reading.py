@@ -7,7 +7,7 @@ from typing import TypeVar
 import torch
 from torch import nn
 
-from evershard._run import description, layers, saved
+from evershard._run.stored import description, layers, saved
 from evershard._torch.layers import DenseParameters, find_members, layers_of
 from evershard._torch.model import open_for_reading
 from evershard.cluster import Cluster

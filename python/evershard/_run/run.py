@@ -1,49 +1,39 @@
-"""The public class. It numbers the script's loops, and decides which of them a restart skips."""
+"""The public class: its arguments, the script's view of its loops, and the end of its ``with`` block."""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
-import json
 import operator
 import os
-import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar
 
 import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from evershard._resume.call import load_alone, start
-from evershard._resume.objects import Objects
 from evershard._resume.table import Note
-from evershard._resume.team import Team
-from evershard._run import arguments, description, generators, launch, layers, opening, restoring, settings, stages
-from evershard._run.epoch_data import EpochData
-from evershard._run.extras import Extras, can_keep
-from evershard._run.loaders import Loaders, has_grown, is_stateful, set_epoch
-from evershard._run.loop import Batches, Loop
-from evershard._run.marks import Marks
-from evershard._run.membership import Membership
-from evershard._run.peers import Peers
-from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, OpenSteps, Place, Progress
-from evershard._run.ranks import Agreement
-from evershard._run.saved import is_live
-from evershard._run.warm import WarmStart
-from evershard._run.watchdog import Watchdog
-from evershard._run.weights import Weights
+from evershard._run.opening.arguments import Arguments
+from evershard._run.opening.parts import Parts
+from evershard._run.opening.starting import Start
+from evershard._run.position import generators
+from evershard._run.position.loaders import is_stateful
+from evershard._run.position.loop import Batches
+from evershard._run.position.loops import Loops
+from evershard._run.position.position import BROKEN, INSIDE
+from evershard._run.position.progress import Progress
+from evershard._run.ranks import launch
+from evershard._run.stored import description
 from evershard._step.threads import AtExit
-from evershard._torch.compat import interpreter
 from evershard._torch.data import pipeline
-from evershard._torch.layers import DenseParameters, find_members
+from evershard._torch.layers import DenseParameters
 from evershard._torch.model import materialize, materialize_on_host
-from evershard._torch.optim import Optimizer, mistakes, schedulers
-from evershard._torch.tables import rules
+from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, LocalStateLost, LoopWarning, StateWarning
+from evershard.errors import AlreadyClosed, LoopWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
@@ -135,72 +125,24 @@ class Run:
         directory: str | os.PathLike | None = None,
         **job: Any,
     ):
-        arguments.check_model(model, rule, local, fresh or bool(convert))
-        arguments.check_life(name, model, start_from, stage, ddp)
-        arguments.check_recovery(launch_id, step_timeout)
-        arguments.check_job(staleness, distributed, if_lost, job)
-        arguments.check_overlap(overlap, staleness)
-        distributed = staleness == 0 if distributed is None else distributed
-        if distributed:
-            arguments.check_ranks(dense=dense, rank=rank, workers=workers)
-        else:
-            arguments.check_independent(staleness, local, fresh, ddp)
-        if local is None and dense is None:
-            arguments.require_trained(model, not distributed, is_converted=False)
-        if if_lost == "restore":
-            restoring.require_support(cluster)
-        self._device, self._has_moved = launch.find_device(model, device), device is not None
-        rank, workers = launch.find_rank(rank, workers)
+        named = locals()
+        given = Arguments(**{field.name: named[field.name] for field in dataclasses.fields(Arguments)})
+        parts = self._parts = Parts(cluster, name, model, given)
         #: The number of ranks.
-        self.world_size = workers
+        self.world_size: int = parts.member.size
         #: This process's rank.
-        self.rank = rank
+        self.rank: int = parts.member.rank
         #: The model without DDP.
         self.module = model
+        #: The model to call. With several ranks it is wrapped in DDP, unless they are independent or use FSDP2.
+        self.model: nn.Module = parts.model
+        #: Steps the tables and the local parameters.
+        self.optimizer: Optimizer = parts.optimizer
         #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
         self.state: dict[Any, Any] = {}
-        self._stage, self._is_distributed, self._overlap = stage, bool(distributed), overlap
-        definition = cluster.job(name, workers, staleness, on_dead_worker="wait", **job)
-        self._member = Membership(definition, rank, launch_id, stage)
-        if fresh:
-            arguments.check_fresh(ddp if workers > 1 else None, directory)
-        lacks_group = bool(distributed) and launch.lacks_group()
-        self._owns_group = lacks_group and opening.meet_ranks(self._member, stage, fresh, self._device)
-        has_ranks = bool(distributed) and workers > 1 and not self._member.is_alone
-        with opening.leaving_nothing(self._member, bool(distributed)):
-            self._open(rule, local, dense, fresh, start_from, convert or {})
-            if local is None:
-                arguments.require_trained(model, not distributed, is_converted=True)
-            uses_ddp = has_ranks and not layers.is_sharded(model)
-            #: The model to call. With several ranks it is wrapped in DDP, unless they are independent or use FSDP2.
-            self.model: nn.Module = DistributedDataParallel(model, **(ddp or {})) if uses_ddp else model
-            self._inner = None if local is None else local(list(model.parameters()))
-            #: Steps the tables and the local parameters.
-            self.optimizer = Optimizer(self.model, local=self._inner, distributed=distributed)
-            self.optimizer.worker = self._member.join() if self._member.is_rank_unused else None
-            if self._member.worker is not None:
-                self._member.identify(is_new=True)
-                self._member.describe(description.describe(name, model))
-        self._weights = Weights(self._member, model, self.optimizer, bool(distributed))
-        self._peers: Peers | None = None
-        self._agreement: Agreement | None = None
-        if has_ranks:
-            team = Team(torch.distributed.group.WORLD, self._device)
-            peers = self._peers = Peers(self._member, team)
-            self._agreement = Agreement(name, self.model, self._inner, team, lambda: peers.lost)
-            self._weights.agreement = self._agreement
-        self._watchdog = Watchdog(self._member, self._peers, step_timeout)
-        self._steps = OpenSteps(self.optimizer, is_summed=staleness == 0)
-        self._options: dict[str, Any] = {"if_lost": if_lost, "directory": directory}
-        self._kept: list[Any] = []
-        self._after_step: list[Callable[[], Any]] = []
-        self._progress: Progress | None = None
-        self._loop: Loop | None = None
-        #: How many outermost loops have begun, and inside `epochs` the place of the next loop.
-        self._outer = 0
-        self._next: Place | None = None
-        self._error: BaseException | None = None
-        self._is_resumed = self._has_committed = False
+        start = self._start = Start(parts)
+        self._loops = Loops(parts.member, parts.agreement, parts.watchdog, overlap, lambda: start.load(self.state))
+        self._cleanup = contextlib.ExitStack()
 
     @property
     def step(self) -> int:
@@ -209,12 +151,13 @@ class Run:
         It raises ``RuntimeError`` before the first loop. Test a limit on it before the step, or a finished script
         takes one more step when it is started again.
         """
-        return int(self._started("step").at["steps"] + self._steps.count())
+        return int(self._started("step").at.steps + self._parts.steps.count())
 
     @property
     def batch(self) -> int:
         """The index of the current or last batch in its loop. Unlike ``enumerate``, it continues after a restart."""
-        return int(self._started("batch").at["batches"]) - (self._loop is None or not self._loop.has_batch)
+        loop = self._loops.open_loop
+        return self._started("batch").at.batches - (loop is None or not loop.has_batch)
 
     def keep(self, one: T) -> T:
         """Adds an object to the run's state, and returns it.
@@ -226,7 +169,7 @@ class Run:
             raise TypeError(f"keep() takes a generator or an object with state_dict(), not a {type(one).__name__}")
         # `batches` keeps the state of a loader, and the cluster that of `DenseParameters`.
         if not isinstance(one, (DataLoader, DenseParameters)):
-            self._kept.append(one)
+            self._start.kept.append(one)
         return one
 
     def after_step(self, function: Callable[[], T]) -> Callable[[], T]:
@@ -234,7 +177,7 @@ class Run:
         self._require_unstarted("after_step()")
         if not callable(function):
             raise TypeError(f"after_step() takes a function without arguments, not a {type(function).__name__}")
-        self._after_step.append(function)
+        self._start.after_step.append(function)
         return function
 
     def materialize(self) -> nn.Module:
@@ -242,9 +185,9 @@ class Run:
 
         Its local parameters are loaded only once a loop has started.
         """
-        if not isinstance(self._error, AlreadyClosed):
-            self._raise_pending()
-        return materialize_on_host(self.module) if self._has_moved else materialize(self.module)
+        if not isinstance(self._loops.error, AlreadyClosed):
+            self._loops.raise_pending()
+        return (materialize if self._parts.given.device is None else materialize_on_host)(self.module)
 
     def epochs(self, count: int, *, data: Any = None) -> Iterator[int]:
         """Yields the unfinished epochs below `count`, and commits the end of each.
@@ -256,33 +199,7 @@ class Run:
         ``SparseAdam`` or a ``schedule``, which count commits. A restart then repeats the code since the last step.
         It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
         """
-        count = operator.index(count)
-        if self._next is not None:
-            raise RuntimeError("epochs() does not nest: end the other loop over epochs first")
-        progress = self._between_loops()
-        outer, self._outer, target = self._outer, self._outer + 1, progress.target
-        self._epoch_data.check(data, outer)
-        if target is not None and outer < target[0]:
-            return progress.skip_outer(outer)
-        progress.begin_outer()
-        first = target[1] if target is not None and outer == target[0] else 0
-        try:
-            for epoch in range(first, count):
-                if progress.target is None or progress.target <= (outer, epoch, -1):
-                    progress.arrive()
-                    progress.commit((outer, epoch, -1), BEFORE)
-                    progress.at["marks"] = {-1: progress.generators.get()}
-                else:
-                    progress.generators.set(progress.at["marks"][-1])
-                self._next = (outer, epoch, 0)
-                yield epoch
-                self._between_loops().arrive()
-                progress.at["marks"] = {}
-                progress.commit((outer, epoch + 1, -1), BEFORE, self._may_commit_end())
-            progress.arrive()
-        finally:
-            self._next = None
-            progress.end_outer()
+        yield from self._loops.epochs(operator.index(count), data)
 
     def batches(
         self, data: Any, *, inputs: Callable[[Any], Any] | None = None, staleness: int = 0, read_ahead: bool = False
@@ -317,268 +234,51 @@ class Run:
             raise ValueError("reading ahead would change the loader's saved position: remove read_ahead=True")
 
         def pipelined(source: Iterator[Any]) -> Iterator[Any]:
-            options: dict[str, Any] = {"staleness": staleness, "read_ahead": read_ahead, "overlap": self._overlap}
-            return iter(pipeline(self.model, source, inputs=inputs, **options))
+            options: dict[str, Any] = {"staleness": staleness, "read_ahead": read_ahead}
+            return iter(pipeline(self.model, source, inputs=inputs, overlap=self._parts.given.overlap, **options))
 
-        return Batches(data, functools.partial(self._batches, data, pipelined))
+        return Batches(data, functools.partial(self._loops.batches, data, pipelined))
 
     def __enter__(self) -> Run:
-        self._member.cluster._catalog.checkpoint_mark = self._checkpoint_mark
-        self._watchdog.start(self._is_timed, self._needs_peers)
+        self._cleanup.enter_context(self._parts.member.cluster._catalog.marking_checkpoints(self._checkpoint_mark))
+        self._parts.watchdog.start(self._is_timed, self._needs_peers)
         return self
 
     def __exit__(self, kind: Any, error: Any = None, *rest: Any) -> None:
-        is_finished = False
+        parts, is_finished = self._parts, False
         try:
             if kind is None:
                 is_finished = self._finish()
-            elif isinstance(error, SystemExit) and not error.code and not self._is_in_loop():
-                self._weights.confirm()
+            elif isinstance(error, SystemExit) and not error.code and self._loops.open_loop is None:
+                parts.weights.confirm()
         except BaseException as raised:
             kind, error = type(raised), raised
             raise
         finally:
-            self._error = AlreadyClosed("the run has ended: train inside its with block")
-            self._weights.is_over, self._member.cluster._catalog.checkpoint_mark = True, dict
-            with contextlib.ExitStack() as cleanup:
-                if self._agreement is not None:
-                    cleanup.callback(self._agreement.close)
+            self._loops.error = AlreadyClosed("the run has ended: train inside its with block")
+            parts.weights.is_over = True
+            with self._cleanup as cleanup:
+                if parts.agreement is not None:
+                    cleanup.callback(parts.agreement.close)
                 cleanup.callback(self._leave, is_finished, error)
-                cleanup.callback(self._watchdog.stop, error)
-                if self._loop is not None:
-                    self._loop.stop()
-        if kind is None and self._owns_group:
+                cleanup.callback(parts.watchdog.stop, error)
+                self._loops.stop()
+        if kind is None and parts.owns_group:
             AtExit(launch.leave_ranks)
 
     def _leave(self, is_finished: bool, error: BaseException | None) -> None:
-        worker = self._member.worker
+        worker = self._parts.member.worker
         if worker is not None and is_finished:
             worker.__exit__(None)
         elif worker is not None:
-            with self._weights.rolling_back(error):
+            with self._parts.weights.rolling_back(error):
                 step_of(worker).abandon(error)
-
-    def _open(
-        self, rule: Any, local: Any, dense: Any, fresh: bool, start_from: Any, options: Mapping[str, Any]
-    ) -> None:
-        """Moves the model's weights to the cluster, and its layers to their device."""
-        member, model, catalog = self._member, self.module, self._member.cluster._catalog
-        fresh = fresh and opening.starts_afresh(member, self._device)
-        if member.found and not fresh:
-            stages.require_open(member.name, self._stage, member.table.read(Note.DESCRIPTION).get("stages", []))
-        own = member.found if self._is_distributed else member.found[self.rank :][:1] or member.found
-        is_new = fresh or not any(worker["clock"] for worker in own)
-        warm = WarmStart(member.cluster, start_from, model) if start_from is not None and is_new else None
-        if member.is_rank_unused and self._is_distributed and not fresh:
-            # If the job is refused, no table is left, even for a token that cannot drop one.
-            member.join()
-        catalog.accepts_options = self._stage is not None
-        try:
-            if rule is not None:
-                opening.open_tables(member, model, rule, fresh, options, local, warm is not None)
-            if warm is not None:
-                opening.start_warm(member, warm, self._is_distributed, self._device)
-            if self._has_moved:
-                model.to(self._device)
-            if dense is not None:
-                DenseParameters(model, member.cluster, f"{member.name}.dense", optimizer=dense)
-        finally:
-            catalog.accepts_options = False
-        for one in find_members(model):
-            one.list_handles()
-
-    def _batches(self, data: Any, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> Iterator[Any]:
-        progress, is_in_epoch = self._between_loops(), self._next is not None
-        place = self._next or (self._outer, 0, 0)
-        if is_in_epoch:
-            self._next = (*place[:2], place[2] + 1)
-        else:
-            self._outer += 1
-        self._watchdog.beat()
-        if self._skips(progress, data, place):
-            return
-        if not is_in_epoch:
-            progress.begin_outer()
-        loop = self._loop = Loop(progress, self._loaders, self._marks, self._watchdog, data, place)
-        driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
-        try:
-            loop.start(self._member.join(), place[1] if is_in_epoch else None, pipelined)
-            if self._agreement is not None:
-                self._agreement.begin_loop()
-            while True:
-                try:
-                    batch = loop.next()
-                except StopIteration:
-                    break
-                yield batch
-                self._watchdog.beat()
-                if not loop.is_open:
-                    self._raise_pending()
-                    raise RuntimeError("a later loop has ended this one: use one loop over batches() at a time")
-                self._check_schedulers()
-                loop.commit()
-        except GeneratorExit:
-            frames = interpreter.consumers()
-            # Otherwise the next boundary commits the step, unless the exception ends the run.
-            if loop.is_open and not interpreter.IS_KNOWN:
-                self._break_at_next_use(loop, handled)
-            elif loop.is_open and frames and [id(frames[-1])] == driver and not interpreter.is_raising(frames):
-                self._break(loop)
-            raise
-        except BaseException as error:
-            if loop.is_open:
-                loop.stop()
-                self._error = RuntimeError(f"a loop of this run has failed with {error!r}: start the run again")
-            raise
-        loop.close(is_exhausted=True)
-        have_all_ended = self._agreement is None or self._agreement.end_loop(is_exhausted=True)
-        is_last = have_all_ended and not is_in_epoch and loop.has_trained
-        progress.commit(place, AFTER, is_last and self._may_commit_end())
-
-    def _skips(self, progress: Progress, data: Any, place: Place) -> bool:
-        """Whether an earlier start has finished this loop."""
-        target, at = progress.target, progress.at
-        if place == target and at["moment"] == AFTER:
-            has_more = has_grown(data, at["start"], self.world_size)
-            if launch.on_any_rank(has_more, self._device) if self._agreement else has_more:
-                at["moment"] = INSIDE
-        if target is None or place > target or (place == target and at["moment"] in (BEFORE, INSIDE)):
-            return False
-        self._loaders.skip(data, place)
-        if place == target:
-            if self._next is not None and at["start"] is not None:
-                set_epoch(data, place[1])
-            self._loaders.compare_finished(data, at["start"])
-            progress.arrive()
-            if self._agreement is not None:
-                self._agreement.begin_loop()
-                self._agreement.end_loop(is_exhausted=at["moment"] == AFTER)
-        elif self._next is not None:
-            progress.generators.set(self._marks.after(place[2]))
-        else:
-            progress.skip_outer(place[0])
-        return True
-
-    def _break(self, loop: Loop) -> None:
-        try:
-            loop.close(is_exhausted=False)
-            loop.progress.commit(loop.place, BROKEN)
-            if self._overlap:
-                step_of(self._member.join()).drain()
-            if self._agreement is not None:
-                self._agreement.end_loop(is_exhausted=False)
-        except BaseException as error:
-            if self._agreement is not None:
-                # The script's next collective may wait before the run can raise this.
-                print(f"run {self._member.name!r} has failed at a break: {error!r}", file=sys.stderr, flush=True)
-            # Python ignores the errors of a generator that it closes.
-            self._error = error
-
-    def _break_at_next_use(self, loop: Loop, handled: BaseException | None) -> None:
-        """A script that uses the cluster again, and is handling no new exception, has left the loop on purpose."""
-
-        def commit() -> None:
-            if loop.is_open and sys.exc_info()[1] in (None, handled):
-                self._break(loop)
-                self._raise_pending()
-
-        loop.stop_pipeline()
-        self._member.cluster._deferred.before_next_use(commit)
-
-    def _between_loops(self) -> Progress:
-        """Loads the state the first time, and ends a loop that was left without notice."""
-        self._raise_pending()
-        progress = self._progress or self._start()
-        if self._loop is not None and self._loop.is_open:
-            self._loop.close(is_exhausted=False)
-            if self._agreement is not None:
-                self._agreement.abandon_loop()
-        self._check_schedulers()
-        return progress
-
-    def _start(self, may_restore: bool = True) -> Progress:
-        if self._steps.count():
-            raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
-        member, worker = self._member, self.optimizer.worker
-        if self._peers is not None:
-            self._peers.note_joined()
-        self._schedulers = self.optimizer.attached_schedulers()
-        named = [one for one in self._kept if isinstance(one, generators.KINDS)]
-        others = [one for one in self._kept if not isinstance(one, generators.KINDS)]
-        objects = list({id(one): one for one in (self.module, self.optimizer, *self._schedulers, *others)}.values())
-        optimizers = [one for one in objects[2:] if isinstance(one, torch.optim.Optimizer)]
-        unlisted = [one for of in optimizers for one in schedulers.of(of) if id(one) not in map(id, objects)]
-        unlisted = list(filter(can_keep, unlisted))
-        extras = Extras(self.state, objects, self._inner, unlisted)
-        random = generators.Generators(named, self.module.parameters())
-        progress = Progress(worker, self._steps, objects, random, extras)
-        listed = {at: one for at, one in enumerate(objects) if stages.is_scheduler(one)}
-        asked = settings.describe(self.optimizer, self._inner, optimizers, [*listed.values(), *unlisted])
-        progress.at.update(stages=json.dumps([self._stage]), settings=asked, schedulers=list(listed))
-        kept = Objects([progress, *objects])
-        kept.fit = functools.partial(stages.fit, member.name, self._stage, progress, objects)
-        kept.is_extended = member.is_extended
-        attached, tracker = self._weights.recover(worker.clock), None
-        if member.is_alone:
-            load_alone(worker, kept)
-            progress.before_commit.append(self._refuse_alone)
-        else:
-            replaces_live = is_live(member.found if self._is_distributed else member.found[self.rank :][:1])
-            try:
-                tracker = start(worker, kept, attached, replaces_live=replaces_live, **self._options)
-            except LocalStateLost:
-                if not may_restore or self._options["if_lost"] != "restore":
-                    raise
-            if tracker is None:
-                return self._start_from_checkpoint()
-            progress.token, self._watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
-        has_loaded, progress.after_step = self._weights.start(progress, tracker), self._after_step
-        self._marks = Marks(member, progress.at, self._is_distributed)
-        progress.after_commit += [self._weights.after_commit, self._marks.after_commit, self._note_stage]
-        if self._agreement is not None:
-            self._agreement.start(progress.token, kept, progress.at["own_layers"], worker.clock > 0)
-            progress.before_commit.append(self._agreement.before_commit)
-            progress.after_commit.append(self._agreement.after_commit)
-        progress.hold()
-        member.identify(is_new=False)
-        member.describe(description.describe(member.name, self.module))
-        # The first step then gives these tables the script's rule.
-        catalog, tables = member.cluster._catalog, [weight.table for weight in self.optimizer.table_weights]
-        catalog.mark_scheduled([one for one in tables if one.name in catalog.retuned])
-        mistakes.watch(worker, objects, is_run=True)
-        memory = progress.at["carried"]
-        self._loaders = Loaders(random, memory, self.world_size, member.name, self._watchdog.beat, self._say)
-        self._epoch_data = EpochData(progress, self._loaders)
-        self._progress, self._is_resumed = progress, progress.target is not None
-        if self._is_resumed:
-            self._say(f"continues at {progress.position()}" + ", with loaded weights" * has_loaded)
-        elif worker.clock and self._stage is not None:
-            self._say(f"starts stage {self._stage!r} at step {self.step}")
-        if self._weights.has_loaded_early:
-            self._say("keeps its trained weights, and ignores those that the script loaded before the first loop")
-        settings.compare(member.name, progress.at["settings"], asked)
-        return progress
-
-    def _start_from_checkpoint(self) -> Progress:
-        if self._peers is not None:
-            self._peers.expect_restore()
-        team = Team(None if self._peers is None else torch.distributed.group.WORLD, self._device)
-        self._say(restoring.restore(self._member, self.module, self.optimizer, team))
-        progress = self._start(may_restore=False)
-        if not self._is_resumed:
-            warnings.warn(
-                f"run {self._member.name!r} has restored a checkpoint from before stage {self._stage!r}, so it does "
-                f"not repeat what earlier stages had trained after step {self.step}: train that data in a new stage",
-                StateWarning,
-                stacklevel=1,
-            )
-        return progress
 
     def _finish(self) -> bool:
         """Returns whether the worker's part is done."""
-        self._raise_pending()
-        member = self._member
-        if self._progress is None and not self._steps.count():
+        self._loops.raise_pending()
+        parts, member, is_distributed = self._parts, self._parts.member, self._parts.given.is_distributed
+        if self._progress is None and not parts.steps.count():
             if member.has_trained:
                 warnings.warn(
                     f"run {member.name!r} has ended without a loop, so its local parameters were not loaded: iterate "
@@ -587,19 +287,20 @@ class Run:
                     stacklevel=3,
                 )
             # Other independent workers would wait for this one.
-            if not self._is_distributed and any(one["state"] != "live" for one in member.found[self.rank :][:1]):
-                self._weights.join()
+            if not is_distributed and any(one["state"] != "live" for one in member.found[self.rank :][:1]):
+                parts.weights.join()
             return True
-        progress = self._between_loops()
-        if progress.target is not None and (not member.had_finished or self._weights.has_discarded):
+        started = self._loops.between_loops()
+        progress = started.progress
+        if progress.target is not None and (not member.had_finished or parts.weights.has_discarded):
             warnings.warn(
                 f"the script has ended before the point where run {member.name!r} continues, at step {self.step}, so "
                 "it has changed nothing: loop over run.epochs(), and keep what ends a loop in run.state",
                 LoopWarning,
                 stacklevel=3,
             )
-            return member.had_finished or not self._is_distributed
-        if self.optimizer.has_unpushed_gradients and not self.step:
+            return member.had_finished or not is_distributed
+        if parts.optimizer.has_unpushed_gradients and not self.step:
             warnings.warn(
                 f"run {member.name!r} has computed gradients but taken no step, so its tables are not "
                 "trained: call run.optimizer.step(), and pass other optimizers as local=",
@@ -607,87 +308,57 @@ class Run:
                 stacklevel=3,
             )
         # A script that ends with a break continues there when it is started again.
-        is_broken = progress.at["moment"] == BROKEN
-        progress.commit(None, INSIDE if is_broken else progress.at["moment"], is_broken and progress.has_saved_break)
+        is_broken = progress.at.moment == BROKEN
+        progress.commit(None, INSIDE if is_broken else progress.at.moment, is_broken and progress.has_saved_break)
         step_of(member.join()).drain()
-        self._weights.confirm()
-        if self._agreement is not None:
-            self._agreement.pass_boundary()
-        elif not self._is_distributed:
+        parts.weights.confirm()
+        if parts.agreement is not None:
+            parts.agreement.pass_boundary()
+        elif not is_distributed:
             # A counter may have gained a tensor.
             member.describe(description.describe(member.name, self.module))
-        if self._is_resumed and not self._has_committed:
+        if self._start.is_resumed and not self._start.has_committed:
             gap = ". The data of finished epochs was not compared, which needs run.epochs(data=loader) in each start"
-            gap *= self._epoch_data.has_gap
-            self._say(f"has nothing left to train at step {self.step}{gap}: for new data, pass a new stage=")
+            gap *= started.epoch_data.has_gap
+            parts.say(f"has nothing left to train at step {self.step}{gap}: for new data, pass a new stage=")
         return True
 
-    def _refuse_alone(self, has_stepped: bool) -> None:
-        raise RuntimeError(
-            f"run {self._member.name!r} has more to train, but only rank {self.rank} has started: start all ranks, "
-            "with a new launch_id="
-        )
+    @property
+    def _progress(self) -> Progress | None:
+        return None if self._loops.started is None else self._loops.started.progress
 
     def _is_exchanging(self) -> bool:
-        is_meeting = self._agreement is not None and self._agreement.is_meeting
+        is_meeting = self._parts.agreement is not None and self._parts.agreement.is_meeting
         return is_meeting or (self._progress is not None and self._progress.is_committing) or self._is_behind()
 
     def _is_behind(self) -> bool:
-        return self._member.worker is not None and step_of(self._member.worker).queue.is_committing
+        worker = self._parts.member.worker
+        return worker is not None and step_of(worker).queue.is_committing
 
     def _is_timed(self) -> bool:
-        loop = self._loop
-        return self._is_exchanging() or (loop is not None and loop.is_open and not loop.awaits_events)
+        loop = self._loops.open_loop
+        return self._is_exchanging() or (loop is not None and not loop.awaits_events)
 
     def _needs_peers(self) -> bool:
         """False in the script's own code before a forward pass, after ``step()`` and between loops."""
-        loop, agreement, worker = self._loop, self._agreement, self._member.worker
-        if loop is None or not loop.is_open or agreement is None or worker is None:
+        loop, agreement, worker = self._loops.open_loop, self._parts.agreement, self._parts.member.worker
+        if loop is None or agreement is None or worker is None:
             return self._is_exchanging()
         return not loop.has_batch or self._is_behind() or (agreement.has_open_pass and not step_of(worker).stepped)
 
-    def _say(self, text: str) -> None:
-        if self._member.is_alone or not (self._is_distributed and self.rank):
-            print(f"run {self._member.name!r} {text}", file=sys.stderr, flush=True)
-
-    def _note_stage(self) -> None:
-        if not self._has_committed and self._stage is not None:
-            self._member.describe({"stage": self._stage, "stages": json.loads(self._started("stage").at["stages"])})
-        self._has_committed = True
-
     def _checkpoint_mark(self) -> dict[str, str]:
         """The run and its stage, and once a restart has arrived, its state. The servers compare by prefix."""
-        identity, progress = self._member.table.read(Note.IDENTITY).get("id"), self._progress
-        mark = f"{identity}/{self._stage!r}/"
+        identity, progress = self._parts.member.table.read(Note.IDENTITY).get("id"), self._progress
+        mark = f"{identity}/{self._parts.given.stage!r}/"
         if progress is not None and progress.target is None:
-            mark += f"{progress.at['committer']}/{progress.at['steps']}/{self._weights.loads}/"
+            mark += f"{progress.at.committer}/{progress.at.steps}/{self._parts.weights.loads}/"
         return {"evershard.run": mark} if identity else {}
-
-    def _is_in_loop(self) -> bool:
-        return self._loop is not None and self._loop.is_open
 
     def _started(self, what: str) -> Progress:
         if self._progress is None:
             raise RuntimeError(f"a run loads its state when its first loop starts: read {what} inside or after a loop")
         return self._progress
 
-    def _may_commit_end(self) -> bool:
-        """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step."""
-        tables = [weight.table for weight in self.optimizer.table_weights]
-        counts = any(rules.counts_steps(one) or getattr(rules.rule_of(one), "schedule", None) for one in tables)
-        return not counts and not self.optimizer.has_unpushed_gradients
-
-    def _check_schedulers(self) -> None:
-        if len(self.optimizer.attached_schedulers()) != len(self._schedulers):
-            raise RuntimeError(
-                "a scheduler was created after the run's first loop began, so a restart would lose its state: create "
-                "it before, and join phases with SequentialLR"
-            )
-
     def _require_unstarted(self, call: str) -> None:
         if self._progress is not None:
             raise RuntimeError(f"the run has loaded its state already: call {call} before its first loop")
-
-    def _raise_pending(self) -> None:
-        if self._error is not None:
-            raise self._error

@@ -1,5 +1,5 @@
 """Everything that depends on the version of PyTorch or Python. A new version needs a review of only this layer.
 
-`table` lists the patches. `private` and `local_state` name PyTorch's private API, `preview` reads its loaders, and
-`interpreter` reads frames, bytecode and the heap. Other layers import these modules directly.
+`patches` lists the wrappers. `private` and `local_state` name PyTorch's private API, `preview` reads its loaders,
+and `interpreter` reads frames, bytecode and the heap. Other layers import these modules directly.
 """

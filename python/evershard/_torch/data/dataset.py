@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate, get_w
 from evershard._data.leased_batches import LeasedBatches
 from evershard._data.partition_lane import Lane, Reply, Request
 from evershard._data.partition_source import Lanes, PartitionSource
-from evershard._torch.compat import private, table
+from evershard._torch.compat import patches, private
 from evershard._torch.data import lockstep
 from evershard.job import Worker
 from evershard.partitions import Partitions
@@ -143,12 +143,12 @@ def _iterate(original: Any, loader: DataLoader) -> Any:
         if dataset._data._lookahead and (loader.batch_size or 1) > 1:
             raise RuntimeError(f"this DataLoader would join several leased batches: {_USE_DIRECTLY}")
         # accelerate may be imported late. Its dispatcher gets here before it fetches a batch.
-        table.wrap("dispatch", _refuse_dispatch)
+        patches.wrap("dispatch", _refuse_dispatch)
         is_plain = private.has_plain_iterator(loader) and loader.batch_size is None
         if is_plain and type(dataset).__iter__ is PartitionDataset.__iter__:
             return dataset._batches(Lanes(functools.partial(_run, loader), loader.num_workers))
     return original(loader)
 
 
-table.wrap("iterate loader", _iterate)
+patches.wrap("iterate loader", _iterate)
 lockstep.install()

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._data import leased_batches
 from evershard._data.open_step import Leased, open_step_of
-from evershard._torch.compat import table
+from evershard._torch.compat import patches
 from evershard._torch.grad import empty_steps
 from evershard._torch.layers import find_members
 from evershard._torch.optim import Optimizer, current_optimizers
@@ -27,7 +27,7 @@ _models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.Weak
 
 def install() -> None:
     """Makes leased data follow DDP; idempotent."""
-    table.wrap("new DDP", _remember)
+    patches.wrap("new DDP", _remember)
     leased_batches.find_ranks = Lockstep
 
 

@@ -9,7 +9,7 @@ from evershard._torch.grad.accumulate import Accumulating, Accumulation, send
 from evershard._torch.grad.exchange import Request, Tracked, hand_over, loss_scaling, pull, run, track_together
 from evershard._torch.grad.gradient import SparseRows, clip_with_one_read
 from evershard._torch.grad.handle import Handle, materializing
-from evershard._torch.grad.member import NO_CONTEXT, Member, TableOptimizer, TableRun
+from evershard._torch.grad.member import NO_CONTEXT, GradientSource, Member, TableOptimizer, TableRun
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, Source
 from evershard._torch.grad.sharded import ShardedRanks, summary
 from evershard._torch.grad.step_guard import StepGuard

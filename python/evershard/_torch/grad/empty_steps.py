@@ -15,7 +15,7 @@ import torch
 
 from evershard._data.open_step import OpenStep
 from evershard._step.threads import Local
-from evershard._torch.compat import table
+from evershard._torch.compat import patches
 from evershard._torch.grad.backward import announce
 
 _thread = Local(steps=weakref.WeakSet, counts=Counter)
@@ -24,7 +24,7 @@ _thread = Local(steps=weakref.WeakSet, counts=Counter)
 def guard(step: OpenStep) -> None:
     """Guards the backward passes in which this thread trains the worker's empty batches."""
     _thread.steps.add(step)
-    table.wrap("backward", _backward)
+    patches.wrap("backward", _backward)
 
 
 def passes() -> int:

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import numpy as np
+import torch
 
 from evershard._torch.grad.accumulate import Accumulating, Accumulation
 from evershard._torch.grad.handle import Handle
@@ -36,18 +37,37 @@ class TableRun(Protocol):
     def before_lookup(self) -> None: ...
     def before_average(self) -> None: ...
     def before_whole_read(self) -> None: ...
-    def load_rows(self, table: Table, weight: Any, lacks_layers: bool) -> None: ...
+    def load_rows(self, table: Table, weight: torch.Tensor, lacks_layers: bool) -> None: ...
+
+
+class TrainedWeight(Protocol):
+    """A table or dense tensor of an optimizer."""
+
+    handle: Handle
+
+    @property
+    def table(self) -> Table | Tensor: ...
+
+
+class GradientSource(Protocol):
+    """`Request` of exchange.py."""
+
+    @property
+    def table(self) -> Table | Tensor: ...
+    @property
+    def lr(self) -> float | None: ...
 
 
 class TableOptimizer(HasRanks, Protocol):
     """`evershard.torch.Optimizer`. The end of a backward pass calls the first three methods, in their order."""
 
     push_stamp: int
-    table_weights: list
     table_run: TableRun | None
 
+    @property
+    def table_weights(self) -> Sequence[TrainedWeight]: ...
     def before_table_gradients(self) -> None: ...
-    def add_table_gradient(self, request: Any, ids: np.ndarray | None, rows: Any, counts: Counts) -> None: ...
+    def add_table_gradient(self, source: GradientSource, ids: np.ndarray | None, rows: Any, counts: Counts) -> None: ...
     def after_table_gradients(self) -> None: ...
     def warn_of_early_read(self) -> None: ...
     def check_leased_step(self) -> None: ...
@@ -107,7 +127,7 @@ class Member(Accumulating):
         """Opens the tables by name again, after a restore has replaced them."""
         raise NotImplementedError
 
-    def join_group(self, group: Any) -> None:
+    def join_group(self, group: Accumulating) -> None:
         if group not in self.member_of:
             self.member_of = weakref.WeakSet([*self.member_of, group])
 
@@ -143,7 +163,7 @@ class Member(Accumulating):
         clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.open_clock
         return optimizer and optimizer.push_stamp, clock
 
-    def _current_accumulation(self, group: Any) -> Accumulation | None:
+    def _current_accumulation(self, group: Accumulating | None) -> Accumulation | None:
         owners = (self, *self.member_of) if group is None else (group, self, *self.member_of)
         return next((owner.accumulation for owner in owners if owner.accumulation is not None), None)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from evershard._torch.compat import private, table
+from evershard._torch.compat import patches, private
 from evershard._torch.tables import rules
 from evershard.errors import StateWarning
 
@@ -22,7 +22,7 @@ unloaded: set[str] = set()
 
 def install() -> None:
     """Wraps the load planner."""
-    table.wrap("plan load", _set_up_planner)
+    patches.wrap("plan load", _set_up_planner)
 
 
 def _set_up_planner(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:

@@ -5,12 +5,13 @@ A module is converted by changing its class, so its hooks, its options and every
 
 from __future__ import annotations
 
+import functools
+import inspect
 import secrets
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -32,6 +33,7 @@ from evershard._torch.model import plain_models
 from evershard._torch.model.opening import Dynamic, check_initializer, open_table
 from evershard._torch.ranks import on_first_rank
 from evershard._torch.tables import plain_path, rules, table_names, upload
+from evershard.catalog import Retunable
 from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
 from evershard.errors import Conflict, ModelWarning, OptimizerWarning, StateWarning
 from evershard.job import step_of
@@ -39,10 +41,17 @@ from evershard.tensor import table_dtype_name
 
 #: The converted modules of this process, by cluster and table number.
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
-#: Runs on all ranks before tables are replaced. It gets the weights by table name, and the device for collectives.
-before_replacing: ContextVar[Callable[..., None]] = ContextVar("before_replacing", default=lambda *_: None)
 
 plain_models.install()
+
+
+class Caller(NamedTuple):
+    """What a `Run` adds to a conversion."""
+
+    #: Runs on all ranks before tables are replaced. It gets the weights by table name, and the device for collectives.
+    before_replacing: Callable[[dict[str, torch.Tensor], torch.device], None] | None = None
+    #: Whether existing tables may have other options of the update rule.
+    may_retune: bool = False
 
 
 class _Converted:
@@ -124,6 +133,35 @@ def convert(
             and the model was converted with other settings.
         ValueError: the model is wrapped, or an option is invalid.
     """
+    _conversion(**locals())()
+    return model
+
+
+def convert_for(caller: Caller, *args: Any, **kwargs: Any) -> None:
+    """Takes the arguments of `convert`."""
+    bound = inspect.signature(convert).bind(*args, **kwargs)
+    bound.apply_defaults()
+    _conversion(**bound.arguments)(caller=caller)
+
+
+def _conversion(
+    model: nn.Module,
+    cluster: Any,
+    optimizer: Any,
+    name: str,
+    seed: int,
+    exclude: Iterable[str],
+    if_exists: str | None,
+    max_pull_bytes: int,
+    table_dtype: Any,
+    admission: Admission | None,
+    eviction: Eviction | None,
+    unbounded: bool,
+    initializer: Initializer | None,
+    consistency: str,
+    max_staleness_ms: int | None,
+) -> Callable[..., None]:
+    """Checks the arguments of `convert`, and returns its call of `move`."""
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise ValueError("convert the model before wrapping it in DistributedDataParallel")
     if if_exists not in (None, "resume", "replace", "error"):
@@ -147,8 +185,7 @@ def convert(
 
     terms = (consistency, max_staleness_ms)
     options = (max_pull_bytes, table_dtype, dynamic)
-    move(model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, *options, job=name)
-    return model
+    return functools.partial(move, model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, *options, name)
 
 
 def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], terms: tuple[str, int | None]) -> None:
@@ -188,6 +225,7 @@ def move(
     dynamic: Dynamic | None = None,
     job: str = "",
     is_shared: bool = False,
+    caller: Caller = Caller(),  # noqa: B008 - immutable
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises.
 
@@ -226,13 +264,15 @@ def move(
     if movable and if_exists in ("replace", "error"):
         device = movable[0][1][0].weight.device
         device = torch.device("cpu") if device.type == "meta" else device
-        before_replacing.get()({name: modules[0].weight for name, (_, modules) in zip(names, movable)}, device)
+        if caller.before_replacing is not None:
+            caller.before_replacing({name: modules[0].weight for name, (_, modules) in zip(names, movable)}, device)
         on_first_rank(lambda: _make_room(cluster, names, if_exists), device)
     opened, discarded = [], []
+    rule = Retunable(optimizer) if caller.may_retune and optimizer is not None else optimizer
     for name, (_, modules) in zip(names, movable):
         path, weight = paths[modules[0]], modules[0].weight
         config = configs.get(modules[0])
-        table, is_uploaded, kind = open_table(cluster, name, modules[0], optimizer, config, seed, dtype, dynamic)
+        table, is_uploaded, kind = open_table(cluster, name, modules[0], rule, config, seed, dtype, dynamic)
         is_generated = weight.is_meta or kind is not None
         if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
             discarded += [] if upload.has_values(table, weight) else [name]

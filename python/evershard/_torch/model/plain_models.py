@@ -10,14 +10,14 @@ from typing import Any
 
 from torch import nn
 
-from evershard._torch.compat import table
+from evershard._torch.compat import patches
 from evershard._torch.layers import decode, names_table
 
 
 def install() -> None:
     """Overrides the loading method that PyTorch's embeddings inherit."""
-    table.wrap("load embedding", _load)
-    table.wrap("load bag", _load)
+    patches.wrap("load embedding", _load)
+    patches.wrap("load bag", _load)
 
 
 def _load(original: Any, self: Any, state_dict: Any, prefix: str, *args: Any, **kwargs: Any) -> None:

@@ -17,9 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
 from evershard._torch.grad import (
+    GradientSource,
     Handle,
     Member,
-    Request,
     ShardedRanks,
     StepGuard,
     TableRun,
@@ -303,11 +303,11 @@ class Optimizer(torch.optim.Optimizer):
         if self._checks is not None:
             self._checks.before_gradients(self)
 
-    def add_table_gradient(self, request: Request, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
-        weight = self._by_name[request.table.name]
-        if request.lr != weight.module_lr:
+    def add_table_gradient(self, source: GradientSource, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
+        weight = self._by_name[source.table.name]
+        if source.lr != weight.module_lr:
             raise ValueError(
-                f"lr of {request.table.name!r} was changed: set it in the Optimizer's param_groups"
+                f"lr of {source.table.name!r} was changed: set it in the Optimizer's param_groups"
             )
         weight.handle.accumulate(ids, rows)
         if counts:

@@ -1,4 +1,4 @@
-"""What the wrappers of compat/table.py do for converted models, optimizers and DDP."""
+"""What the wrappers of compat/patches.py do for converted models, optimizers and DDP."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import torch
 
 from evershard import timing
 from evershard._step import threads
-from evershard._torch.compat import private
-from evershard._torch.compat import table as patch_table
+from evershard._torch.compat import patches, private
 from evershard._torch.grad import (
     REMEDY,
     Remote,
@@ -49,8 +48,8 @@ def install() -> None:
         "DDP join": _join_with_tables,
     }
     for name, wrapper in wrappers.items():
-        patch_table.wrap(name, wrapper)
-    patch_table.watch_aliases(_refuse_aliases)
+        patches.wrap(name, wrapper)
+    patches.watch_aliases(_refuse_aliases)
     schedulers.install()
     local_optimizers.find_existing()
     timing.profiler_range = _profiler_range

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from evershard._torch.compat import table
+from evershard._torch.compat import patches
 
 #: By id, in the order of their creation.
 _known: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -13,7 +13,7 @@ _known: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 def install() -> None:
     for name in ("new scheduler", "new plateau scheduler", "new sequential scheduler", "new chained scheduler"):
-        table.wrap(name, _remember)
+        patches.wrap(name, _remember)
 
 
 def of(optimizer: Any) -> list[Any]:

@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 
 from evershard._resume.table import Note, StateTable
-from evershard._run.layers import key_of, plain_key
+from evershard._run.stored.layers import key_of, plain_key
 from evershard._torch.layers import DenseParameters, Rows, counters, find_members
 from evershard._torch.tables import plain_integer
 from evershard.cluster import Cluster

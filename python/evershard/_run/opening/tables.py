@@ -7,18 +7,19 @@ import functools
 import os
 import sys
 import warnings
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 import torch
 from torch import nn
 
 from evershard._resume.table import Note
-from evershard._run import launch, saved
-from evershard._run.fresh import discard
-from evershard._run.membership import Membership
-from evershard._run.warm import WarmStart
-from evershard._torch.model import CONVERT_AGAIN, before_replacing, convert
+from evershard._run.opening.arguments import Arguments
+from evershard._run.opening.fresh import discard
+from evershard._run.opening.warm_start import WarmStart
+from evershard._run.ranks import launch
+from evershard._run.stored import saved
+from evershard._run.stored.membership import Membership
+from evershard._torch.model import CONVERT_AGAIN, Caller, convert_for
 from evershard._torch.ranks import on_first_rank
 from evershard.errors import Conflict, EvershardError, StateWarning, Unavailable
 from evershard.initialize_once import initialize_once
@@ -53,29 +54,22 @@ def starts_afresh(job: Membership, device: torch.device) -> bool:
     return not launch.on_any_rank(job.is_own_restart(), device)
 
 
-def open_tables(
-    job: Membership,
-    model: nn.Module,
-    rule: Any,
-    fresh: bool,
-    options: Mapping[str, Any],
-    local: Any,
-    is_warm: bool,
-) -> None:
+def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool, is_warm: bool) -> None:
     """Converts the model. With `fresh`, it removes the job just before the tables."""
     if not fresh and job.has_trained and not _tables_of(job):
         raise Conflict(
             f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
             "start again with fresh=True"
         )
-    token = before_replacing.set(functools.partial(discard, job, model, local, rule, options, is_warm))
+    rule, options = given.rule, given.convert or {}
+    before_replacing = functools.partial(discard, job, model, given.local, rule, options, is_warm)
+    caller = Caller(before_replacing, may_retune=given.stage is not None)
+    if_exists = "replace" if fresh else "resume"
     try:
-        convert(model, job.cluster, rule, name=job.name, if_exists="replace" if fresh else "resume", **options)
+        convert_for(caller, model, job.cluster, rule, name=job.name, if_exists=if_exists, **options)
     except Conflict as error:
         remedy = "Give Run the table's settings, another name or fresh=True. A new stage= can change the rule's options"
         raise Conflict(str(error).replace(CONVERT_AGAIN, remedy)) from None
-    finally:
-        before_replacing.reset(token)
     if fresh:
         job.found.clear()
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from evershard import ctl
-from evershard._run.membership import Membership
+from evershard._run.stored.membership import Membership
 from evershard.errors import EvershardError, TooLarge, Unavailable
 
 #: The two notes that a new run writes to its state table.

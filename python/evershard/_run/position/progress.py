@@ -1,4 +1,4 @@
-"""Where a run is in its script, and the commits that record this together with its state."""
+"""Commits a run's position together with its state, and puts both in place after a restart."""
 
 from __future__ import annotations
 
@@ -6,17 +6,14 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from evershard._run.extras import Extras
-from evershard._run.generators import Generators
+from evershard._run.position.generators import Generators
+from evershard._run.position.position import BROKEN, Draws, Place, Position
+from evershard._run.position.script_changes import ScriptChanges
 from evershard._torch.compat import private
 from evershard._torch.layers import DenseParameters, only_local
 from evershard._torch.optim import Optimizer
+from evershard._torch.tables import rules
 from evershard.job import Worker, step_of
-
-#: The number of the outermost loop, the epoch, and the number of the loop in that epoch, or -1 before the first.
-Place = tuple[int, int, int]
-#: When a state was saved: before its place, after one of its steps, at a ``break``, or at the end of its data.
-BEFORE, INSIDE, BROKEN, AFTER = "before", "inside", "broken", "after"
 
 
 class OpenSteps:
@@ -35,42 +32,21 @@ class OpenSteps:
 
 
 class Progress:
-    """An object for ``resume``. `at` is its state, and a stored format."""
+    """An object for ``resume``. Its state is a stored format: `at`, the generators and the script's changes."""
 
     def __init__(
-        self, worker: Worker, steps: OpenSteps, objects: Sequence[Any], generators: Generators, extras: Extras
+        self,
+        at: Position,
+        worker: Worker,
+        steps: OpenSteps,
+        objects: Sequence[Any],
+        generators: Generators,
+        changes: ScriptChanges,
     ):
-        self.extras = extras
+        self.changes = changes
         self._worker, self._objects, self.generators = worker, objects, generators
         self._steps, self._optimizer = steps, steps.optimizer
-        self.at: dict[str, Any] = {
-            "version": 1,
-            "place": (0, 0, -1),
-            "moment": BEFORE,
-            "steps": 0,
-            # Whether the functions of `after_step` have yet to run for the last step.
-            "is_owed": False,
-            # The loop's batches so far, its start, and the state of its loader.
-            "batches": 0,
-            "start": None,
-            "loader": None,
-            # The generators where the epoch, and its loops so far, left off. See marks.py.
-            "marks": {},
-            # The same for the outermost loop before this one.
-            "between": {},
-            "leased_epochs": 0,
-            "carried": {},
-            # Release 0.4.0 lacks the following entries, and passes them on unread. The first two are JSON.
-            "stages": "[null]",
-            "settings": "{}",
-            # The positions of the schedulers among the objects.
-            "schedulers": [],
-            # The start of the workers that has made the last commit.
-            "committer": "",
-            # See epoch_data.py and divergence.py.
-            "samples": {},
-            "own_layers": [],
-        }
+        self.at = at
         self.after_step: list[Callable[[], Any]] = []
         #: These are told whether the optimizer has stepped.
         self.before_commit: list[Callable[[bool], None]] = []
@@ -81,9 +57,11 @@ class Progress:
         #: After a restart, until the script arrives there: where the state was saved.
         self.target: Place | None = None
         self._loaded: list[Any] = []
+        self._saved_generators: Draws = {}
+        self._saved_changes: dict[str, Any] | None = None
         #: Whether the last commit was that of a ``break``.
         self.has_saved_break = False
-        self._left_off: dict[int, Any] = {}
+        self._left_off: Draws = {}
 
     @property
     def has_open_step(self) -> bool:
@@ -96,31 +74,31 @@ class Progress:
         """The model's state at the target."""
         return self._loaded[0]
 
-    def position(self) -> str:
-        at = self.at
-        text = f"step {at['steps']}" + (f", epoch {at['place'][1]}" if -1 in at["marks"] or at["place"][1] else "")
-        if at["moment"] == BEFORE:
-            return text
-        length = (at["start"] or {}).get("length")
-        return f"{text}, after batch {at['batches']}" + (f" of {length}" if length else "")
+    @property
+    def may_commit_end(self) -> bool:
+        """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step."""
+        tables = [weight.table for weight in self._optimizer.table_weights]
+        counts = any(rules.counts_steps(one) or getattr(rules.rule_of(one), "schedule", None) for one in tables)
+        return not counts and not self._optimizer.has_unpushed_gradients
 
     def state_dict(self) -> dict[str, Any]:
         generators = {"generators": self.generators.get(), "drawn": self.generators.drawn}
-        return {**self.at, **generators, "extras": self.extras.state_dict()}
+        return {**self.at.state_dict(), **generators, "extras": self.changes.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.generators.load_drawn(state.pop("drawn"))
-        self.at.update(state)
-        self.target, self.has_saved_break = state["place"], state["moment"] == BROKEN
-        if "extras" in state:
-            self.extras.load_state_dict(copy.deepcopy(state["extras"]))
+        self._saved_generators, self._saved_changes = state.pop("generators"), state.pop("extras", None)
+        self.at.load(state)
+        self.target, self.has_saved_break = self.at.place, self.at.moment == BROKEN
+        if self._saved_changes is not None:
+            self.changes.load_state_dict(copy.deepcopy(self._saved_changes))
 
     def hold(self) -> None:
         """Follows the load. Copies the state, because the script may change it on its way to the target."""
         if self.target is not None:
             with only_local():
                 self._loaded = [copy.deepcopy(one.state_dict()) for one in self._objects]
-            for optimizer in self.extras.optimizers if self.at["steps"] else ():
+            for optimizer in self.changes.optimizers if self.at.steps else ():
                 private.mark_stepped(optimizer)
 
     def arrive(self) -> None:
@@ -139,17 +117,17 @@ class Progress:
                     one.load_state_dict(state)
             for buffer, values in pulled:
                 buffer.copy_(values)
-            if "extras" in self.at:
-                self.extras.load_state_dict(self.at.pop("extras"))
-            self.extras.arrive()
-            self._left_off = self.at.pop("generators")
+            if self._saved_changes is not None:
+                self.changes.load_state_dict(self._saved_changes)
+            self.changes.arrive()
+            self._left_off = self._saved_generators
             self.generators.set(self._left_off)
-            self.target, self._loaded = None, []
+            self.target, self._loaded, self._saved_changes = None, [], None
         self._finish_step()
 
     def begin_outer(self) -> None:
         if self.target is None:
-            self.at["between"] = self._left_off
+            self.at.begin_outer(self._left_off)
 
     def end_outer(self) -> None:
         self._left_off = self.generators.get()
@@ -157,34 +135,31 @@ class Progress:
     def skip_outer(self, outer: int) -> None:
         """The code after the last skipped loop may draw the data of the next one."""
         if self.target is not None and outer + 1 == self.target[0]:
-            self.generators.set(self.at["between"])
+            self.generators.set(self.at.between)
 
     def commit(self, place: Place | None, moment: str, is_forced: bool = False) -> None:
         """Ends the worker's step at this moment of the script, if the optimizer has stepped or `is_forced`."""
         if self.target is not None:
             return
         steps = self._steps.count()
-        self.at.update(place=place or self.at["place"], moment=moment)
-        if moment == BEFORE:
-            self.at.update(start=None, loader=None)
+        self.at.move_to(place or self.at.place, moment)
         if steps or is_forced:
             if self._optimizer.is_half_stepped:
                 raise RuntimeError("step() was interrupted between the tables and the layers: start the run again")
             for check in self.before_commit:
                 check(steps > 0)
             self.is_committing = True
-            self.at.update(steps=self.at["steps"] + steps, is_owed=steps > 0, committer=self.token)
+            self.at.count_steps(steps, self.token)
             self._steps.clear()
             self._worker.tick()
             self.is_committing = False
             for function in self.after_commit:
                 function()
-            self.has_saved_break = self.at["moment"] == BROKEN
+            self.has_saved_break = self.at.moment == BROKEN
             self._finish_step()
 
     def _finish_step(self) -> None:
-        is_owed, self.at["is_owed"] = self.at["is_owed"], False
-        if is_owed and self.after_step:
+        if self.at.take_owed() and self.after_step:
             step_of(self._worker).drain()
             for function in self.after_step:
                 function()

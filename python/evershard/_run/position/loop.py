@@ -9,21 +9,31 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from evershard._data.leased_batches import LeasedBatches
-from evershard._run import loaders
-from evershard._run.marks import Marks
-from evershard._run.progress import AFTER, BEFORE, BROKEN, INSIDE, Place, Progress
-from evershard._run.watchdog import Watchdog
+from evershard._run.position import loaders
+from evershard._run.position.generator_states import GeneratorStates
+from evershard._run.position.position import BEFORE, INSIDE, Place
+from evershard._run.position.progress import Progress
+from evershard._run.ranks.watchdog import Watchdog
 from evershard._torch.data import PartitionDataset, partitions_of
 from evershard.job import Worker
 from evershard.partitions import Partitions
 from evershard.streams import Stream
+
+#: Wraps an iterator in a `pipeline`.
+Pipelined = Callable[[Iterator[Any]], Iterator[Any]]
 
 
 class Loop:
     """Starts or continues the loop at `place`."""
 
     def __init__(
-        self, progress: Progress, memory: loaders.Loaders, marks: Marks, watchdog: Watchdog, data: Any, place: Place
+        self,
+        progress: Progress,
+        memory: loaders.Loaders,
+        marks: GeneratorStates,
+        watchdog: Watchdog,
+        data: Any,
+        place: Place,
     ):
         self.progress, self.place, self.is_open = progress, place, True
         self._loaders, self._marks, self._watchdog, self._data = memory, marks, watchdog, data
@@ -31,6 +41,7 @@ class Loop:
         self._has_batch = self._is_reading = False
         self._source: Any = None
         self._batches: Any = None
+        self._start: dict[str, Any] = {}
         self._steps_before = -1
         #: The state of the loader before its next batch. None once that has been too large to keep.
         self._position: bytes | None = b""
@@ -38,7 +49,7 @@ class Loop:
     @property
     def has_trained(self) -> bool:
         """Also before a restart."""
-        return bool(self.progress.at["steps"] > self._steps_before)
+        return bool(self.progress.at.steps > self._steps_before)
 
     @property
     def has_batch(self) -> bool:
@@ -48,30 +59,34 @@ class Loop:
     def awaits_events(self) -> bool:
         return self._is_reading and isinstance(self._data, Stream)
 
-    def start(self, worker: Worker, epoch: int | None, pipelined: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
+    def start(self, worker: Worker, epoch: int | None, pipelined: Pipelined) -> None:
         progress, at, data = self.progress, self.progress.at, self._data
         self._watchdog.note_loop(is_open=True)
-        is_resumed = progress.target == self.place and at["moment"] == INSIDE
+        is_resumed = progress.target == self.place and at.moment == INSIDE
         if not is_resumed or self._is_leased:
             progress.arrive()
             self._marks.before_loop(self.place[2])
             progress.commit(self.place, BEFORE)
-            at["batches"], self._steps_before = (at["batches"], -1) if is_resumed else (0, at["steps"])
+        if not is_resumed:
+            at.begin_loop()
+            self._steps_before = at.steps
         if self._is_leased:
-            self._source = _lease(data, worker, at["leased_epochs"])
+            self._source = _lease(data, worker, at.leased_epochs)
+            at.enter_loop(None, at.batches)
         else:
             if epoch is not None:
                 loaders.set_epoch(data, epoch)
             if is_resumed:
-                self._position = self._loaders.position(at["start"], at["loader"])
-                saved = (at["start"], at["batches"], at["loader"])
-                self._source, at["batches"] = self._loaders.resume(data, self.place, *saved)
+                self._start = at.start or {}
+                self._position = self._loaders.position(self._start, at.loader)
+                self._source, count = self._loaders.resume(data, self.place, self._start, at.batches, at.loader)
+                at.enter_loop(self._start, count)
                 progress.arrive()
             else:
-                self._source, at["start"] = self._loaders.begin(data, self.place)
+                self._source, self._start = self._loaders.begin(data, self.place)
                 if isinstance(self._source, LeasedBatches):
                     raise TypeError("give batches() the Partitions, PartitionDataset or Stream itself")
-        at.update(moment=INSIDE)
+                at.enter_loop(self._start, 0)
         self._batches = pipelined(self._source)
 
     def commit(self) -> None:
@@ -87,24 +102,20 @@ class Loop:
         batch = next(self._batches)
         self._has_batch, self._is_reading = True, False
         if not self._is_leased:
-            at = self.progress.at
-            loaders.note_batch(at["start"], at["batches"], batch)
-            at["start"]["before_last"] = self._position or None
+            loaders.note_batch(self._start, self.progress.at.batches, batch)
+            self._start["before_last"] = self._position or None
         return batch
 
     def close(self, is_exhausted: bool) -> None:
         """Stops reading, and notes what later loops need. It commits nothing."""
-        self.is_open, at = False, self.progress.at
+        self.is_open = False
         if self._has_batch:
             self._count_batch()
         self.stop()
-        if self._is_leased:
-            at["leased_epochs"] += is_exhausted
-        else:
+        if not self._is_leased:
             self._loaders.end(self._data, self.place)
-        at["marks"][self.place[2]] = self.progress.generators.get()
+        self.progress.at.end_loop(self.place[2], self.progress.generators.get(), is_exhausted, self._is_leased)
         self.progress.end_outer()
-        at.update(moment=AFTER if is_exhausted else BROKEN)
 
     def stop(self) -> None:
         """Stops reading."""
@@ -120,11 +131,11 @@ class Loop:
             batches.close()
 
     def _count_batch(self) -> None:
-        at = self.progress.at
-        at["batches"] += 1
-        if not self._is_leased and loaders.is_stateful(self._data):
-            at["loader"] = copy.copy(self._data.state_dict())
-            self._position = None if self._position is None else loaders.packed(at["loader"])
+        is_stateful = not self._is_leased and loaders.is_stateful(self._data)
+        state = copy.copy(self._data.state_dict()) if is_stateful else None
+        self.progress.at.count_batch(state)
+        if is_stateful and self._position is not None:
+            self._position = loaders.packed(state)
 
 
 class Batches:

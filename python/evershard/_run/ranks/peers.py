@@ -11,8 +11,8 @@ from typing import Any
 
 from evershard._resume.table import Note, StateTable
 from evershard._resume.team import Team
-from evershard._run.membership import Membership
-from evershard._run.saved import workers_of
+from evershard._run.stored.membership import Membership
+from evershard._run.stored.saved import workers_of
 from evershard._step.threads import Thread
 from evershard.errors import EvershardError
 

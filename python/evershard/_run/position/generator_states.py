@@ -12,26 +12,27 @@ from typing import Any
 
 from evershard._resume.snapshot import pack, unpack
 from evershard._resume.table import MARKS, Stored
-from evershard._run.membership import Membership
+from evershard._run.position.position import EPOCH_START, Position
+from evershard._run.stored.membership import Membership
 from evershard.errors import StateWarning
 from evershard.job import step_of
 
-#: Besides the numbers of loops, these are the keys of the epoch's start and of the newest chunk.
-_START, _CHUNK = -1, -2
+#: The key of the newest chunk among the marks. The others are `EPOCH_START` and the numbers of loops.
+_CHUNK = -2
 _MARKS_PER_CHUNK = 8
 
 
-class Marks:
-    """`at` is the loaded state of the run's `Progress`."""
+class GeneratorStates:
+    """`at` is the run's loaded position."""
 
-    def __init__(self, job: Membership, at: dict[str, Any], is_distributed: bool):
+    def __init__(self, job: Membership, at: Position, is_distributed: bool):
         self._job, self._at = job, at
         # Ranks that commit together can share equal chunks.
         self._owner = "" if is_distributed else str(job.rank)
         self._chunks: list[Stored] = []
         self._obsolete: list[Stored] = []
-        self._loaded: dict[int, Any] = dict(at["marks"])
-        self._last = self._loaded.get(_START)
+        self._loaded: dict[int, Any] = dict(at.marks)
+        self._last = self._loaded.get(EPOCH_START)
         self._read_chunks()
 
     def after(self, loop: int) -> Any:
@@ -40,8 +41,8 @@ class Marks:
         return self._last
 
     def before_loop(self, loop: int) -> None:
-        marks = self._at["marks"]
-        ended = sorted(key for key in marks if _START <= key < loop)
+        marks = self._at.marks
+        ended = sorted(key for key in marks if EPOCH_START <= key < loop)
         # Release 0.4.0 needs all marks in the state.
         if not self._job.is_extended or len(ended) < 2:
             return
@@ -51,10 +52,10 @@ class Marks:
             self._note_new_epoch()
             chunk = {key: marks[key] for key in (_CHUNK, *old) if key in marks}
             # The place keeps equal chunks of two epochs apart.
-            data = zlib.compress(pack((self._at["place"], chunk)), 1)
+            data = zlib.compress(pack((self._at.place, chunk)), 1)
             self._chunks.append(self._job.table.put(MARKS, self._owner, 0, data))
-            self._at["marks"] = {key: marks[key] for key in marks if key not in chunk}
-            self._at["marks"][_CHUNK] = tuple(self._chunks[-1])
+            self._at.marks = {key: marks[key] for key in marks if key not in chunk}
+            self._at.marks[_CHUNK] = tuple(self._chunks[-1])
 
     def after_commit(self) -> None:
         """Removes the chunks of finished epochs."""
@@ -65,7 +66,7 @@ class Marks:
             self._obsolete = []
 
     def _note_new_epoch(self) -> None:
-        if self._chunks and _CHUNK not in self._at["marks"]:
+        if self._chunks and _CHUNK not in self._at.marks:
             self._obsolete, self._chunks = self._obsolete + self._chunks, []
 
     def _read_chunks(self) -> None:
@@ -82,4 +83,4 @@ class Marks:
                 )
         if self._chunks and self._chunks[0].run != self._owner:
             # A worker that a resize has added starts with the state of the first, which will remove its chunks.
-            self._at["marks"], self._chunks = dict(self._loaded), []
+            self._at.marks, self._chunks = dict(self._loaded), []

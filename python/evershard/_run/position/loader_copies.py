@@ -13,8 +13,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from evershard._resume.snapshot import pack, unpack
-from evershard._run.checksums import checksum
-from evershard._run.generators import state_of
+from evershard._run.position.checksums import checksum
+from evershard._run.position.generators import state_of
 from evershard._torch.compat import local_state
 
 _BYTES_MAX = 256 << 20

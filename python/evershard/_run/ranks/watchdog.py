@@ -16,9 +16,9 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from evershard._resume.keeper import Keeper
-from evershard._run import backstop
-from evershard._run.membership import Membership
-from evershard._run.peers import Peers
+from evershard._run.ranks import backstop
+from evershard._run.ranks.peers import Peers
+from evershard._run.stored.membership import Membership
 from evershard._step.threads import Thread
 
 _CHECK_SECONDS = 0.25

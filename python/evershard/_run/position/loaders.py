@@ -15,9 +15,9 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from evershard._resume.snapshot import pack, unpack
-from evershard._run.checksums import checksum
-from evershard._run.generators import KINDS, Generators, set_state, state_of
-from evershard._run.spares import reread, spare_of
+from evershard._run.position.checksums import checksum
+from evershard._run.position.generators import KINDS, Generators, set_state, state_of
+from evershard._run.position.loader_copies import reread, spare_of
 from evershard._torch.compat import local_state
 from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning

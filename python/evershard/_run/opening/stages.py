@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from evershard._run import settings
-from evershard._run.progress import Progress
+from evershard._run.opening import settings
+from evershard._run.position.progress import Progress
 from evershard.errors import Conflict
 
 
@@ -30,17 +30,16 @@ def is_scheduler(one: Any) -> bool:
 def fit(name: str, stage: str | None, progress: Progress, objects: Sequence[Any], states: list[Any]) -> list[Any]:
     """Pairs of an object and the state to load into it. `states` begins with that of `progress`."""
     stored, *states = states or [None]
-    if not isinstance(stored, dict) or stored.get("version") != progress.at["version"]:
+    if not isinstance(stored, dict) or stored.get("version") != progress.at.version:
         raise ValueError(f"job {name!r} was not trained by this version of Run: use another name, or fresh=True")
     history = json.loads(stored.setdefault("stages", "[null]"))
     require_open(name, stage, history)
     if stage != history[-1]:
-        progress.at.update({key: stored[key] for key in ("steps", "is_owed", "leased_epochs")})
-        progress.at["stages"] = json.dumps([*history, stage])
+        progress.at.begin_stage(stored, [*history, stage])
         return _for_new_stage(name, progress, objects, stored, states)
     _require_count(name, objects, states)
     if "extras" in stored:
-        progress.extras.add_groups(stored["extras"])
+        progress.changes.add_groups(stored["extras"])
     return [(progress, stored), *zip(objects, states)]
 
 
@@ -52,14 +51,14 @@ def _for_new_stage(
     states = [one for at, one in enumerate(states) if at not in stored.get("schedulers", guessed)]
     objects = [one for one in objects if not is_scheduler(one)]
     _require_count(name, objects, states)
-    now = progress.extras.groups()
+    now = progress.changes.groups()
     names = zip(json.loads(stored.get("extras", {}).get("groups", now)), json.loads(now))
-    is_same = settings.has_same_optimizer(stored.get("settings", progress.at["settings"]), progress.at["settings"])
+    is_same = settings.has_same_optimizer(stored.get("settings", progress.at.settings), progress.at.settings)
     pairs = []
     for one, state in zip(objects, states):
         if isinstance(one, torch.optim.Optimizer):
             state = _with_slots(one.state_dict(), state, *next(names))
-        if is_same or one is not progress.extras.optimizers[0]:
+        if is_same or one is not progress.changes.optimizers[0]:
             pairs.append((one, state))
     return pairs
 

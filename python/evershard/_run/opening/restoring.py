@@ -9,8 +9,8 @@ from torch import nn
 
 from evershard._resume.table import Note, StateTable
 from evershard._resume.team import Team
-from evershard._run import description, saved
-from evershard._run.membership import Membership
+from evershard._run.stored import description, saved
+from evershard._run.stored.membership import Membership
 from evershard._torch.optim import Optimizer
 from evershard._torch.tables import rules
 from evershard.cluster import Cluster

@@ -8,7 +8,7 @@ from typing import Any
 
 from evershard._resume.codec import Encoder
 from evershard._resume.team import Team
-from evershard._run.layers import plain_key
+from evershard._run.stored.layers import plain_key
 from evershard._torch.grad import Remote
 
 

@@ -9,8 +9,8 @@ from evershard._resume.codec import decode
 from evershard._resume.snapshot import Snapshot
 from evershard._resume.store import Record
 from evershard._resume.table import Note, StateTable, Stored
-from evershard._run.journal import Journal
-from evershard._run.layers import plain_key
+from evershard._run.stored.journal import Journal
+from evershard._run.stored.layers import plain_key
 from evershard.cluster import Cluster
 from evershard.errors import DeadlineExceeded, InvalidArgument, LocalStateLost, UnknownJob
 

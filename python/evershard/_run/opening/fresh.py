@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from evershard._run import arguments, quotas
-from evershard._run.membership import Membership
+from evershard._run.opening import arguments, quotas
+from evershard._run.stored.membership import Membership
 from evershard._torch.ranks import on_first_rank
 from evershard.errors import AccessDenied, Conflict, UnknownTable
 from evershard.tensor import table_dtype_name

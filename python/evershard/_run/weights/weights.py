@@ -13,11 +13,12 @@ from torch import nn
 from evershard._resume.snapshot import Snapshot
 from evershard._resume.table import Stored
 from evershard._resume.tracker import Tracker
-from evershard._run import independent, layers, saved
-from evershard._run.journal import Journal
-from evershard._run.membership import Membership
-from evershard._run.progress import Progress
-from evershard._run.ranks import Agreement
+from evershard._run.position.progress import Progress
+from evershard._run.ranks.agreement import Agreement
+from evershard._run.stored import layers, saved
+from evershard._run.stored.journal import Journal
+from evershard._run.stored.membership import Membership
+from evershard._run.weights import independent
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import assign, find_members, local_only
 from evershard._torch.optim import Optimizer

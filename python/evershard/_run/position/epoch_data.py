@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from evershard._run.loaders import Loaders, set_epoch
-from evershard._run.loop import leased_data
-from evershard._run.progress import Progress
+from evershard._run.position.loaders import Loaders, set_epoch
+from evershard._run.position.loop import leased_data
+from evershard._run.position.progress import Progress
 
 
 class EpochData:
@@ -33,7 +33,7 @@ class EpochData:
 
     def _compare(self, data: Any, outer: int) -> bool:
         """Returns whether there was a sample. A new one lasts only if the run trains on."""
-        samples = self._progress.at["samples"]
+        samples = self._progress.at.samples
         stored = samples.get(outer)
         set_epoch(data, 0)
         if stored is None or self._loaders.compare_finished(data, stored, may_grow=False):

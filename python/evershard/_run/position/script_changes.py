@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from evershard._resume.snapshot import pack
-from evershard._run.layers import plain_key
+from evershard._run.stored.layers import plain_key
 from evershard.errors import StateWarning
 
 
-class Extras:
+class ScriptChanges:
     """``run.state``, frozen layers, added parameter groups, and the schedulers of kept optimizers.
 
     Flags are stored only if they have changed since the first loop, so a script can still change their initial values.

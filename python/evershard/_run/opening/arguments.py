@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import numbers
 import operator
-from collections.abc import Mapping, Sequence
-from typing import Any
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Literal
 
+import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume.copies import Copies
-from evershard._run.layers import is_sharded
+from evershard._run.stored.layers import is_sharded
 from evershard._torch.grad import Remote
 from evershard._torch.layers import find_members
 from evershard._torch.ranks import world_size
@@ -21,7 +24,55 @@ from evershard.errors import InvalidArgument
 _INDEPENDENT = "independent workers (distributed=False, or a staleness other than 0)"
 
 
-def check_model(model: Any, rule: Any, local: Any, converts: bool) -> None:
+@dataclasses.dataclass(frozen=True)
+class Arguments:
+    """As `Run` documents them."""
+
+    rule: Any
+    local: Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer] | None
+    dense: Any
+    fresh: bool
+    launch_id: str | None
+    step_timeout: float | None
+    overlap: bool
+    start_from: str | Mapping[str, Any] | None
+    stage: str | None
+    device: torch.device | str | int | None
+    convert: Mapping[str, Any] | None
+    ddp: Mapping[str, Any] | None
+    staleness: int | None
+    distributed: bool | Literal["sharded"] | None
+    rank: int | None
+    workers: int | None
+    if_lost: str
+    directory: str | os.PathLike | None
+    job: Mapping[str, Any]
+
+    @property
+    def averaging(self) -> bool | Literal["sharded"]:
+        """`distributed`, with its default."""
+        return bool(self.staleness == 0) if self.distributed is None else self.distributed
+
+    @property
+    def is_distributed(self) -> bool:
+        """False for independent workers."""
+        return bool(self.averaging)
+
+    def check(self, name: str, model: nn.Module) -> None:
+        _check_model(model, self.rule, self.local, self.fresh or bool(self.convert))
+        _check_life(name, model, self.start_from, self.stage, self.ddp)
+        _check_recovery(self.launch_id, self.step_timeout)
+        _check_job(self.staleness, self.distributed, self.if_lost, self.job)
+        _check_overlap(self.overlap, self.staleness)
+        if self.is_distributed:
+            _check_ranks(dense=self.dense, rank=self.rank, workers=self.workers)
+        else:
+            _check_independent(self.staleness, self.local, self.fresh, self.ddp)
+        if self.local is None and self.dense is None:
+            require_trained(model, not self.is_distributed, is_converted=False)
+
+
+def _check_model(model: Any, rule: Any, local: Any, converts: bool) -> None:
     if not isinstance(model, nn.Module) or isinstance(model, DistributedDataParallel):
         raise TypeError(f"Run takes a module that is not wrapped in DDP, not a {type(model).__name__}")
     if local is not None and not callable(local):
@@ -30,7 +81,7 @@ def check_model(model: Any, rule: Any, local: Any, converts: bool) -> None:
         raise ValueError("Run needs the tables' update rule to convert a model: pass one, such as es.Adagrad(lr=0.05)")
 
 
-def check_life(name: str, model: nn.Module, start_from: Any, stage: Any, ddp: Any) -> None:
+def _check_life(name: str, model: nn.Module, start_from: Any, stage: Any, ddp: Any) -> None:
     if not isinstance(stage, (str, type(None))):
         raise TypeError(f"stage= takes a string, not a {type(stage).__name__}")
     if not isinstance(start_from, (str, Mapping, type(None))):
@@ -41,7 +92,7 @@ def check_life(name: str, model: nn.Module, start_from: Any, stage: Any, ddp: An
         raise InvalidArgument("a model that FSDP2 has sharded is not wrapped in DDP: remove ddp=")
 
 
-def check_recovery(launch_id: Any, step_timeout: Any) -> None:
+def _check_recovery(launch_id: Any, step_timeout: Any) -> None:
     if not isinstance(launch_id, (str, type(None))):
         raise TypeError(f"launch_id= takes a string, not a {type(launch_id).__name__}")
     if launch_id == "":
@@ -68,14 +119,14 @@ def require_trained(model: nn.Module, is_independent: bool, is_converted: bool, 
         raise ValueError(f"the model has parameters that stay local: pass {remedy}, or freeze them")
 
 
-def check_overlap(overlap: Any, staleness: int | None) -> None:
+def _check_overlap(overlap: Any, staleness: int | None) -> None:
     if not isinstance(overlap, bool):
         raise TypeError(f"overlap must be True or False, not {overlap!r}")
     if overlap and staleness != 0:
         raise ValueError(f"overlap=True is for synchronous steps: remove it, or staleness={staleness}")
 
 
-def check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mapping[str, Any]) -> None:
+def _check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mapping[str, Any]) -> None:
     if unknown := sorted(job.keys() - {"lease", "aggregate", "sums", "checkpoints"}):
         known = "lease, aggregate, sums and checkpoints"
         raise TypeError(f"Run has no argument {unknown[0]!r}: of a job's, it takes {known}")
@@ -93,14 +144,14 @@ def check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mappin
         raise InvalidArgument(f"if_lost must be 'error', 'continue' or 'restore', not {if_lost!r}")
 
 
-def check_ranks(**options: Any) -> None:
+def _check_ranks(**options: Any) -> None:
     """Refuses the options of independent workers."""
     for name, value in options.items():
         if value is not None:
             raise InvalidArgument(f"{name}= is for {_INDEPENDENT}: remove it, or pass one of these")
 
 
-def check_independent(staleness: int | None, local: Any, fresh: bool, ddp: Any) -> None:
+def _check_independent(staleness: int | None, local: Any, fresh: bool, ddp: Any) -> None:
     """Refuses what needs ranks that step and restart together."""
     for is_given, problem in (
         (local is not None, "would each train their own copy of the layers: replace local= by dense="),

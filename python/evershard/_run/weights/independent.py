@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from evershard._run import layers
+from evershard._run.stored import layers
 from evershard._torch.layers import Rows, layers_of
 from evershard.errors import StateWarning
 

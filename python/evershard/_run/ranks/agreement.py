@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume.objects import Objects
 from evershard._resume.team import Team
-from evershard._run.divergence import Divergence
+from evershard._run.ranks.divergence import Divergence
 from evershard._torch.compat import local_state, private
 from evershard._torch.grad import Remote, local_layers
 from evershard._torch.layers import local_only
@@ -102,6 +102,9 @@ class Agreement(local_layers.Listener):
             if self._ddp is not None:
                 local_state.broadcast_buffers(self._ddp)
         return total < _FIELD
+
+    def on_any_rank(self, value: bool) -> bool:
+        return b"\1" in self._team.gather_fixed(bytes([value]))
 
     def abandon_loop(self) -> None:
         """For a loop whose last step is not committed, which other ranks may be waiting for."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from evershard._resume.call import set_extended
 from evershard._resume.table import Note, StateTable
-from evershard._run import saved
+from evershard._run.stored import saved
 from evershard.errors import Conflict, JobAborted
 from evershard.job import Job, Worker, silence_seconds, step_of
 from evershard.launch import from_environment

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard._run.position.position import Draws
 from evershard._torch.device import DeviceGenerator, generators_of
 
 KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
@@ -51,23 +52,23 @@ class Generators:
         self.all = [torch.default_generator, np.random, random, *named, *self._of_devices]
         self._initial = [state_of(one) for one in self.all]
         #: The initial states of those that the loops have drawn from. A script without a seed starts with others.
-        self.drawn: dict[int, Any] = {}
+        self.drawn: Draws = {}
 
     def has(self, generator: Any) -> bool:
         return any(generator is one for one in self.all) or any(one.stands_for(generator) for one in self._of_devices)
 
-    def get(self) -> dict[int, Any]:
+    def get(self) -> Draws:
         """Leaves out those that the loops have not drawn from, which usually differ between the ranks."""
         states = map(state_of, self.all)
         changed = {at: state for at, state in enumerate(states) if state != self._initial[at]}
         self.drawn.update({at: self._initial[at] for at in changed})
         return changed
 
-    def load_drawn(self, drawn: dict[int, Any]) -> None:
+    def load_drawn(self, drawn: Draws) -> None:
         self.drawn = drawn
         self._initial = [drawn.get(at, state) for at, state in enumerate(self._initial)]
 
-    def set(self, states: dict[int, Any]) -> None:
+    def set(self, states: Draws) -> None:
         for at, generator in enumerate(self.all):
             set_state(generator, states.get(at, self._initial[at]))
 

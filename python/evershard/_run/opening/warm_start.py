@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from evershard._run import description, layers, saved
+from evershard._run.stored import description, layers, saved
 from evershard._torch.layers import DenseParameters, Rows, assign, counters, find_members
 from evershard._torch.tables import upload
 from evershard.cluster import Cluster

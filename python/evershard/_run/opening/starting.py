@@ -1,0 +1,163 @@
+"""The second phase of opening a run: it joins the job, loads the state, and connects what each commit does."""
+
+from __future__ import annotations
+
+import functools
+import json
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from evershard._resume import call
+from evershard._resume.objects import Objects
+from evershard._resume.team import Team
+from evershard._resume.tracker import Tracker
+from evershard._run.opening import restoring, settings, stages
+from evershard._run.opening.parts import Parts
+from evershard._run.position import generators
+from evershard._run.position.epoch_data import EpochData
+from evershard._run.position.generator_states import GeneratorStates
+from evershard._run.position.loaders import Loaders
+from evershard._run.position.loops import Started
+from evershard._run.position.position import Position
+from evershard._run.position.progress import Progress
+from evershard._run.position.script_changes import ScriptChanges, can_keep
+from evershard._run.stored import description
+from evershard._run.stored.saved import is_live
+from evershard._torch.optim import mistakes, schedulers
+from evershard.errors import LocalStateLost, StateWarning
+
+
+class Start:
+    """Collects what the script declares before its first loop, which calls `load`."""
+
+    def __init__(self, parts: Parts):
+        self._parts = parts
+        self.kept: list[Any] = []
+        self.after_step: list[Callable[[], Any]] = []
+        #: Whether this start continues a stored position, and whether it has added to that.
+        self.is_resumed = self.has_committed = False
+        self._schedulers: list[Any] = []
+
+    def load(self, values: dict[Any, Any], may_restore: bool = True) -> Started:
+        """`values` is ``run.state``."""
+        parts = self._parts
+        if parts.steps.count():
+            raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
+        member, stage, worker = parts.member, parts.given.stage, parts.optimizer.worker
+        if parts.peers is not None:
+            parts.peers.note_joined()
+        progress, objects = self._collect(values)
+        asked = progress.at.settings
+        kept = Objects([progress, *objects])
+        kept.fit = functools.partial(stages.fit, member.name, stage, progress, objects)
+        kept.is_extended = member.is_extended
+        attached, tracker = parts.weights.recover(worker.clock), None
+        if member.is_alone:
+            call.load_alone(worker, kept)
+            progress.before_commit.append(self._refuse_alone)
+        elif (tracker := self._track(kept, attached, may_restore)) is None:
+            return self._load_checkpoint(values)
+        else:
+            progress.token, parts.watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
+        has_loaded = parts.weights.start(progress, tracker)
+        started = self._connect(progress, kept)
+        progress.hold()
+        self._announce(progress, has_loaded)
+        mistakes.watch(worker, objects, is_run=True)
+        settings.compare(member.name, progress.at.settings, asked)
+        return started
+
+    def _collect(self, values: dict[Any, Any]) -> tuple[Progress, list[Any]]:
+        """The objects whose states follow that of the progress. Their order is a stored format."""
+        parts, optimizer = self._parts, self._parts.optimizer
+        self._schedulers = optimizer.attached_schedulers()
+        named = [one for one in self.kept if isinstance(one, generators.KINDS)]
+        others = [one for one in self.kept if not isinstance(one, generators.KINDS)]
+        objects = list({id(one): one for one in (parts.module, optimizer, *self._schedulers, *others)}.values())
+        optimizers = [one for one in objects[2:] if isinstance(one, torch.optim.Optimizer)]
+        unlisted = [one for of in optimizers for one in schedulers.of(of) if id(one) not in map(id, objects)]
+        unlisted = list(filter(can_keep, unlisted))
+        changes = ScriptChanges(values, objects, parts.local, unlisted)
+        random = generators.Generators(named, parts.module.parameters())
+        listed = {at: one for at, one in enumerate(objects) if stages.is_scheduler(one)}
+        asked = settings.describe(optimizer, parts.local, optimizers, [*listed.values(), *unlisted])
+        at = Position(stages=json.dumps([parts.given.stage]), settings=asked, schedulers=list(listed))
+        return Progress(at, optimizer.worker, parts.steps, objects, random, changes), objects
+
+    def _track(self, kept: Objects, attached: Any, may_restore: bool) -> Tracker | None:
+        """Loads the state, and keeps it at each tick. Returns None if the run must restore a checkpoint first."""
+        member, given = self._parts.member, self._parts.given
+        replaces_live = is_live(member.found if given.is_distributed else member.found[member.rank :][:1])
+        try:
+            return call.start(member.join(), kept, attached, given.if_lost, given.directory, replaces_live)
+        except LocalStateLost:
+            if not may_restore or given.if_lost != "restore":
+                raise
+        return None
+
+    def _load_checkpoint(self, values: dict[Any, Any]) -> Started:
+        parts = self._parts
+        if parts.peers is not None:
+            parts.peers.expect_restore()
+        team = Team(None if parts.peers is None else torch.distributed.group.WORLD, parts.device)
+        parts.say(restoring.restore(parts.member, parts.module, parts.optimizer, team))
+        started = self.load(values, may_restore=False)
+        if not self.is_resumed:
+            warnings.warn(
+                f"run {parts.member.name!r} has restored a checkpoint from before stage {parts.given.stage!r}, so it "
+                f"does not repeat what earlier stages had trained after step {started.progress.at.steps}: train that "
+                "data in a new stage",
+                StateWarning,
+                stacklevel=1,
+            )
+        return started
+
+    def _connect(self, progress: Progress, kept: Objects) -> Started:
+        parts, member, at = self._parts, self._parts.member, progress.at
+        marks = GeneratorStates(member, at, parts.given.is_distributed)
+        progress.after_step = self.after_step
+        progress.after_commit += [parts.weights.after_commit, marks.after_commit, lambda: self._note_stage(at)]
+        if parts.agreement is not None:
+            parts.agreement.start(progress.token, kept, at.own_layers, member.join().clock > 0)
+            progress.before_commit.append(parts.agreement.before_commit)
+            progress.after_commit.append(parts.agreement.after_commit)
+        loaders = Loaders(progress.generators, at.carried, member.size, member.name, parts.watchdog.beat, parts.say)
+        return Started(progress, marks, loaders, EpochData(progress, loaders), self._check_schedulers)
+
+    def _announce(self, progress: Progress, has_loaded: bool) -> None:
+        """Records this start on the cluster, and prints where it continues."""
+        parts, member = self._parts, self._parts.member
+        member.identify(is_new=False)
+        member.describe(description.describe(member.name, parts.module))
+        # The first step then gives these tables the script's rule.
+        catalog, tables = member.cluster._catalog, [weight.table for weight in parts.optimizer.table_weights]
+        catalog.mark_scheduled([one for one in tables if one.name in catalog.retuned])
+        self.is_resumed = progress.target is not None
+        if self.is_resumed:
+            parts.say(f"continues at {progress.at.describe()}" + ", with loaded weights" * has_loaded)
+        elif member.join().clock and parts.given.stage is not None:
+            parts.say(f"starts stage {parts.given.stage!r} at step {progress.at.steps}")
+        if parts.weights.has_loaded_early:
+            parts.say("keeps its trained weights, and ignores those that the script loaded before the first loop")
+
+    def _note_stage(self, at: Position) -> None:
+        if not self.has_committed and (stage := self._parts.given.stage) is not None:
+            self._parts.member.describe({"stage": stage, "stages": json.loads(at.stages)})
+        self.has_committed = True
+
+    def _refuse_alone(self, has_stepped: bool) -> None:
+        member = self._parts.member
+        raise RuntimeError(
+            f"run {member.name!r} has more to train, but only rank {member.rank} has started: start all ranks, with a "
+            "new launch_id="
+        )
+
+    def _check_schedulers(self) -> None:
+        if len(self._parts.optimizer.attached_schedulers()) != len(self._schedulers):
+            raise RuntimeError(
+                "a scheduler was created after the run's first loop began, so a restart would lose its state: create "
+                "it before, and join phases with SequentialLR"
+            )

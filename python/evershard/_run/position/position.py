@@ -1,0 +1,117 @@
+"""Where a run is in its script. The names and values of the fields are a stored format."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from typing import Any
+
+#: The number of the outermost loop, the epoch, and the number of the loop in that epoch, or -1 before the first.
+Place = tuple[int, int, int]
+#: When a state was saved: before its place, after one of its steps, at a ``break``, or at the end of its data.
+BEFORE, INSIDE, BROKEN, AFTER = "before", "inside", "broken", "after"
+#: The states of the random generators that have changed, by their number. See generators.py.
+Draws = dict[int, Any]
+#: The key of the epoch's start among the marks.
+EPOCH_START = -1
+
+
+@dataclasses.dataclass
+class Position:
+    """The methods are the transitions. An epoch with one loop makes them in this order::
+
+    move_to(BEFORE)  begin_epoch  move_to(BEFORE)  begin_loop  enter_loop
+    for each batch:  count_batch  move_to(INSIDE)  count_steps  take_owed
+    end_loop  move_to(AFTER or BROKEN)  end_epoch
+    """
+
+    version: int = 1
+    place: Place = (0, 0, -1)
+    moment: str = BEFORE
+    steps: int = 0
+    #: Whether the functions of `after_step` have yet to run for the last step.
+    is_owed: bool = False
+    #: The loop's batches so far, its start as loaders.py describes it, and the state of its loader.
+    batches: int = 0
+    start: dict[str, Any] | None = None
+    loader: Any = None
+    #: The generators where the epoch, and its loops so far, left off. See generator_states.py.
+    marks: dict[int, Any] = dataclasses.field(default_factory=dict)
+    #: The same for the outermost loop before this one.
+    between: Draws = dataclasses.field(default_factory=dict)
+    leased_epochs: int = 0
+    #: What loaders carry from loop to loop.
+    carried: dict[str, Any] = dataclasses.field(default_factory=dict)
+    #: Release 0.4.0 lacks the following fields, and passes them on unread. The first two are JSON.
+    stages: str = "[null]"
+    settings: str = "{}"
+    #: The positions of the schedulers among the objects.
+    schedulers: list[int] = dataclasses.field(default_factory=list)
+    #: The start of the workers that has made the last commit.
+    committer: str = ""
+    #: See epoch_data.py and ranks/divergence.py.
+    samples: dict[int, Any] = dataclasses.field(default_factory=dict)
+    own_layers: list[str] = dataclasses.field(default_factory=list)
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict(vars(self))
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Fields that an earlier release lacks keep their values. Those of a later release are passed on unread."""
+        vars(self).update(state)
+
+    def describe(self) -> str:
+        has_epoch = EPOCH_START in self.marks or self.place[1]
+        text = f"step {self.steps}" + (f", epoch {self.place[1]}" if has_epoch else "")
+        if self.moment == BEFORE:
+            return text
+        length = (self.start or {}).get("length")
+        return f"{text}, after batch {self.batches}" + (f" of {length}" if length else "")
+
+    def begin_stage(self, earlier: dict[str, Any], stages: list[str | None]) -> None:
+        """Takes over the counters from the stored position of the previous stage."""
+        self.steps, self.is_owed, self.leased_epochs = earlier["steps"], earlier["is_owed"], earlier["leased_epochs"]
+        self.stages = json.dumps(stages)
+
+    def move_to(self, place: Place, moment: str) -> None:
+        self.place, self.moment = place, moment
+        if moment == BEFORE:
+            self.start = self.loader = None
+
+    def begin_outer(self, left_off: Draws) -> None:
+        self.between = left_off
+
+    def begin_epoch(self, generators: Draws) -> None:
+        self.marks = {EPOCH_START: generators}
+
+    def end_epoch(self) -> None:
+        self.marks = {}
+
+    def begin_loop(self) -> None:
+        self.batches = 0
+
+    def enter_loop(self, start: dict[str, Any] | None, batches: int) -> None:
+        """The data is about to yield the batch after these. Leased data has no `start`."""
+        self.moment, self.start, self.batches = INSIDE, start, batches
+
+    def reopen_loop(self) -> None:
+        """The data of the finished loop has grown."""
+        self.moment = INSIDE
+
+    def count_batch(self, loader: Any) -> None:
+        """`loader` is the state of the data after this batch, or None if it has none."""
+        self.batches += 1
+        self.loader = self.loader if loader is None else loader
+
+    def end_loop(self, number: int, generators: Draws, is_exhausted: bool, is_leased: bool) -> None:
+        self.marks[number], self.moment = generators, AFTER if is_exhausted else BROKEN
+        self.leased_epochs += is_leased and is_exhausted
+
+    def count_steps(self, steps: int, committer: str) -> None:
+        """Precedes the tick that commits them."""
+        self.steps, self.is_owed, self.committer = self.steps + steps, steps > 0, committer
+
+    def take_owed(self) -> bool:
+        """Whether the functions of `after_step` must run now."""
+        is_owed, self.is_owed = self.is_owed, False
+        return is_owed
