@@ -1,5 +1,6 @@
 """Two ranks of a run agree or raise. Each case is a function that both ranks call."""
 
+import contextlib
 import copy
 import inspect
 import os
@@ -10,7 +11,8 @@ import forks
 import pytest
 import torch
 import torch.distributed as dist
-from test_run import IDS, sgd, team, weights  # noqa: F401
+from test_run import IDS, Crash, sgd, team, weights  # noqa: F401
+from test_run_commits import ahead
 from test_run_life import loop, new_model, open_run, stored, train
 from torch import nn
 
@@ -142,6 +144,19 @@ def the_model_is_sharded(cluster):
         torch.testing.assert_close(stored(cluster, "sharded"), weights(plain(steps)))
 
 
+def both_read_ahead(cluster):
+    for crash_at in (1, 3, None):
+        with contextlib.suppress(Crash), open_run(cluster, "ahead", commit="manual", overlap=True) as run:
+            for _ in run.epochs(2):
+                for ids in ahead(run.batches(own_batches())):
+                    if run.step == crash_at:
+                        raise Crash
+                    run.model(ids).pow(2).mean().backward(), run.optimizer.step(), run.optimizer.zero_grad()
+                    run.commit()
+        dist.barrier()
+    torch.testing.assert_close(weights(run.materialize()), weights(plain(4)))
+
+
 def one_has_more_batches(cluster):
     """The first rank's collective fails when the second ends, so this case comes last."""
     with pytest.raises(RuntimeError, match="rank 0 waits in pass 3" if dist.get_rank() else None):
@@ -161,6 +176,7 @@ def main(endpoints, namespace, home):
     each_has_its_own_bias(cluster)
     the_second_loads_rows_alone(cluster)
     weights_are_swapped_and_the_first_loads_the_best(cluster)
+    both_read_ahead(cluster)
     the_model_is_sharded(cluster)
     one_has_more_batches(cluster)
     os._exit(0)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 import operator
 import os
+import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar
@@ -17,23 +17,23 @@ from torch.utils.data import DataLoader
 
 from evershard._resume.table import Note
 from evershard._run.opening.arguments import Arguments
-from evershard._run.opening.parts import Parts
+from evershard._run.opening.parts import Assemble, Parts
 from evershard._run.opening.starting import Start
 from evershard._run.position import generators
 from evershard._run.position.loaders import is_stateful
-from evershard._run.position.loop import Batches
+from evershard._run.position.loop import RunBatches, Source
 from evershard._run.position.loops import Loops
 from evershard._run.position.position import BROKEN, INSIDE
 from evershard._run.position.progress import Progress
 from evershard._run.ranks import launch
 from evershard._run.stored import description
 from evershard._step.threads import AtExit
-from evershard._torch.data import pipeline
+from evershard._torch.data import Settings
 from evershard._torch.layers import DenseParameters
 from evershard._torch.model import materialize, materialize_on_host
 from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, LoopWarning
+from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
@@ -82,6 +82,8 @@ class Run:
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
             step later. It needs a `staleness` of 0. A function of `after_step` makes each step wait for its commit.
+        commit: with ``"manual"``, the script says when a batch is trained, by calling `commit`. Use it if something
+            between `batches` and the loop's body reads ahead, such as a prefetcher or a framework.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
             schedulers, rates and `state` start as the script sets them.
@@ -99,6 +101,8 @@ class Run:
         Conflict: the tables or the job exist with other settings, the job has lost its tables, or `stage` is over.
     """
 
+    _assemble: Assemble = None
+
     def __init__(
         self,
         cluster: Cluster,
@@ -112,6 +116,7 @@ class Run:
         launch_id: str | None = None,
         step_timeout: float | None = None,
         overlap: bool = False,
+        commit: Literal["auto", "manual"] = "auto",
         start_from: str | Mapping[str, Any] | None = None,
         stage: str | None = None,
         device: torch.device | str | int | None = None,
@@ -127,7 +132,7 @@ class Run:
     ):
         named = locals()
         given = Arguments(**{field.name: named[field.name] for field in dataclasses.fields(Arguments)})
-        parts = self._parts = Parts(cluster, name, model, given)
+        parts = self._parts = Parts(cluster, name, model, given, self._assemble)
         #: The number of ranks.
         self.world_size: int = parts.member.size
         #: This process's rank.
@@ -141,7 +146,9 @@ class Run:
         #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
         self.state: dict[Any, Any] = {}
         start = self._start = Start(parts)
-        self._loops = Loops(parts.member, parts.agreement, parts.watchdog, overlap, lambda: start.load(self.state))
+        self._loops = Loops(
+            parts.member, parts.agreement, parts.watchdog, overlap, commit == "manual", lambda: start.load(self.state)
+        )
         self._cleanup = contextlib.ExitStack()
 
     @property
@@ -155,9 +162,12 @@ class Run:
 
     @property
     def batch(self) -> int:
-        """The index of the current or last batch in its loop. Unlike ``enumerate``, it continues after a restart."""
+        """The index of the current or last batch in its loop. Unlike ``enumerate``, it continues after a restart.
+
+        With ``commit="manual"``, the current batch is the oldest one that is not committed.
+        """
         loop = self._loops.open_loop
-        return self._started("batch").at.batches - (loop is None or not loop.has_batch)
+        return self._started("batch").at.batches - (loop is None or not loop.open_batches)
 
     def keep(self, one: T) -> T:
         """Adds an object to the run's state, and returns it.
@@ -202,7 +212,13 @@ class Run:
         yield from self._loops.epochs(operator.index(count), data)
 
     def batches(
-        self, data: Any, *, inputs: Callable[[Any], Any] | None = None, staleness: int = 0, read_ahead: bool = False
+        self,
+        data: Any,
+        *,
+        limit: int | None = None,
+        inputs: Callable[[Any], Any] | None = None,
+        staleness: int = 0,
+        read_ahead: bool = False,
     ) -> Iterable[Any]:
         """Yields the batches that are not trained yet. A step commits when the next is requested or the loop ends.
 
@@ -228,16 +244,60 @@ class Run:
         Args:
             data: a loader or other iterable, :class:`evershard.Partitions`, a :class:`PartitionDataset` or its
                 loader, or an :class:`evershard.Stream`.
-            inputs, staleness, read_ahead: as for `pipeline`.
+            limit: ends the loop after this many batches. Unlike ``islice``, it counts those before a restart too.
+            inputs, staleness, read_ahead: as for `pipeline`. A loader with a state can be read ahead only with
+                ``commit="manual"``.
         """
-        if read_ahead and is_stateful(data):
-            raise ValueError("reading ahead would change the loader's saved position: remove read_ahead=True")
+        if not isinstance(read_ahead, bool):
+            raise TypeError(f"read_ahead must be True or False, not {read_ahead!r}")
+        if read_ahead and is_stateful(data) and self._parts.given.commit == "auto":
+            raise ValueError(
+                "reading ahead would change the loader's saved position: remove read_ahead=True, or pass "
+                "commit='manual' to Run"
+            )
+        if limit is not None and (limit := operator.index(limit)) < 0:
+            raise InvalidArgument(f"limit must be None or at least 0, not {limit}")
 
-        def pipelined(source: Iterator[Any]) -> Iterator[Any]:
-            options: dict[str, Any] = {"staleness": staleness, "read_ahead": read_ahead}
-            return iter(pipeline(self.model, source, inputs=inputs, overlap=self._parts.given.overlap, **options))
+        def settings() -> Settings:
+            return Settings(self.model, inputs, staleness, self._parts.given.overlap)
 
-        return Batches(data, functools.partial(self._loops.batches, data, pipelined))
+        return RunBatches(Source(data, limit, read_ahead, settings, threading.get_ident()), self._loops.batches)
+
+    def commit(self, batches: int = 1, *, last: bool = False) -> None:
+        """Says that the oldest batch that is still open is trained. It needs ``Run(commit="manual")``::
+
+            for batch in prefetcher(run.batches(loader)):
+                loss(run.model(batch)).backward()
+                run.optimizer.step()
+                run.optimizer.zero_grad()
+                run.commit()
+
+        A batch is open from when `batches` yields it. If the optimizer has stepped, this call commits that step with
+        the run's state as it is now, and a restart continues with the next batch. So call it last in the loop's body,
+        and also for a batch that is skipped. All ranks must commit the same steps.
+
+        Up to 4096 batches may be open, but only one of leased data or a stream. For each, the run records the state
+        of its loader, and the random numbers that it drew. A prefetcher may read on a thread of its own, if the
+        loader then draws nothing from the global generators after its first batch. Such a loop ends only at the next
+        loop or the end of the epoch, and `step_timeout` applies until then.
+
+        Args:
+            batches: how many are trained, for a step that has accumulated several. Committing each one by itself has
+                the same result. With 0, the call saves the state again, for example after a validation, unless
+                gradients are pending or a table counts commits. A restart repeats the code that follows a finished
+                loop, so use 0 there only if that code checks what it has done.
+            last: also ends the loop, as needed before a ``break``. Other open batches are dropped, and a restart
+                skips the loop.
+
+        Raises:
+            RuntimeError: fewer batches are open. A forgotten commit raises at the next ``step()``, or when the script
+                goes on after the loop.
+        """
+        if self._parts.given.commit != "manual":
+            raise RuntimeError("this run commits when its loop asks for the next batch: pass commit='manual' to Run")
+        if (batches := operator.index(batches)) < 0:
+            raise InvalidArgument(f"batches must be at least 0, not {batches}")
+        self._loops.commit(batches, bool(last))
 
     def __enter__(self) -> Run:
         self._cleanup.enter_context(self._parts.member.cluster._catalog.marking_checkpoints(self._checkpoint_mark))
@@ -290,7 +350,7 @@ class Run:
             if not is_distributed and any(one["state"] != "live" for one in member.found[self.rank :][:1]):
                 parts.weights.join()
             return True
-        started = self._loops.between_loops()
+        started = self._loops.between_loops(is_at_end_of_run=True)
         progress = started.progress
         if progress.target is not None and (not member.had_finished or parts.weights.has_discarded):
             warnings.warn(
@@ -344,7 +404,7 @@ class Run:
         loop, agreement, worker = self._loops.open_loop, self._parts.agreement, self._parts.member.worker
         if loop is None or agreement is None or worker is None:
             return self._is_exchanging()
-        return not loop.has_batch or self._is_behind() or (agreement.has_open_pass and not step_of(worker).stepped)
+        return not loop.open_batches or self._is_behind() or (agreement.has_open_pass and not step_of(worker).stepped)
 
     def _checkpoint_mark(self) -> dict[str, str]:
         """The run and its stage, and once a restart has arrived, its state. The servers compare by prefix."""

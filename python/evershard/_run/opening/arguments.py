@@ -35,6 +35,7 @@ class Arguments:
     launch_id: str | None
     step_timeout: float | None
     overlap: bool
+    commit: str
     start_from: str | Mapping[str, Any] | None
     stage: str | None
     device: torch.device | str | int | None
@@ -64,6 +65,8 @@ class Arguments:
         _check_recovery(self.launch_id, self.step_timeout)
         _check_job(self.staleness, self.distributed, self.if_lost, self.job)
         _check_overlap(self.overlap, self.staleness)
+        if self.commit not in ("auto", "manual"):
+            raise InvalidArgument(f"commit must be 'auto' or 'manual', not {self.commit!r}")
         if self.is_distributed:
             _check_ranks(dense=self.dense, rank=self.rank, workers=self.workers)
         else:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
+from typing import Optional
 
 import torch
 from torch import nn
@@ -25,11 +27,14 @@ from evershard._torch.optim import Optimizer
 from evershard.catalog import Retunable
 from evershard.cluster import Cluster
 
+#: For a trainer that wraps the converted model and makes the optimizer itself. It returns both.
+Assemble = Optional[Callable[[], tuple[nn.Module, Optimizer]]]
+
 
 class Parts:
     """What a run consists of before it has loaded its state. All ranks create one together."""
 
-    def __init__(self, cluster: Cluster, name: str, module: nn.Module, given: arguments.Arguments):
+    def __init__(self, cluster: Cluster, name: str, module: nn.Module, given: arguments.Arguments, assemble: Assemble):
         given.check(name, module)
         if given.if_lost == "restore":
             restoring.require_support(cluster)
@@ -45,10 +50,8 @@ class Parts:
         has_ranks = given.is_distributed and workers > 1 and not member.is_alone
         with tables.leaving_nothing(member, given.is_distributed):
             self._move_weights()
-            uses_ddp = has_ranks and not layers.is_sharded(module)
-            self.model: nn.Module = DistributedDataParallel(module, **(given.ddp or {})) if uses_ddp else module
-            self.local = None if given.local is None else given.local(list(module.parameters()))
-            self.optimizer = Optimizer(self.model, local=self.local, distributed=given.averaging)
+            self.model, self.optimizer = self._assemble(has_ranks) if assemble is None else assemble()
+            self.local = self.optimizer.local_optimizer
             self.optimizer.worker = member.join() if member.is_rank_unused else None
             if member.worker is not None:
                 member.identify(is_new=True)
@@ -67,6 +70,13 @@ class Parts:
         """Prints once for ranks that step together."""
         if self.member.is_alone or not (self.given.is_distributed and self.member.rank):
             print(f"run {self.member.name!r} {text}", file=sys.stderr, flush=True)
+
+    def _assemble(self, has_ranks: bool) -> tuple[nn.Module, Optimizer]:
+        module, given = self.module, self.given
+        uses_ddp = has_ranks and not layers.is_sharded(module)
+        model = DistributedDataParallel(module, **(given.ddp or {})) if uses_ddp else module
+        local = None if given.local is None else given.local(list(module.parameters()))
+        return model, Optimizer(model, local=local, distributed=given.averaging)
 
     def _move_weights(self) -> None:
         """Moves the model's weights to the cluster, and its layers to their device."""

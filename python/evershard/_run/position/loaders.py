@@ -44,8 +44,16 @@ def has_grown(loader: Any, start: dict[str, Any] | None, ranks: int) -> bool:
 
 
 def note_batch(start: dict[str, Any], index: int, batch: Any) -> None:
+    note_checksum(start, index, checksum_of(index, batch))
+
+
+def note_checksum(start: dict[str, Any], index: int, found: int) -> None:
+    start["last" if index else "first"] = (index, found)
+
+
+def checksum_of(index: int, batch: Any) -> int:
     """Only the first batch is worth a wait for its device."""
-    start["last" if index else "first"] = (index, checksum(batch, reads_device=not index))
+    return checksum(batch, reads_device=not index)
 
 
 def packed(state: Any) -> bytes | None:
@@ -386,7 +394,7 @@ def _marks(start: dict[str, Any]) -> list[Any]:
 
 
 def _compared(mark: tuple[int, int], batch: Any) -> tuple[str, str, str]:
-    return _fact(mark, checksum(batch, reads_device=not mark[0]))
+    return _fact(mark, checksum_of(mark[0], batch))
 
 
 def _fact(mark: tuple[int, int], found: int) -> tuple[str, str, str]:

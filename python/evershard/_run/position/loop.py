@@ -1,26 +1,55 @@
-"""One loop over `Run.batches`: it commits a step when the next batch is requested, or when the loop ends."""
+"""One loop over `Run.batches`. A batch is *open* from when it is read until a commit counts it.
+
+The usual loop has one open batch. With manual commits there may be many, while the stored position is that after the
+last counted one::
+
+    b0 b1 b2 | b3 b4 b5 | b6 ...
+    counted    open       unread
+"""
 
 from __future__ import annotations
 
+import collections
 import copy
+import dataclasses
+import threading
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
 from evershard._data.leased_batches import LeasedBatches
 from evershard._run.position import loaders
 from evershard._run.position.generator_states import GeneratorStates
-from evershard._run.position.position import BEFORE, INSIDE, Place
+from evershard._run.position.position import BEFORE, INSIDE, Draws, Place
 from evershard._run.position.progress import Progress
 from evershard._run.ranks.watchdog import Watchdog
-from evershard._torch.data import PartitionDataset, partitions_of
+from evershard._torch.data import Batches, Feed, PartitionDataset, Settings, partitions_of
 from evershard.job import Worker
 from evershard.partitions import Partitions
 from evershard.streams import Stream
 
-#: Wraps an iterator in a `pipeline`.
-Pipelined = Callable[[Iterator[Any]], Iterator[Any]]
+#: More open batches than this are taken for a forgotten commit.
+OPEN_MAX = 4096
+
+
+class Source(NamedTuple):
+    """The arguments of one call of `Run.batches`."""
+
+    data: Any
+    limit: int | None
+    read_ahead: bool
+    #: Those of the pipeline, for each new loop.
+    settings: Callable[[], Settings]
+    #: The caller's. Only a prefetcher reads on another one.
+    thread: int
+
+
+@dataclasses.dataclass
+class _Open:
+    checksum: int
+    #: The batch in a list, until the pipeline has started its step.
+    waiting: list[Any]
 
 
 class Loop:
@@ -32,46 +61,62 @@ class Loop:
         memory: loaders.Loaders,
         marks: GeneratorStates,
         watchdog: Watchdog,
-        data: Any,
+        source: Source,
         place: Place,
+        is_manual: bool,
     ):
         self.progress, self.place, self.is_open = progress, place, True
-        self._loaders, self._marks, self._watchdog, self._data = memory, marks, watchdog, data
-        self._is_leased = leased_data(data) is not None
-        self._has_batch = self._is_reading = False
-        self._source: Any = None
-        self._batches: Any = None
+        self._loaders, self._marks, self._watchdog = memory, marks, watchdog
+        self._source, self._data, self._is_manual = source, source.data, is_manual
+        self.is_leased = leased_data(self._data) is not None
+        self._is_stateful = not self.is_leased and loaders.is_stateful(self._data)
+        #: Whether no further batch will be read, and whether that is because the data has ended.
+        self.is_read = self.is_exhausted = False
+        #: Whether a prefetcher's thread has read a batch. That thread leaves the pipeline and the commits alone.
+        self.is_threaded = False
+        self._is_reading = False
+        self._unread: Any = None
+        self._feed: Feed | None = None
+        self._open: collections.deque[_Open] = collections.deque()
+        #: How many batches the script has got, and how many the data was asked for. Both include earlier starts.
+        self._yielded = self._asked = 0
+        #: By a count of batches: the state of the loader after them, if it has moved on before their commit.
+        self._states: dict[int, Any] = {}
+        #: The count of backward passes when the pipeline last started a step.
+        self._passes = -1
         self._start: dict[str, Any] = {}
         self._steps_before = -1
         #: The state of the loader before its next batch. None once that has been too large to keep.
         self._position: bytes | None = b""
+        #: The generators at the last commit of a loop whose end is noticed late.
+        self._left_off: Draws | None = None
 
     @property
     def has_trained(self) -> bool:
         """Also before a restart."""
-        return bool(self.progress.at.steps > self._steps_before)
+        return self.progress.at.steps > self._steps_before
 
     @property
-    def has_batch(self) -> bool:
-        return self._has_batch and self.is_open
+    def open_batches(self) -> int:
+        return len(self._open) if self.is_open else 0
 
     @property
     def awaits_events(self) -> bool:
         return self._is_reading and isinstance(self._data, Stream)
 
-    def start(self, worker: Worker, epoch: int | None, pipelined: Pipelined) -> None:
+    def start(self, worker: Worker, epoch: int | None) -> None:
         progress, at, data = self.progress, self.progress.at, self._data
         self._watchdog.note_loop(is_open=True)
         is_resumed = progress.target == self.place and at.moment == INSIDE
-        if not is_resumed or self._is_leased:
+        if not is_resumed or self.is_leased:
             progress.arrive()
             self._marks.before_loop(self.place[2])
             progress.commit(self.place, BEFORE)
         if not is_resumed:
             at.begin_loop()
             self._steps_before = at.steps
-        if self._is_leased:
-            self._source = _lease(data, worker, at.leased_epochs)
+        if self.is_leased:
+            self._unread = _lease(data, worker, at.leased_epochs)
             at.enter_loop(None, at.batches)
         else:
             if epoch is not None:
@@ -79,81 +124,163 @@ class Loop:
             if is_resumed:
                 self._start = at.start or {}
                 self._position = self._loaders.position(self._start, at.loader)
-                self._source, count = self._loaders.resume(data, self.place, self._start, at.batches, at.loader)
+                self._unread, count = self._loaders.resume(data, self.place, self._start, at.batches, at.loader)
                 at.enter_loop(self._start, count)
                 progress.arrive()
             else:
-                self._source, self._start = self._loaders.begin(data, self.place)
-                if isinstance(self._source, LeasedBatches):
+                self._unread, self._start = self._loaders.begin(data, self.place)
+                if isinstance(self._unread, LeasedBatches):
                     raise TypeError("give batches() the Partitions, PartitionDataset or Stream itself")
                 at.enter_loop(self._start, 0)
-        self._batches = pipelined(self._source)
+        self._yielded = self._asked = at.batches
+        has_position = hasattr(self._unread, "state_dict") and not self._is_stateful
+        batches = Batches(self._unread, self._source.read_ahead, has_position, self._before_read)
+        self._feed = Feed(batches, self._source.settings())
 
-    def commit(self) -> None:
-        """Ends the last batch."""
-        if self._has_batch:
-            self._has_batch = False
-            self._count_batch()
-            # The job records each leased batch, also one that the loop has skipped.
-            self.progress.commit(self.place, INSIDE, is_forced=self._is_leased)
-
-    def next(self) -> Any:
+    def next(self) -> list[Any]:
+        """Opens the next batch and returns it in a list, which is empty if there is none."""
+        feed, index = self._feed, self._yielded
+        if feed is None or self._is_at_limit():
+            self.is_read = True
+            return []
+        self._require_room()
+        self.is_threaded |= self._is_manual and threading.get_ident() != self._source.thread
         self._is_reading = True
-        batch = next(self._batches)
-        self._has_batch, self._is_reading = True, False
-        if not self._is_leased:
-            loaders.note_batch(self._start, self.progress.at.batches, batch)
-            self._start["before_last"] = self._position or None
-        return batch
+        try:
+            batch = next(feed.batches) if self.is_threaded else self._read(feed)
+        except StopIteration:
+            self.is_read = self.is_exhausted = True
+            return []
+        finally:
+            self._is_reading = False
+        self._yielded += 1
+        for function in self.progress.on_batch:
+            function(index, batch)
+        if self.is_threaded:
+            self._save_state()
+        self._open.append(_Open(0 if self.is_leased else loaders.checksum_of(index, batch), [batch]))
+        if not self.is_threaded:
+            self.begin_next()
+        return [batch]
+
+    def count(self, batches: int) -> None:
+        """Moves the position past the oldest open batches."""
+        at = self.progress.at
+        for _ in range(batches):
+            oldest, state = self._open.popleft(), None
+            if not self.is_leased:
+                loaders.note_checksum(self._start, at.batches, oldest.checksum)
+                self._start["before_last"] = self._position or None
+            if self._is_stateful:
+                is_saved = at.batches + 1 in self._states
+                state = self._states.pop(at.batches + 1) if is_saved else copy.copy(self._data.state_dict())
+                self._position = None if self._position is None else loaders.packed(state)
+            at.count_batch(state)
+        if self.is_threaded:
+            self._left_off = self.progress.generators.get()
+
+    def begin_next(self) -> None:
+        """Tells the pipeline which batch is trained next. This is a hint, on which no result depends."""
+        passes, opened = self.progress.backward_passes, list(self._open)
+        waiting = [one for one in opened if one.waiting]
+        if self._feed is not None and waiting and (len(waiting) == len(opened) or passes != self._passes):
+            can_preview = len(waiting) == 1 and not (self.is_threaded or self.is_read or self._is_at_limit())
+            following = None if can_preview else [one.waiting[0] for one in waiting[1:2]]
+            self._passes = passes
+            self._feed.begin(waiting[0].waiting.pop(), following)
+
+    def finish_pipeline(self) -> None:
+        """Waits for the last step, and raises its errors."""
+        if self._feed is not None:
+            self._feed.steps.finish()
 
     def close(self, is_exhausted: bool) -> None:
         """Stops reading, and notes what later loops need. It commits nothing."""
         self.is_open = False
-        if self._has_batch:
-            self._count_batch()
+        if not self._is_manual:
+            self.count(len(self._open))
         self.stop()
-        if not self._is_leased:
+        if not self.is_leased:
             self._loaders.end(self._data, self.place)
-        self.progress.at.end_loop(self.place[2], self.progress.generators.get(), is_exhausted, self._is_leased)
-        self.progress.end_outer()
+        generators = self.progress.generators.get() if self._left_off is None else self._left_off
+        self.progress.at.end_loop(self.place[2], generators, is_exhausted, self.is_leased)
+        self.progress.end_outer(generators)
 
     def stop(self) -> None:
         """Stops reading."""
-        source, self._source, self.is_open = self._source, None, False
+        iterator, self._unread, self.is_open = self._unread, None, False
         self._watchdog.note_loop(is_open=False)
+        self._open.clear()
         self.stop_pipeline()
-        if isinstance(source, LeasedBatches):
-            source.close()
+        if isinstance(iterator, LeasedBatches):
+            iterator.close()
 
     def stop_pipeline(self) -> None:
-        batches, self._batches = self._batches, None
-        if batches is not None:
-            batches.close()
+        feed, self._feed = self._feed, None
+        if feed is not None:
+            feed.close()
 
-    def _count_batch(self) -> None:
-        is_stateful = not self._is_leased and loaders.is_stateful(self._data)
-        state = copy.copy(self._data.state_dict()) if is_stateful else None
-        self.progress.at.count_batch(state)
-        if is_stateful and self._position is not None:
-            self._position = loaders.packed(state)
+    def _is_at_limit(self) -> bool:
+        return self._source.limit is not None and self._yielded >= self._source.limit
+
+    def _require_room(self) -> None:
+        if self.is_leased and self._open:
+            raise RuntimeError(
+                "a leased batch belongs to the next commit, so it cannot be read ahead: call run.commit() before the "
+                "loop asks for the next batch"
+            )
+        if len(self._open) >= OPEN_MAX:
+            raise RuntimeError(f"the loop has read {OPEN_MAX} batches without a commit: call run.commit() for each one")
+
+    def _read(self, feed: Feed) -> Any:
+        """A batch that was open at the last commit gets the random numbers that it had before the restart."""
+        at, generators = self.progress.at, self.progress.generators
+        is_repeated = len(self._open) < len(at.ahead)
+        if not (is_repeated or self._is_manual):
+            return feed.read()
+        before = generators.get()
+        if is_repeated and (drawn := at.ahead[len(self._open)]) is not None:
+            generators.set(drawn)
+        try:
+            return feed.read()
+        finally:
+            if is_repeated:
+                generators.set(before)
+            else:
+                at.read_ahead(None if generators.get() == before else before)
+
+    def _before_read(self) -> None:
+        if not self.is_threaded:
+            self._save_state()
+        self._asked += 1
+
+    def _save_state(self) -> None:
+        if self._is_stateful and self._asked > self.progress.at.batches:
+            self._states[self._asked] = copy.deepcopy(self._data.state_dict())
 
 
-class Batches:
+class RunBatches:
     """What `Run.batches` returns. It has the length of its data, and each iteration is a new loop."""
 
-    def __init__(self, data: Any, iterate: Callable[[], Iterator[Any]]):
-        self._data, self._iterate = data, iterate
+    def __init__(self, source: Source, iterate: Callable[[Source, bool], Iterator[Any]]):
+        self._source, self._iterate = source, iterate
         self._begun: Iterator[Any] | None = None
 
+    def open(self) -> bool:
+        """Starts the loop without reading a batch, so that a restart arrives. Returns False if it skips the loop."""
+        self._begun = self._iterate(self._source, True)
+        return next(self._begun, False)
+
     def __iter__(self) -> Iterator[Any]:
-        return self._begun or self._iterate()
+        return self._begun or self._iterate(self._source, False)
 
     def __next__(self) -> Any:
         self._begun = iter(self)
         return next(self._begun)
 
     def __len__(self) -> int:
-        return len(self._data)
+        length, limit = len(self._source.data), self._source.limit
+        return length if limit is None else min(length, limit)
 
 
 def leased_data(data: Any) -> Any:

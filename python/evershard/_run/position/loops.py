@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -9,7 +10,8 @@ from typing import Any, NamedTuple
 from evershard._run.position.epoch_data import EpochData
 from evershard._run.position.generator_states import GeneratorStates
 from evershard._run.position.loaders import Loaders, has_grown, set_epoch
-from evershard._run.position.loop import Loop, Pipelined
+from evershard._run.position.loop import Loop, Source
+from evershard._run.position.manual import ManualChecks
 from evershard._run.position.position import AFTER, BEFORE, BROKEN, EPOCH_START, INSIDE, Place
 from evershard._run.position.progress import Progress
 from evershard._run.ranks.agreement import Agreement
@@ -39,14 +41,18 @@ class Loops:
         agreement: Agreement | None,
         watchdog: Watchdog,
         overlaps: bool,
+        is_manual: bool,
         start: Callable[[], Started],
     ):
         self._member, self._agreement, self._watchdog = member, agreement, watchdog
-        self._overlaps, self._start = overlaps, start
+        self._overlaps, self._is_manual, self._start = overlaps, is_manual, start
         self.started: Started | None = None
         #: Raised by the next use of the run.
         self.error: BaseException | None = None
         self._loop: Loop | None = None
+        self._manual: ManualChecks | None = None
+        #: Whether the latest loop is part of an epoch, and whether the script has ended it with ``last=True``.
+        self._is_in_epoch = self._is_cut = False
         #: How many outermost loops have begun, and inside `epochs` the place of the next loop.
         self._outer = 0
         self._next: Place | None = None
@@ -64,14 +70,20 @@ class Loops:
         if self._loop is not None:
             self._loop.stop()
 
-    def between_loops(self) -> Started:
+    def between_loops(self, is_at_end_of_run: bool = False) -> Started:
         """Loads the state the first time, and ends a loop that was left without notice."""
         self.raise_pending()
         started = self.started = self.started or self._start()
         if (loop := self.open_loop) is not None:
-            loop.close(is_exhausted=False)
-            if self._agreement is not None:
-                self._agreement.abandon_loop()
+            if self._manual is not None:
+                with self._failing(loop):
+                    self._manual.after_leaving(is_at_end_of_run)
+            if loop.is_threaded and loop.is_read and not loop.open_batches:
+                self._end(loop, may_commit=False)
+            else:
+                loop.close(is_exhausted=False)
+                if self._agreement is not None:
+                    self._agreement.abandon_loop()
         started.check_script()
         return started
 
@@ -103,9 +115,76 @@ class Loops:
             progress.arrive()
         finally:
             self._next = None
-            progress.end_outer()
+            progress.end_outer(progress.generators.get())
 
-    def batches(self, data: Any, pipelined: Pipelined) -> Iterator[Any]:
+    def batches(self, source: Source, pauses: bool) -> Iterator[Any]:
+        """With `pauses`, it yields True once the loop has started."""
+        if (loop := self._new_loop(source)) is None:
+            return
+        driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
+        try:
+            loop.start(self._member.join(), loop.place[1] if self._is_in_epoch else None)
+            if self._agreement is not None:
+                self._agreement.begin_loop()
+            if pauses:
+                yield True
+            while loop.is_open and (batch := loop.next()):
+                if self._manual is not None:
+                    self._manual.after_read()
+                yield batch.pop()
+                self._watchdog.beat()
+                if not loop.is_open:
+                    self.raise_pending()
+                    if loop.is_threaded or (loop is self._loop and self._is_cut):
+                        return
+                    raise RuntimeError("a later loop has ended this one: use one loop over batches() at a time")
+                if not self._is_manual:
+                    self._commit(loop, 1)
+            if loop.is_open and not (loop.open_batches or loop.is_threaded):
+                self._end(loop)
+        except GeneratorExit:
+            if loop.is_open and not self._is_manual:
+                frames = interpreter.consumers()
+                # Otherwise the next boundary commits the step, unless the exception ends the run.
+                if not interpreter.IS_KNOWN:
+                    self._break_at_next_use(loop, handled)
+                elif frames and [id(frames[-1])] == driver and not interpreter.is_raising(frames):
+                    self._break(loop)
+            raise
+        except BaseException as error:
+            if loop.is_open:
+                self._fail(loop, error)
+            raise
+
+    def commit(self, batches: int, is_last: bool) -> None:
+        """The script's own call."""
+        self.raise_pending()
+        loop, manual = self.open_loop, self._manual
+        if loop is None or manual is None:
+            if batches:
+                raise RuntimeError("run.commit() has found no open batch: call it once for each of run.batches()")
+            progress = None if self.started is None else self.started.progress
+            # A step between two loops belongs to the next boundary, where a restart does not repeat it.
+            if progress is not None and not is_last and not progress.open_steps:
+                progress.commit(None, progress.at.moment, progress.may_commit_end)
+            return
+        manual.before_commit(batches, is_last)
+        self._watchdog.beat()
+        with self._failing(loop):
+            if is_last:
+                self._is_cut = True
+                loop.count(batches)
+                self._cut(loop, is_forced=batches > 0 if loop.is_leased else loop.progress.may_commit_end)
+                return
+            self._commit(loop, batches)
+            manual.after_commit(batches)
+            if loop.is_read and not (loop.open_batches or loop.is_threaded):
+                self._end(loop)
+            else:
+                loop.begin_next()
+
+    def _new_loop(self, source: Source) -> Loop | None:
+        """None if an earlier start has finished it."""
         started, is_in_epoch = self.between_loops(), self._next is not None
         progress, place = started.progress, self._next or (self._outer, 0, 0)
         if is_in_epoch:
@@ -113,45 +192,54 @@ class Loops:
         else:
             self._outer += 1
         self._watchdog.beat()
-        if self._skips(started, data, place):
-            return
+        if self._skips(started, source.data, place):
+            return None
         if not is_in_epoch:
             progress.begin_outer()
-        loop = self._loop = Loop(progress, started.loaders, started.marks, self._watchdog, data, place)
-        driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
+        self._loop = Loop(progress, started.loaders, started.marks, self._watchdog, source, place, self._is_manual)
+        self._manual = ManualChecks(self._loop, self._member.name) if self._is_manual else None
+        self._is_in_epoch, self._is_cut = is_in_epoch, False
+        return self._loop
+
+    def _commit(self, loop: Loop, batches: int) -> None:
+        """Counts the oldest open batches, and commits their step if there is one."""
+        if self.started is not None:
+            self.started.check_script()
+        loop.count(batches)
+        # The job records each leased batch, also one that the loop has skipped.
+        is_forced = loop.is_leased if batches else loop.progress.may_commit_end and not loop.is_leased
+        loop.progress.commit(loop.place, INSIDE, is_forced)
+
+    def _end(self, loop: Loop, may_commit: bool = True) -> None:
+        """Follows the commit of the last batch. Without `may_commit`, code after the loop may have run already."""
+        loop.finish_pipeline()
+        loop.close(loop.is_exhausted)
+        have_all_ended = self._agreement is None or self._agreement.end_loop(loop.is_exhausted)
+        is_last = may_commit and loop.is_exhausted and have_all_ended and not self._is_in_epoch and loop.has_trained
+        moment = AFTER if loop.is_exhausted else BROKEN
+        loop.progress.commit(loop.place, moment, is_last and loop.progress.may_commit_end)
+
+    def _cut(self, loop: Loop, is_forced: bool = False) -> None:
+        """Ends the loop before its data, in one commit with its last step."""
+        loop.close(is_exhausted=False)
+        loop.progress.commit(loop.place, BROKEN, is_forced)
+        if self._overlaps:
+            step_of(self._member.join()).drain()
+        if self._agreement is not None:
+            self._agreement.end_loop(is_exhausted=False)
+
+    @contextlib.contextmanager
+    def _failing(self, loop: Loop) -> Iterator[None]:
         try:
-            loop.start(self._member.join(), place[1] if is_in_epoch else None, pipelined)
-            if self._agreement is not None:
-                self._agreement.begin_loop()
-            while True:
-                try:
-                    batch = loop.next()
-                except StopIteration:
-                    break
-                yield batch
-                self._watchdog.beat()
-                if not loop.is_open:
-                    self.raise_pending()
-                    raise RuntimeError("a later loop has ended this one: use one loop over batches() at a time")
-                started.check_script()
-                loop.commit()
-        except GeneratorExit:
-            frames = interpreter.consumers()
-            # Otherwise the next boundary commits the step, unless the exception ends the run.
-            if loop.is_open and not interpreter.IS_KNOWN:
-                self._break_at_next_use(loop, handled)
-            elif loop.is_open and frames and [id(frames[-1])] == driver and not interpreter.is_raising(frames):
-                self._break(loop)
-            raise
+            yield
         except BaseException as error:
-            if loop.is_open:
-                loop.stop()
-                self.error = RuntimeError(f"a loop of this run has failed with {error!r}: start the run again")
+            self._fail(loop, error)
             raise
-        loop.close(is_exhausted=True)
-        have_all_ended = self._agreement is None or self._agreement.end_loop(is_exhausted=True)
-        is_last = have_all_ended and not is_in_epoch and loop.has_trained
-        progress.commit(place, AFTER, is_last and progress.may_commit_end)
+
+    def _fail(self, loop: Loop, error: BaseException) -> None:
+        """A script that catches the error must not go on from a position that is not committed."""
+        loop.stop()
+        self.error = RuntimeError(f"a loop of this run has failed with {error!r}: start the run again")
 
     def _skips(self, started: Started, data: Any, place: Place) -> bool:
         """Whether an earlier start has finished this loop."""
@@ -180,12 +268,7 @@ class Loops:
 
     def _break(self, loop: Loop) -> None:
         try:
-            loop.close(is_exhausted=False)
-            loop.progress.commit(loop.place, BROKEN)
-            if self._overlaps:
-                step_of(self._member.join()).drain()
-            if self._agreement is not None:
-                self._agreement.end_loop(is_exhausted=False)
+            self._cut(loop)
         except BaseException as error:
             if self._agreement is not None:
                 # The script's next collective may wait before the run can raise this.

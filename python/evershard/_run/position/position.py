@@ -52,9 +52,11 @@ class Position:
     #: See epoch_data.py and ranks/divergence.py.
     samples: dict[int, Any] = dataclasses.field(default_factory=dict)
     own_layers: list[str] = dataclasses.field(default_factory=list)
+    #: Release 0.5.0 lacks this field. For each read beyond `batches`: the generators before it, if it drew from them.
+    ahead: list[Draws | None] = dataclasses.field(default_factory=list)
 
     def state_dict(self) -> dict[str, Any]:
-        return dict(vars(self))
+        return {key: value for key, value in vars(self).items() if key != "ahead" or value}
 
     def load(self, state: dict[str, Any]) -> None:
         """Fields that an earlier release lacks keep their values. Those of a later release are passed on unread."""
@@ -88,24 +90,30 @@ class Position:
         self.marks = {}
 
     def begin_loop(self) -> None:
-        self.batches = 0
+        self.batches, self.ahead = 0, []
 
     def enter_loop(self, start: dict[str, Any] | None, batches: int) -> None:
         """The data is about to yield the batch after these. Leased data has no `start`."""
+        self.ahead = self.ahead if batches == self.batches else []
         self.moment, self.start, self.batches = INSIDE, start, batches
 
     def reopen_loop(self) -> None:
         """The data of the finished loop has grown."""
         self.moment = INSIDE
 
+    def read_ahead(self, generators: Draws | None) -> None:
+        self.ahead.append(generators)
+
     def count_batch(self, loader: Any) -> None:
         """`loader` is the state of the data after this batch, or None if it has none."""
         self.batches += 1
+        del self.ahead[:1]
         self.loader = self.loader if loader is None else loader
 
     def end_loop(self, number: int, generators: Draws, is_exhausted: bool, is_leased: bool) -> None:
         self.marks[number], self.moment = generators, AFTER if is_exhausted else BROKEN
         self.leased_epochs += is_leased and is_exhausted
+        self.ahead = []
 
     def count_steps(self, steps: int, committer: str) -> None:
         """Precedes the tick that commits them."""

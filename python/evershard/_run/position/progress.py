@@ -48,6 +48,8 @@ class Progress:
         self._steps, self._optimizer = steps, steps.optimizer
         self.at = at
         self.after_step: list[Callable[[], Any]] = []
+        #: These get each batch that the script reads, after its index in its loop.
+        self.on_batch: list[Callable[[int, Any], None]] = []
         #: These are told whether the optimizer has stepped.
         self.before_commit: list[Callable[[bool], None]] = []
         self.after_commit: list[Callable[[], None]] = []
@@ -68,6 +70,18 @@ class Progress:
         """Whether the layers may have a step that the tables lack."""
         is_training = self._steps.count() or self._optimizer.has_unpushed_gradients
         return bool(is_training or self.is_committing or step_of(self._worker).queue.thread)
+
+    @property
+    def open_steps(self) -> int:
+        return self._steps.count()
+
+    @property
+    def backward_passes(self) -> int:
+        return self._optimizer.table_passes
+
+    @property
+    def scheduler_steps(self) -> list[Any]:
+        return [getattr(one, "last_epoch", None) for one in self._objects]
 
     @property
     def held_model(self) -> Any:
@@ -129,8 +143,8 @@ class Progress:
         if self.target is None:
             self.at.begin_outer(self._left_off)
 
-    def end_outer(self) -> None:
-        self._left_off = self.generators.get()
+    def end_outer(self, generators: Draws) -> None:
+        self._left_off = generators
 
     def skip_outer(self, outer: int) -> None:
         """The code after the last skipped loop may draw the data of the next one."""

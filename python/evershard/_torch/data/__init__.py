@@ -4,6 +4,7 @@
 `PartitionDataset` yields leased data, and keeps ranks that share collectives at the same step.
 """
 
+from evershard._torch.data.batches import Batches
 from evershard._torch.data.dataset import PartitionDataset, partitions_of
-from evershard._torch.data.pipelining import pipeline
+from evershard._torch.data.pipelining import Feed, Settings, pipeline
 from evershard._torch.data.trainers import pipeline_trainer

@@ -8,7 +8,7 @@ import logging
 import random
 import warnings
 from collections import deque
-from collections.abc import Iterator, MappingView
+from collections.abc import Callable, Iterator, MappingView
 from types import MappingProxyType
 from typing import Any
 
@@ -33,11 +33,18 @@ class Batches:
     Args:
         read_ahead: whether to advance the iterator early if it has no preview.
         has_position: whether the program can save the loader's position, which rules out advancing it early.
+        before_read: precedes each call of the iterator.
     """
 
-    def __init__(self, iterator: Iterator[Any], read_ahead: bool = False, has_position: bool = False):
-        self.iterator = iterator
-        self._read_ahead, self._has_position = read_ahead, has_position or hasattr(iterator, "state_dict")
+    def __init__(
+        self,
+        iterator: Iterator[Any],
+        read_ahead: bool = False,
+        has_position: bool = False,
+        before_read: Callable[[], None] = lambda: None,
+    ):
+        self.iterator, self._before_read = iterator, before_read
+        self._read_ahead, self._has_position = read_ahead, has_position
         self._current: Any = None
         self._ahead: list[Any] = []
         self._error: Exception | None = None
@@ -64,6 +71,7 @@ class Batches:
         elif self._must_check:
             self._current = self._read(is_early=False)
         else:
+            self._before_read()
             self._current = next(self.iterator)
         return self._current
 
@@ -102,6 +110,7 @@ class Batches:
 
     def _read(self, is_early: bool) -> Any:
         """Advances the iterator, and checks for the effects that can be detected."""
+        self._before_read()
         batch, contents, generators = None, _contents(self._current), _random_state()
         try:
             batch = next(self.iterator)

@@ -224,34 +224,56 @@ class _Loops:
         if batches is None:
             iterator = iter(loader)
             resets = iterator is not loader or may_reset(loader)
-            batches = Batches(iterator, self._read_ahead and resets is not None, hasattr(loader, "state_dict"))
+            has_position = hasattr(loader, "state_dict") or hasattr(iterator, "state_dict")
+            batches = Batches(iterator, self._read_ahead and resets is not None, has_position)
             self._kept = batches if resets is False else None
-        return _Loop(batches, Steps(self._settings))
+        return _Loop(Feed(batches, self._settings))
+
+
+class Feed:
+    """The batches of one loop. Reading a batch and starting its step are separate, so several may be read early."""
+
+    def __init__(self, batches: Batches, settings: Settings):
+        self.batches, self.steps = batches, Steps(settings)
+
+    def read(self) -> Any:
+        if self.batches.may_depend_on_step:
+            self.steps.wait()
+        return next(self.batches)
+
+    def begin(self, batch: Any, following: list[Any] | None = None) -> None:
+        """Starts the step of a batch. `following` has the next one, or is empty. By default that is previewed."""
+        iterator = self.batches.iterator
+        if following is not None:
+            self.steps.begin([batch], lambda: following)
+        elif isinstance(iterator, LeasedBatches):
+            self.steps.begin([batch], iterator.peek, can_peek=True)
+        else:
+            self.steps.begin([batch], self.batches.upcoming)
+
+    def close(self) -> None:
+        self.batches = Batches(iter(()))
+        self.steps.stop()
 
 
 class _Loop:
     """Not a generator, because the loader's iterator may continue after an error."""
 
-    def __init__(self, batches: Batches, steps: Steps):
-        self._batches, self._steps = batches, steps
+    def __init__(self, feed: Feed):
+        self._feed = feed
 
     def __iter__(self) -> _Loop:
         return self
 
     def __next__(self) -> Any:
         try:
-            if self._batches.may_depend_on_step:
-                self._steps.wait()
-            batch = next(self._batches)
-            if isinstance(self._batches.iterator, LeasedBatches):
-                self._steps.begin([batch], self._batches.iterator.peek, can_peek=True)
-            else:
-                self._steps.begin([batch], self._batches.upcoming)
+            batch = self._feed.read()
+            self._feed.begin(batch)
         except StopIteration:
-            self._steps.finish()
+            self._feed.steps.finish()
             raise
         except BaseException:
-            self._steps.stop()
+            self._feed.steps.stop()
             # A traceback that outlives the loop must not keep a later `break` from ending it.
             del self
             raise
@@ -260,12 +282,11 @@ class _Loop:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        return getattr(self._batches.iterator, name)
+        return getattr(self._feed.batches.iterator, name)
 
     def close(self) -> None:
         """Ends the loop, as a `break` does."""
-        self._batches = Batches(iter(()))
-        self._steps.stop()
+        self._feed.close()
 
     def __del__(self) -> None:
-        self._steps.stop()
+        self._feed.steps.stop()

@@ -86,7 +86,8 @@ class Checks(Hook):
         if self._is_run:
             self._warn(
                 "the model was called after optimizer.step() and before the step was committed, so it read rows that "
-                "lack this step: call it in a function of run.after_step(), or after the loop"
+                "lack this step: call it in a function of run.after_step(), or after the loop. With "
+                "commit='manual', call run.commit() first"
             )
 
     def before_gradients(self, optimizer: Optimizer) -> None:

@@ -120,6 +120,8 @@ class Optimizer(torch.optim.Optimizer):
         self._collectives: Ranks | None = None
         #: Whether a backward pass has run since the last ``step()`` or ``zero_grad()``.
         self.has_unpushed_gradients = False
+        #: How many backward passes have reached the tables in this process.
+        self.table_passes = 0
         #: For mistakes.py: its checks, and what `resume` keeps for them.
         self._checks: Any = None
         self._history: dict[str, Any] = {"steps": 0, "opening": [], "schedulers": []}
@@ -154,6 +156,11 @@ class Optimizer(torch.optim.Optimizer):
     @param_groups.setter
     def param_groups(self, groups: list[dict[str, Any]]) -> None:
         self._all_groups = groups
+
+    @property
+    def local_optimizer(self) -> torch.optim.Optimizer | None:
+        """The one that was given as `local`."""
+        return self._local
 
     @property
     def state(self) -> Any:
@@ -300,6 +307,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def before_table_gradients(self) -> None:
         self.has_unpushed_gradients = True
+        self.table_passes += 1
         if self._checks is not None:
             self._checks.before_gradients(self)
 
@@ -386,8 +394,8 @@ class Optimizer(torch.optim.Optimizer):
         step = (worker, step_of(worker).open_clock) if worker is not None and step_of(worker).is_summed else None
         if step is not None and step == self.last_job_step:
             raise RuntimeError(
-                "a synchronous job applies one update per tick: call worker.tick() after step(), or in a Run, call "
-                "step() at most once per batch of run.batches()"
+                "a synchronous job applies one update per tick: call worker.tick() after step(). In a Run, call step() "
+                "at most once per batch of run.batches(), and with commit='manual', call run.commit() after each step()"
             )
         if self._checks is not None:
             self._checks.before_push(self, worker)
