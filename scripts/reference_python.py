@@ -40,7 +40,7 @@ INTERNAL = re.compile(
     r"\w+\.(numbers|accumulation|[gs]et_extra_state)|Accumulation\.add|Prefetched\.(rows_for|requests)"
     r"|EmbeddingGroup\.(plan|pull)_requests|DenseParameters\.prepare_tensors"
     r"|Embedding(Bag)?\.(?!(forward|from_pretrained|accumulate|worker|table)$)\w+"
-    r"|Optimizer\.(awaits_tick|has_unpushed_gradients|is_half_stepped|push_stamp|warn_of_early_read)"
+    r"|Optimizer\.(?!(step|zero_grad|add_param_group|(load_)?state_dict|param_groups|state|worker)$)\w+"
     r"|TableCheckpoints\.(?!prune$)\w+"
 )
 #: Bases that are interfaces between the package's layers. Only these members of theirs are public.
