@@ -19,6 +19,7 @@ from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 import numpy as np
 
 from evershard import _evershard, ctl
+from evershard._check import sandbox
 from evershard.arrays import as_ids
 from evershard._step.queue import Backlog
 from evershard.catalog import Catalog, Definition, Retunable, names_other_rules, rule_in
@@ -77,6 +78,7 @@ class Cluster:
     """A connection to a cluster, from :func:`evershard.connect`. As a context manager, it closes on exit."""
 
     def __init__(self, urls: Union[str, Sequence[str]], **options: Any):
+        urls, options = sandbox.connection(urls, options)
         parts = urls.split(",") if isinstance(urls, str) else list(urls)
         self._endpoints: Tuple[str, ...] = tuple(part.strip() for part in parts if part.strip())
         # The files are reread later, when the working directory may have changed.
@@ -361,7 +363,7 @@ class Cluster:
             Conflict: the name exists and cannot be reused. A restarted ``Run`` may repeat the call that made it.
             Unavailable: workers, shards or the target did not answer. There is no checkpoint then.
         """
-        return self._connection().checkpoint(str(url), name, {**self._catalog.checkpoint_mark(), **dict(metadata or {})}, base)
+        return self._connection().checkpoint(sandbox.target(str(url)), name, {**self._catalog.checkpoint_mark(), **dict(metadata or {})}, base)
 
     def restore(
         self,
@@ -401,7 +403,7 @@ class Cluster:
             Conflict: the namespace has a table or job that the checkpoint lacks, and that is not the package's own.
                 Drop it first.
         """
-        return self._connection().restore(str(url), name, list(tables), shards, replicas, from_namespace)
+        return self._connection().restore(sandbox.target(str(url)), name, list(tables), shards, replicas, from_namespace)
 
     def checkpoints(self, url: str) -> List[Dict[str, Any]]:
         """The namespace's checkpoints at a target, the newest last. It runs ``evershardctl``, which needs access to

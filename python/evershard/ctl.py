@@ -19,6 +19,7 @@ from urllib.parse import unquote, urlparse
 
 import numpy as np
 
+from evershard._check import sandbox
 from evershard.binary import find_binary
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
 
@@ -36,7 +37,7 @@ def run(cluster: Any, *words: str, progress: bool = False, namespace: str | None
     environment = {key: value for key, value in os.environ.items() if key not in hidden}
     # The user's contexts may describe another cluster.
     environment.update(given, EVERSHARD_CONFIG=os.devnull, EVERSHARD_NAMESPACE=namespace or cluster.namespace)
-    command = [_program(), "--endpoints", ",".join(cluster.endpoints), "--output", "json", *words]
+    command = [_program(), "--endpoints", ",".join(cluster.endpoints), "--output", "json", *sandbox.arguments(words)]
     try:
         done = _execute(command, dict(environment, EVERSHARD_PROGRESS_LINES=str(progress).lower()))
     except subprocess.TimeoutExpired:
@@ -105,7 +106,7 @@ def reading(words: list[str], given: str, timeout: float) -> Iterator[Output]:
         stdin.seek(0)
         # Ctrl-C is for this process. If it dies, the command's next write fails and ends it.
         with subprocess.Popen(
-            [_program(), *words],
+            [_program(), *sandbox.arguments(words)],
             stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=messages,
@@ -120,13 +121,13 @@ def reading(words: list[str], given: str, timeout: float) -> Iterator[Output]:
 
 def directory_of(url: str) -> Path | None:
     """The directory of a ``file://`` target; None for a bucket."""
-    parts = urlparse(url)
+    parts = urlparse(sandbox.target(url))
     return Path(unquote(parts.path)) if parts.scheme == "file" else None
 
 
 def checkpoints(cluster: Any, url: str) -> list[dict[str, Any]]:
     """See `Cluster.checkpoints`."""
-    return list(run(cluster, "checkpoint", "list", "--from", url)["checkpoints"])
+    return list(run(cluster, "checkpoint", "list", f"--from={url}")["checkpoints"])
 
 
 def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
@@ -134,7 +135,7 @@ def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
     unknown = set(names) - {checkpoint["name"] for checkpoint in checkpoints(cluster, url)}
     if unknown:
         raise InvalidArgument(f"{url} has no checkpoint {min(unknown)!r}")
-    run(cluster, "checkpoint", "delete", "--from", url, "--yes", "--", *names)
+    run(cluster, "checkpoint", "delete", f"--from={url}", "--yes", "--", *names)
 
 
 def _error(code: int, message: str) -> EvershardError:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Optional, Tuple, Union
 
+from evershard._check import sandbox
 from evershard.schedules import Schedule
 
 __all__ = [
@@ -270,7 +271,7 @@ class CheckpointEvery:
 
     def numbers(self) -> Tuple[str, int, int, int]:
         """As the native module takes them."""
-        return str(self.url), round(self.seconds * 1000), self.steps, self.keep_last
+        return sandbox.target(str(self.url)), round(self.seconds * 1000), self.steps, self.keep_last
 
 
 #: The type of any update rule.

@@ -17,6 +17,7 @@ import tempfile
 import time
 from typing import Any, Optional, Sequence
 
+from evershard._check import sandbox
 from evershard.binary import find_binary, find_server
 from evershard.cluster import Cluster, _unpickle
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
@@ -83,6 +84,9 @@ class LocalCluster(Cluster):
     ):
         self._binary = find_server()
         self._temporary = dir is None
+        if (scratch := sandbox.directory("local")) is not None:
+            # These servers stay idle: the connection goes to the cluster of the check, which outlives a restart.
+            dir, base_port = tempfile.mkdtemp(dir=scratch), None
         #: Where the cluster's data live: ``node-<id>/{pid,log,data}`` and ``endpoints``.
         self.dir = pathlib.Path(tempfile.mkdtemp(prefix="evershard-") if dir is None else dir).absolute()
         self.dir.mkdir(parents=True, exist_ok=True)

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import numpy as np
 
+from evershard._check import sandbox
 from evershard._resume.seals import SEAL_BYTES, Sealer, blocks_of, seal_of, sum_of
 from evershard._resume.state import State
 from evershard.errors import EvershardError
@@ -44,7 +45,7 @@ class Copies:
     """
 
     def __init__(self, key: str, directory: str | os.PathLike | None):
-        self._key = key
+        self._key, directory = key, sandbox.directory("state") or directory
         defaults = [path for path in (_SHARED_MEMORY, Path(tempfile.gettempdir())) if os.access(path, os.W_OK)]
         parents = defaults if directory is None else [Path(directory).absolute()]
         self._directories = [_private(parent / f"evershard-{os.getuid()}") for parent in parents]

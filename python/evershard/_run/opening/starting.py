@@ -14,7 +14,7 @@ from evershard._resume import call
 from evershard._resume.objects import Objects
 from evershard._resume.team import Team
 from evershard._resume.tracker import Tracker
-from evershard._run.opening import restoring, settings, stages
+from evershard._run.opening import digests, restoring, settings, stages
 from evershard._run.opening.parts import Parts
 from evershard._run.position import generators
 from evershard._run.position.epoch_data import EpochData
@@ -68,6 +68,7 @@ class Start:
         self._announce(progress, has_loaded)
         mistakes.watch(worker, objects, is_run=True)
         settings.compare(member.name, progress.at.settings, asked)
+        digests.record(parts, progress, objects)
         return started
 
     def _collect(self, values: dict[Any, Any]) -> tuple[Progress, list[Any]]:

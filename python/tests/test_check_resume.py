@@ -1,0 +1,153 @@
+"""``python -m evershard.check_resume``.
+
+A new interpreter for each start would take seconds, so a relay makes the check fork the script.
+frameworks/check_restarts.py has more faults, and real commands.
+"""
+
+import contextlib
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+import forks
+
+SCRIPT = """
+import itertools, os, subprocess, sys, time
+import torch
+from torch import nn
+import evershard as es
+import evershard.torch as est
+
+endpoint, home, *habits = sys.argv[1:]
+torch.manual_seed(0)
+model = nn.Sequential(nn.Embedding(16, 4), nn.Dropout(0.2), nn.Linear(4, 1))
+data, count = list(torch.randint(16, (3, 8))), 0
+cluster = es.connect(endpoint, tls_ca=f"{home}/ca", token_file=f"{home}/token")
+options = {"checkpoints": es.CheckpointEvery(f"file://{home}/target", steps=2), "directory": f"{home}/state"}
+if "child" in habits:
+    print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, file=open(f"{home}/pids", "a"), flush=True)
+options.update(local=torch.optim.Adam, overlap=True, fresh="fresh" in habits)
+with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
+    for epoch in run.epochs(2 if "ends" in habits else 1000):
+        for ids in itertools.islice(run.batches(data * 2), 3) if "islice" in habits else run.batches(data):
+            count += 1
+            if "stuck" in habits and run.step == 1:
+                time.sleep(600)
+            if "rate" in habits:
+                run.optimizer.param_groups[-1]["lr"] = 0.1 / count
+            if "layers" in habits and count == 1:
+                model[2].bias.data.zero_()
+            if "rows" in habits and count == 1:
+                model[0].table.add(range(16), torch.ones(16, 4).numpy())
+            if "moments" in habits and count == 1:
+                run.optimizer.state.clear()
+            scale = count if "counter" in habits else run.step + 1
+            scale += ("noise" in habits) * int.from_bytes(os.urandom(2), "little") / 1e6
+            (scale * run.model(ids).square().mean()).backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+        if "shuffle" in habits:
+            data.reverse()
+        if "saves" in habits and not cluster.checkpoints(f"file://{home}/other"):
+            cluster.checkpoint(f"file://{home}/other", "first")
+"""
+#: Runs the check with a `Popen` that forks the script.
+RELAY = """
+import multiprocessing, os, runpy, subprocess, sys, types
+from evershard._check import starts
+
+class Forked:
+    def __init__(self, command, env, stdout, **_):
+        def main():
+            os.dup2(stdout.fileno(), 1), os.dup2(stdout.fileno(), 2), os.environ.update(env)
+            sys.argv = command
+            runpy.run_path(command[0])
+
+        self._process, self.returncode = multiprocessing.get_context("fork").Process(target=main), None
+        self._process.start()
+
+    def poll(self):
+        self.returncode = self._process.exitcode
+        return self.returncode
+
+starts.subprocess = types.SimpleNamespace(Popen=Forked, DEVNULL=None)
+runpy.run_module("evershard.check_resume", run_name="__main__")
+"""
+
+
+@pytest.fixture
+def check(binary, tmp_path):
+    """The script names a socket that must get no connection, and files that must stay absent."""
+
+    def run(*habits, flags=("--steps", "5")):
+        done = forks.run(tmp_path / "relay.py", *flags, "--", tmp_path / "train.py", address, home, *habits)
+        return done.returncode, done.stdout + done.stderr
+
+    home = tmp_path / "home"
+    home.mkdir()
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "relay.py").write_text(RELAY)
+    with socket.create_server(("127.0.0.1", 0)) as named:
+        address = f"http://127.0.0.1:{named.getsockname()[1]}"
+        yield run
+        named.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            named.accept()
+    assert {path.name for path in home.iterdir()} <= {"pids"}
+    assert not alive(home / "pids")
+
+
+def alive(path):
+    return [pid for pid in path.read_text().split() if Path("/proc", pid).exists()] if path.exists() else []
+
+
+def test_a_sound_script_passes_and_leaves_nothing(check, tmp_path):
+    status, output = check("saves", "child")
+    assert status == 0 and "Equal: 5 steps, with 3 restarts." in output and "own files and logs" in output, output
+    assert "during step 1, inside" in output and "after step 2, at the end" in output
+    assert len((tmp_path / "home/pids").read_text().split()) == 5
+
+
+def test_a_counter_in_a_variable_is_found(check):
+    status, output = check("counter")
+    assert status == 1 and "is in step 1: the gradients differ" in output and "run.state" in output, output
+
+
+def test_a_stuck_script_is_ended(check):
+    status, output = check("stuck", "child", flags=("--timeout", "1"))
+    assert status == 2 and "no step for 1 s" in output, output
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [(["sh", "-c", "echo why; exit 1"], "status 1.*why"), (["true"], "its second step"), (["/absent"], "/absent")],
+)
+def test_a_failure_has_another_status(binary, command, words):
+    done = forks.run("-m", "evershard.check_resume", "--", *command)
+    assert done.returncode == 2 and re.search(words, done.stderr, re.DOTALL), done.stderr
+
+
+def test_sigterm_leaves_no_process_and_no_file(binary, tmp_path):
+    pids, scratch = tmp_path / "pids", tmp_path / "scratch"
+    scratch.mkdir()
+    script = f"(setsid sleep 600 & echo $! > {pids}.new); cat $EVERSHARD_CHECK_RESUME/cluster/node-1/pid >> {pids}.new"
+    script += f"; mv {pids}.new {pids}; sleep 600"
+    command = [sys.executable, "-m", "evershard.check_resume", "--"]
+    environment = {**os.environ, "TMPDIR": str(scratch)}
+    with subprocess.Popen([*command, "sh", "-c", script], env=environment) as process, contextlib.ExitStack() as stack:
+        stack.callback(process.terminate)
+        deadline = time.monotonic() + 60
+        while not pids.exists():
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+        assert len(alive(pids)) == 2
+    assert process.returncode == 128 + signal.SIGTERM and not alive(pids) and not list(scratch.iterdir())
