@@ -1,7 +1,8 @@
 """Trains PyTorch models whose embeddings are on an Evershard cluster: ``import evershard.torch as est``.
 
 Most programs need only :class:`Run` (docs/guide/training-loop.md). It is built from :func:`convert`,
-:class:`Optimizer`, :func:`resume` and :func:`pipeline`, which also work in a loop of your own.
+:class:`Optimizer`, :func:`resume` and :func:`pipeline`, which also work in a loop of your own. Under Lightning, use
+:func:`run_trainer`.
 ``EmbeddingCollection`` and ``EmbeddingBagCollection`` need TorchRec.
 
 With an :class:`Optimizer`, ``backward()`` accumulates gradients and ``step()`` pushes them. In the older style without
@@ -22,6 +23,7 @@ from evershard.launch import Launch, from_environment, job_from_environment
 from evershard._resume.call import resume
 from evershard._run.reading import load
 from evershard._run.run import Run
+from evershard._run.trainers.choosing import run_trainer
 from evershard._torch.grad import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
 from evershard._torch.data import PartitionDataset, pipeline, pipeline_trainer
@@ -52,6 +54,7 @@ __all__ = [
     "pipeline",
     "pipeline_trainer",
     "resume",
+    "run_trainer",
     "timings",
 ]
 

@@ -25,7 +25,7 @@ PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
 #: The client is the rest of the package, which works without PyTorch.
 ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py"]
-RUN_FOLDERS = ["stored", "ranks", "position", "weights", "opening"]
+RUN_FOLDERS = ["stored", "ranks", "position", "weights", "opening", "run", "trainers"]
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
 CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_send_optimizer", "_set_optimizer", "_source", "_unsettled"}
@@ -198,7 +198,7 @@ def test_a_layer_uses_only_the_interfaces_of_earlier_layers():
 
 def test_a_folder_of_the_run_imports_only_earlier_ones():
     def place(path):
-        return RUN_FOLDERS.index(path.split("/")[1]) if path.count("/") > 1 else len(RUN_FOLDERS)
+        return RUN_FOLDERS.index(path.split("/")[1] if path.count("/") > 1 else "run")
 
     own = {path: tree for path, tree in trees().items() if path.startswith("_run/")}
     used = [(path, f"{at}/{name}") for path, tree in own.items() for at, name in imports(tree) if at.startswith("_run")]
@@ -322,7 +322,7 @@ def test_pytorch_has_each_private_name():
     """Many uses have a fallback, which would otherwise hide that a version has renamed something."""
     used = set()
     for path, text in sources().items():
-        if path.startswith("_torch/compat/"):
+        if path.startswith("_torch/compat/") and not path.endswith("lightning.py"):
             nodes = list(ast.walk(ast.parse(text)))
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}

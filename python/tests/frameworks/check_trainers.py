@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 import torch
 from torch_models import ADAGRAD, ROWS, Net, adagrad, assert_same, batch
@@ -173,6 +174,69 @@ def test_the_rate_finder_leaves_no_trace(cluster, tmp_path, size):
     assert_same(*models)
 
 
+def test_the_trainer_of_transformers_refuses_a_run(cluster, tmp_path):
+    import transformers
+
+    class Model(Net):
+        def forward(self, ids, labels):
+            return (super().forward(ids),)
+
+    samples = [{"ids": ids, "labels": 0} for ids in batch(0)]
+    arguments = transformers.TrainingArguments(tmp_path, max_steps=3, use_cpu=True, report_to=[], disable_tqdm=True)
+    run = est.Run(cluster, "run", Model(), ADAGRAD, local=torch.optim.Adam, directory=tmp_path)
+    trainer = transformers.Trainer(run.model, arguments, None, samples, optimizers=(run.optimizer, None))
+    with pytest.raises(TypeError, match="include_tables"), run:
+        trainer.train()
+    assert [worker["clock"] for worker in cluster.job("run", 1).describe()["workers"]] == [0]
+    with pytest.raises(TypeError, match="include_tables"):
+        est.run_trainer(cluster, "run", trainer, ADAGRAD)
+
+
+def accelerate_loop(endpoint, directory, name, seedable, kill_at):
+    """The main function of each of two ranks. It saves the weights and notes the samples of each step."""
+    from accelerate import Accelerator, DataLoaderConfiguration
+
+    accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(use_seedable_sampler=seedable == "1"))
+    torch.manual_seed(0)
+    model, ids = Net(), torch.cat([batch(step) for step in range(4)])
+    model.head = torch.nn.Sequential(torch.nn.Dropout(0.2), model.head)
+    torch.manual_seed(accelerator.process_index)
+    loader = accelerator.prepare(torch.utils.data.DataLoader(range(len(ids)), 4, shuffle=True))
+    options = {"local": torch.optim.Adam, "overlap": True, "directory": directory}
+    with est.Run(es.connect(endpoint), name, model, ADAGRAD, **options) as run:
+        trained = run.state.setdefault("trained", [])
+        for _ in run.epochs(3):
+            for indices in run.batches(loader):
+                accelerator.backward(run.model(ids[indices]))
+                run.optimizer.step()
+                run.optimizer.zero_grad()
+                trained += indices.tolist()
+                if run.step == int(kill_at):
+                    accelerator.wait_for_everyone()
+                    os.kill(os.getpid(), signal.SIGKILL)
+        torch.save((trained, run.materialize().state_dict()), f"{directory}/{name}-{run.rank}")
+
+
+@pytest.mark.parametrize("seedable", "01")
+def test_the_loop_of_accelerate_resumes_exactly_on_two_ranks(cluster, tmp_path, seedable):
+    def start(name, kill_at):
+        shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(sys.modules["evershard.local"].free_ports(1))}
+        shared.update(WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", GLOO_SOCKET_IFNAME="lo")
+        command = [__file__, "accelerate_loop", cluster.endpoints[0], tmp_path, name, seedable, kill_at]
+        done = forks.run_together(command, [{**shared, "RANK": rank, "LOCAL_RANK": rank} for rank in "01"])
+        assert min(one.returncode for one in done) == (-signal.SIGKILL if kill_at else 0), done
+        assert not any("Warning: " in line and "evershard" in line for one in done for line in one.stderr.split("\n"))
+
+    start("whole", 0)
+    # An epoch has four steps.
+    for kill_at in (3, 5, 8, 10, 0):
+        start("killed", kill_at)
+    ours, expected = ([torch.load(tmp_path / f"{name}-{rank}") for rank in "01"] for name in ("killed", "whole"))
+    torch.testing.assert_close(ours, expected, rtol=0, atol=0)
+    epochs = [expected[0][0][at : at + 16] + expected[1][0][at : at + 16] for at in (0, 16, 32)]
+    assert all(sorted(one) == list(range(32)) for one in epochs) and len(set(map(tuple, epochs))) == 3
+
+
 def test_mixed_precision_and_save_pretrained_give_independent_models(cluster, tmp_path):
     from accelerate import Accelerator
     from accelerate.state import AcceleratorState
@@ -193,5 +257,7 @@ def test_mixed_precision_and_save_pretrained_give_independent_models(cluster, tm
         AcceleratorState._reset_state(True)
 
 
-if __name__ == "__main__":
+if __name__ == "__main__" and sys.argv[1] == "accelerate_loop":
+    accelerate_loop(*sys.argv[2:])
+elif __name__ == "__main__":
     globals()[sys.argv[1]](Setup(sys.argv[3], es.connect(sys.argv[2]), sys.argv[4], kill_at=10))

@@ -39,7 +39,7 @@ class ManualChecks:
             self._depth = self._loop.open_batches
 
     def after_read(self) -> None:
-        at_commit, self._at_commit = self._at_commit, None
+        at_commit, self._at_commit = None if self._loop.progress.is_driven else self._at_commit, None
         if at_commit is not None and not self._loop.is_threaded and at_commit != self._loop.progress.scheduler_steps:
             warnings.warn(
                 f"a scheduler of run {self._name!r} has stepped after run.commit(), and a restart would lose that "

@@ -53,6 +53,8 @@ class Progress:
         #: These are told whether the optimizer has stepped.
         self.before_commit: list[Callable[[bool], None]] = []
         self.after_commit: list[Callable[[], None]] = []
+        #: Whether a trainer repeats, after a restart, what it does between a commit and the next batch.
+        self.is_driven = False
         #: Identifies this start of the workers.
         self.token = ""
         self.is_committing = False

@@ -18,7 +18,7 @@ from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored import layers, saved
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
-from evershard._run.weights import independent
+from evershard._run.weights import independent, other_trainers
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import assign, find_members, local_only
 from evershard._torch.optim import Optimizer
@@ -49,6 +49,7 @@ class Weights(local_layers.Listener):
         self.is_over = self._is_discarding = self._is_mixed = self._has_warned = False
         optimizer.table_run = self
         local_layers.listeners.add(self)
+        other_trainers.watch()
 
     @property
     def lacks_layers(self) -> bool:
@@ -84,6 +85,7 @@ class Weights(local_layers.Listener):
             self._job.note_journal(is_used=False)
 
     def before_lookup(self) -> None:
+        other_trainers.watch()
         if self.lacks_layers and not self._has_warned:
             self._has_warned = True
             warnings.warn(

@@ -1,4 +1,4 @@
-"""The functions of PyTorch and accelerate that the package wraps, because they have no hooks.
+"""The functions of PyTorch, accelerate and transformers that the package wraps, because they have no hooks.
 
 Each wrapper lives with its topic, and leaves models without weights on a cluster as they were.
 """
@@ -72,6 +72,8 @@ PATCHES = {
     # Installed with the first loop over leased data.
     "backward": Patch("torch.autograd", "", "backward"),
     "dispatch": Patch("accelerate.data_loader", "DataLoaderDispatcher", "_fetch_batches"),
+    # Installed by a run, once the script has used this class.
+    "trainer batches": Patch("transformers.trainer", "Trainer", "get_batch_samples"),
     # Installed with the first state of a table, because the import is slow.
     "plan load": Patch("torch.distributed.checkpoint.default_planner", "DefaultLoadPlanner", "set_up_planner", (2, 0)),
 }

@@ -1,0 +1,1 @@
+"""Runs whose loop belongs to a framework's trainer."""

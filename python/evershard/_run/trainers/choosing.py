@@ -1,0 +1,61 @@
+"""`run_trainer`: the public entry."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from evershard._run.trainers import lightning_fit
+from evershard._run.weights.other_trainers import REFUSAL
+from evershard.cluster import Cluster
+
+_OPTIONS = (
+    "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
+    "checkpoints"
+)
+
+
+def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **options: Any) -> None:
+    """Makes ``fit()`` of a Lightning ``Trainer`` a `Run`, so that it continues exactly after a restart::
+
+        est.run_trainer(cluster, "ranking", trainer, es.Adagrad(lr=0.05), overlap=True)
+        trainer.fit(model, train_loader, val_loader)
+
+    ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
+    ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers.
+
+    Besides what `Run` keeps, this keeps the trainer's counters, the values of ``self.log()``, and the ``state_dict()``
+    of the callbacks, the data module and the precision plugin. It also calls the module's ``on_save_checkpoint()`` at
+    each step, and keeps the keys that this adds.
+
+    A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
+    A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last
+    commit. So ``ModelCheckpoint`` may write a file again, as ``-v1``. It keeps the directory of the first start. Its
+    files have the rows of tables up to ``max_pull_bytes``; for larger ones, pass ``checkpoints=``.
+
+    It needs Lightning 2.5 or 2.6, one device or ``strategy="ddp"``, and one training loader. It refuses ``ckpt_path=``,
+    the ``Tuner``, ``fast_dev_run``, ``reload_dataloaders_every_n_epochs`` above 1 and a second ``fit()``.
+
+    Args:
+        name, rule: as for `Run`.
+        trainer: has not started its fit.
+        options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
+            ``if_lost``, ``directory``, ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of `Run`, and ``inputs``
+            of `pipeline`. ``step_timeout`` also covers validation.
+
+    Raises:
+        TypeError: `trainer` is not Lightning's. For that of transformers, use `include_tables`.
+        ValueError: it has a setting that is refused, or has been given to this function or `pipeline_trainer` before.
+    """
+    if unknown := sorted(options.keys() - set(_OPTIONS.split())):
+        raise TypeError(f"run_trainer() has no argument {unknown[0]!r}: it takes {', '.join(_OPTIONS.split())}")
+    if isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ())):
+        raise TypeError(REFUSAL)
+    for package in map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")):
+        if package is not None and isinstance(trainer, package.Trainer):
+            if hasattr(trainer, "_evershard_pipeline"):
+                raise ValueError("this trainer has a pipeline already: call only run_trainer(), and once")
+            lightning_fit.attach(trainer, package, cluster, name, rule, options)
+            trainer._evershard_pipeline = True
+            return
+    raise TypeError(f"run_trainer() needs a Trainer of Lightning, not a {type(trainer).__name__}: use Run")

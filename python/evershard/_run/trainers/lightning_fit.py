@@ -1,0 +1,222 @@
+"""Makes ``Trainer.fit()`` of Lightning the loops of a `Run`.
+
+Each batch is committed after its last hook. What reads the weights then follows, and a restart repeats it::
+
+    epoch start -> [ batch and its hooks -> COMMIT -> checkpoint callbacks -> validation ] ... -> epoch end -> COMMIT
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from torch import nn
+
+from evershard._run.run import Run
+from evershard._run.trainers.lightning_state import TrainerState
+from evershard._torch.compat import lightning
+from evershard._torch.data import stand_in
+from evershard._torch.optim import Optimizer
+from evershard.cluster import Cluster
+
+
+class _Run(Run):
+    def __init__(self, assemble: Callable[[], tuple[nn.Module, Optimizer]], *args: Any, **options: Any):
+        self._assemble = assemble
+        # The script makes the local optimizer. This only says that there may be one.
+        super().__init__(*args, local=_no_optimizer, commit="manual", **options)
+
+    def load(self) -> None:
+        self._loops.between_loops().progress.is_driven = True
+
+
+def _no_optimizer(_: Any) -> Any:
+    return None
+
+
+def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]) -> None:
+    lightning.check_version(package)
+    fit = _Fit(trainer, package, cluster, name, rule, options)
+    fit.check()
+
+    class EvershardRun(package.Callback):
+        def setup(self, trainer: Any, module: Any, stage: str) -> None:
+            if stage == "fit":
+                fit.begin()
+
+        def on_sanity_check_start(self, *_: Any) -> None:
+            fit.run.load()
+
+        def on_train_start(self, *_: Any) -> None:
+            fit.run.load()
+            fit.state.prepare()
+
+        def on_train_end(self, *_: Any) -> None:
+            fit.end()
+
+        def teardown(self, *_: Any, **__: Any) -> None:
+            fit.cleanup.close()
+
+        def on_exception(self, trainer: Any, module: Any, error: BaseException) -> None:
+            fit.cleanup.__exit__(type(error), error, error.__traceback__)
+
+    trainer.callbacks.insert(0, EvershardRun())
+
+
+class _Fit:
+    run: _Run
+    state: TrainerState
+
+    def __init__(self, trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]):
+        self._trainer, self._package = trainer, package
+        self._cluster, self._name, self._rule, self._options = cluster, name, rule, dict(options)
+        self._reading = {key: self._options.pop(key) for key in ("inputs",) if key in options}
+        self.cleanup = contextlib.ExitStack()
+        self._has_begun = False
+        self._loaders: list[Any] = []
+        #: What Lightning gets when it iterates over the training loader. Other code gets the loader's own batches.
+        self._served: Iterable[Any] | None = None
+        self._last_batch: tuple[Any, Any] = (None, None)
+
+    def check(self) -> None:
+        trainer, strategies, callbacks = self._trainer, self._package.strategies, self._package.callbacks
+        finders = (callbacks.LearningRateFinder, callbacks.BatchSizeFinder)
+        is_plain = isinstance(trainer.strategy, (strategies.SingleDeviceStrategy, strategies.DDPStrategy))
+        is_plain &= not isinstance(trainer.strategy, strategies.DeepSpeedStrategy)
+        for is_refused, what, remedy in (
+            (not is_plain, type(trainer.strategy).__name__, "use one device, or strategy='ddp'"),
+            (lightning.starts_ranks_by_pickling(trainer), "ranks that are spawned or forked", "use strategy='ddp'"),
+            (trainer.fast_dev_run, "fast_dev_run, whose step would count", "use max_steps= and another name"),
+            (trainer.reload_dataloaders_every_n_epochs > 1, "reload_dataloaders_every_n_epochs above 1", "use 0 or 1"),
+            (any(isinstance(one, finders) for one in trainer.callbacks), "the Tuner", "tune with another Trainer"),
+            (self._has_begun, "a second fit()", "use a new Trainer and model, with another name or stage="),
+        ):
+            if is_refused:
+                raise ValueError(f"run_trainer() does not support {what}: {remedy}")
+
+    def begin(self) -> None:
+        """The module may build its layers after this hook, so the run opens just before Lightning wraps it."""
+        self.check()
+        trainer, self._has_begun = self._trainer, True
+        if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
+            raise ValueError("run_trainer() needs a training_step() that takes a batch, not dataloader_iter")
+        self.state = TrainerState(trainer, self._package, self._options.get("stage"))
+        for wrapped in (
+            lightning.wrapping(trainer.strategy, "setup", self._open),
+            lightning.driving(trainer, self._set_up_data, self._begin_epoch, self._begin_batches, self._train_batch),
+        ):
+            self.cleanup.enter_context(wrapped)
+
+    def end(self) -> None:
+        """An epoch that ``max_steps`` has cut short stays open, so that a higher limit continues it."""
+        trainer = self._trainer
+        if self.state.before_epoch is None or trainer.should_stop or lightning.has_seen_all_batches(trainer):
+            self._pass_epoch_boundary()
+        self.cleanup.close()
+
+    def _open(self, set_up: Callable[[Any], None], trainer: Any) -> None:
+        if trainer.ckpt_path is not None:
+            raise ValueError(
+                f"run {self._name!r} continues by itself, so fit() must not load {trainer.ckpt_path}: remove "
+                "ckpt_path=, and pass the weights of a new run as start_from="
+            )
+
+        def assemble() -> tuple[nn.Module, Optimizer]:
+            set_up(trainer)
+            found = [one for one in trainer.optimizers if isinstance(one, Optimizer)]
+            if len(found) != 1:
+                raise TypeError(
+                    f"configure_optimizers() has returned {len(found)} optimizers for the tables, and run_trainer() "
+                    "needs one: wrap yours in evershard.torch.Optimizer(self, local=...), and give schedulers that"
+                )
+            return trainer.strategy.model, found[0]
+
+        module = trainer.lightning_module
+        run = self.run = _Run(assemble, self._cluster, self._name, module, self._rule, **self._options)
+        self.cleanup.enter_context(run)
+        for one in (self.state, *trainer.optimizers, *(config.scheduler for config in trainer.lr_scheduler_configs)):
+            run.keep(one)
+        epochs: Any = run.epochs(sys.maxsize)
+        self._epochs = self.cleanup.enter_context(contextlib.closing(epochs))
+
+    def _set_up_data(self, set_up: Callable[[], None]) -> None:
+        """Lightning starts a pass over a new loader at once, which would draw from its generators."""
+        loaders: list[Any] = []
+
+        def process(original: Callable[[Any], Any], loader: Any) -> Any:
+            loaders.append(original(loader))
+            return stand_in(loaders[-1], functools.partial(_Served, self))
+
+        with lightning.wrapping(self._trainer.strategy, "process_dataloader", process), self.serving(()):
+            set_up()
+        self._loaders = loaders or self._loaders
+        if len(loaders) > 1:
+            raise ValueError(f"run_trainer() needs one training loader, not {len(loaders)}: combine their datasets")
+
+    def _begin_epoch(self, begin: Callable[[], None]) -> None:
+        self._pass_epoch_boundary()
+        self.state.before_epoch = lightning.save_counters(self._trainer)
+        begin()
+
+    def _pass_epoch_boundary(self) -> None:
+        """Commits the end of the last epoch, or after a restart goes to the stored epoch."""
+        self.state.before_epoch = None
+        self.run.commit(0, last=True)
+        # A restart may find that commit, and not yet the one that ends the epoch.
+        while next(self._epochs) < self._trainer.current_epoch:
+            pass
+        if self.state.pending is not None and self.state.pending["before_epoch"] is None:
+            self.state.apply()
+
+    def _begin_batches(self, begin: Callable[[Any], None], fetcher: Any) -> None:
+        with self.serving(()):
+            begin(fetcher)
+        batches: Any = self.run.batches(self._loaders[0], **self._reading)
+        batches.open()
+        is_continued = self.state.pending is not None
+        self.state.apply()
+        with self.serving(batches):
+            lightning.start_fetching(self._trainer, fetcher)
+        if is_continued:
+            self._checkpoint()
+            lightning.finish_batch(self._trainer, fetcher)
+
+    def _train_batch(self, train: Callable[[Any], None], fetcher: Any) -> None:
+        def postpone(original: Any, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
+            self._last_batch = outputs, batch
+
+        with contextlib.ExitStack() as stack:
+            for callback in self._trainer.checkpoint_callbacks:
+                stack.enter_context(lightning.wrapping(callback, "on_train_batch_end", postpone))
+            train(fetcher)
+        self.run.commit()
+        self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        """The rows have a step only after its commit."""
+        trainer, last, self._last_batch = self._trainer, self._last_batch, (None, None)
+        for callback in trainer.checkpoint_callbacks:
+            callback.on_train_batch_end(trainer, trainer.lightning_module, *last, lightning.batch_index(trainer))
+
+    @contextlib.contextmanager
+    def serving(self, batches: Iterable[Any]) -> Iterator[None]:
+        self._served = batches
+        try:
+            yield
+        finally:
+            self._served = None
+
+    def iterate(self, loader: Any) -> Iterator[Any]:
+        return iter(loader if self._served is None else self._served)
+
+
+class _Served:
+    def __init__(self, fit: _Fit, loader: Any):
+        self._fit, self._loader = fit, loader
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._fit.iterate(self._loader)

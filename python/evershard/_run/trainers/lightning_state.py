@@ -1,0 +1,88 @@
+"""What a Lightning ``Trainer`` remembers besides the model, its optimizers and their schedulers."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+from evershard._torch.compat import lightning
+from evershard._torch.layers import only_local
+
+
+class TrainerState:
+    """An object for `Run.keep`, whose state is a stored format. A loaded state waits in `pending` for `apply`."""
+
+    def __init__(self, trainer: Any, package: Any, stage: str | None):
+        self._trainer, self._stage = trainer, stage
+        hook = type(trainer.lightning_module).on_save_checkpoint
+        self._has_hook = hook is not package.LightningModule.on_save_checkpoint
+        #: A logger gives these a new directory at each start, where they would forget their best files.
+        self._follow_logger = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
+        #: The counters from before the open epoch. None between epochs.
+        self.before_epoch: dict[str, Any] | None = None
+        self.pending: dict[str, Any] | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.pending is not None:
+            return self.pending
+        trainer = self._trainer
+        return {
+            "stage": self._stage,
+            "before_epoch": self.before_epoch,
+            "counters": lightning.save_counters(trainer),
+            "has_validated": lightning.has_validated(trainer),
+            "logged": lightning.save_logged(trainer),
+            "objects": {key: state for key, one in self._objects().items() if (state := one.state_dict())},
+            "checkpointers": {one.state_key: lightning.save_checkpointer(one) for one in trainer.checkpoint_callbacks},
+            "module": self._save_module() if self._has_hook else None,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """A new stage has loops of its own."""
+        self.pending = state if state["stage"] == self._stage else None
+
+    def prepare(self) -> None:
+        """Takes the trainer to the start of the stored epoch, whose first hooks a restart repeats."""
+        if self.pending is not None:
+            self._load(self.pending["before_epoch"] or self.pending["counters"])
+            if self.pending["has_validated"]:
+                lightning.note_validated(self._trainer)
+
+    def apply(self) -> None:
+        """Takes the trainer to the stored point, whatever hooks have done since `prepare`."""
+        if self.pending is not None:
+            self._load(self.pending["counters"])
+            self.before_epoch, self.pending = self.pending["before_epoch"], None
+
+    def _load(self, counters: dict[str, Any]) -> None:
+        trainer, state = self._trainer, copy.deepcopy(self.pending or {})
+        lightning.load_counters(trainer, counters)
+        lightning.load_logged(trainer, state["logged"])
+        for one in trainer.checkpoint_callbacks:
+            vars(one).update(state["checkpointers"].get(one.state_key, {}))
+            if one in self._follow_logger and one.state_key in state["objects"]:
+                one.dirpath = state["objects"][one.state_key]["dirpath"]
+        for key, one in self._objects().items():
+            if key in state["objects"]:
+                one.load_state_dict(state["objects"][key])
+        if state["module"] is not None:
+            trainer.lightning_module.on_load_checkpoint({**self._checkpoint(), **state["module"]})
+
+    def _objects(self) -> dict[str, Any]:
+        trainer = self._trainer
+        others = {"precision plugin": trainer.precision_plugin, "data module": trainer.datamodule}
+        callbacks = {one.state_key: one for one in trainer.callbacks}
+        return {**callbacks, **{key: one for key, one in others.items() if one is not None}}
+
+    def _save_module(self) -> dict[str, Any]:
+        """What the module's hook adds to a checkpoint."""
+        checkpoint = self._checkpoint()
+        given = set(checkpoint)
+        self._trainer.lightning_module.on_save_checkpoint(checkpoint)
+        return {key: value for key, value in checkpoint.items() if key not in given}
+
+    def _checkpoint(self) -> dict[str, Any]:
+        with only_local():
+            layers = self._trainer.lightning_module.state_dict()
+        counts = {"epoch": self._trainer.current_epoch, "global_step": self._trainer.global_step}
+        return {**counts, "state_dict": layers, "optimizer_states": [], "lr_schedulers": [], "callbacks": {}}

@@ -1,0 +1,81 @@
+"""The slow tests of ``check_resume``: it names each kind of difference, and the examples pass it."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import test_check_resume
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+TORCHRUN = "-m torch.distributed.run --master-addr 127.0.0.1 --master-port {port} --nproc-per-node 2"
+#: The steps, which pass the end of an epoch if the example has one, and the command.
+COMMANDS = {
+    "torchrun_job": (50, f"{TORCHRUN} {{script}} --steps 6 --checkpoints file:///absent"),
+    "slurm_job": (205, "{script}"),
+    "ranker": (12, f"{TORCHRUN} {{script}} train monday"),
+    "lightning_job": (20, "{script} --devices 2"),
+    "dlrm": (6, "{script} --name dlrm --staleness 0"),
+    "click_model": (6, "{script} --name clicks --batch 64 --test 500"),
+}
+check = test_check_resume.check
+
+
+@pytest.mark.parametrize(
+    ("habits", "step", "words"),
+    [
+        ("shuffle", 3, "the batch differs"),
+        ("layers", 1, "the layers differ"),
+        ("moments", 1, "the optimizer's state differs"),
+        ("rows", 1, "the rows differ"),
+        ("fresh", 1, "the counts.*Restarted: +step 0.*fresh=True"),
+        ("noise rate", 1, "learning rates differ.*0.05"),
+        ("noise layers", 1, "the layers differ"),
+    ],
+)
+def test_the_first_difference_is_named(check, habits, step, words):
+    status, output = check(*habits.split())
+    assert status == 1 and re.search(f"first difference is in step {step}: .*{words}", output, re.DOTALL), output
+    assert ("undisturbed runs already differ" in output) == ("noise" in habits)
+
+
+def test_noise_alone_is_no_difference(check):
+    status, output = check("noise")
+    assert status == 0 and "undisturbed runs already differ" in output and "the batches, rates and counts" in output
+
+
+def test_a_script_that_ends_must_end_at_the_same_step(check):
+    assert check("ends", flags=())[0] == 0
+    status, output = check("ends", "islice", flags=())
+    assert status == 1 and "the counts of steps and batches differ" in output, output
+
+
+def test_no_example_is_left_out():
+    found = {path.stem for path in EXAMPLES.glob("*.py") if any(map(path.read_text().count, ("Run(", "run_trainer(")))}
+    # A stream's batches depend on when its events arrive.
+    assert found == {*COMMANDS, "online"}
+
+
+@pytest.mark.parametrize("example", COMMANDS)
+def test_an_example_resumes_exactly(binary, tmp_path, request, example):
+    def python(*words):
+        environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(sys.path)}
+        options = {"cwd": tmp_path, "env": environment, "capture_output": True, "text": True, "timeout": 1200}
+        done = subprocess.run([sys.executable, *map(str, words)], check=False, **options)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    (steps, command), script = COMMANDS[example], EXAMPLES / f"{example}.py"
+    if example in ("ranker", "dlrm"):
+        request.getfixturevalue("movielens")
+    if example == "ranker":
+        python(script, "pretrain")
+    port = sys.modules["evershard.local"].free_ports(1)
+    words = [word.format(script=script, port=port) for word in command.split()]
+    words += ["--endpoints", "http://127.0.0.1:1"]
+    output = python("-m", "evershard.check_resume", "--steps", steps, "--", sys.executable, *words)
+    print(output)
+    # Only this example's workers are steps apart by default.
+    assert "Equal: " in output and (example == "click_model" or "already differ" not in output)
