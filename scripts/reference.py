@@ -21,7 +21,7 @@ def pages(programs: Path) -> dict[Path, str]:
     bodies = {
         "python.md": ("docstrings", client),
         "python-torch.md": ("docstrings", pytorch),
-        "cli.md": ("help texts", reference_commands.page(programs)),
+        "cli.md": ("help texts", reference_commands.page(programs, ROOT / "python/evershard")),
         "configuration.md": ("the server's `settings!`", reference_server.settings_page(ROOT / "src")),
         "metrics.md": ("the server's `define!`", reference_server.metrics_page(ROOT / "src")),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import functools
 import re
 import subprocess
@@ -72,6 +73,12 @@ def describe(program: Path, path: tuple[str, ...], inherited: frozenset[str]) ->
         yield from describe(program, (*path, child), inherited | set(items))
 
 
-def page(directory: Path) -> str:
+def check_resume(package: Path) -> list[str]:
+    """Its help is its docstring, which is read here because running it needs the built package."""
+    text = ast.get_docstring(ast.parse((package / "check_resume.py").read_text(encoding="utf-8")))
+    return ["## python -m evershard.check_resume", f"```text\n{text}\n```"]
+
+
+def page(directory: Path, package: Path) -> str:
     blocks = [block for name in PROGRAMS for block in describe(directory / name, (), frozenset())]
-    return "\n\n".join([INTRODUCTION, *filter(None, blocks)])
+    return "\n\n".join([INTRODUCTION, *filter(None, blocks), *check_resume(package)])

@@ -22,7 +22,7 @@ CLIENT = {
     "Errors": "evershard.errors",
 }
 PYTORCH = {
-    "Runs": "Run load",
+    "Runs": "Run load run_trainer",
     "Converting a model": "convert materialize Optimizer",
     "Checkpoints": "resume include_tables TableCheckpoints",
     "Modules": "Embedding EmbeddingBag DenseParameters EmbeddingBagCollection EmbeddingCollection",
