@@ -170,8 +170,10 @@ def _begin(
     before = record.run_of(clock) or unused
     data = _find(team, store, copies, record, clock) if clock else None
     if clock and data is None and kept.cluster_version >= _HANDOVER_FROM:
-        record = record if team.rank else store.await_upload(clock, wait)
-        data = team.first(_download(store, record, clock) if record.version and not team.rank else None)
+        with team.patiently():
+            record = record if team.rank else store.await_upload(clock, wait)
+            data = _download(store, record, clock) if record.version and not team.rank else None
+        data = team.first(data)
     if clock and data is None:
         before, data = unused, _older(worker, team, store, copies, record, if_lost)
     if data is not None:
@@ -197,7 +199,11 @@ def _find(team: Team, store: Store, copies: Copies, record: Record, clock: int) 
     """The state of a clock, from any rank's host or else from the cluster."""
     run = record.run_of(clock)
     data = team.first(None if run is None else copies.read(run, clock))
-    return data or team.first(None if team.rank else _download(store, record, clock))
+    if data:
+        return data
+    with team.patiently():
+        data = None if team.rank else _download(store, record, clock)
+    return team.first(data)
 
 
 def _download(store: Store, record: Record, clock: int) -> bytes | None:

@@ -130,12 +130,22 @@ class Encoder:
         return self.sections[section].add(tensor, tensor.numel() * tensor.element_size(), value)
 
 
-def decode(encoded: Any, sections: Sequence[memoryview], layouts: Mapping[str, Any] | None = None) -> Any:
-    """The inverse of `Encoder.encode`. The result shares no memory with the sections."""
+def decode(
+    encoded: Any,
+    sections: Sequence[memoryview],
+    layouts: Mapping[str, Any] | None = None,
+    place: Callable[[torch.Tensor, str, bool], torch.Tensor] = devices.restored,
+    may_wait: bool = True,
+) -> Any:
+    """The inverse of `Encoder.encode`. The result shares no memory with the sections.
+
+    `place` gets each tensor on the host with its device's type. It must move it at once unless `may_wait`.
+    """
     if not isinstance(encoded, list):
         return encoded  # A plain value, or a dict of them.
     kind, *fields = encoded
-    inner = functools.partial(decode, sections=sections, layouts=layouts)
+    may_wait = kind not in ("dtensor", "sparse") and may_wait
+    inner = functools.partial(decode, sections=sections, layouts=layouts, place=place, may_wait=may_wait)
     if kind in _MAPPINGS:
         mapping = _MAPPINGS[kind]({inner(key): inner(one) for key, one in fields[0]})
         if fields[1] is not None and kind != "dict":
@@ -157,7 +167,7 @@ def decode(encoded: Any, sections: Sequence[memoryview], layouts: Mapping[str, A
         tensor = torch.empty(shape, dtype=_dtype(dtype), device="cpu")
         target = _bytes_of(tensor)
         target[:] = np.frombuffer(sections[section], np.uint8, len(target), offset)
-        return devices.restored(tensor, device)
+        return place(tensor, device, may_wait)
     if kind == "dtensor":
         local, layout, shape, stride = fields
         if not layouts or layout not in layouts:

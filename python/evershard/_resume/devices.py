@@ -26,9 +26,20 @@ def accelerator() -> str | None:
     return "cuda" if torch.cuda.is_available() else None
 
 
-def restored(tensor: torch.Tensor, device_type: str) -> torch.Tensor:
-    """Each rank has a device of its own, so a state has only the type."""
-    return tensor.to(device_type) if device_type != "cpu" and device_type == accelerator() else tensor
+def device_of(device_type: str, home: torch.device | None = None) -> torch.device | None:
+    """Where a saved tensor belongs, or None for the host. `home` is the model's device.
+
+    Each rank has a device of its own, so a state has only the type.
+    """
+    if device_type == "cpu" or device_type != accelerator():
+        return None
+    return home if home is not None and home.type == device_type else torch.device(device_type)
+
+
+def restored(tensor: torch.Tensor, device_type: str, may_wait: bool = False) -> torch.Tensor:
+    """The default of `decode`: it moves each tensor at once, to the current device."""
+    device = device_of(device_type)
+    return tensor if device is None else tensor.to(device)
 
 
 class Staging:

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._resume import devices
+from evershard._resume import devices, placement
 from evershard._resume.codec import Encoder, Views, decode, layouts_of
 from evershard._resume.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
 from evershard._resume.snapshot import Snapshot, framed
@@ -29,6 +29,7 @@ from evershard._torch.compat import local_state, private
 from evershard._torch.device import generators_of
 from evershard._torch.grad import Remote
 from evershard._torch.layers import DenseParameters, find_members, local_only
+from evershard._torch.optim import own_state
 from evershard.errors import StateWarning
 
 #: A smaller tensor is not worth the exchange that finds out whether it is equal on all ranks.
@@ -81,6 +82,7 @@ class Objects:
         tensors = [*(p for module in modules for p in module.parameters()), *(p for g in groups for p in g["params"])]
         self._layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
         self._of_devices = generators_of(tensors)
+        self._home = next((one.device for one in tensors if one.device.type not in ("cpu", "meta")), None)
 
     def check(self) -> None:
         """Raises if a model, optimizer or scheduler cannot be saved.
@@ -183,14 +185,15 @@ class Objects:
                 StateWarning,
                 stacklevel=5,
             )
-        states = (decode(encoded, sections, self._layouts) for encoded in tree)
+        places = placement.Placement(self._home)
+        states = (decode(encoded, sections, self._layouts, places.place) for encoded in tree)
         generators = [one for one in self._objects if isinstance(one, torch.Generator)]
         # These buffers are pulled from the cluster, and a change to them would be pushed.
         pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
         with _local():
             for one, state in zip(self._objects, states) if self.fit is None else self.fit(list(states)):
                 if not isinstance(one, torch.Generator):
-                    _unwrapped(one).load_state_dict(state)
+                    placement.load(_unwrapped(one), places.for_loading(_unwrapped(one), state))
                     local_state.spare_generators(one, generators)
         for one, encoded in zip(self._objects, tree):
             if isinstance(one, torch.Generator):
@@ -265,7 +268,7 @@ def _state_of(one: Any) -> Any:
     if getattr(type(one), "state_dict", None) is nn.Module.state_dict:
         # Detaching the tables' handles would cost more than everything else but the copy.
         return one.state_dict(keep_vars=True)
-    return one.state_dict()
+    return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else one.state_dict()
 
 
 @contextmanager

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
+import secrets
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from evershard._torch.ranks import device_for, gather
+from evershard._torch.ranks import device_for, gather, waiting_for_all
 
 
 class Team:
@@ -42,6 +44,12 @@ class Team:
         is_world = self._group is dist.group.WORLD
         dist.broadcast(tensor, source if is_world else dist.get_global_rank(self._group, source), self._group)
         return bytes(tensor.cpu().numpy().data)
+
+    def patiently(self) -> contextlib.AbstractContextManager[None]:
+        """For a block without exchanges that may take one rank longer than the group's timeout. One must follow."""
+        if self.size == 1:
+            return contextlib.nullcontext()
+        return waiting_for_all(self.gather_fixed(secrets.token_bytes(8))[0].hex(), self.size)
 
     def _sizes(self, data: bytes) -> list[int]:
         return [int.from_bytes(one, "little") for one in self.gather_fixed(len(data).to_bytes(8, "little"))]

@@ -59,8 +59,8 @@ class Parts:
         self.weights = Weights(member, module, self.optimizer, given.is_distributed)
         self.peers: Peers | None = None
         self.agreement: Agreement | None = None
+        team = self.team = Team(torch.distributed.group.WORLD if has_ranks else None, self.device)
         if has_ranks:
-            team = Team(torch.distributed.group.WORLD, self.device)
             peers = self.peers = Peers(member, team)
             self.agreement = self.weights.agreement = Agreement(name, self.model, self.local, team, lambda: peers.lost)
         self.watchdog = Watchdog(member, self.peers, given.step_timeout)

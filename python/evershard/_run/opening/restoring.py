@@ -33,14 +33,14 @@ def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team)
     """All ranks of `team` call this, and have new workers afterwards. Returns what it has cost, as a predicate."""
     lost, name, failure = job.join().clock, "", None
     tables = [weight.table for weight in optimizer.table_weights]
-    team.gather_fixed(b"\0")
-    if not team.rank:
+    with team.patiently():
         try:
-            names = sorted({*description.describe(job.name, model)["tables"], *(one.name for one in tables)})
-            _require_own_tables(job, names)
-            if team.size < job.size:
-                _require_stopped_workers(job)
-            name = _request(job, names)
+            if not team.rank:
+                names = sorted({*description.describe(job.name, model)["tables"], *(one.name for one in tables)})
+                _require_own_tables(job, names)
+                if team.size < job.size:
+                    _require_stopped_workers(job)
+                name = _request(job, names)
         except EvershardError as error:
             failure = error
     name, reason = json.loads(team.gather(json.dumps([name, str(failure)]).encode())[0])

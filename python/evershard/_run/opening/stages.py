@@ -10,6 +10,7 @@ import torch
 
 from evershard._run.opening import settings
 from evershard._run.position.progress import Progress
+from evershard._torch.optim import own_state
 from evershard.errors import Conflict
 
 
@@ -57,7 +58,7 @@ def _for_new_stage(
     pairs = []
     for one, state in zip(objects, states):
         if isinstance(one, torch.optim.Optimizer):
-            state = _with_slots(one.state_dict(), state, *next(names))
+            state = _with_slots(own_state.save(one), state, *next(names))
         if is_same or one is not progress.changes.optimizers[0]:
             pairs.append((one, state))
     return pairs
@@ -65,12 +66,25 @@ def _for_new_stage(
 
 def _with_slots(own: dict[str, Any], saved: dict[str, Any], old: list[list[str]], new: list[list[str]]) -> Any:
     """The script's parameter groups, with the saved state of each parameter."""
+    if "local" in own or "param_groups" not in own or "options" in own:
+        # This is a layout of the optimizer's own, which fits only the same parameters.
+        return _with_options(own, saved) if old == new else own
 
     def keys(state: dict[str, Any], names: list[list[str]]) -> dict[str, Any]:
         return {of: key for some, group in zip(names, state["param_groups"]) for of, key in zip(some, group["params"])}
 
     slots = {of: saved["state"][key] for of, key in keys(saved, old).items() if key in saved["state"]}
-    return {**own, "state": {**own["state"], **{key: slots[of] for of, key in keys(own, new).items() if of in slots}}}
+    entries = {**own["state"], **{key: slots[of] for of, key in keys(own, new).items() if of in slots}}
+    extras = {"local_extras": saved["local_extras"]} if "local_extras" in saved and old == new else {}
+    return {**own, "state": entries, **extras}
+
+
+def _with_options(own: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
+    """The saved state with the script's rates and other options, wherever it has those."""
+    options: dict[str, Any] = {key: own[key] for key in ("param_groups", "options", "history") if key in own}
+    if isinstance(own.get("local"), dict) and isinstance(saved.get("local"), dict):
+        options["local"] = _with_options(own["local"], saved["local"])
+    return {**saved, **options}
 
 
 def _require_count(name: str, objects: Sequence[Any], states: list[Any]) -> None:

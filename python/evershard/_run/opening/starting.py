@@ -12,7 +12,6 @@ import torch
 
 from evershard._resume import call
 from evershard._resume.objects import Objects
-from evershard._resume.team import Team
 from evershard._resume.tracker import Tracker
 from evershard._run.opening import digests, restoring, settings, stages
 from evershard._run.opening.parts import Parts
@@ -54,7 +53,8 @@ class Start:
         kept = Objects([progress, *objects])
         kept.fit = functools.partial(stages.fit, member.name, stage, progress, objects)
         kept.is_extended = member.is_extended
-        attached, tracker = parts.weights.recover(worker.clock), None
+        with parts.team.patiently():
+            attached, tracker = parts.weights.recover(worker.clock), None
         if member.is_alone:
             call.load_alone(worker, kept)
             progress.before_commit.append(self._refuse_alone)
@@ -103,8 +103,7 @@ class Start:
         parts = self._parts
         if parts.peers is not None:
             parts.peers.expect_restore()
-        team = Team(None if parts.peers is None else torch.distributed.group.WORLD, parts.device)
-        parts.say(restoring.restore(parts.member, parts.module, parts.optimizer, team))
+        parts.say(restoring.restore(parts.member, parts.module, parts.optimizer, parts.team))
         started = self.load(values, may_restore=False)
         if not self.is_resumed:
             warnings.warn(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from evershard._run.position.loaders import Loaders, set_epoch
+from evershard._run.position.loaders import Loaders
 from evershard._run.position.loop import leased_data
 from evershard._run.position.progress import Progress
 
@@ -35,7 +35,7 @@ class EpochData:
         """Returns whether there was a sample. A new one lasts only if the run trains on."""
         samples = self._progress.at.samples
         stored = samples.get(outer)
-        set_epoch(data, 0)
+        self._loaders.epochs.set(data, 0, {})
         if stored is None or self._loaders.compare_finished(data, stored, may_grow=False):
             if outer:
                 for old in samples.keys() - {0}:

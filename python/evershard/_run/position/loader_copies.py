@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import itertools
 import types
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -24,6 +23,15 @@ _OBJECT_BYTES = 512
 _TRIAL_BATCHES = 16
 
 
+def take(iterator: Iterator[Any], count: int) -> Iterator[Any]:
+    """Unlike ``islice``, it does not call ``iter()`` again, which rewinds a loader that is its own iterator."""
+    for _ in range(count):
+        try:
+            yield next(iterator)
+        except StopIteration:
+            return
+
+
 def reread(loader: Any, shared: Sequence[Any], state: bytes, mark: tuple[int, int], beat: Callable[[], None]) -> int:
     """The checksum of the batch after `state`. `mark` has its index and earlier checksum, and `shared` the generators.
 
@@ -37,7 +45,7 @@ def reread(loader: Any, shared: Sequence[Any], state: bytes, mark: tuple[int, in
 
     def read(batches: Iterator[Any], count: int) -> list[int]:
         sums = []
-        for batch in itertools.islice(batches, count):
+        for batch in take(batches, count):
             beat()
             sums.append(checksum(batch, reads_device=False))
         return sums

@@ -17,8 +17,9 @@ from torch.utils.data import DataLoader, IterableDataset
 from evershard._resume.snapshot import pack, unpack
 from evershard._run.position.checksums import checksum
 from evershard._run.position.generators import KINDS, Generators, set_state, state_of
-from evershard._run.position.loader_copies import reread, spare_of
-from evershard._torch.compat import local_state
+from evershard._run.position.loader_copies import reread, spare_of, take
+from evershard._run.position.sampler_epochs import SamplerEpochs, parts_of
+from evershard._torch.compat import libraries, local_state
 from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning
 
@@ -32,7 +33,7 @@ _RANDOM = "it differs between any two reads"
 
 
 def is_stateful(loader: Any) -> bool:
-    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
+    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict") and libraries.has_usable_state(loader)
 
 
 def has_grown(loader: Any, start: dict[str, Any] | None, ranks: int) -> bool:
@@ -64,12 +65,6 @@ def packed(state: Any) -> bytes | None:
     return None
 
 
-def set_epoch(loader: Any, epoch: int) -> None:
-    for part in _parts(loader):
-        if hasattr(part, "set_epoch"):
-            part.set_epoch(epoch)
-
-
 class Loaders:
     """What the loaders of one run carry from loop to loop. `memory` is part of the run's state."""
 
@@ -83,6 +78,7 @@ class Loaders:
         say: Callable[[str], None],
     ):
         self._beat, self._say = beat, say
+        self.epochs = SamplerEpochs()
         self._generators, self._ranks, self._name, self._memory = generators, ranks, name, memory
         #: By a checksum of the state in which a loader's generator was first seen: its state after the last loop. None
         #: if the program sets that first state again.
@@ -94,33 +90,46 @@ class Loaders:
         self._early = live_objects(_may_carry) if self._loops else {}
         self._known: dict[int, Any] = {}
         self._started: dict[tuple, Any] = {}
+        #: By the keys of `_loops`: the loader that this start has seen there.
+        self._users: dict[tuple, Any] = {}
 
     def skip(self, loader: Any, place: tuple) -> None:
         """Gives the loader the state that it had after the last loop in this place, once after a restart."""
-        key = place[::2]
+        key, is_known = place[::2], any(one is loader for one in self._users.values())
+        self._note_user(loader, key)
         if key not in self._unclaimed or key not in self._loops:
             return
         self._unclaimed.remove(key)
         epoch, state = self._loops[key]
+        if is_known and epoch != place[1]:
+            # Another loop over the same loader has put it in a later state.
+            return
         # After gc.freeze(), no list has the objects that existed by then.
         if epoch == place[1] or id(loader) in self._early or not live_objects(lambda one: one is loader):
             if state is not None and is_stateful(loader):
                 loader.load_state_dict(state)
+            if libraries.is_prepared(loader) and key in self._memory.get("passes", ()):
+                loader.set_epoch(self._memory["passes"][key])
             if isinstance(loader, DataLoader):
                 self._prime(loader, place)
 
-    def begin(self, loader: Any, place: tuple) -> tuple[Iterator[Any], dict[str, Any]]:
-        """The iterator, and what `resume` needs of this moment."""
+    def begin(self, loader: Any, place: tuple, epoch: int | None) -> tuple[Iterator[Any], dict[str, Any]]:
+        """The iterator, and what `resume` needs of this moment. `epoch` is None outside `Run.epochs`."""
+        own_epochs = {} if libraries.is_prepared(loader) else self.epochs.begin(loader, epoch)
         self.skip(loader, place)
+        if libraries.is_prepared(loader):
+            own_epochs = self.epochs.begin(loader, epoch)
         earlier, self._memory["ranks"] = self._memory.get("ranks", self._ranks), self._ranks
         self._report([("the number of ranks", earlier, self._ranks)])
         start = self._describe(loader, self._adopt(loader))
+        start.update({"epochs": own_epochs} if own_epochs else {})
         self._note_start(loader, place)
         return iter(loader), start
 
     def resume(self, loader: Any, place: tuple, start: dict[str, Any], count: int, state: Any) -> tuple[Iterator, int]:
         """An iterator after `count` batches, and that number for today's ranks. This changes the generators."""
         self._unclaimed.discard(place[::2])
+        self._note_user(loader, place[::2])
         if start["has_workers"] and state is None:
             self._prime(loader, place)
         self._rewind(start, self._adopt(loader))
@@ -140,8 +149,12 @@ class Loaders:
             facts = []
         if state is not None:
             self._report(facts + self._compare_stateful(loader, start))
+            is_over = libraries.ends_pass(loader, state)
             loader.load_state_dict(state)
-            return iter(loader), count
+            if libraries.is_prepared(loader):
+                # It starts its pass only at the first batch, when the generators are those of the commit.
+                local_state.spare_generators(libraries.base_of(loader), [torch.default_generator])
+            return iter(() if is_over else loader), count
         iterator, found, sums = self._replay(loader, start, count)
         if start["has_workers"] and any(old != new for _, old, new in sums):
             # Persistent workers keep generators of their own. Data that they draw differs between any two passes.
@@ -293,7 +306,7 @@ class Loaders:
         """An iterator after `count` batches, how many it had, and their comparison with those that were trained."""
         marks = {one[0]: one for one in _marks(start)}
         iterator, found, sums, drawn = iter(loader), 0, [], None
-        for found, batch in enumerate(itertools.islice(iterator, count), 1):
+        for found, batch in enumerate(take(iterator, count), 1):
             self._beat()
             drawn = self._generators.get() if found == 1 else drawn
             # If the loader draws from these generators, the draws of the steps in between are missing now.
@@ -315,12 +328,23 @@ class Loaders:
         return [one for one in _generators_of(loader) if not self._generators.has(one)]
 
     def end(self, loader: Any, place: tuple) -> None:
+        self.epochs.end(loader)
         for first, generator in self._known.items():
             if self._ends.get(first) is not None:
                 self._ends[first] = state_of(generator)
         if _may_carry(loader):
             state = copy.deepcopy(loader.state_dict()) if is_stateful(loader) else None
             _remember(self._loops, place[::2], (place[1], state))
+            # A restart may continue at any of the loops that share this loader.
+            for key in [key for key in self._loops if self._users.get(key) is loader]:
+                self._loops[key] = (self._loops[key][0], state)
+                if libraries.is_prepared(loader):
+                    _remember(self._memory.setdefault("passes", {}), key, loader.iteration)
+
+    def _note_user(self, loader: Any, key: tuple) -> None:
+        self._users.pop(key, None)
+        if _may_carry(loader):
+            _remember(self._users, key, loader)
 
     def _adopt(self, loader: Any) -> list[Any]:
         """The loader's own generators. After a restart they continue from the end of their last loop."""
@@ -342,7 +366,7 @@ class Loaders:
         return own
 
     def _note_start(self, loader: Any, place: tuple) -> None:
-        if getattr(loader, "persistent_workers", False):
+        if getattr(loader, "persistent_workers", False) or libraries.has_started_early(loader):
             _remember(self._started, place[::2], loader)
 
     def _prime(self, loader: Any, place: tuple) -> None:
@@ -353,7 +377,7 @@ class Loaders:
         states = [(one, state_of(one)) for one in (*self._generators.all, *_generators_of(loader))]
         # This is how torchdata refuses the state of longer data, which the comparison is about to report.
         with contextlib.suppress(StopIteration):
-            iter(loader)
+            iter(libraries.base_of(loader))
         for generator, state in states:
             set_state(generator, state)
         self._note_start(loader, place)
@@ -361,7 +385,7 @@ class Loaders:
 
 def _with_state(loader: Any) -> list[Any]:
     """Asking a DataLoader for its state would start its workers."""
-    return list(filter(is_stateful, _parts(loader)[1:])) if isinstance(loader, DataLoader) else [loader]
+    return list(filter(is_stateful, parts_of(loader)[1:])) if isinstance(loader, DataLoader) else [loader]
 
 
 def _first_state(loader: Any) -> bytes | None:
@@ -412,7 +436,7 @@ def _sizes(loader: Any, start: dict[str, Any], may_grow: bool = True) -> list[tu
 
 
 def _batch_size(loader: Any) -> int | None:
-    sizes = (getattr(part, "batch_size", None) for part in _parts(loader))
+    sizes = (getattr(part, "batch_size", None) for part in parts_of(loader))
     return next((size for size in sizes if type(size) is int), None)
 
 
@@ -420,7 +444,7 @@ def _is_repeatable(loader: Any) -> bool:
     """Whether starting a pass over it changes nothing but generators."""
     if type(loader) is not DataLoader or isinstance(loader.dataset, IterableDataset) or is_stateful(loader.dataset):
         return False
-    return all(one is loader.dataset or type(one).__module__.startswith("torch.") for one in _parts(loader))
+    return all(one is loader.dataset or type(one).__module__.startswith("torch.") for one in parts_of(loader))
 
 
 def _length(loader: Any) -> int | None:
@@ -433,7 +457,9 @@ def _length(loader: Any) -> int | None:
 
 
 def _generators_of(loader: Any) -> list[Any]:
-    found = (getattr(part, "generator", None) for part in _parts(loader))
+    # accelerate wraps the batch sampler once more.
+    inner = [one for part in parts_of(loader)[1:] for one in parts_of(part)] if libraries.is_prepared(loader) else []
+    found = (getattr(part, "generator", None) for part in (*parts_of(loader), *inner))
     return list({id(one): one for one in found if isinstance(one, KINDS)}.values())
 
 
@@ -442,12 +468,6 @@ def _may_carry(loader: Any) -> bool:
     if issubclass(kind, DataLoader):
         return is_stateful(kind) or bool(getattr(loader, "persistent_workers", False))
     return all(any(name in vars(base) for base in kind.__mro__) for name in ("load_state_dict", "__iter__"))
-
-
-def _parts(loader: Any) -> list[Any]:
-    batches = getattr(loader, "batch_sampler", None)
-    parts = (loader, getattr(loader, "sampler", None), batches, getattr(batches, "sampler", None))
-    return list({id(one): one for one in (*parts, getattr(loader, "dataset", None)) if one is not None}.values())
 
 
 def _remember(entries: dict[Any, Any], key: Any, value: Any) -> None:

@@ -119,16 +119,15 @@ class Loop:
             self._unread = _lease(data, worker, at.leased_epochs)
             at.enter_loop(None, at.batches)
         else:
-            if epoch is not None:
-                loaders.set_epoch(data, epoch)
             if is_resumed:
                 self._start = at.start or {}
+                self._loaders.epochs.set(data, epoch, self._start.get("epochs", {}))
                 self._position = self._loaders.position(self._start, at.loader)
                 self._unread, count = self._loaders.resume(data, self.place, self._start, at.batches, at.loader)
                 at.enter_loop(self._start, count)
                 progress.arrive()
             else:
-                self._unread, self._start = self._loaders.begin(data, self.place)
+                self._unread, self._start = self._loaders.begin(data, self.place, epoch)
                 if isinstance(self._unread, LeasedBatches):
                     raise TypeError("give batches() the Partitions, PartitionDataset or Stream itself")
                 at.enter_loop(self._start, 0)

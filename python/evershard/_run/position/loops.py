@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from evershard._run.position.epoch_data import EpochData
 from evershard._run.position.generator_states import GeneratorStates
-from evershard._run.position.loaders import Loaders, has_grown, set_epoch
+from evershard._run.position.loaders import Loaders, has_grown
 from evershard._run.position.loop import Loop, Source
 from evershard._run.position.manual import ManualChecks
 from evershard._run.position.position import AFTER, BEFORE, BROKEN, EPOCH_START, INSIDE, Place
@@ -18,6 +18,7 @@ from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.membership import Membership
 from evershard._torch.compat import interpreter
+from evershard._torch.compat.libraries import is_prepared
 from evershard.job import step_of
 
 
@@ -253,8 +254,8 @@ class Loops:
             return False
         started.loaders.skip(data, place)
         if place == target:
-            if self._next is not None and at.start is not None:
-                set_epoch(data, place[1])
+            if self._next is not None and at.start is not None and not is_prepared(data):
+                started.loaders.epochs.set(data, place[1], at.start.get("epochs", {}))
             started.loaders.compare_finished(data, at.start)
             progress.arrive()
             if self._agreement is not None:

@@ -108,7 +108,7 @@ class Position:
         """`loader` is the state of the data after this batch, or None if it has none."""
         self.batches += 1
         del self.ahead[:1]
-        self.loader = self.loader if loader is None else loader
+        self.loader = loader
 
     def end_loop(self, number: int, generators: Draws, is_exhausted: bool, is_leased: bool) -> None:
         self.marks[number], self.moment = generators, AFTER if is_exhausted else BROKEN

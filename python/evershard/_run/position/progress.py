@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
+
+from evershard._resume import placement
 from evershard._run.position.generators import Generators
 from evershard._run.position.position import BROKEN, Draws, Place, Position
 from evershard._run.position.script_changes import ScriptChanges
 from evershard._torch.compat import private
 from evershard._torch.layers import DenseParameters, only_local
-from evershard._torch.optim import Optimizer
+from evershard._torch.optim import Optimizer, own_state
 from evershard._torch.tables import rules
 from evershard.job import Worker, step_of
 
@@ -60,7 +62,9 @@ class Progress:
         self.is_committing = False
         #: After a restart, until the script arrives there: where the state was saved.
         self.target: Place | None = None
+        #: Until then: the loaded states, on the host.
         self._loaded: list[Any] = []
+        self._places = placement.Placement()
         self._saved_generators: Draws = {}
         self._saved_changes: dict[str, Any] | None = None
         #: Whether the last commit was that of a ``break``.
@@ -88,7 +92,7 @@ class Progress:
     @property
     def held_model(self) -> Any:
         """The model's state at the target."""
-        return self._loaded[0]
+        return self._places.for_loading(self._objects[0], self._loaded[0])
 
     @property
     def may_commit_end(self) -> bool:
@@ -103,17 +107,18 @@ class Progress:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.generators.load_drawn(state.pop("drawn"))
-        self._saved_generators, self._saved_changes = state.pop("generators"), state.pop("extras", None)
+        self._saved_generators, changes = state.pop("generators"), state.pop("extras", None)
         self.at.load(state)
         self.target, self.has_saved_break = self.at.place, self.at.moment == BROKEN
-        if self._saved_changes is not None:
-            self.changes.load_state_dict(copy.deepcopy(self._saved_changes))
+        if changes is not None:
+            self._saved_changes = self._places.copy_to_host(changes)
+            self.changes.load_state_dict(changes)
 
     def hold(self) -> None:
         """Follows the load. Copies the state, because the script may change it on its way to the target."""
         if self.target is not None:
             with only_local():
-                self._loaded = [copy.deepcopy(one.state_dict()) for one in self._objects]
+                self._loaded = [self._places.copy_to_host(_state_of(one)) for one in self._objects]
             for optimizer in self.changes.optimizers if self.at.steps else ():
                 private.mark_stepped(optimizer)
 
@@ -130,15 +135,16 @@ class Progress:
             pulled = [(buffer, buffer.clone()) for one in dense for buffer in one.module.buffers()]
             with only_local():
                 for one, state in zip(self._objects, self._loaded):
-                    one.load_state_dict(state)
+                    placement.free_slots(one)
+                    placement.load(one, self._places.for_loading(one, state))
             for buffer, values in pulled:
                 buffer.copy_(values)
             if self._saved_changes is not None:
-                self.changes.load_state_dict(self._saved_changes)
+                self.changes.load_state_dict(self._places.for_loading(None, self._saved_changes))
             self.changes.arrive()
             self._left_off = self._saved_generators
             self.generators.set(self._left_off)
-            self.target, self._loaded, self._saved_changes = None, [], None
+            self.target, self._loaded, self._saved_changes, self._places = None, [], None, placement.Placement()
         self._finish_step()
 
     def begin_outer(self) -> None:
@@ -179,3 +185,7 @@ class Progress:
             step_of(self._worker).drain()
             for function in self.after_step:
                 function()
+
+
+def _state_of(one: Any) -> Any:
+    return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else one.state_dict()

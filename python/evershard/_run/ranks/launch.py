@@ -39,7 +39,9 @@ def join_ranks(device: torch.device, may_be_alone: bool) -> bool:
         raise
     store.set_timeout(dist.default_pg_timeout)
     store = dist.PrefixStore(_agree_on_prefix(dist.PrefixStore("evershard/start", store), rank, size), store)
-    dist.init_process_group("nccl" if device.type == "cuda" else "gloo", store=store, rank=rank, world_size=size)
+    # NCCL's own default is a third of this.
+    backend, timeout = "nccl" if device.type == "cuda" else "gloo", dist.default_pg_timeout
+    dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timeout)
     return True
 
 

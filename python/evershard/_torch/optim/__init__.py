@@ -4,5 +4,5 @@ Its parameter groups stand for the tables' update rules, which run on the server
 restart would change, and `patches` adapts PyTorch's optimizers, schedulers and DDP to handles.
 """
 
-from evershard._torch.optim import mistakes, patches, schedulers
+from evershard._torch.optim import mistakes, own_state, patches, schedulers
 from evershard._torch.optim.optimizer import Optimizer, current_optimizers

@@ -94,6 +94,8 @@ class Optimizer(torch.optim.Optimizer):
     table_run: TableRun | None = None
     #: Whether ``step()`` has pushed, and has not finished with the local parameters.
     is_half_stepped = False
+    #: Stands in for `state` while PyTorch packs it.
+    _packed_state: dict[Any, Any] | None = None
 
     @accepts_parameters
     def __init__(
@@ -165,6 +167,8 @@ class Optimizer(torch.optim.Optimizer):
     @property
     def state(self) -> Any:
         """The state of the `local` optimizer. That of the tables is on the servers."""
+        if self._packed_state is not None:
+            return self._packed_state
         return self._no_state if self._local is None else self._local.state
 
     @state.setter
@@ -216,6 +220,8 @@ class Optimizer(torch.optim.Optimizer):
             self.is_half_stepped = True
             self._local.step()
             self.is_half_stepped = False
+            if _rates_of(self._local) != self._local_rates:
+                self._warn_of_own_schedule()
         return loss
 
     def zero_grad(self, set_to_none: bool = _SETS_TO_NONE) -> None:
@@ -224,6 +230,9 @@ class Optimizer(torch.optim.Optimizer):
         for weight in self.table_weights if set_to_none else ():
             weight.handle.set_gradient(None)
         super().zero_grad(set_to_none)
+        if self._local is not None and type(self._local).zero_grad is not torch.optim.Optimizer.zero_grad:
+            # A wrapper may know gradients that its groups do not have.
+            self._local.zero_grad()
         self.has_unpushed_gradients = False
         if self._checks is not None:
             self._checks.after_zero_grad(self)
@@ -239,7 +248,12 @@ class Optimizer(torch.optim.Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """The groups and the `local` optimizer's state. After `include_tables`, also that of the tables."""
-        return optimizer_state.save(self, super().state_dict())
+        self._packed_state = optimizer_state.visible_state(self)
+        try:
+            saved = super().state_dict()
+        finally:
+            self._packed_state = None
+        return optimizer_state.save(self, saved)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads the result of `state_dict`, or the state of a plain PyTorch optimizer of the same model."""
@@ -275,12 +289,24 @@ class Optimizer(torch.optim.Optimizer):
         scheduled = {id(one) for parameters, old, new in groups if old != new for one in parameters}
         rates = {id(handle): group.get("lr") for group in self.param_groups for handle in group["params"]}
         for weight in self.table_weights:
-            is_constant = rates[id(weight.handle)] in (weight.table_lr, weight.module_lr)
-            is_constant &= getattr(rules.rule_of(weight.table), "schedule", None) is None
-            if id(weight.handle) in scheduled and weight.handle.is_trained and is_constant:
+            if id(weight.handle) in scheduled and _has_constant_rate(weight, rates[id(weight.handle)]):
                 self._cluster._catalog.warn_once(
                     f"a scheduler of the local optimizer does not change the rate of {weight.table.name!r}: give the "
                     "scheduler the evershard.torch.Optimizer, or give the local optimizer only the local parameters",
+                    LoopWarning,
+                    key="local scheduler",
+                )
+
+    def _warn_of_own_schedule(self) -> None:
+        """The local optimizer has changed its rate in its step, as TorchRec's ``WarmupOptimizer`` does."""
+        self._local_rates = _rates_of(self._local)
+        rates = {id(handle): group.get("lr") for group in self.param_groups for handle in group["params"]}
+        for weight in self.table_weights:
+            if weight.handle.is_in_local_optimizer and _has_constant_rate(weight, rates[id(weight.handle)]):
+                self._cluster._catalog.warn_once(
+                    f"the local {type(self._local).__name__} changes its own rate, but not that of "
+                    f"{weight.table.name!r}: give the table's rule a schedule=, or give the local optimizer only the "
+                    "local parameters",
                     LoopWarning,
                     key="local scheduler",
                 )
@@ -542,6 +568,12 @@ def _rates_of(local: Any) -> list[Any]:
     """Reading a rate that is a tensor would wait for its device."""
     rates = () if local is None else (group.get("lr") for group in local.param_groups)
     return [rate if isinstance(rate, float) else None for rate in rates]
+
+
+def _has_constant_rate(weight: _Weight, rate: Any) -> bool:
+    """Whether it is trained, and nothing schedules it. `rate` is that of its group."""
+    is_scheduled = getattr(rules.rule_of(weight.table), "schedule", None) is not None
+    return weight.handle.is_trained and rate in (weight.table_lr, weight.module_lr) and not is_scheduled
 
 
 def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> _Group:

@@ -2,6 +2,9 @@
 
 It has PyTorch's layout: the tables' groups, then those of the local optimizer. A table's entry in ``state`` is
 a record that names a server-side checkpoint, or in a state of plain PyTorch, the tensors to import.
+
+The state that `resume` keeps holds the local optimizer's own ``state_dict()`` once. One in PyTorch's layout is merged
+into this layout, with any further keys under ``local_extras``. Any other is under ``local``.
 """
 
 from __future__ import annotations
@@ -14,11 +17,20 @@ import torch
 
 from evershard._torch.grad import local_optimizers
 from evershard._torch.layers import restarts, state
+from evershard._torch.optim import own_state
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import rules
 from evershard.errors import StateWarning
 
 _LISTS = ("params", "param_names")
+
+
+def visible_state(optimizer: Any) -> dict[Any, Any]:
+    """What PyTorch's method may pack of the local optimizer's state. A wrapper can have entries outside its groups."""
+    if state.local_only.get():
+        return {}
+    listed = {id(one) for group in optimizer.param_groups for one in group["params"]}
+    return {key: one for key, one in optimizer.state.items() if id(key) in listed or not torch.is_tensor(key)}
 
 
 def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
@@ -27,6 +39,8 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
     if state.local_only.get():
         saved["state"].update({key: {"step": handle.steps} for key, handle in zip(keys, _handles(optimizer))})
         counts = [(type(one).__name__, getattr(one, "last_epoch", 0)) for one in optimizer.attached_schedulers()]
+        if optimizer._local is not None:
+            _add_local(saved, optimizer, len(keys))
         return {**saved, "history": {**optimizer._history, "schedulers": sorted(set(counts))}}
     names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
     for key, handle in zip(keys, _handles(optimizer)):
@@ -40,13 +54,25 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
     return saved if optimizer._local is None else {**saved, "local": optimizer._local.state_dict()}
 
 
+def _add_local(saved: dict[str, Any], optimizer: Any, handles: int) -> None:
+    own = own_state.save(optimizer._local)
+    if not own_state.is_standard(optimizer._local, own):
+        saved["local"] = own
+        return
+    merged = own_state.renumbered(own, handles)
+    saved["state"] = {**merged["state"], **saved["state"]}
+    saved["param_groups"][optimizer._own_groups :] = merged["param_groups"]
+    if extras := {key: one for key, one in own.items() if key not in merged}:
+        saved["local_extras"] = extras
+
+
 def load(optimizer: Any, saved: dict[str, Any]) -> None:
     """Loads a state of this class, of plain PyTorch, or of the local optimizer alone."""
     groups, entries, local = _split(optimizer, saved)
     by_handle = dict(zip(_handles(optimizer), entries))
     plain = {h: entry for h, entry in by_handle.items() if rules.slots_in(_without_record(entry), h.source.table)}
     if optimizer._local is not None:
-        optimizer._local.load_state_dict(local)
+        own_state.load(optimizer._local, local)
     for group, options in zip(optimizer.param_groups, groups):
         # Older states have only the rate.
         for key in group.keys() - {"params", "lr", "betas", *rules.OPTIONS}:
@@ -93,7 +119,10 @@ def _split(optimizer: Any, saved: dict[str, Any]) -> tuple[list[dict], list[dict
     if _sizes(groups) == _sizes(optimizer.param_groups):
         keys = [key for group in groups[: len(own)] for key in group["params"]]
         rest = {key: entry for key, entry in saved["state"].items() if key not in keys}
-        rest = saved.get("local", {"state": rest, "param_groups": groups[len(own) :]})
+        rest = {"state": rest, "param_groups": groups[len(own) :]}
+        if keys == list(range(len(keys))):
+            rest = own_state.renumbered(rest, -len(keys))
+        rest = saved.get("local", {**rest, **saved.get("local_extras", {})})
         return groups[: len(own)], [saved["state"].get(key, {}) for key in keys], rest
     if local is not None and _sizes(groups) == _sizes(local.param_groups):
         return [], [], saved

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from evershard._torch.device import bus
+from evershard._torch.ranks.waiting import waiting_for_all
 from evershard._torch.tables import Counts, Occurrences, combined
 from evershard.errors import EvershardError, NonFiniteGradient
 
@@ -142,6 +143,25 @@ class Ranks:
         if not self.stamp:
             raise EvershardError("the first rank could not update the tables: see its error")
 
+    def once_at_length(self, action: Callable[[], None]) -> None:
+        """As `once`, for an action that may take longer than the group's timeout."""
+        if self.active is not None:
+            return self.once(action)
+        self.once(lambda: None)
+        failures = []
+        with waiting_for_all(self.stamp, dist.get_world_size(self.group)):
+            try:
+                if self.is_first:
+                    action()
+            except BaseException as error:
+                failures.append(error)
+
+        def report() -> None:
+            if failures:
+                raise failures.pop()
+
+        return self.once(report)
+
     def _exchange(self, number: int, to_first: bool) -> int:
         """Sends a number between the first active rank and the others. Ranks that have joined take no part."""
         first, *others = (r if self.group is None else dist.get_global_rank(self.group, r) for r in self.active or ())
@@ -167,8 +187,8 @@ class HasRanks(Protocol):
 
 
 def on_first_rank(action: Callable[[], None], device: torch.device) -> None:
-    """Runs `action` once. With ``torch.distributed``, all ranks must call this."""
+    """Runs `action` once, however long it takes. With ``torch.distributed``, all ranks must call this."""
     if world_size() > 1:
-        Ranks(None, (), device).once(action)
+        Ranks(None, (), device).once_at_length(action)
     else:
         action()

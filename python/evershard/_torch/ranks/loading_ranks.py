@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from evershard._torch.compat import private
-from evershard._torch.ranks.distributed import HasRanks, on_first_rank, world_size
+from evershard._torch.ranks.distributed import HasRanks, Ranks, world_size
 from evershard.errors import EvershardError
 
 #: How long the first rank waits for the others before it loads alone. A rank that comes later takes its result.
@@ -62,7 +62,7 @@ def load_once(
             _await_first(_store(prefix), first, has_first_passed)
         is_together = _follow(_store(prefix), None if is_own else source)
     if is_together:
-        on_first_rank(lambda: action(False), device) if ranks is None else ranks.once(lambda: action(False))
+        (ranks or Ranks(None, (), device)).once_at_length(lambda: action(False))
     return None
 
 

@@ -1,0 +1,84 @@
+"""What a restart must know about the loaders, optimizers and metrics of other libraries. It imports none of them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from torch.utils.data import IterableDataset
+
+
+def _is_instance(value: Any, module: str, name: str) -> bool:
+    return issubclass(type(value), getattr(sys.modules.get(module), name, ()))
+
+
+# accelerate.
+
+
+def is_prepared(loader: Any) -> bool:
+    """Whether accelerate has prepared this loader."""
+    return _is_instance(loader, "accelerate.data_loader", "DataLoaderAdapter")
+
+
+def has_usable_state(loader: Any) -> bool:
+    """A prepared loader always has ``state_dict()``. It works only with the stateful option, and omits the shuffle."""
+    return not is_prepared(loader) or (loader.use_stateful_dataloader and isinstance(loader.dataset, IterableDataset))
+
+
+def base_of(loader: Any) -> Any:
+    """The loader that makes the batches."""
+    return loader.base_dataloader if is_prepared(loader) else loader
+
+
+def has_started_early(loader: Any) -> bool:
+    """Whether its first pass has begun in its constructor, and so draws no seed."""
+    return is_prepared(loader) and bool(loader.use_stateful_dataloader)
+
+
+def ends_pass(loader: Any, state: Any) -> bool:
+    """A prepared loader marks the state after its last batch as finished, and would start another pass from it."""
+    return is_prepared(loader) and bool(state.get("_iterator_finished"))
+
+
+# Optimizers.
+
+
+def is_zero(optimizer: Any) -> bool:
+    return _is_instance(optimizer, "torch.distributed.optim", "ZeroRedundancyOptimizer")
+
+
+def is_keyed(optimizer: Any) -> bool:
+    """Whether it is one of TorchRec's."""
+    return _is_instance(optimizer, "torchrec.optim.keyed", "KeyedOptimizer")
+
+
+def keyed_leaves(optimizer: Any) -> Iterator[Any]:
+    """The optimizers inside TorchRec's wrappers whose ``state`` is their own, and not a merged copy."""
+    inner = [one for _, one in getattr(optimizer, "optimizers", ())] or [vars(optimizer).get("_optimizer")]
+    if not all(map(is_keyed, inner)):
+        yield optimizer
+        return
+    for one in inner:
+        yield from keyed_leaves(one)
+
+
+# torchmetrics.
+
+
+def is_metric(module: Any) -> bool:
+    return _is_instance(module, "torchmetrics.metric", "Metric")
+
+
+def metric_values(metric: Any) -> dict[str, Any]:
+    """What it has accumulated, which its ``state_dict()`` leaves out."""
+    return {name: getattr(metric, name) for name in metric._defaults}
+
+
+def metric_updates(metric: Any) -> int:
+    return int(metric._update_count)
+
+
+def set_metric(metric: Any, values: dict[str, Any], updates: int) -> None:
+    """Follows its ``reset()``."""
+    vars(metric).update(values, _update_count=updates)
