@@ -322,7 +322,7 @@ def test_pytorch_has_each_private_name():
     """Many uses have a fallback, which would otherwise hide that a version has renamed something."""
     used = set()
     for path, text in sources().items():
-        if path.startswith("_torch/compat/") and not path.endswith("lightning.py"):
+        if path.startswith("_torch/compat/") and not path.endswith(("lightning.py", "libraries.py")):
             nodes = list(ast.walk(ast.parse(text)))
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}

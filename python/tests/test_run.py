@@ -172,6 +172,14 @@ def over(make_loader, epochs=3):
     return script
 
 
+def assert_resumes(team, tmp_path, script, expected=None, gaps=(2, 1, 3), **options):
+    """Crashes once after each of `gaps` points. The result must be that of plain PyTorch, or `expected`."""
+    results = [train(team, tmp_path, "run", script, at, **options) for at in (*gaps, None)]
+    assert results[0] is None
+    torch.testing.assert_close(results[-1], plain(script) if expected is None else expected)
+    return results[-1]
+
+
 def assert_restarts_exactly(team, tmp_path, script):
     calm = train(team, tmp_path, "calm", script)
     for offset, crashes in enumerate((itertools.repeat(set()), itertools.cycle([3, 5]))):

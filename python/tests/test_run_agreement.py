@@ -15,6 +15,7 @@ from test_run import IDS, Crash, sgd, team, weights  # noqa: F401
 from test_run_commits import ahead
 from test_run_life import loop, new_model, open_run, stored, train
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import evershard as es
 from evershard._run.ranks import agreement, watchdog
@@ -144,6 +145,17 @@ def the_model_is_sharded(cluster):
         torch.testing.assert_close(stored(cluster, "sharded"), weights(plain(steps)))
 
 
+def the_optimizer_is_sharded(cluster):
+    def zero(parameters):
+        return ZeroRedundancyOptimizer(parameters, torch.optim.Adam, lr=0.1)
+
+    for crash_at in (2, 3, None):
+        run = train(cluster, own_batches(4), crash_at, name="zero", local=zero)
+        dist.barrier()
+    calm = train(cluster, own_batches(4), name="adam", local=lambda some: torch.optim.Adam(some, lr=0.1))
+    assert torch.equal(weights(run.materialize()), weights(calm.materialize()))
+
+
 def both_read_ahead(cluster):
     for crash_at in (1, 3, None):
         with contextlib.suppress(Crash), open_run(cluster, "ahead", commit="manual", overlap=True) as run:
@@ -177,6 +189,7 @@ def main(endpoints, namespace, home):
     the_second_loads_rows_alone(cluster)
     weights_are_swapped_and_the_first_loads_the_best(cluster)
     both_read_ahead(cluster)
+    the_optimizer_is_sharded(cluster)
     the_model_is_sharded(cluster)
     one_has_more_batches(cluster)
     os._exit(0)

@@ -14,9 +14,9 @@ from test_run import (
     ROWS,
     RULE,
     Crash,
+    assert_resumes,
     backward,
     new_model,
-    plain,
     sgd,
     step,
     team,  # noqa: F401
@@ -122,11 +122,7 @@ def prefetching(make_loader, prefetch, per_step=1, last=None, **options):
     ],
 )
 def test_it_matches_pytorch_wherever_it_crashes(team, tmp_path, script, overlap):
-    options, crashes = {"commit": "manual", "overlap": overlap}, set()
-    calm = train(team, tmp_path, "calm", script, **options)
-    torch.testing.assert_close(calm, plain(script))
-    results = (train(team, tmp_path, "crashed", script, crashes, **options) for _ in range(60))
-    assert torch.equal(next(one for one in results if one is not None), calm)
+    assert_resumes(team, tmp_path, script, gaps=(4, 5, 4, 3, 5), commit="manual", overlap=overlap)
 
 
 def test_it_has_the_bits_of_the_usual_loop_and_either_continues_the_other(team, tmp_path):

@@ -5,28 +5,34 @@ HABIT_SEEDS sets how many scripts run.
 
 import contextlib
 import copy
+import itertools
 import math
 import os
 import random
 
+import numpy as np
 import pytest
 import torch
 from test_run import IDS, ROWS, Crash, team, weights  # noqa: F401
+from test_run_commits import ahead
+from test_run_protocols import Rewinding, Wrapper
 from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
 
 HABITS = "start_from load days shuffle noise accumulate unfreeze group second schedule swap best rewind limit patience"
-HABITS = [*HABITS.split(), "checkpoint"]
+HABITS = [*HABITS.split(), "checkpoint", "ahead", "rebuild", "wrapper", "numpy"]
+#: Each script also has one of these kinds of data.
+LOADERS = ["loader", "rewinding", "sampler", "stream"]
 SEEDS = int(os.environ.get("HABIT_SEEDS", 4))
 
 
-def new_model(seed):
+def new_model(seed, rows=ROWS):
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Embedding(ROWS, 3), nn.Dropout(0.2), nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 1))
+    return nn.Sequential(nn.Embedding(rows, 3), nn.Dropout(0.2), nn.Linear(3, 3), nn.Tanh(), nn.Linear(3, 1))
 
 
 def adagrad(parameters, rate):
@@ -42,12 +48,23 @@ def loss_of(model, ids):
     return (model(ids) - ids[:, None] % 3).pow(2).mean()
 
 
+def data_of(run, habits, day):
+    ids, size = IDS.roll(day), 8 - 2 * day
+    if "rewinding" in habits:
+        return Rewinding(ids, size)
+    if "stream" in habits:
+        draw = np.random.default_rng(day).choice
+        return run.keep(torch.from_numpy(draw(ids, size)) for _ in itertools.count())
+    collate = (lambda ids: (torch.stack(ids) + torch.randint(2, ())) % ROWS) if "noise" in habits else None
+    order = {"sampler": DistributedSampler(ids, 1, 0)} if "sampler" in habits else {"shuffle": "shuffle" in habits}
+    return DataLoader(ids, size, collate_fn=collate, **order)
+
+
 def script(run, habits, day, point, checkpoint):
     """One day of training. `point` may crash."""
     model, state = run.module, run.state
     torch.manual_seed(day)
-    collate = (lambda ids: (torch.stack(ids) + torch.randint(2, ())) % ROWS) if "noise" in habits else None
-    loader = DataLoader(IDS.roll(day), 8 - 2 * day, shuffle="shuffle" in habits, collate_fn=collate)
+    loader = data_of(run, habits, day)
     model[2].requires_grad_("unfreeze" not in habits)
     second = [run.keep(adagrad([model[4].bias], 0.05))] if "second" in habits else []
     schedulers = [CosineAnnealingLR(one, 4) for one in second]
@@ -63,18 +80,26 @@ def script(run, habits, day, point, checkpoint):
             run.optimizer.add_param_group({"params": [model[4].weight], "lr": 0.02})
         if epoch == 2 and "rewind" in habits:
             model.load_state_dict(state["weights"])
+        if epoch == 1 and "rebuild" in habits:
+            run.rebuild_optimizer(lr=0.04, keep_table_state=True)
+        if "sampler" in habits:
+            loader.sampler.set_epoch(7 - epoch)
         state["sum"] = 0.0
         model.train(), point()
-        for ids in run.batches(loader):
+        batches = run.batches(loader, limit=3 + day if "stream" in habits else None)
+        for ids in ahead(batches) if "ahead" in habits else batches:
             loss = loss_of(run.model, ids)
             loss.backward(), point()
             state["sum"] += loss.item()
-            if "accumulate" not in habits or run.batch % 2 or run.batch + 1 == len(loader):
+            if "accumulate" not in habits or run.batch % 2 or run.batch == 2 + day:
                 for optimizer in (run.optimizer, *second):
                     optimizer.step(), point()
                 model.zero_grad(), run.optimizer.zero_grad()
-                if "limit" in habits and run.batch == 1:
-                    break
+            is_last = "limit" in habits and run.batch == 1
+            if "ahead" in habits:
+                run.commit(last=is_last), point()
+            if is_last:
+                break
         for scheduler in schedulers:
             scheduler.step()
         if "checkpoint" in habits:
@@ -102,19 +127,32 @@ class Plain:
 
     def __init__(self, model, habits, rate, slots):
         self.model, self.module, self.state, self._slots = model, model, {}, slots
+        self._is_manual = "ahead" in habits
         self.optimizer = self.keep(adagrad(first_group(model, habits), rate))
 
-    def keep(self, optimizer):
-        optimizer.state.update({one: self._slots.setdefault(one, own) for one, own in optimizer.state.items()})
-        return optimizer
+    def keep(self, kept):
+        if isinstance(kept, torch.optim.Optimizer):
+            kept.state.update({one: self._slots.setdefault(one, own) for one, own in kept.state.items()})
+        return kept
+
+    def rebuild_optimizer(self, lr, keep_table_state):
+        for group in self.optimizer.param_groups:
+            group["lr"] = lr
+        for one, slots in self.optimizer.state.items():
+            if one is not self.model[0].weight:
+                slots["sum"].fill_(0.1)
+
+    def commit(self, last):
+        self.batch += 1
 
     def epochs(self, count, data):
         return range(count)
 
-    def batches(self, loader):
-        for at, batch in enumerate(loader):
-            self.batch = at
+    def batches(self, loader, limit):
+        self.batch = 0
+        for batch in itertools.islice(loader, limit):
             yield batch
+            self.batch += not self._is_manual
 
     def materialize(self):
         return self.module
@@ -127,8 +165,13 @@ def test_an_interrupted_script_ends_like_plain_pytorch(team, tmp_path, seed):  #
             raise dice.choice([Crash, KeyboardInterrupt])
 
     def start(day, rate, point):
-        model, rule = new_model(0), es.Adagrad(lr=rate, initial_accumulator=0.1)
-        options = {"directory": tmp_path, "local": lambda _: adagrad(first_group(model, habits), rate)}
+        def local(_):
+            some = first_group(model, habits)
+            return Wrapper(some, lambda inner: adagrad(inner, rate)) if "wrapper" in habits else adagrad(some, rate)
+
+        model = new_model(0, np.int64(ROWS) if "numpy" in habits else ROWS)
+        rule = es.Adagrad(lr=rate, initial_accumulator=0.1)
+        options = {"directory": tmp_path, "local": local, "commit": "manual" if "ahead" in habits else "auto"}
         options.update(start_from=pretrained if "start_from" in habits else None, stage="later" if day else None)
         options["overlap"] = dice.random() < 0.5
         own = es.connect(team.endpoints, namespace=team.namespace)
@@ -139,7 +182,7 @@ def test_an_interrupted_script_ends_like_plain_pytorch(team, tmp_path, seed):  #
             return script(run, habits, day, point, lambda name: own.checkpoint(f"file://{tmp_path}/saved", name))
 
     # Each pair of seeds covers all habits.
-    habits = set(random.Random(seed // 2).sample(HABITS, len(HABITS))[seed % 2 :: 2])
+    habits = set(random.Random(seed // 2).sample(HABITS, len(HABITS))[seed % 2 :: 2]) | {LOADERS[seed % 4]}
     if torch.__version__.startswith("1."):
         habits.discard("group")  # Its Adagrad has no state for an added group.
     dice, pretrained, slots = random.Random(seed), new_model(1).state_dict(), {}

@@ -43,6 +43,22 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
     Call it on every rank, after the objects are built and before the first step. Returns the clock.
     It discards the gradients of an interrupted step, and from then on warns of mistakes in the loop.
 
+    Under DDP, the job must sum or average its BSP steps, with one worker for each rank. The ranks must tick equally
+    often, and ``on_dead_worker="continue"`` acts as ``"wait"``. With three or more ranks, DDP's buckets are fixed in
+    parameter order, which makes sums reproducible and delays their all-reduce. Buffers and generators return to their
+    own rank. After a resize from n ranks whose states differed, rank r gets that of rank r mod n, with a warning. In a
+    job without a process group, an added worker starts with the state of worker 0.
+
+    A state holds only tensors, arrays, numbers and strings, in dicts, lists and tuples. Loading runs no pickle. A
+    DTensor must be laid out like one of the parameters, and loads only on the same ranks.
+
+    On SIGTERM or SIGUSR1 one rank uploads the state. The others do so only if that has not happened within 1 s plus 1 s
+    per 20 MB. If the program has its own handler, the upload happens when the worker leaves, or when the job's clock
+    stands still for a second within five minutes of the signal. SIGUSR1 is left to Lightning, if that is imported. An
+    event loop that later calls ``signal.set_wakeup_fd``, as asyncio's ``add_signal_handler`` does, delays the upload
+    until a collective returns. A worker that was replaced or has lost its lease uploads too. Its successor waits 1 s
+    for that (5 s in a `Run`, if the old lease had not ended), and then up to five minutes while rows arrive.
+
     Args:
         worker: has not ticked yet.
         objects: models, optimizers, schedulers or anything else with ``state_dict()`` and ``load_state_dict()``, and

@@ -2,6 +2,9 @@
 
 One rank per host, the *writer*, owns the file. It sends its tick only after it has sealed the whole copy, and no step
 commits without that tick.
+
+The ranks of a host each copy a share of a state of at least 16 MiB, and 1 MiB for each rank of the job. One rank copies
+all of it if a sample of each tensor shows that DDP's parameters differ, or `Run` doubts that they are equal.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A file has a header with its clock and size, which is blank while the rest is being written. Other threads may read
 while one writes, and take no lock. Files are not synced, so a checksum follows the state, and is written before the
 header. Copies up to release 0.4.0 have none, and count only on the host that wrote them, until that reboots.
+
+A copy goes to the temporary directory if it would leave less than 1 GiB and less than three quarters of /dev/shm free,
+because DataLoaders need that memory. A directory that ``fsGroup`` has opened to a group is made private again.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 The bytes are a JSON header, the tensors that are equal on all ranks, and each distinct version of the rest. DDP keeps
 its parameters equal. Ranks compare everything else at every step, so buffers, samplers and generators come back to
 their own rank.
+
+Ranks compare DDP's parameters and their optimizer state in full at ticks 1, 2, 4, 8 and so on after each start. With
+``overlap=True`` a thread hashes a copy, and the next tick compares. From the first difference on, each rank keeps its
+own; a restart before that gives all ranks the same values. Any other tensor of at least 8 KiB is hashed at every tick,
+and stored once if it is equal on all ranks.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import os
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast
 
 import torch
 from torch import nn
@@ -20,6 +20,7 @@ from evershard._run.opening.arguments import Arguments
 from evershard._run.opening.parts import Assemble, Parts
 from evershard._run.opening.starting import Start
 from evershard._run.position import generators
+from evershard._run.position.kept_iterator import ItemCount, KeptIterator
 from evershard._run.position.loaders import is_stateful
 from evershard._run.position.loop import RunBatches, Source
 from evershard._run.position.loops import Loops
@@ -31,9 +32,10 @@ from evershard._step.threads import AtExit
 from evershard._torch.data import Settings
 from evershard._torch.layers import DenseParameters
 from evershard._torch.model import materialize, materialize_on_host
-from evershard._torch.optim import Optimizer
+from evershard._torch.optim import Optimizer, restart_in_place
+from evershard._torch.tables import rules
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning
+from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning, OptimizerWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
@@ -66,6 +68,19 @@ class Run:
     schedulers have changed, or the number of ranks. After a load, an unfreezing or a step that bypassed DDP, the ranks
     compare their parameters. If some have begun to differ, all ranks raise ``RuntimeError`` instead of committing.
 
+    `step_timeout` covers reading a batch, the loop's body, `after_step` and the commit, and the commit at the end of a
+    loop or epoch. If native code holds the GIL, or the process is suspended, the rank exits 10 s later and uploads
+    nothing. That uses the process's only ``faulthandler.dump_traceback_later`` timer.
+
+    A rank that is restarted alone after the others have finished waits 20 s for them, if it has the same `launch_id`,
+    or has none and had not finished itself. It then runs without a process group: the loops load the state and yield
+    nothing, and a commit raises. This needs `Run` to initialize the process group, outside torchrun.
+
+    ``run.module.load_state_dict()`` keeps the optimizer's state. Until the next commit, the cluster holds a copy of the
+    overwritten rows, at 4/3 of their size. An independent worker raises RuntimeError, and changes nothing, if a load
+    would change its `dense` layers. With several workers, so does a load of the run's own ``state_dict()``, or of rows
+    together with layers, once the first loop has begun. Plain rows alone are then written with a `StateWarning`.
+
     Args:
         name: of the job, and the prefix of the tables.
         model: not wrapped in DDP. FSDP2 may have sharded it.
@@ -85,15 +100,24 @@ class Run:
         commit: with ``"manual"``, the script says when a batch is trained, by calling `commit`. Use it if something
             between `batches` and the loop's body reads ahead, such as a prefetcher or a framework.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
+            Rank 0 copies the rows in pieces, so they need not fit in memory. A table with ``unbounded``, ``admission``
+            or ``eviction`` gets the rows that exist.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
             schedulers, rates and `state` start as the script sets them.
+            Another class of `local` optimizer starts without state, and another kind of `rule` raises. A server-side
+            schedule and a stream's offsets continue.
         device: where the layers go once the embeddings have become tables. By default they stay where they are.
         convert, ddp: more arguments of `convert`, and of ``DistributedDataParallel``.
         staleness: of the job: how many steps a worker may be ahead of the slowest, or None for any number.
         distributed: as for `Optimizer`. False makes workers independent, and is the default unless `staleness` is 0.
             They refuse `local`, `fresh` and `ddp`, and with ``staleness=0`` a process group of several ranks.
+            For independent workers, the end of an epoch or loop commits a step without gradients, which counts for the
+            staleness and in the divisor of ``aggregate="mean"``.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
         if_lost: as for `resume`, or ``"restore"`` to return to the last complete checkpoint of the job's schedule.
+            ``"restore"`` waits up to five minutes for another restore. It raises `LocalStateLost` if the checkpoint
+            lacks one of the tables, another run has one of them, or other independent workers are live or have
+            finished. After restoring a checkpoint of clock 0 it raises, and the next start trains from the beginning.
         directory: as for `resume`.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
@@ -158,6 +182,8 @@ class Run:
         It raises ``RuntimeError`` before the first loop. Test a limit on it before the step, or a finished script
         takes one more step when it is started again.
         """
+        if self._loops.started is not None and self._loops.open_loop is None:
+            self._loops.started.habits.has_read_step = True
         return int(self._started("step").at.steps + self._parts.steps.count())
 
     @property
@@ -172,15 +198,57 @@ class Run:
     def keep(self, one: T) -> T:
         """Adds an object to the run's state, and returns it.
 
-        It has ``state_dict()`` and ``load_state_dict()``, or is a random generator of PyTorch, NumPy or Python.
+        It has ``state_dict()`` and ``load_state_dict()``, is a metric of torchmetrics, or is a random generator of
+        PyTorch, NumPy or Python. The metrics inside the model are kept anyway, unless they collect samples in lists.
+
+        It may also be an iterator that outlives an epoch. Use the result in its place. A restart then reads and drops
+        the items of earlier starts, so the iterator must repeat them, with a seed and a generator of its own::
+
+            stream = run.keep(endless_batches(seed=0))
+            for epoch in run.epochs(10):
+                for batch in run.batches(stream, limit=1000):
+                    ...
         """
         self._require_unstarted("keep()")
+        if isinstance(one, Iterator) and not is_stateful(one):
+            self._start.kept.append(count := ItemCount())
+            return cast(T, KeptIterator(one, count, self._parts.watchdog.beat))
         if not (is_stateful(one) or isinstance(one, (*generators.KINDS, DataLoader))):
-            raise TypeError(f"keep() takes a generator or an object with state_dict(), not a {type(one).__name__}")
+            kind = type(one).__name__
+            raise TypeError(f"keep() takes a generator or an object with state_dict(), not a {kind}: use run.state")
         # `batches` keeps the state of a loader, and the cluster that of `DenseParameters`.
         if not isinstance(one, (DataLoader, DenseParameters)):
             self._start.kept.append(one)
         return one
+
+    def rebuild_optimizer(self, *, keep_table_state: bool = False, **options: Any) -> Optimizer:
+        """Takes the place of building the optimizer again, for example to lower the rate. Returns `optimizer`::
+
+            for epoch in run.epochs(10):
+                if epoch == 5:
+                    optimizer = run.rebuild_optimizer(lr=0.01)
+
+        It calls the function in `local` again, and the existing local optimizer takes over the options and the empty
+        state of the result. So schedulers and hooks stay attached, and a restart keeps the change. Call it on all
+        ranks. A PyTorch optimizer that the script builds itself cannot train the tables.
+
+        Args:
+            keep_table_state: the tables keep their optimizer state, such as Adagrad's sums, which differs from
+                PyTorch. If they have any, this warns unless it is True.
+            options: such as ``lr``. They are set in every parameter group that has them, also those of the tables.
+        """
+        parts = self._parts
+        fresh = None if parts.given.local is None else parts.given.local(list(self.module.parameters()))
+        restart_in_place(parts.optimizer, fresh, options)
+        stateful = [one.table.name for one in parts.optimizer.table_weights if rules.has_state(one.table)]
+        if stateful and not keep_table_state:
+            warnings.warn(
+                f"the tables {stateful} keep their optimizer state, unlike the parameters of a new PyTorch optimizer: "
+                "pass keep_table_state=True to accept that, or copy the weights to a new run with start_from=",
+                OptimizerWarning,
+                stacklevel=2,
+            )
+        return parts.optimizer
 
     def after_step(self, function: Callable[[], T]) -> Callable[[], T]:
         """Calls `function` after each step, when the tables have applied it. A restart may repeat the last call."""
@@ -223,7 +291,10 @@ class Run:
         """Yields the batches that are not trained yet. A step commits when the next is requested or the loop ends.
 
         Call ``optimizer.step()`` at most once per batch. Inside `epochs`, this calls ``set_epoch`` of a loader, its
-        sampler and its dataset. At the end of a loop the ranks wait for each other and get rank 0's buffers, so
+        sampler and its dataset, unless the script has set another epoch itself. That is known for a
+        ``DistributedSampler``, and for any object that keeps the number in an attribute ``epoch``.
+
+        At the end of a loop the ranks wait for each other and get rank 0's buffers, so
         evaluation needs no collective. A rank raises ``RuntimeError`` there if another has waited 5 s in an extra pass.
 
         All ranks must ``break`` at the same step. A script that ends with a ``break``, or with a loop outside `epochs`
@@ -320,6 +391,7 @@ class Run:
             with self._cleanup as cleanup:
                 if parts.agreement is not None:
                     cleanup.callback(parts.agreement.close)
+                cleanup.callback(self._start.close)
                 cleanup.callback(self._leave, is_finished, error)
                 cleanup.callback(parts.watchdog.stop, error)
                 self._loops.stop()

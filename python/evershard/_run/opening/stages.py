@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,7 +12,7 @@ import torch
 from evershard._run.opening import settings
 from evershard._run.position.progress import Progress
 from evershard._torch.optim import own_state
-from evershard.errors import Conflict
+from evershard.errors import Conflict, StateWarning
 
 
 def require_open(name: str, stage: str | None, history: Sequence[str | None]) -> None:
@@ -68,7 +69,15 @@ def _with_slots(own: dict[str, Any], saved: dict[str, Any], old: list[list[str]]
     """The script's parameter groups, with the saved state of each parameter."""
     if "local" in own or "param_groups" not in own or "options" in own:
         # This is a layout of the optimizer's own, which fits only the same parameters.
-        return _with_options(own, saved) if old == new else own
+        if old == new:
+            return _with_options(own, saved)
+        warnings.warn(
+            "an optimizer starts the new stage without its state, because that has a layout of its own and the "
+            "parameter groups have changed: build the groups that the last stage ended with",
+            StateWarning,
+            stacklevel=1,
+        )
+        return own
 
     def keys(state: dict[str, Any], names: list[list[str]]) -> dict[str, Any]:
         return {of: key for some, group in zip(names, state["param_groups"]) for of, key in zip(some, group["params"])}

@@ -18,8 +18,11 @@ from evershard._run.opening.parts import Parts
 from evershard._run.position import generators
 from evershard._run.position.epoch_data import EpochData
 from evershard._run.position.generator_states import GeneratorStates
+from evershard._run.position.habits import Habits
+from evershard._run.position.kept_iterator import ItemCount
 from evershard._run.position.loaders import Loaders
 from evershard._run.position.loops import Started
+from evershard._run.position.other_optimizers import OtherOptimizers
 from evershard._run.position.position import Position
 from evershard._run.position.progress import Progress
 from evershard._run.position.script_changes import ScriptChanges, can_keep
@@ -39,12 +42,15 @@ class Start:
         #: Whether this start continues a stored position, and whether it has added to that.
         self.is_resumed = self.has_committed = False
         self._schedulers: list[Any] = []
+        self._others: OtherOptimizers | None = None
 
     def load(self, values: dict[Any, Any], may_restore: bool = True) -> Started:
         """`values` is ``run.state``."""
         parts = self._parts
         if parts.steps.count():
             raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
+        if any(isinstance(one, ItemCount) and one.iterator() is None for one in self.kept):
+            raise RuntimeError("keep() counts only what is read from its result: write stream = run.keep(stream)")
         member, stage, worker = parts.member, parts.given.stage, parts.optimizer.worker
         if parts.peers is not None:
             parts.peers.note_joined()
@@ -63,6 +69,7 @@ class Start:
         else:
             progress.token, parts.watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
         has_loaded = parts.weights.start(progress, tracker)
+        self._others = OtherOptimizers(member.name, parts.optimizer, objects, values)
         started = self._connect(progress, kept)
         progress.hold()
         self._announce(progress, has_loaded)
@@ -70,6 +77,10 @@ class Start:
         settings.compare(member.name, progress.at.settings, asked)
         digests.record(parts, progress, objects)
         return started
+
+    def close(self) -> None:
+        if self._others is not None:
+            self._others.close()
 
     def _collect(self, values: dict[Any, Any]) -> tuple[Progress, list[Any]]:
         """The objects whose states follow that of the progress. Their order is a stored format."""
@@ -125,7 +136,8 @@ class Start:
             progress.before_commit.append(parts.agreement.before_commit)
             progress.after_commit.append(parts.agreement.after_commit)
         loaders = Loaders(progress.generators, at.carried, member.size, member.name, parts.watchdog.beat, parts.say)
-        return Started(progress, marks, loaders, EpochData(progress, loaders), self._check_schedulers)
+        habits = Habits(progress, member.name)
+        return Started(progress, marks, loaders, EpochData(progress, loaders), habits, self._check)
 
     def _announce(self, progress: Progress, has_loaded: bool) -> None:
         """Records this start on the cluster, and prints where it continues."""
@@ -155,7 +167,11 @@ class Start:
             "new launch_id="
         )
 
-    def _check_schedulers(self) -> None:
+    def _check(self, is_after_batch: bool) -> None:
+        if self._others is not None and is_after_batch:
+            self._others.after_batch(has_stepped=self._parts.steps.count() > 0)
+        elif self._others is not None:
+            self._others.between_batches()
         if len(self._parts.optimizer.attached_schedulers()) != len(self._schedulers):
             raise RuntimeError(
                 "a scheduler was created after the run's first loop began, so a restart would lose its state: create "

@@ -49,7 +49,14 @@ def starts_afresh(job: Membership, device: torch.device) -> bool:
             f"fresh=True will discard run {job.name!r} again if Kubernetes replaces or restarts this pod: pass "
             "launch_id=, such as the uid of the Job",
             StateWarning,
-            stacklevel=4,
+            stacklevel=5,
+        )
+    elif "ray.train" in sys.modules and not (job.launch_id or job.rank):
+        warnings.warn(
+            f"fresh=True will discard run {job.name!r} again if Ray Train restarts its workers: pass launch_id= with "
+            "a value that the driver makes once, such as uuid.uuid4().hex in train_loop_config",
+            StateWarning,
+            stacklevel=5,
         )
     return not launch.on_any_rank(job.is_own_restart(), device)
 

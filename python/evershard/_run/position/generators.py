@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import array
+import contextlib
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
 import torch
 
+from evershard._run.position.kept_iterator import ItemCount
 from evershard._run.position.position import Draws
 from evershard._torch.device import DeviceGenerator, generators_of
 
-KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random, ItemCount)
 
 
 def state_of(generator: Any) -> Any:
     """Plain values that compare with ``==``. The modules `random` and ``np.random`` stand for their generators."""
+    if isinstance(generator, ItemCount):
+        return generator.wanted
     if isinstance(generator, torch.Generator):
         return generator.get_state().numpy().tobytes()
     if isinstance(generator, DeviceGenerator):
@@ -32,7 +36,9 @@ def state_of(generator: Any) -> Any:
 
 
 def set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, torch.Generator):
+    if isinstance(generator, ItemCount):
+        generator.wanted = max(state, generator.read)
+    elif isinstance(generator, torch.Generator):
         generator.set_state(_tensor(state))
     elif isinstance(generator, DeviceGenerator):
         generator.set_state((state[0], _tensor(state[1])))
@@ -63,6 +69,18 @@ class Generators:
         changed = {at: state for at, state in enumerate(states) if state != self._initial[at]}
         self.drawn.update({at: self._initial[at] for at in changed})
         return changed
+
+    def get_random(self) -> Draws:
+        """As `get`, without the kept iterators."""
+        return {at: state for at, state in self.get().items() if not isinstance(self.all[at], ItemCount)}
+
+    @contextlib.contextmanager
+    def replaying(self) -> Iterator[None]:
+        """A kept iterator that this block reads stays where it is then, even if it had been read further ahead."""
+        before = {one: one.read for one in self.all if isinstance(one, ItemCount)}
+        yield
+        for one in (one for one, read in before.items() if one.read != read):
+            one.wanted = one.read
 
     def load_drawn(self, drawn: Draws) -> None:
         self.drawn = drawn

@@ -29,6 +29,10 @@ _REMEMBERED_MAX = 8
 _STATE_BYTES_MAX = 1 << 20
 _INDEXED = (list, tuple, range, np.ndarray, torch.Tensor)
 _NO_STATE = "the loader's state before it is unknown or above 1 MiB"
+OUTLIVING_ADVICE = (
+    "If the data outlives an epoch, read an iterator through stream = run.keep(stream), and put a list that is "
+    "shuffled in place into run.state"
+)
 _RANDOM = "it differs between any two reads"
 
 
@@ -164,7 +168,7 @@ class Loaders:
         if found < count:
             warnings.warn(
                 f"the run had trained {count} batches of this loop, but its loader now ends after {found}: give "
-                "batches() the same data after a restart, or pass a new stage=",
+                "batches() the same data after a restart, or pass a new stage=. " + OUTLIVING_ADVICE,
                 DataWarning,
                 stacklevel=1,
             )
@@ -308,9 +312,9 @@ class Loaders:
         iterator, found, sums, drawn = iter(loader), 0, [], None
         for found, batch in enumerate(take(iterator, count), 1):
             self._beat()
-            drawn = self._generators.get() if found == 1 else drawn
+            drawn = self._generators.get_random() if found == 1 else drawn
             # If the loader draws from these generators, the draws of the steps in between are missing now.
-            if found - 1 in marks and drawn == self._generators.get():
+            if found - 1 in marks and drawn == self._generators.get_random():
                 sums.append(_compared(marks[found - 1], batch))
         return iterator, found, sums
 
@@ -318,7 +322,8 @@ class Loaders:
         if changes := [f"{what} was {old} and is now {new}" for what, old, new in facts if old != new]:
             warnings.warn(
                 f"the data of run {self._name!r} differs from that of its last start ({'; '.join(changes)}), and it "
-                "continues at its stored position: give it the same data, or pass a new stage= to train all of this",
+                "continues at its stored position: give it the same data, or pass a new stage= to train all of this. "
+                f"{OUTLIVING_ADVICE}",
                 DataWarning,
                 stacklevel=1,
             )
@@ -334,17 +339,17 @@ class Loaders:
                 self._ends[first] = state_of(generator)
         if _may_carry(loader):
             state = copy.deepcopy(loader.state_dict()) if is_stateful(loader) else None
-            _remember(self._loops, place[::2], (place[1], state))
+            remember(self._loops, place[::2], (place[1], state))
             # A restart may continue at any of the loops that share this loader.
             for key in [key for key in self._loops if self._users.get(key) is loader]:
                 self._loops[key] = (self._loops[key][0], state)
                 if libraries.is_prepared(loader):
-                    _remember(self._memory.setdefault("passes", {}), key, loader.iteration)
+                    remember(self._memory.setdefault("passes", {}), key, loader.iteration)
 
     def _note_user(self, loader: Any, key: tuple) -> None:
         self._users.pop(key, None)
         if _may_carry(loader):
-            _remember(self._users, key, loader)
+            remember(self._users, key, loader)
 
     def _adopt(self, loader: Any) -> list[Any]:
         """The loader's own generators. After a restart they continue from the end of their last loop."""
@@ -361,13 +366,13 @@ class Loaders:
             elif any(generator is one for one in self._known.values()):
                 continue
             else:
-                _remember(self._ends, first, state)
-            _remember(self._known, first, generator)
+                remember(self._ends, first, state)
+            remember(self._known, first, generator)
         return own
 
     def _note_start(self, loader: Any, place: tuple) -> None:
         if getattr(loader, "persistent_workers", False) or libraries.has_started_early(loader):
-            _remember(self._started, place[::2], loader)
+            remember(self._started, place[::2], loader)
 
     def _prime(self, loader: Any, place: tuple) -> None:
         """Stands for the loops before a restart, without drawing from a generator.
@@ -470,7 +475,8 @@ def _may_carry(loader: Any) -> bool:
     return all(any(name in vars(base) for base in kind.__mro__) for name in ("load_state_dict", "__iter__"))
 
 
-def _remember(entries: dict[Any, Any], key: Any, value: Any) -> None:
+def remember(entries: dict[Any, Any], key: Any, value: Any) -> None:
+    """Keeps only the latest entries."""
     entries.pop(key, None)
     entries[key] = value
     if len(entries) > _REMEMBERED_MAX:

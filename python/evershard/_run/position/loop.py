@@ -67,13 +67,15 @@ class Loop:
     ):
         self.progress, self.place, self.is_open = progress, place, True
         self._loaders, self._marks, self._watchdog = memory, marks, watchdog
-        self._source, self._data, self._is_manual = source, source.data, is_manual
+        self._source, self._data, self.is_manual = source, source.data, is_manual
         self.is_leased = leased_data(self._data) is not None
         self._is_stateful = not self.is_leased and loaders.is_stateful(self._data)
         #: Whether no further batch will be read, and whether that is because the data has ended.
         self.is_read = self.is_exhausted = False
         #: Whether a prefetcher's thread has read a batch. That thread leaves the pipeline and the commits alone.
         self.is_threaded = False
+        #: After how many batches a restart has continued it.
+        self.resumed_after = 0
         self._is_reading = False
         self._unread: Any = None
         self._feed: Feed | None = None
@@ -101,6 +103,19 @@ class Loop:
         return len(self._open) if self.is_open else 0
 
     @property
+    def data(self) -> Any:
+        return self._data
+
+    @property
+    def first_checksum(self) -> int:
+        """Of the oldest open batch."""
+        return self._open[0].checksum
+
+    def has_looked_up(self, batch: Any) -> bool:
+        """Whether the lookups since the last read took their ids from this earlier batch."""
+        return self._feed is not None and self._feed.steps.took_ids_from(batch)
+
+    @property
     def awaits_events(self) -> bool:
         return self._is_reading and isinstance(self._data, Stream)
 
@@ -123,9 +138,12 @@ class Loop:
                 self._start = at.start or {}
                 self._loaders.epochs.set(data, epoch, self._start.get("epochs", {}))
                 self._position = self._loaders.position(self._start, at.loader)
-                self._unread, count = self._loaders.resume(data, self.place, self._start, at.batches, at.loader)
-                at.enter_loop(self._start, count)
-                progress.arrive()
+                progress.restore_value(data)
+                with progress.generators.replaying():
+                    self._unread, count = self._loaders.resume(data, self.place, self._start, at.batches, at.loader)
+                    at.enter_loop(self._start, count)
+                    progress.arrive()
+                self.resumed_after = count
             else:
                 self._unread, self._start = self._loaders.begin(data, self.place, epoch)
                 if isinstance(self._unread, LeasedBatches):
@@ -143,7 +161,7 @@ class Loop:
             self.is_read = True
             return []
         self._require_room()
-        self.is_threaded |= self._is_manual and threading.get_ident() != self._source.thread
+        self.is_threaded |= self.is_manual and threading.get_ident() != self._source.thread
         self._is_reading = True
         try:
             batch = next(feed.batches) if self.is_threaded else self._read(feed)
@@ -196,7 +214,7 @@ class Loop:
     def close(self, is_exhausted: bool) -> None:
         """Stops reading, and notes what later loops need. It commits nothing."""
         self.is_open = False
-        if not self._is_manual:
+        if not self.is_manual:
             self.count(len(self._open))
         self.stop()
         if not self.is_leased:
@@ -235,7 +253,7 @@ class Loop:
         """A batch that was open at the last commit gets the random numbers that it had before the restart."""
         at, generators = self.progress.at, self.progress.generators
         is_repeated = len(self._open) < len(at.ahead)
-        if not (is_repeated or self._is_manual):
+        if not (is_repeated or self.is_manual):
             return feed.read()
         before = generators.get()
         if is_repeated and (drawn := at.ahead[len(self._open)]) is not None:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from evershard._run.position.epoch_data import EpochData
 from evershard._run.position.generator_states import GeneratorStates
+from evershard._run.position.habits import Habits
 from evershard._run.position.loaders import Loaders, has_grown
 from evershard._run.position.loop import Loop, Source
 from evershard._run.position.manual import ManualChecks
@@ -29,8 +30,9 @@ class Started(NamedTuple):
     marks: GeneratorStates
     loaders: Loaders
     epoch_data: EpochData
-    #: Raises or warns if the script does something that a restart would lose.
-    check_script: Callable[[], None]
+    habits: Habits
+    #: Raises or warns if the script does something that a restart would lose. It is told whether a batch ends.
+    check_script: Callable[[bool], None]
 
 
 class Loops:
@@ -74,7 +76,7 @@ class Loops:
     def between_loops(self, is_at_end_of_run: bool = False) -> Started:
         """Loads the state the first time, and ends a loop that was left without notice."""
         self.raise_pending()
-        started = self.started = self.started or self._start()
+        started = self._loaded()
         if (loop := self.open_loop) is not None:
             if self._manual is not None:
                 with self._failing(loop):
@@ -82,10 +84,13 @@ class Loops:
             if loop.is_threaded and loop.is_read and not loop.open_batches:
                 self._end(loop, may_commit=False)
             else:
+                if not self._is_manual:
+                    started.habits.end_loop(loop)
                 loop.close(is_exhausted=False)
                 if self._agreement is not None:
                     self._agreement.abandon_loop()
-        started.check_script()
+        started.habits.after_loop()
+        started.check_script(False)
         return started
 
     def epochs(self, count: int, data: Any) -> Iterator[int]:
@@ -120,16 +125,20 @@ class Loops:
 
     def batches(self, source: Source, pauses: bool) -> Iterator[Any]:
         """With `pauses`, it yields True once the loop has started."""
-        if (loop := self._new_loop(source)) is None:
+        started = self.between_loops()
+        if (loop := self._new_loop(started, source)) is None:
             return
+        habits = started.habits
         driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
         try:
             loop.start(self._member.join(), loop.place[1] if self._is_in_epoch else None)
             if self._agreement is not None:
                 self._agreement.begin_loop()
+            habits.begin_loop(loop, self._is_in_epoch)
             if pauses:
                 yield True
             while loop.is_open and (batch := loop.next()):
+                habits.after_read(loop, batch[0])
                 if self._manual is not None:
                     self._manual.after_read()
                 yield batch.pop()
@@ -140,6 +149,7 @@ class Loops:
                         return
                     raise RuntimeError("a later loop has ended this one: use one loop over batches() at a time")
                 if not self._is_manual:
+                    habits.before_count(loop)
                     self._commit(loop, 1)
             if loop.is_open and not (loop.open_batches or loop.is_threaded):
                 self._end(loop)
@@ -150,7 +160,7 @@ class Loops:
                 if not interpreter.IS_KNOWN:
                     self._break_at_next_use(loop, handled)
                 elif frames and [id(frames[-1])] == driver and not interpreter.is_raising(frames):
-                    self._break(loop)
+                    self._break(loop, interpreter.is_advancing(frames))
             raise
         except BaseException as error:
             if loop.is_open:
@@ -184,9 +194,13 @@ class Loops:
             else:
                 loop.begin_next()
 
-    def _new_loop(self, source: Source) -> Loop | None:
+    def _loaded(self) -> Started:
+        self.started = self.started or self._start()
+        return self.started
+
+    def _new_loop(self, started: Started, source: Source) -> Loop | None:
         """None if an earlier start has finished it."""
-        started, is_in_epoch = self.between_loops(), self._next is not None
+        is_in_epoch = self._next is not None
         progress, place = started.progress, self._next or (self._outer, 0, 0)
         if is_in_epoch:
             self._next = (*place[:2], place[2] + 1)
@@ -204,8 +218,7 @@ class Loops:
 
     def _commit(self, loop: Loop, batches: int) -> None:
         """Counts the oldest open batches, and commits their step if there is one."""
-        if self.started is not None:
-            self.started.check_script()
+        self._loaded().check_script(True)
         loop.count(batches)
         # The job records each leased batch, also one that the loop has skipped.
         is_forced = loop.is_leased if batches else loop.progress.may_commit_end and not loop.is_leased
@@ -214,14 +227,17 @@ class Loops:
     def _end(self, loop: Loop, may_commit: bool = True) -> None:
         """Follows the commit of the last batch. Without `may_commit`, code after the loop may have run already."""
         loop.finish_pipeline()
+        self._loaded().habits.end_loop(loop)
         loop.close(loop.is_exhausted)
         have_all_ended = self._agreement is None or self._agreement.end_loop(loop.is_exhausted)
         is_last = may_commit and loop.is_exhausted and have_all_ended and not self._is_in_epoch and loop.has_trained
         moment = AFTER if loop.is_exhausted else BROKEN
         loop.progress.commit(loop.place, moment, is_last and loop.progress.may_commit_end)
 
-    def _cut(self, loop: Loop, is_forced: bool = False) -> None:
+    def _cut(self, loop: Loop, is_forced: bool = False, is_by_iterator: bool = False) -> None:
         """Ends the loop before its data, in one commit with its last step."""
+        if not self._is_manual:
+            self._loaded().habits.end_loop(loop, is_by_iterator)
         loop.close(is_exhausted=False)
         loop.progress.commit(loop.place, BROKEN, is_forced)
         if self._overlaps:
@@ -267,9 +283,9 @@ class Loops:
             progress.skip_outer(place[0])
         return True
 
-    def _break(self, loop: Loop) -> None:
+    def _break(self, loop: Loop, is_by_iterator: bool = False) -> None:
         try:
-            self._cut(loop)
+            self._cut(loop, is_by_iterator=is_by_iterator)
         except BaseException as error:
             if self._agreement is not None:
                 # The script's next collective may wait before the run can raise this.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -121,6 +122,11 @@ class Progress:
                 self._loaded = [self._places.copy_to_host(_state_of(one)) for one in self._objects]
             for optimizer in self.changes.optimizers if self.at.steps else ():
                 private.mark_stepped(optimizer)
+
+    def restore_value(self, data: Any) -> None:
+        """Data in ``run.state`` needs its saved order before it is read again, and the script may have shuffled it."""
+        if self._saved_changes is not None and self.changes.has_value(data):
+            self.changes.load_state_dict(copy.deepcopy(self._places.for_loading(None, self._saved_changes)))
 
     def arrive(self) -> None:
         """Undoes what the script has done since the load, and finishes the last step."""

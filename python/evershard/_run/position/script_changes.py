@@ -14,11 +14,12 @@ from torch import nn
 
 from evershard._resume.snapshot import pack
 from evershard._run.stored.layers import plain_key
+from evershard._torch.compat import libraries
 from evershard.errors import StateWarning
 
 
 class ScriptChanges:
-    """``run.state``, frozen layers, added parameter groups, and the schedulers of kept optimizers.
+    """``run.state``, frozen layers, added parameter groups, the schedulers of kept optimizers, and metrics.
 
     Flags are stored only if they have changed since the first loop, so a script can still change their initial values.
     """
@@ -34,6 +35,14 @@ class ScriptChanges:
         self._first_counts = [len(one.param_groups) for one in self.optimizers]
         self._groups: tuple[list[int], str] = ([], "")
         self._patched: list[Any] = []
+        found = ((f"{at}.{plain_key(key)}", one) for at, root in roots for key, one in root.named_modules())
+        self._metrics = {key: one for key, one in found if libraries.is_metric(one)}
+        #: A metric that collects its samples in lists makes each commit slower, so the script must ask for it.
+        kept = {id(one) for _, root in roots[1:] for one in root.modules()}
+        self._unasked = {key for key, one in self._metrics.items() if id(one) not in kept and _has_lists(one)}
+
+    def has_value(self, value: Any) -> bool:
+        return any(one is value for one in self._values.values())
 
     def groups(self) -> str:
         """As JSON: for each optimizer and group, the names of the parameters."""
@@ -49,6 +58,7 @@ class ScriptChanges:
 
     def state_dict(self) -> dict[str, Any]:
         values, named = self._values, self._named
+        metrics = {"metrics": self._metric_states()} if self._metrics else {}
         return {
             "values": values,
             "is_initial": {key: values.get(key) is one for key, one in self._initial.items()},
@@ -57,6 +67,7 @@ class ScriptChanges:
             "groups": self.groups(),
             "first_counts": self._first_counts,
             "schedulers": [one.state_dict() for one in self._schedulers],
+            **metrics,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -72,6 +83,31 @@ class ScriptChanges:
             self._training[key].training = False
         for one, saved in zip(self._schedulers, state["schedulers"]):
             one.load_state_dict(saved)
+        if "metrics" in state:
+            self._load_metrics(state["metrics"])
+
+    def _metric_states(self) -> dict[str, Any]:
+        """Of those that have had an update since their reset: their values or None, and that count."""
+        return {
+            key: (None if key in self._unasked else libraries.metric_values(one), updates)
+            for key, one in self._metrics.items()
+            if (updates := libraries.metric_updates(one))
+        }
+
+    def _load_metrics(self, states: dict[str, Any]) -> None:
+        for one in self._metrics.values():
+            one.reset()
+        for key in states.keys() & self._metrics.keys():
+            values, updates = states[key]
+            if values is not None:
+                libraries.set_metric(self._metrics[key], values, updates)
+            else:
+                warnings.warn(
+                    f"the model's metric {key.partition('.')[2]!r} has lost its {updates} updates in this restart: "
+                    "pass it to run.keep(), which saves all of its samples with each step",
+                    StateWarning,
+                    stacklevel=1,
+                )
 
     def add_groups(self, state: dict[str, Any]) -> None:
         """Precedes the load of the optimizers. Until `arrive`, the script's own additions are repetitions."""
@@ -101,6 +137,10 @@ def can_keep(scheduler: Any) -> bool:
         warnings.warn(f"a restart would reset the scheduler of a kept optimizer: {error}", StateWarning, stacklevel=1)
         return False
     return True
+
+
+def _has_lists(metric: Any) -> bool:
+    return any(isinstance(one, list) for one in libraries.metric_values(metric).values())
 
 
 def _refilled(initial: Any, saved: Any) -> Any:

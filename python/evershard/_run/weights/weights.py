@@ -55,6 +55,10 @@ class Weights(local_layers.Listener):
     def lacks_layers(self) -> bool:
         return self._progress is None and self._job.has_trained and self._has_layers
 
+    @property
+    def is_training(self) -> bool:
+        return self._progress is not None and not self.is_over
+
     def join(self) -> None:
         if self._job.worker is None and not self.is_over:
             self._optimizer.worker = self._job.join()

@@ -60,6 +60,12 @@ PATCHES = {
     "new plateau scheduler": Patch(_SCHEDULERS, "ReduceLROnPlateau", "__init__"),
     "new sequential scheduler": Patch(_SCHEDULERS, "SequentialLR", "__init__"),
     "new chained scheduler": Patch(_SCHEDULERS, "ChainedScheduler", "__init__"),
+    # These check the lengths of their lists before they call their base class.
+    "new lambda scheduler": Patch(_SCHEDULERS, "LambdaLR", "__init__"),
+    "new multiplying scheduler": Patch(_SCHEDULERS, "MultiplicativeLR", "__init__"),
+    "new cyclic scheduler": Patch(_SCHEDULERS, "CyclicLR", "__init__"),
+    "new one-cycle scheduler": Patch(_SCHEDULERS, "OneCycleLR", "__init__"),
+    "plateau scheduler's lists": Patch(_SCHEDULERS, "ReduceLROnPlateau", "__init__"),
     "requires grad": Patch("torch.nn", "Module", "requires_grad_"),
     "load module": Patch("torch.nn", "Module", "load_state_dict"),
     "load embedding": Patch("torch.nn", "Embedding", "_load_from_state_dict"),

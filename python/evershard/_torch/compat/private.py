@@ -34,6 +34,7 @@ SINCE = {
     "_opt_called": (2, 4),
     "_optimizer_load_state_dict_post_hooks": (2, 1),
     "_optimizer_load_state_dict_pre_hooks": (2, 1),
+    "_optimizer_step_post_hooks": (2, 0),
     "_orig_mod": (2, 0),
     "_post_accumulate_grad_hooks": (2, 1),
     "_storage_Use_Count": (2, 1),
@@ -203,6 +204,11 @@ def load_hooks_of(optimizer: torch.optim.Optimizer) -> tuple[list[Callable], lis
     names = ("_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks")
     before, after = (list(getattr(optimizer, name, {}).values()) for name in names)
     return before, after
+
+
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """False before PyTorch 2, and for a wrapper that has skipped the constructor of its base class."""
+    return "_optimizer_step_post_hooks" in vars(optimizer) and hasattr(optimizer, "register_step_post_hook")
 
 
 def mark_stepped(optimizer: torch.optim.Optimizer) -> None:

@@ -43,6 +43,36 @@ def pipeline(
     for a `DataLoader` with workers or over tensors, and for accelerate's loaders. The result has the loader's
     length and attributes.
 
+    These loaders have a preview:
+
+    - A list, tuple, range, tensor or array.
+    - A ``DataLoader`` with workers, for which the pipeline waits up to 5 s. One worker needs ``prefetch_factor >= 2``.
+    - A ``DataLoader`` without workers over such a sequence, a ``TensorDataset`` or a ``Subset`` of these, with the
+      default ``collate_fn`` and one of PyTorch's samplers, except ``RandomSampler(replacement=True)``.
+    - A loader that accelerate prepared. Several ranks need ``dispatch_batches=False``.
+    - ``iter``, ``enumerate``, ``zip``, ``islice``, ``chain``, ``cycle`` or ``yield from`` over these.
+
+    With `read_ahead`, a ``break`` leaves the loader one batch further. If it cannot restart, the next loop over the
+    same pipeline starts with that batch. The pipeline warns and does not read ahead if the loader has ``state_dict()``,
+    or its second batch overwrites the first or draws from a global generator. A later overwrite raises RuntimeError,
+    and a later draw warns and ends reading ahead. The check for overwrites only samples arrays above 131,072 elements,
+    and cannot see into native objects such as Arrow tables.
+
+    The lookups of one method of the model, such as ``model.loss(batch)``, share a round trip. They see this client's
+    writes, and those that others finished before the call. Lookups outside the model, and in generators, special
+    methods and methods bound before the loop, take a round trip each.
+
+    A push's error is raised by the next step, up to `staleness` steps later, or after a ``break`` by the next use of
+    the cluster. If ``step()`` raises it, that step's gradients are still in ``.grad``. Outside a job, ``step()`` waits
+    for its push if there are several ranks.
+
+    With ``staleness=1`` in a BSP job, a lookup that was not pulled early reads current rows: in a loop's first step, in
+    a new pipeline's second, for ids that are not predicted, and for `DenseParameters`. ``worker.clock``,
+    ``worker.cursor``, ``barrier()``, ``leave()``, the end of the loop, a changed rate, a sharded ``step()`` and any use
+    of the cluster wait for the last step. A step is durable once one of these, or the next ``tick()``, has returned. If
+    it fails, every later call raises: rejoin, and continue from the job's clock. The pipeline waits up to 300 s for a
+    ``DataLoader``'s workers, and then warns and reads current rows until they catch up.
+
     Args:
         model: contains the embedding modules.
         inputs: returns the ids of a batch, in any nesting. By default they are looked for in the batch itself.
@@ -130,6 +160,13 @@ class Steps:
     def preview(self, upcoming: Callable[[], list[Any]]) -> list[Any]:
         """For a caller that previews a batch before `begin`."""
         return _preview(upcoming, None in self._overlapped(self._workers()).values())
+
+    def took_ids_from(self, other: Any) -> bool:
+        """Whether a lookup of this step has ids that are in another batch, while none has ids of the step's own."""
+        if self._engine is None or self._engine.current.prediction.confirmed:
+            return False
+        inputs = other if self._settings.inputs is None else self._settings.inputs(other)
+        return any(map(ahead.Batch(inputs, Plan()).prediction.learn, self._engine.current.prediction.missed))
 
     def wait(self) -> None:
         """Makes the steps so far visible to other clients, unless stale rows are allowed."""

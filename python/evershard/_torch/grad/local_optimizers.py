@@ -23,6 +23,11 @@ def find_existing() -> None:
     _known.update(live_objects(lambda one: issubclass(type(one), torch.optim.Optimizer)))
 
 
+def existing() -> list[Any]:
+    """PyTorch's optimizers in this process, other than those of this package."""
+    return list(_known.values())
+
+
 def holding(parameter: torch.Tensor) -> Iterator[Any]:
     """The optimizers that were given this parameter."""
     for optimizer in list(_known.values()):

@@ -66,6 +66,8 @@ class DenseParameters(Member):
     If an ``optimizer`` is given and all tensors are still zero, the first pull publishes the module's initial values. One
     process writes them while the others wait, so this is safe on all ranks and after a restart.
 
+    A synchronous step applies the workers' mean change of each buffer exactly once. In other jobs the last writer wins.
+
     Args:
         module: loses its trainable parameters to the cluster.
         cluster: an :class:`evershard.Cluster`.

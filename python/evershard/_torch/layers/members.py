@@ -27,6 +27,15 @@ def members_of(model: nn.Module) -> list[Member]:
     """As `find_members`, for a model that is about to be trained. There must be some."""
     members = find_members(model)
     if not members:
-        raise ValueError("the model has no weights on a cluster: call evershard.torch.convert() first")
+        raise ValueError(f"the model has no weights on a cluster: {_remedy_for(model)}")
     restarts.watch(model, members)
     return members
+
+
+def _remedy_for(model: nn.Module) -> str:
+    if any(isinstance(one, (nn.Embedding, nn.EmbeddingBag)) for one in model.modules()):
+        return "call evershard.torch.convert() first, and check that no embedding is excluded or stays local"
+    return (
+        "only an nn.Embedding or nn.EmbeddingBag becomes a table, so replace a table that is an nn.Parameter by "
+        "nn.Embedding.from_pretrained(values, freeze=False), and table[ids] by table(ids)"
+    )

@@ -50,6 +50,9 @@ def _embed(module: Any, shape: tuple, indices: torch.Tensor, weight: torch.Tenso
 class Embedding(Rows):
     """``torch.nn.Embedding`` over a table of the cluster: ids of any shape ``S`` to ``float32[*S, dim]``.
 
+    Until `convert` or an `Optimizer` has seen this module, it has no ``weight`` and loads no plain state. Its state is
+    a dict that safetensors rejects, which `include_tables` turns into a tensor that refers to the rows.
+
     Args:
         num_embeddings: ids must be below this (``IndexError``); None: any 64-bit id is valid.
         embedding_dim: must be the table's dim when given; needed when the table is created here.

@@ -112,6 +112,7 @@ class Rows(Member, private.OwnWeights):
         check_consistency(self.consistency, self.max_staleness_ms)
         self.weight_handle.source = TableWeight(self, self.weight_handle)
         self.to(device=device, dtype=dtype or torch.float32)
+        #: The :class:`evershard.Table` that it reads.
         self.table = _table(table, cluster, embedding_dim, optimizer, initializer)
         if encoding is not None:
             self.table = self.table.with_encoding(encoding)

@@ -46,6 +46,7 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
 
     @eager
     def forward(self, features: Any) -> Any:
+        """As in TorchRec."""
         values, offsets = (ids_of(one)[0] for one in download([features.values(), features.offsets()]))
         positions = {key: at for at, key in enumerate(features.keys())}
         bounds = np.cumsum([0, *features.stride_per_key()])

@@ -106,6 +106,17 @@ def convert(
     With `admission`, `eviction` or `unbounded`, rows come and go. No weights are uploaded then: the servers generate
     each row, the padding id reads as zeros, and ``state_dict()`` has no rows.
 
+    A new table also gets the state of a matching optimizer that has trained the module. One rank uploads each table. If
+    it dies, another takes over its lock, the job ``evershard.initialize.*``, after 10 s. For ``if_exists="replace"`` or
+    ``"error"`` with several processes, initialize ``torch.distributed`` first and convert on all ranks. Without
+    `optimizer`, ``backward()`` in training mode still updates the tables, and warns.
+
+    ``embedding.weight`` stays the same object. ``.data``, ``detach()`` and views pull nothing until they are used, and
+    show later updates. ``clone()``, ``deepcopy`` and ``torch.save`` copy the values, and ``numpy()`` is a read-only
+    copy. ``view_as_complex`` needs an even ``embedding_dim``, and its ``conj()`` is a copy. Gradient hooks run once, at
+    the end of each backward pass. The process caches the tables that it read whole, up to `max_pull_bytes` in all, and
+    later operations fetch only the rows that have changed or that the servers still generate from an initializer.
+
     Args:
         model: not yet wrapped in ``DistributedDataParallel``.
         cluster: an :class:`evershard.Cluster`.

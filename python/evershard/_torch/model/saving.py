@@ -33,6 +33,18 @@ def include_tables(
 
     Loading then rolls the tables back for all their users. Call this in every run, before saving or loading.
 
+    Loading only the optimizer warns, because a large table's rows and optimizer state return together. If only rank 0
+    loads, it waits 5 s for the others; after a sharded optimizer has stepped, the rows then pass through ``TMPDIR``.
+
+    A model can load another model's state, as in population-based training, and the two `url`s may differ in their
+    path. For the same name in another namespace, the servers restore the tables, which needs the ``read`` role there.
+    For another name, this process exports them to ``TMPDIR`` and imports them, which is not atomic. Untrained rows from
+    the meta device then keep their own initial values, with a warning.
+
+    Pruning reads each new file of `prune_with` once, in full, and needs write access to the target. Moving a file out
+    or compressing it counts as deleting it. Checkpoints that no file ever named are kept; accelerate, the transformers
+    ``Trainer`` and ``torch.distributed.checkpoint`` make one or two of those at each start.
+
     Args:
         model: has weights on one cluster.
         url: a directory or bucket for server-side checkpoints, as every server sees it.

@@ -6,3 +6,4 @@ restart would change, and `patches` adapts PyTorch's optimizers, schedulers and 
 
 from evershard._torch.optim import mistakes, own_state, patches, schedulers
 from evershard._torch.optim.optimizer import Optimizer, current_optimizers
+from evershard._torch.optim.rebuilding import restart_in_place

@@ -162,7 +162,7 @@ class Checks(Hook):
 
     def _check_objects(self) -> None:
         """An object of the program's own class may hold anything, and then nothing is known to be missing."""
-        if not all(map(_is_transparent, self._objects)):
+        if not all(map(is_transparent, self._objects)):
             return
         given = {id(one) for one in self._objects}
         for optimizer in (one for one in self._optimizers if one._history["steps"]):
@@ -189,7 +189,7 @@ class Checks(Hook):
             warnings.warn(message, category, stacklevel=2)
 
 
-def _is_transparent(one: Any) -> bool:
+def is_transparent(one: Any) -> bool:
     """Whether its state is known to have no more than its own parameters and settings."""
     if isinstance(one, nn.Module):
         kind = type(one)

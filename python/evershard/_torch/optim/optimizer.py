@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import secrets
+import warnings
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Literal
@@ -28,6 +29,7 @@ from evershard._torch.grad import (
     summary,
 )
 from evershard._torch.layers import members_of
+from evershard._torch.optim import groups as script_groups
 from evershard._torch.optim import kept_state, optimizer_state, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
 from evershard._torch.ranks import Ranks, world_size
@@ -64,10 +66,25 @@ class _Weight:
 
 
 class _Group(dict):
-    """A parameter group that explains a missing rate."""
+    """A parameter group of tables, which explains a missing key."""
+
+    #: The keys that come from the script's own groups, and those on which the groups of its tables differ.
+    script_keys: tuple[str, ...] = ()
+    differing_keys: tuple[str, ...] = ()
 
     def __missing__(self, key: str) -> Any:
-        raise KeyError(_UNKNOWN_RATE if key == "lr" else key)
+        raise KeyError(_UNKNOWN_RATE if key == "lr" else self._explain(key) if key in self.differing_keys else key)
+
+    def get(self, key: str, default: Any = None) -> Any:
+        if key in self.differing_keys and key not in self:
+            warnings.warn(self._explain(key), OptimizerWarning, stacklevel=2)
+        return super().get(key, default)
+
+    def _explain(self, key: str) -> str:
+        return (
+            f"tables with one initial rate share a parameter group, which lacks {key!r} because the script's groups "
+            "differ in it: convert these tables separately with different rates, or set it in optimizer.table_groups"
+        )
 
 
 _UNKNOWN_RATE = (
@@ -81,6 +98,29 @@ class Optimizer(torch.optim.Optimizer):
 
     It also covers the model's `DenseParameters`. There is one parameter group for each initial learning rate.
     As in PyTorch, gradients stay until ``zero_grad()``, and ``eval()`` does not stop them.
+
+    Under ``torch.distributed``, every rank must use a table in each backward pass. ``no_sync()`` works, and so does
+    ``join()`` outside a job. Without ``torch.distributed``, clipping and overflow checks see only this worker's
+    gradients.
+
+    With ``distributed="sharded"``, a table's ``.grad`` supports only this:
+
+    - Clipping, ``GradScaler``, ``zero_grad()`` and elementwise operations with scalars, if all ranks do the same.
+    - Norms of order 1, 2 and infinity, ``min``, ``max``, ``any`` and ``isfinite().all()``, also on one rank alone.
+    - Other reductions to one number, and norms after clamping, on all ranks together. Otherwise they raise after 10 s,
+      or 30 s if all have asked before.
+
+    The gradients of `DenseParameters` are not sharded, nor are any inside ``join()`` once a rank has run out of data.
+    If a rank dies inside ``tick()`` under ``on_dead_worker="continue"``, the step can apply without its share. The
+    table ``evershard.shares`` records that, and the surviving ranks or the job's next ``step()`` raise.
+
+    A restarted script converts with its original rate even if a scheduler has changed it, because the table
+    ``evershard.scheduled`` records it. After ``restore(tables=...)`` that raises `Conflict`: first call
+    ``set_optimizer`` with the original rule on each restored table.
+
+    ``type(optimizer)(params, **options)``, by which trainers such as PyKEEN's rebuild their optimizer, works with the
+    same parameters and the options of the first group. The `local` optimizer is then new, and the tables keep their
+    state.
 
     Args:
         model: contains the modules; may be wrapped in ``DistributedDataParallel``.
@@ -130,6 +170,13 @@ class Optimizer(torch.optim.Optimizer):
         self._local_rates = _rates_of(local)
         #: Changes with each push, so that a loaded state shows whether the tables have moved on.
         earlier = self.table_members[0].table_optimizer
+        if earlier is not None and earlier.table_run is not None and earlier.table_run.is_training:
+            warnings.warn(
+                "this Optimizer takes the tables from a Run, which commits only the steps of run.optimizer: use "
+                "run.rebuild_optimizer(lr=...)",
+                LoopWarning,
+                stacklevel=3,
+            )
         self.push_stamp: int = secrets.randbits(62) if earlier is None else earlier.push_stamp
         by_rate: dict[float | None, list[_Weight]] = {}
         for weight in self.table_weights:
@@ -137,11 +184,12 @@ class Optimizer(torch.optim.Optimizer):
         groups = [_group_of(rate, weights, local) for rate, weights in by_rate.items()]
         self._local, self._own_groups = None, len(groups)
         super().__init__(groups, {})
-        self._local = local
+        self._local = self._all_groups.local = local
         # Schedulers look here to see whether there is a momentum to cycle.
         self.defaults = {k: v for k, v in (groups[0] if local is None else local.defaults).items() if k != "params"}
         if local is not None:
             self._warn_of_groups_without_effect(local)
+            self._copy_own_keys(local)
         for member in self.table_members:
             member.table_optimizer = self
             member.list_handles()
@@ -150,14 +198,27 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        """The tables' groups, then the current ones of the `local` optimizer."""
+        """The tables' groups, then the current ones of the `local` optimizer.
+
+        So positions differ from those in plain PyTorch, and ``param_groups[0]["lr"] = x`` misses the layers, with an
+        `OptimizerWarning`. Loop over all groups, over `table_groups`, or over those of `local_optimizer`. A table's
+        group has the further keys of the group in which the script gave that table to `local`. PyTorch's schedulers
+        also take a list with a value for each of the script's groups.
+        """
         if self._local is not None:
             self._all_groups[self._own_groups :] = self._local.param_groups
         return self._all_groups
 
     @param_groups.setter
     def param_groups(self, groups: list[dict[str, Any]]) -> None:
-        self._all_groups = groups
+        self._all_groups = script_groups.Groups(groups)
+        self._all_groups.local = self._local
+
+    @property
+    def table_groups(self) -> list[dict[str, Any]]:
+        """The groups of the weights on the cluster. Use it to change only their rate or options."""
+        self._all_groups.is_layout_known = True
+        return self._all_groups[: self._own_groups]
 
     @property
     def local_optimizer(self) -> torch.optim.Optimizer | None:
@@ -279,6 +340,22 @@ class Optimizer(torch.optim.Optimizer):
                         OptimizerWarning,
                         key=f"group options {ignored}",
                     )
+
+    def _copy_own_keys(self, local: torch.optim.Optimizer) -> None:
+        for group in self._all_groups[: self._own_groups]:
+            keys, differing = script_groups.own_keys(group["params"], local)
+            group.update(keys)
+            group.script_keys, group.differing_keys = tuple(keys), tuple(differing)
+
+    def _warn_of_missed_group(self) -> None:
+        groups: Any = self.param_groups
+        if (miss := groups.take_miss()) is not None:
+            self._cluster._catalog.warn_once(
+                f"param_groups[{miss[0]}][{miss[1]!r}] was changed, but that is not group {miss[0]} of the local "
+                "optimizer as the script built it, because the tables' groups come first: loop over all param_groups, "
+                "or over optimizer.table_groups or optimizer.local_optimizer.param_groups",
+                OptimizerWarning,
+            )
 
     def _warn_of_local_scheduler(self, local: torch.optim.Optimizer) -> None:
         """In plain PyTorch, a scheduler of `local` would also cover the tables that were given to it."""
@@ -423,6 +500,7 @@ class Optimizer(torch.optim.Optimizer):
                 "a synchronous job applies one update per tick: call worker.tick() after step(). In a Run, call step() "
                 "at most once per batch of run.batches(), and with commit='manual', call run.commit() after each step()"
             )
+        self._warn_of_missed_group()
         if self._checks is not None:
             self._checks.before_push(self, worker)
         if self._local is not None and _rates_of(self._local) != self._local_rates:

@@ -73,9 +73,13 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
     plain = {h: entry for h, entry in by_handle.items() if rules.slots_in(_without_record(entry), h.source.table)}
     if optimizer._local is not None:
         own_state.load(optimizer._local, local)
+        if state.local_only.get() and "local" in saved:
+            # A layout of its own may lack the options, or have those of an earlier stage.
+            for group, options in zip(optimizer._local.param_groups, saved["param_groups"][len(groups) :]):
+                group.update({key: copy.deepcopy(value) for key, value in options.items() if key not in _LISTS})
     for group, options in zip(optimizer.param_groups, groups):
         # Older states have only the rate.
-        for key in group.keys() - {"params", "lr", "betas", *rules.OPTIONS}:
+        for key in group.keys() - {"params", "lr", "betas", *rules.OPTIONS, *group.script_keys}:
             del group[key]
         group.update({key: copy.deepcopy(value) for key, value in options.items() if key not in _LISTS})
     for handle, loaded in by_handle.items():

@@ -21,7 +21,7 @@ from evershard._torch.grad import (
     loss_scaling,
 )
 from evershard._torch.layers import Rows, find_members, layers_of
-from evershard._torch.optim import kept_state, schedulers
+from evershard._torch.optim import groups, kept_state, schedulers
 from evershard._torch.optim.optimizer import Optimizer
 from evershard._torch.tables import rules
 from evershard.cluster import Cluster
@@ -41,6 +41,11 @@ def install() -> None:
         "add group": _add_local_parameters,
         "load optimizer": _load_plain_state,
         "step scheduler": _step_all_groups,
+        "new lambda scheduler": _with_table_values,
+        "new multiplying scheduler": _with_table_values,
+        "new cyclic scheduler": _with_table_values,
+        "new one-cycle scheduler": _with_table_values,
+        "plateau scheduler's lists": _with_table_values,
         "requires grad": _requires_grad_with_handles,
         "load module": _record_load,
         "broadcast": _broadcast_local,
@@ -96,10 +101,23 @@ def _step_all_groups(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any
     # A scheduler state of plain PyTorch lacks the rates of the tables' groups.
     optimizer = getattr(self, "optimizer", None)
     if isinstance(optimizer, Optimizer) and hasattr(self, "base_lrs"):
-        groups = optimizer.param_groups
-        if len(self.base_lrs) == len(groups) - optimizer._own_groups:
-            self.base_lrs = [*(group["initial_lr"] for group in groups[: optimizer._own_groups]), *self.base_lrs]
+        tables = optimizer.param_groups[: optimizer._own_groups]
+        if len(self.base_lrs) == len(optimizer.param_groups) - len(tables):
+            self.base_lrs = [*(group["initial_lr"] for group in tables), *self.base_lrs]
     return original(self, *args, **kwargs)
+
+
+def _with_table_values(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+    """For the schedulers whose lists all have a value for each group."""
+    optimizer: Any = args[0] if args else kwargs.get("optimizer")
+
+    def completed(value: Any) -> Any:
+        is_list = isinstance(value, (list, tuple)) and isinstance(optimizer, Optimizer)
+        if not is_list or optimizer._local is None or len(value) != len(optimizer._local.param_groups):
+            return value
+        return groups.with_tables(value, optimizer.param_groups[: optimizer._own_groups], optimizer._local)
+
+    original(self, *map(completed, args), **{key: completed(value) for key, value in kwargs.items()})
 
 
 def _requires_grad_with_handles(original: Any, self: Any, requires_grad: bool = True) -> Any:

@@ -1,4 +1,7 @@
-"""Lets a trainer restart an `Optimizer` as it would PyTorch's: ``type(optimizer)(params, **first_group)``."""
+"""Lets a trainer restart an `Optimizer` as it would PyTorch's: ``type(optimizer)(params, **first_group)``.
+
+Inside a run, `restart_in_place` has that effect on the existing object.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from typing import Any
 import torch
 
 from evershard._torch.grad import Handle, local_optimizers
+from evershard._torch.optim import own_state
 
 _NOT_OPTIONS = ("params", "param_names", "initial_lr")
 _ADVICE = (
@@ -36,6 +40,26 @@ def accepts_parameters(init: Callable[..., None]) -> Callable[..., None]:
             self._model = weakref.ref(args[0] if args else kwargs["model"])
 
     return construct
+
+
+def restart_in_place(optimizer: Any, fresh: Any, options: dict[str, Any]) -> None:
+    """Gives the local optimizer the state and options of `fresh`, if there is one, and then all groups `options`."""
+    groups, local = optimizer.param_groups, optimizer._local
+    if unknown := [key for key in options if key == "params" or not any(key in group for group in groups)]:
+        raise TypeError(f"no parameter group has the options {unknown}")
+    if fresh is not None and fresh is local:
+        raise ValueError("the function in local= has returned the same optimizer again: make it build a new one")
+    if fresh is not None:
+        for group in local.param_groups[len(fresh.param_groups) :]:
+            fresh.add_param_group({**group, "params": list(group["params"])})
+        # Schedulers have added keys of their own.
+        before, state = [dict(group) for group in local.param_groups], own_state.save(fresh)
+        own_state.clear(local)
+        own_state.load(local, state)
+        for group, earlier in zip(local.param_groups, before):
+            group.update({key: value for key, value in earlier.items() if key not in group})
+    for group in optimizer.param_groups:
+        group.update({key: value for key, value in options.items() if key in group})
 
 
 def _earlier(parameters: list[Any], options: dict[str, Any]) -> Any:

@@ -1,0 +1,208 @@
+"""A run uses loaders and optimizers through PyTorch's protocols, so other classes than PyTorch's resume exactly."""
+
+import functools
+
+import pytest
+import torch
+from test_run import IDS, ROWS, Endless, assert_resumes, backward, over, step, team, train, weights  # noqa: F401
+from torch.optim.lr_scheduler import ExponentialLR
+from torch.utils.data import DataLoader, DistributedSampler
+
+# ruff: noqa: F811
+
+
+class Rewinding:
+    """Is its own iterator, and shuffles in ``__iter__``."""
+
+    def __init__(self, ids=IDS, size=8):
+        self.ids, self.size = ids, size
+
+    def __len__(self):
+        return len(self.ids) // self.size
+
+    def __iter__(self):
+        self.rest = iter(self.ids[torch.randperm(len(self.ids))].split(self.size))
+        return self
+
+    def __next__(self):
+        return next(self.rest)
+
+
+class OnlyNext:
+    """Its iterator has no ``__iter__``, which a ``for`` loop never calls."""
+
+    def __iter__(self):
+        return type("Iterator", (), {"__next__": lambda _, rest=iter(IDS.split(8)): next(rest)})()  # noqa: B008
+
+
+class Loading:
+    """Each ``__iter__`` starts at the loaded position once, and then at 0."""
+
+    at = loaded = 0
+
+    def __iter__(self):
+        self.at, self.loaded = self.loaded, 0
+        return self
+
+    def __next__(self):
+        if self.at == 3:
+            self.at = 0
+            raise StopIteration
+        self.at += 1
+        return IDS.split(8)[self.at - 1]
+
+    def state_dict(self):
+        return {"at": self.at}
+
+    def load_state_dict(self, state):
+        self.loaded = state["at"]
+
+
+@pytest.mark.parametrize("loader", [Rewinding, OnlyNext, Loading])
+def test_iter_is_called_once_for_each_loop(team, tmp_path, loader):
+    assert_resumes(team, tmp_path, over(loader, epochs=2))
+
+
+def test_two_loops_share_a_loader_with_a_state(team, tmp_path):
+    def script(run, point):
+        loader = Endless()
+        for _ in run.epochs(3):
+            point()
+            for _ in range(2):
+                for ids in run.batches(loader):
+                    backward(run, ids), step(run), point()
+        return weights(run.materialize())
+
+    assert_resumes(team, tmp_path, script, gaps=(2, 3, 2, 3))
+
+
+class Seeded:
+    """A sampler that is not PyTorch's."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter(torch.randperm(ROWS, generator=torch.Generator().manual_seed(self.epoch)).tolist())
+
+
+@pytest.mark.parametrize(
+    "make, epoch_of",
+    [(lambda: DistributedSampler(IDS, 1, 0), lambda epoch, turn: epoch // 2 * turn), (Seeded, lambda *at: sum(at) * 2)],
+)
+def test_the_script_may_set_the_samplers_epoch(team, tmp_path, make, epoch_of):
+    def script(run, point):
+        loader = DataLoader(IDS, 12, sampler=make())
+        for epoch in run.epochs(3):
+            for turn in range(2):
+                loader.sampler.set_epoch(epoch_of(epoch, turn))
+                for ids in run.batches(loader):
+                    point(), backward(run, ids), step(run)
+        return weights(run.materialize())
+
+    assert_resumes(team, tmp_path, script)
+
+
+class Wrapper(torch.optim.Optimizer):
+    """Keeps its state in another optimizer, as ZeRO does, and has PyTorch's layout."""
+
+    def __init__(self, parameters, make):
+        self.inner = None
+        super().__init__(parameters, {"lr": None})
+        self.inner = make([{"params": list(group["params"])} for group in self.param_groups])
+        _copy_rates(self.inner, self)
+
+    def add_param_group(self, group):
+        super().add_param_group(group)
+        if self.inner is not None:
+            self.inner.add_param_group(dict(group))
+
+    def step(self):
+        _copy_rates(self, self.inner)
+        self.inner.step()
+
+    def state_dict(self):
+        state = self.inner.state_dict()
+        for own, group in zip(self.param_groups, state["param_groups"]):
+            group.update({key: own[key] for key in ("lr", "initial_lr") if key in own})
+        return state
+
+    def load_state_dict(self, state):
+        assert [one for group in state["param_groups"] for one in group["params"]][:1] == [0]
+        self.inner.load_state_dict(state)
+        _copy_rates(self.inner, self)
+
+
+def _copy_rates(source, target):
+    for one, other in zip(source.param_groups, target.param_groups):
+        other["lr"] = one["lr"]
+
+
+class Counting(torch.optim.Adam):
+    """Has a further key in its state."""
+
+    count = 0
+
+    def step(self):
+        self.count += 1
+        for one in self.param_groups[0]["params"]:
+            one.grad /= self.count
+        super().step()
+
+    def state_dict(self):
+        return {**super().state_dict(), "count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+        super().load_state_dict(state)
+
+
+class Nested(Wrapper):
+    """Has a layout of its own."""
+
+    def state_dict(self):
+        return {"inner": self.inner.state_dict()}
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state["inner"])
+
+
+ADAM = functools.partial(torch.optim.Adam, lr=0.1)
+
+
+@pytest.mark.parametrize("local", [lambda some: Wrapper(some, ADAM), Counting, lambda some: Nested(some, ADAM)])
+def test_an_optimizer_keeps_its_own_state_through_restarts_and_stages(team, tmp_path, local):
+    def script(run, point):
+        scheduler = ExponentialLR(run.optimizer, gamma)
+        for ids in run.batches(batches):
+            point(), run.model.eval()(ids).pow(2).mean().backward(), step(run), scheduler.step()
+        return weights(run.materialize())
+
+    gamma, batches = 0.5, IDS.split(8)
+    calm = train(team, tmp_path, "calm", script, local=local)
+    assert torch.equal(assert_resumes(team, tmp_path, script, calm, local=local), calm)
+    gamma = 1.0
+    train(team, tmp_path, "staged", script, local=local)
+    staged = train(team, tmp_path, "staged", script, local=local, stage="second")
+    batches *= 2
+    assert torch.equal(staged, train(team, tmp_path, "whole", script, local=local))
+
+
+def test_a_wrapper_clears_the_gradients_that_its_groups_lack(team, tmp_path):
+    class Masters(torch.optim.SGD):
+        def __init__(self, parameters):
+            self.layers = list(parameters)[1:]
+            super().__init__([one.detach().clone() for one in self.layers], lr=0.1)
+
+        def zero_grad(self):
+            for one in self.layers:
+                one.grad = None
+
+    def script(run, point):
+        for ids in run.batches([IDS]):
+            backward(run, ids), step(run)
+        return [one.grad for one in run.module[2].parameters()]
+
+    assert train(team, tmp_path, "run", script, local=Masters) == [None, None]
