@@ -19,7 +19,8 @@ from evershard._check import sandbox
 from evershard.local import local
 
 _POLL_SECONDS, _KILL_SECONDS = 0.05, 60.0
-_LOG_LINES = 30
+#: The summary of torchrun alone has 40.
+_LOG_LINES = 100
 _PR_SET_CHILD_SUBREAPER = 36
 
 #: What a rank has written of one step. See _run/opening/digests.py.
