@@ -62,15 +62,21 @@ with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
 """
 #: Runs the check with a `Popen` that forks the script.
 RELAY = """
-import multiprocessing, os, runpy, subprocess, sys, types
+import multiprocessing, os, runpy, signal, sys, types
 from evershard._check import starts
 
 class Forked:
     def __init__(self, command, env, stdout, **_):
         def main():
             os.dup2(stdout.fileno(), 1), os.dup2(stdout.fileno(), 2), os.environ.update(env)
-            sys.argv = command
-            runpy.run_path(command[0])
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                signal.signal(number, signal.SIG_DFL)
+            if command[0] == "-m":
+                sys.argv = command[1:]
+                runpy.run_module(command[1], run_name="__main__", alter_sys=True)
+            else:
+                sys.argv, sys.path[0] = command, os.path.dirname(command[0])
+                runpy.run_path(command[0], run_name="__main__")
 
         self._process, self.returncode = multiprocessing.get_context("fork").Process(target=main), None
         self._process.start()

@@ -1,22 +1,21 @@
 """The slow tests of ``check_resume``: it names each kind of difference, and the examples pass it."""
 
-import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import pytest
 import test_check_resume
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 TORCHRUN = "-m torch.distributed.run --master-addr 127.0.0.1 --master-port {port} --nproc-per-node 2"
-#: The steps, which pass the end of an epoch if the example has one, and the command.
+#: The steps, which pass the end of an epoch if the example has one, and the command. Only one starts interpreters.
 COMMANDS = {
-    "torchrun_job": (50, f"{TORCHRUN} {{script}} --steps 6 --checkpoints file:///absent"),
+    "torchrun_job": (50, f"{{python}} {TORCHRUN} {{script}} --steps 6 --checkpoints file:///absent"),
     "slurm_job": (205, "{script}"),
-    "ranker": (12, f"{TORCHRUN} {{script}} train monday"),
-    "lightning_job": (20, "{script} --devices 2"),
+    "ranker": (12, f"{TORCHRUN} --run-path {{script}} train monday"),
+    "lightning_job": (20, f"{TORCHRUN} --run-path {{script}} --devices 2"),
     "dlrm": (6, "{script} --name dlrm --staleness 0"),
     "click_model": (6, "{script} --name clicks --batch 64 --test 500"),
 }
@@ -59,23 +58,22 @@ def test_no_example_is_left_out():
 
 
 @pytest.mark.parametrize("example", COMMANDS)
-def test_an_example_resumes_exactly(binary, tmp_path, request, example):
+def test_an_example_resumes_exactly(binary, tmp_path, request, monkeypatch, example):
     def python(*words):
-        environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(sys.path)}
-        options = {"cwd": tmp_path, "env": environment, "capture_output": True, "text": True, "timeout": 1200}
-        done = subprocess.run([sys.executable, *map(str, words)], check=False, **options)
+        done = forks.run(*words, cwd=tmp_path, forks=True, timeout=1200)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
     (steps, command), script = COMMANDS[example], EXAMPLES / f"{example}.py"
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     if example in ("ranker", "dlrm"):
         request.getfixturevalue("movielens")
     if example == "ranker":
         python(script, "pretrain")
     port = sys.modules["evershard.local"].free_ports(1)
-    words = [word.format(script=script, port=port) for word in command.split()]
-    words += ["--endpoints", "http://127.0.0.1:1"]
-    output = python("-m", "evershard.check_resume", "--steps", steps, "--", sys.executable, *words)
-    print(output)
-    # Only this example's workers are steps apart by default.
-    assert "Equal: " in output and (example == "click_model" or "already differ" not in output)
+    words = [word.format(script=script, port=port, python=sys.executable) for word in command.split()]
+    (tmp_path / "relay.py").write_text("import pytorch_lightning" * ("lightning" in example) + test_check_resume.RELAY)
+    checker = ["-m", "evershard.check_resume"] if "{python}" in command else [tmp_path / "relay.py"]
+    output = python(*checker, "--steps", steps, "--", *words, "--endpoints", "http://127.0.0.1:1")
+    # Only this example's workers are steps apart.
+    assert "Equal: " in output and (example == "click_model" or "already differ" not in output), output

@@ -15,7 +15,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -24,7 +23,7 @@ from evershard._resume.snapshot import pack
 from evershard._run.opening.parts import Parts
 from evershard._run.position.checksums import checksum
 from evershard._run.position.progress import Progress
-from evershard._torch.grad import Remote
+from evershard._torch.grad import Remote, SparseRows
 from evershard.job import step_of
 
 
@@ -66,13 +65,15 @@ class _Recorder:
 
     def after_step(self, optimizer: Any, *_: Any) -> None:
         """A closure computes the gradients inside the step. The rows change only with its commit."""
-        pushed = [(one.table, *pending) for one in optimizer.table_weights if (pending := one.handle.pending())]
+        pushed = [(one.table, one.handle.stored_gradient) for one in optimizer.table_weights]
+        sparse = [(table, one) for table, one in pushed if isinstance(one, SparseRows) and len(one.ids)]
+        gradients = [(one.ids, one.values) if isinstance(one, SparseRows) else one for _, one in pushed]
         step_of(self._parts.member.join()).drain()
         model, *others = self._modules
         kept = [*model.buffers(), *(one for module in others for one in (*module.parameters(), *module.buffers()))]
         self._line.update(
-            rows=_digest([table.pull(np.sort(ids)) for table, ids, _ in pushed if ids is not None]),
-            gradients=_digest([[one.grad for one in _local(model.parameters())], [one[1:] for one in pushed]]),
+            rows=_digest([table.pull(one.ids) for table, one in sparse]),
+            gradients=_digest([[one.grad for one in _local(model.parameters())], gradients]),
             kept=_digest(_local(kept)),
         )
 

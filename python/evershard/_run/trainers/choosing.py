@@ -6,7 +6,7 @@ import sys
 from typing import Any
 
 from evershard._run.trainers import lightning_fit
-from evershard._run.weights.other_trainers import REFUSAL
+from evershard._torch.optim import other_trainers
 from evershard.cluster import Cluster
 
 _OPTIONS = (
@@ -50,7 +50,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     if unknown := sorted(options.keys() - set(_OPTIONS.split())):
         raise TypeError(f"run_trainer() has no argument {unknown[0]!r}: it takes {', '.join(_OPTIONS.split())}")
     if isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ())):
-        raise TypeError(REFUSAL)
+        raise TypeError(other_trainers.REFUSAL)
     for package in map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")):
         if package is not None and isinstance(trainer, package.Trainer):
             if hasattr(trainer, "_evershard_pipeline"):

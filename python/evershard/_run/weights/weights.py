@@ -18,10 +18,10 @@ from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored import layers, saved
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
-from evershard._run.weights import independent, other_trainers
+from evershard._run.weights import independent
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import assign, find_members, local_only
-from evershard._torch.optim import Optimizer
+from evershard._torch.optim import Optimizer, other_trainers
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import upload
 from evershard.errors import AlreadyClosed, EvershardError, Fenced, LoopWarning, StateWarning, Unavailable
@@ -89,7 +89,6 @@ class Weights(local_layers.Listener):
             self._job.note_journal(is_used=False)
 
     def before_lookup(self) -> None:
-        other_trainers.watch()
         if self.lacks_layers and not self._has_warned:
             self._has_warned = True
             warnings.warn(

@@ -42,6 +42,12 @@ class PartitionDataset(IterableDataset):
 
     Iterate over it directly or with ``DataLoader(dataset, batch_size=None, num_workers=n)``. The other arguments are
     those of :class:`evershard.Partitions`, except that `collate` defaults to PyTorch's ``default_collate``.
+
+    Under DDP, a rank without a partition gets empty batches. To build one, it collates the data's first sample alone
+    and with a copy, and removes what grew: ``int64[1, 5]`` and ``int64[2, 5]`` give ``int64[0, 5]``. If nothing grows,
+    as when every batch is padded to one size, it calls ``collate([])``, which must return the empty batch. An empty
+    batch's non-finite gradients become zero. In a step that mixes samples and empty micro-batches, so do those of any
+    pass with a non-finite loss.
     """
 
     def __init__(

@@ -30,7 +30,7 @@ from evershard._torch.grad import (
 )
 from evershard._torch.layers import members_of
 from evershard._torch.optim import groups as script_groups
-from evershard._torch.optim import kept_state, optimizer_state, schedulers
+from evershard._torch.optim import kept_state, optimizer_state, other_trainers, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
 from evershard._torch.ranks import Ranks, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_repeats
@@ -413,6 +413,8 @@ class Optimizer(torch.optim.Optimizer):
         self.table_passes += 1
         if self._checks is not None:
             self._checks.before_gradients(self)
+        if self.table_run is not None:
+            other_trainers.watch()
 
     def add_table_gradient(self, source: GradientSource, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
         weight = self._by_name[source.table.name]
