@@ -12,7 +12,7 @@ The command must stay on this host, and use this installation of Evershard with 
 
 Exit status:
   0  The runs are equal. If two undisturbed runs differ in their weights, as with many GPU kernels, it says so, and
-     status 0 then covers the batches, rates and counts, and the state that each restart loads.
+     status 0 then covers the batches, rates and counts, and the weights from which a restart repeats a step.
   1  They differ. It names the first step that does, what differs first, and the likely fix.
   2  The check could not be completed.
 """
@@ -51,7 +51,7 @@ def _check(command: Sequence[str], steps: int, timeout: float) -> int:
             starts.append(start)
             if found and noisy is None:
                 noisy = _noise(command, timeout, expected, starts[0])
-            found = [one for one in found if one.is_repetition or one.part not in (noisy or ())]
+            found = [one for one in found if not one.may_be_noise(noisy or ())]
             if found:
                 break
     if found:

@@ -28,7 +28,10 @@ import evershard as es
 import evershard.torch as est
 
 endpoint, home, *habits = sys.argv[1:]
-torch.manual_seed(0)
+if "unseeded" not in habits:
+    torch.manual_seed(0)
+else:
+    torch.seed()
 model = nn.Sequential(nn.Embedding(16, 4), nn.Dropout(0.2), nn.Linear(4, 1))
 data, count = list(torch.randint(16, (3, 8))), 0
 cluster = es.connect(endpoint, tls_ca=f"{home}/ca", token_file=f"{home}/token")

@@ -76,6 +76,10 @@ class Difference(NamedTuple):
     def part(self) -> str:
         return list(PARTS)[self.order]
 
+    def may_be_noise(self, noisy: Collection[str]) -> bool:
+        """A repeated step has the same weights, unless its data is as unrepeatable as a stream."""
+        return self.part in noisy and (not self.is_repetition or "batch" in noisy)
+
     def describe(self, has_ranks: bool) -> str:
         step, (what, fix) = self.expected or self.found or {}, PARTS[self.part]
         text = f"The first difference is in step {step['counts'][0]}{f' of rank {self.rank}' * has_ranks}: {what}."

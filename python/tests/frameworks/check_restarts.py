@@ -45,6 +45,11 @@ def test_noise_alone_is_no_difference(check):
     assert status == 0 and "undisturbed runs already differ" in output and "the batches, rates and counts" in output
 
 
+def test_batches_that_never_repeat_give_no_verdict(check):
+    status, output = check("unseeded")
+    assert status == 2 and "Seed all generators" in output and "even without a restart" in output, output
+
+
 def test_a_script_that_ends_must_end_at_the_same_step(check):
     assert check("ends", flags=())[0] == 0
     status, output = check("ends", "islice", flags=())
