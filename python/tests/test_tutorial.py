@@ -63,7 +63,8 @@ def test_the_tutorial(binary, tmp_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(tmp_path)
     for name, code in re.findall(r"^`(\w+\.py)`.*?```python\n(.*?)```", PAGE, re.DOTALL | re.MULTILINE):
         Path(name).write_text(code)
-    _, crash, resume, checkpoint, export = "".join(re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)).splitlines()
+    # frameworks/check_guides.py runs the last command, which starts PyTorch too often for this suite.
+    _, crash, resume, checkpoint, export, _ = "".join(re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)).splitlines()
 
     with es.local(1, 2, "data", durability="memory") as cluster:
         code, before = launch(crash)
