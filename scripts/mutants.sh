@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Known bugs (mutants/src/lib.rs), one at a time: each must make the test beside it fail. Without any of them all of these
+# Known bugs (common/mutants/src/lib.rs), one at a time: each must make the test beside it fail. Without any of them all of these
 # tests must pass. ONLY=name tries one.
 source "$(dirname "$0")/common.sh"
 

@@ -369,7 +369,7 @@ fn what_applies_entries_is_deterministic() {
 #[test]
 fn every_mutant_is_in_the_code_and_the_script() {
     let files = tracked();
-    let list = Path::new("mutants/src/lib.rs");
+    let list = Path::new("common/mutants/src/lib.rs");
     let mut asked = BTreeSet::new();
     for file in with_extension(&files, "rs").filter(|file| *file != list && !is_test(file)) {
         let text = read(file).unwrap_or_default();
@@ -533,8 +533,7 @@ fn named_paths(text: &str) -> BTreeSet<String> {
             "proto/",
             "storage/",
             "raft/",
-            "security/",
-            "mutants/",
+            "common/",
             "tools/",
             "python/",
             "tests/",

@@ -141,7 +141,7 @@ async fn a_training_counts_when_it_ends_well_and_makes_a_run_invalid_when_not() 
     }
 }
 
-/// Servers with a known bug (`mutants/src/lib.rs`) must be found out. A run ends with the first broken promise; it may take a minute.
+/// Servers with a known bug (`common/mutants/src/lib.rs`) must be found out. A run ends with the first broken promise; it may take a minute.
 #[cfg(feature = "failpoints")]
 async fn finds(mutant: &str, fault: &str) {
     let out = tempfile::tempdir().unwrap();
