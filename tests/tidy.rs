@@ -330,7 +330,7 @@ fn nothing_is_left_unfinished() {
     assert_none(problems, "marks of unfinished work");
 }
 
-/// Apply gives the same on every replica and at every time (design 4, rule 4): the rooms that it is made of know no clock,
+/// Apply gives the same on every replica and at every time: the rooms that it is made of know no clock,
 /// no randomness, and no function whose last bit depends on the platform.
 #[test]
 fn what_applies_entries_is_deterministic() {

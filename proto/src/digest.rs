@@ -1,7 +1,7 @@
 //! An order-independent digest of rows: the sum, modulo 2^128, of a hash of each live row.
 //!
 //! What enters: table, key, weights, optimizer state, step count, notes; of a counting record, which has no weights, how often its
-//! id came. What does not: versions and tombstones, which differ between groups that hold the same rows (design 14.1).
+//! id came. What does not: versions and tombstones, which differ between groups that hold the same rows.
 //!
 //! ```text
 //! words  = weights then state, two f32 (little-endian bits) a word, the last one padded with zeros; then each note, a word

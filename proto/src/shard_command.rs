@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Every command of a shard's log starts with (kind, version): [`KIND_PUSH`](crate::push_body::KIND_PUSH) is laid out in
-//! `push_body.rs`. An unknown kind or version halts a replica, it is never skipped (design 14.13).
+//! `push_body.rs`. An unknown kind or version halts a replica, because skipping it would make the replicas differ.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -152,7 +152,7 @@ pub enum ShardCommand {
         /// At most [`EVICTED_ROWS_MAX`]; none to move the replicated clock on.
         rows: Vec<EvictedRow>,
     },
-    /// The exact point at which the shard's state belongs to a checkpoint (design 4).
+    /// The exact point at which the shard's state belongs to a checkpoint.
     Cut {
         /// Names the checkpoint for whoever writes the shard's part of it.
         checkpoint: u64,

@@ -51,7 +51,8 @@ impl Lags {
 }
 
 /// The leader's clock for entries: never behind what it gave out before, and ahead of the group's replicated clock, as it was
-/// when this replica first led, by at most the time that passed since plus a second, whatever the wall clock says (design 14.11).
+/// when this replica first led, by at most the time that passed since plus a second, whatever the wall clock says.
+/// Otherwise one wrong clock could expire every row.
 ///
 /// So the time while nobody leads the group does not pass, and the replicated clock may stay behind the wall's. Only a group
 /// that has no time yet takes the wall's as it is.

@@ -134,7 +134,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// The replicated clock: the latest time of an applied entry, in milliseconds since 1970; 0 while there is none. Bounds how far
-    /// a leader's clock may be ahead (design 14.11). Called on the runtime: must not wait.
+    /// a leader's clock may be ahead. Called on the runtime: must not wait.
     fn clock_ms(&self) -> u64 {
         0
     }

@@ -1,5 +1,5 @@
-//! The cluster version: which log entries and which kinds of rows may be used, because every node's build knows them
-//! (design 14.13).
+//! The cluster version: which log entries and which kinds of rows may be used, because every node's build knows them.
+//! A replica halts at an entry that it does not know, since skipping it would make the replicas differ.
 //!
 //! Invariants:
 //! - it never goes down;

@@ -1,7 +1,7 @@
 //! The meta group's state on disk: one checksummed file, replaced as a whole, that is also its raft snapshot.
 //!
 //! Invariant: the file holds the state as of exactly one log position, with the membership as of there, and never one
-//! beyond the locally durable log (the caller sees to it: design 14.2).
+//! beyond the locally durable log, which Raft could not continue after a power cut. The caller ensures that.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! What became of a push: the answer of apply to the proposer, and what the session table remembers of it.
 //!
-//! Invariant: an outcome depends on the entry, the schemas and the sessions, never on rows (design 4, rule 6): replay
-//! over a fuzzy flush gives the same outcomes.
+//! Invariant: an outcome depends on the entry, the schemas and the sessions, never on rows. A flush may
+//! have stored rows that are newer than the entry, and its replay must still give the same outcome.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use evershard_proto::v1::{ErrorDetail, ErrorKind};

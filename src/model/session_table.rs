@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - a session's sequence numbers are applied in order without gaps, each at most once;
-//! - a number below `floor` that is not in `live` has expired for ever: it can never read as a new session (design
-//!   14.5), whatever entries come later;
+//! - a number below `floor` that is not in `live` has expired for ever: a late retry is never taken
+//!   for a new session, whatever entries come later, because it would then be applied twice;
 //! - the results of the last [`PUSHES_IN_FLIGHT_MAX`] numbers are kept: as many as a client may have unanswered.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};

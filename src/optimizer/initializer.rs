@@ -1,5 +1,5 @@
 //! What a row is before its first push: a pure function of (seed, id, column), so that every replica, and every pull of an
-//! id never pushed, sees the same values and nothing has to be written (design 4, rule 5).
+//! id never pushed, sees the same values and nothing has to be written.
 //!
 //! ```text
 //! row    = mix64(mix64(seed + G) ^ id)          G = 0x9e3779b97f4a7c15, mix64 of evershard_proto::key

@@ -5,12 +5,13 @@
 //! Step counts live in the row's header, so that each row counts its own (lazy Adam).
 //!
 //! Invariants:
-//! - **Deterministic** (design 4, rule 4): f32 arithmetic in one fixed order, no fused multiply-add, no `powf`, `exp` or
+//! - **Deterministic**, because replicas must agree bit for bit:
+//!   f32 arithmetic in one fixed order, no fused multiply-add, no `powf`, `exp` or
 //!   `ln` of the platform. Operations are element-wise, or reductions of one fixed shape (`reduce`), so however many lanes the compiler uses, the bits are those
 //!   of a plain scalar loop (`scalar.rs` compares them).
 //! - A row's update depends on the row, its gradient and its own step count only; rows can be updated in any order.
-//! - Changing the arithmetic changes what replicas compute from the same log: it is gated by a cluster version
-//!   (design 14.13), and the golden bits in the tests notice.
+//! - Changing the arithmetic changes what replicas compute from the same log: it is gated by a cluster version,
+//!   so that all switch at one entry, and the golden bits in the tests notice.
 //!
 //! Not here: summing duplicates (`apply`), validation of hyper-parameters (`model::schema`).
 

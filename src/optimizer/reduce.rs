@@ -1,4 +1,4 @@
-//! Reductions over a row: eight strided lanes, then a fixed tree (design 14.14), so that the bits do not depend on how
+//! Reductions over a row: eight strided lanes, then a fixed tree, so that the bits do not depend on how
 //! many lanes a processor has.
 
 const LANES: usize = 8;

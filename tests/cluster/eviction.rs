@@ -185,7 +185,7 @@ async fn small_rows_and_too_many_rows_go_and_the_frequent_ones_stay() {
     cluster.assert_replicas_equal().await;
 }
 
-/// Design 14.11: a clock that is set one day ahead evicts nothing, also of a node that leads from its start on.
+/// A clock that is set one day ahead evicts nothing, also of a node that leads from its start on.
 #[cfg(feature = "failpoints")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clock_that_is_a_day_ahead_evicts_nothing() {

@@ -1,7 +1,7 @@
 //! A simulated client: one session that pushes and pipelines, sends again what was not answered, and writes down what
 //! the shard must hold once everything is answered.
 //!
-//! Invariants (of the real client, design 4, rule 3 and 14.6):
+//! Invariants of the real client, which deduplication relies on:
 //! - sequence numbers have no gaps, and never come back with other content;
 //! - what is unanswered is sent again, in order, under its old numbers, to whoever leads;
 //! - no more than `WINDOW` messages are unanswered.

@@ -7,7 +7,7 @@
 //! - every replica answers each entry alike, also when it replays it, and as the model does;
 //! - what can be pulled is the state as of the index that the pull names;
 //! - digests taken at one index are equal;
-//! - what a flush made durable is not ahead of the durable log (design 14.2).
+//! - what a flush made durable is not ahead of the durable log.
 //!
 //! Not here: nodes and power cuts (`world`), where cycles stop (`flush`).
 

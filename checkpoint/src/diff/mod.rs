@@ -6,7 +6,7 @@
 //! Invariants:
 //! - memory is bounded by what two readers take: no row is kept;
 //! - rows are the same when everything is that a digest takes in: weights, optimizer state, steps, notes, and any NaN is every NaN.
-//!   Versions do not count: they differ between groups that hold the same rows (design 14.1);
+//!   Versions do not count: they differ between groups that hold the same rows;
 //! - a checkpoint need not be of the cluster that the other is of. But a table must have the same number in both, since ids are
 //!   hashed with it: otherwise the streams are in orders that have nothing to do with each other, and it says so.
 //!

@@ -1,4 +1,4 @@
-//! Leader-consistent reads, in simulated time: whoever says it may serve knows all that was acknowledged (design 7, 14.9).
+//! Leader-consistent reads, in simulated time: whoever says it may serve knows all that was acknowledged.
 //!
 //! Each test steers three nodes into the moment where one of the lease's conditions is all that stands between a reader
 //! and stale rows, and shows that the moment was reached.

@@ -261,7 +261,7 @@ impl<M: Machine> World<M> {
     }
 
     /// A leader that only one voter still follows is cut off from it, and that voter restarts at once: were it to vote
-    /// right away, there would be a second leader within the first one's lease (design 14.9). Nothing may be proposed until
+    /// right away, there would be a second leader within the first one's lease. Nothing may be proposed until
     /// `work` is called for the first time: the one that is cut off must have all there is, or nobody would vote for it.
     pub async fn forget_a_lease(&mut self, work: impl Fn(&Self)) {
         let leader = self.live().find(|(_, live)| live.group.leadership().is_self).map(|(node, _)| node.id);

@@ -180,7 +180,7 @@ impl NodeService for NodeDoor {
     }
 }
 
-/// An entry that no replica can use halts them all (design 14.13), so nothing unknown gets into a log. Pushes have a door of
+/// An entry that no replica can use halts them all, so nothing unknown gets into a log. Pushes have a door of
 /// their own, which asks for their session.
 pub(super) fn check_command(group: u64, command: &Bytes) -> Result<(), RequestError> {
     let problem = if group == META_GROUP {

@@ -5,7 +5,7 @@
 //! the manifest, the mark goes.
 //!
 //! Invariants:
-//! - the shards' states belong together, in every mode (design 8): `cutting`;
+//! - the shards' states belong together, in every mode: `cutting`;
 //! - the manifest is written last: whatever fails before it, there is no checkpoint, and the one before stays the latest;
 //! - the mark is there before anybody looks at what the target has, and until the manifest is: no prune takes away what is built upon.
 //!

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - a lease is volatile: a new meta leader gives every session a fresh one, so a session ends late, never early;
 //! - what is remembered of leases is bounded by the sessions there are: those that ended are forgotten at the next look;
-//! - a session that ended is told to the shards as (floor, live): it can never read as a new one (design 14.5).
+//! - a session that ended is told to the shards as (floor, live): it can never read as a new one,
+//!   whose retried pushes would be applied again.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

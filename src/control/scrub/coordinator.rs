@@ -68,7 +68,8 @@ pub(crate) struct ScrubCoordinator {
 
 impl ScrubCoordinator {
     /// Digests of every replica of `shards` (all, when empty). Shards whose replicas differ are scrubbed once more, and the
-    /// second result is the one that counts (design 14.12). With `repair`, minority replicas that differed twice are quarantined.
+    /// second result is the one that counts, so that a transient fault quarantines nothing.
+    /// With `repair`, minority replicas that differed twice are quarantined.
     ///
     /// # Errors
     /// INVALID for a shard that there is not; UNAVAILABLE when one has no leader until the deadline.

@@ -1,4 +1,5 @@
-//! The distinct keys of a section, and the sums of those that come more than once (design 4, rule 2).
+//! The distinct keys of a section, and the sums of those that come more than once.
+//! Optimizers are not linear, so a push must update each row once, with the sum.
 //!
 //! Invariants:
 //! - keys are in order of first appearance, each once;

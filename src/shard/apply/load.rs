@@ -1,7 +1,7 @@
 //! Applying what a restore puts into a new shard: rows of a checkpoint, and what the shard begins with beside them.
 //!
 //! Invariants:
-//! - rows enter a new shard with version 0 (design 14.1): a row or tombstone of a higher version is of an entry behind the loads, which
+//! - rows enter a new shard with version 0: a row or tombstone of a higher version is of an entry behind the loads, which
 //!   replay has ahead of them, and stays;
 //! - a new shard takes loads until it is told of sessions, which a restore does before the shard serves: a load that comes late, or twice,
 //!   changes nothing that was pushed;

@@ -3,7 +3,7 @@
 //! An entry passes: kind and version (unknown: [`Halt`]) -> decode -> the command's file -> answer. A push passes: header
 //! -> session -> parse -> validation of everything -> only then rows, table by table -> session record.
 //!
-//! Invariants (design 4):
+//! Invariants:
 //! - **total**: a decodable kind and version never panics, and halts only when this replica's disk does not give a row; what
 //!   cannot be used is a refusal, the same on every replica;
 //! - **whole or nothing**: everything is validated before the first row changes;

@@ -1,7 +1,7 @@
 //! What a section does to each of its distinct rows, in batches: find and prefetch, then row by row.
 //!
 //! Invariants:
-//! - a row whose version is not below the entry's index is left alone (design 4, rule 6): it holds this entry already, and
+//! - a row whose version is not below the entry's index is left alone: it holds this entry already, and
 //!   what came after;
 //! - a row that is absent, or a tombstone, or only counting, starts from the table's initial values;
 //! - a gradient makes a row only of an id that its table admits: by its hash, and then by how often it came, this push included.

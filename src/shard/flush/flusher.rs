@@ -8,7 +8,7 @@
 //! Invariants:
 //! - the thread is owned and joined; a replica that was removed is not flushed any more when `remove` returns, which waits
 //!   for the running cycle without holding the thread of whoever asks;
-//! - a transient error is tried again, a failed sync ends the process (design 14: nothing is durable after it), any other
+//! - a transient error is tried again, a failed sync ends the process (the kernel may have dropped the data), any other
 //!   error ends the replica's flushing and is reported once.
 
 use std::sync::Arc;

@@ -254,7 +254,7 @@ impl Rows {
         self.applied.load(Ordering::Acquire)
     }
 
-    /// False while rows may hold entries that are not applied yet: nothing is served then (design 5).
+    /// False while rows may hold entries that are not applied yet: nothing is served then.
     #[must_use]
     pub fn ready(&self) -> bool {
         self.applied() >= self.complete_at()

@@ -5,7 +5,7 @@
 //! 1. the rows that were unflushed at its index, from memory, a slice at a time: a set of slots, noted when it began;
 //! 2. all others, from the store, in one pass over what it held soon after.
 //!
-//! What keeps it exact (design 4, `Scrub`):
+//! What keeps it exact:
 //! - whoever is about to change an unflushed row, or to let go of one that was flushed since, adds its old value first;
 //! - until the pass over the store has opened, so does whoever is about to change any other row: the store may have its new
 //!   value by then;

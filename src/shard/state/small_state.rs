@@ -20,8 +20,8 @@ pub struct SmallState {
     pub schemas: Arc<BTreeMap<u32, Arc<TableSchema>>>,
     /// Numbers of dropped tables, and the entries that dropped them. They never come back.
     pub dropped: BTreeMap<u32, u64>,
-    /// The replicated clock: the highest leader time seen in an entry, in milliseconds since 1970 (design 14.11; the
-    /// leader bounds how far it advances).
+    /// The replicated clock: the highest leader time seen in an entry, in milliseconds since 1970. The leader
+    /// bounds how far it advances, so that one wrong clock cannot expire every row.
     pub clock_ms: u64,
     /// How far the steps of jobs are that sum them.
     pub steps: StepTable,

@@ -367,7 +367,7 @@ fn notes_of_eviction_rules_count_as_overhead() {
     overhead(Some(all));
 }
 
-/// An entry of this kind in the log of a build that does not know it halts the replica (design 14.13): so does one of a version
+/// An entry of this kind in the log of a build that does not know it halts the replica: so does one of a version
 /// that this build does not know.
 #[test]
 fn an_eviction_of_another_version_halts_the_replica() {

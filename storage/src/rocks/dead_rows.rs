@@ -1,7 +1,7 @@
 //! What no reader and no replay can need any more is forgotten when its files are compacted: old tombstones, and rows of
 //! tables that were cleared.
 //!
-//! A tombstone keeps replay from bringing a removed row back (design 4, rule 6). Replay begins behind `replay_from`, so one whose
+//! A tombstone keeps replay from bringing a removed row back. Replay begins behind `replay_from`, so one whose
 //! version is not above it keeps nothing back: an absent row says the same. A row below its table's floor is no row as of the
 //! entry that cleared the table, and replay begins behind that too.
 //!
