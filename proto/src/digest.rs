@@ -10,7 +10,7 @@
 //! hash   = mix64(a) | mix64(b ^ a) << 64
 //! ```
 //!
-//! A scrub's digest starts from a hash of the small state (sessions, schemas, clock), whose bytes take the words' place.
+//! A scrub's digest starts from a hash of the shard metadata (sessions, schemas, clock), whose bytes take the words' place.
 //!
 //! A NaN, but not in a note, enters as one canonical NaN: its bits are the only ones in f32 arithmetic that processors disagree on. The
 //! function is part of a format (manifests carry digests): golden values in the tests.

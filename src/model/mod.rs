@@ -1,7 +1,7 @@
 //! The words of the trade: tables, key ranges, sessions and what became of a push. No I/O, no clocks, no threads.
 //!
 //! Everything here that is part of a replica's state is changed by `apply` only, in log order, and is encoded by
-//! `state::small_state`.
+//! `state::metadata`.
 //!
 //! Not here: rows (`evershard_storage::table`), arithmetic (`optimizer`), the push body's layout (`evershard_proto`).
 
@@ -9,7 +9,7 @@ mod command_outcome;
 mod definition_difference;
 mod hyper_parameters;
 mod key_range;
-mod offence;
+mod non_finite;
 mod outcome;
 mod row_rules;
 mod schema;
@@ -21,7 +21,7 @@ mod tensor_schema;
 pub use command_outcome::CommandOutcome;
 pub use definition_difference::differences;
 pub use key_range::KeyRange;
-pub use offence::{Action, BadRows, BadValue, Offence, OffenceCounts, Source};
+pub use non_finite::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
 pub(crate) use outcome::refusal_kind;
 pub use outcome::{OutcomeError, PushOutcome, Refusal, RefusalKind};
 pub use row_rules::{RowNotes, RowRules, RowUse, Writer, needed_cluster_version};

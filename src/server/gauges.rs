@@ -115,10 +115,10 @@ impl Gauges {
 
 fn count_non_finite(replica: &ShardReplica) {
     let shard = replica.listed.shard.to_string();
-    for (table, counts) in replica.machine.offences().totals() {
+    for (table, counts) in replica.machine.non_finite_events().totals() {
         let Some(schema) = replica.reader.schema(table) else {
             // Told while the table was dropped, or it was not in a snapshot any more.
-            replica.machine.offences().forget(table);
+            replica.machine.non_finite_events().forget(table);
             continue;
         };
         for action in Action::ALL.into_iter().filter(|action| counts.of(*action) > 0) {

@@ -31,10 +31,10 @@ pub(crate) fn cut_here(
     }
     scan_begin::begin_cut_now(&machine.rows, checkpoint, above.unwrap_or(0))?;
     let ticket = CutTicket::of_begun(&machine.rows, checkpoint);
-    let state = machine.lock_small();
+    let state = machine.lock_state();
     let position = state.position.unwrap_or_default();
-    let cleared = above.map(|above| cleared_above(&state.small.floors, above)).unwrap_or_default();
-    let small_state = state.small.encode();
+    let cleared = above.map(|above| cleared_above(&state.metadata.floors, above)).unwrap_or_default();
+    let small_state = state.metadata.encode();
     let begun = CutBegun { index: position.index, term: position.term, above, small_state, cleared };
     Ok((ticket, begun))
 }

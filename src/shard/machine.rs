@@ -1,7 +1,7 @@
 //! One replica of one shard, as the raft crate drives it.
 //!
 //! Invariants:
-//! - entries are applied one after the other, without gaps; small state and rows belong to the same entry whenever
+//! - entries are applied one after the other, without gaps; shard metadata and rows belong to the same entry whenever
 //!   `applier` is not locked;
 //! - the snapshot mark is what the store's record says, never ahead of it;
 //! - a replica that failed half-way through an install applies nothing any more, and has no rows to answer with.
@@ -21,7 +21,7 @@ use evershard_storage::table::Table;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::options::ShardOptions;
-use super::recovery::{self, Backlog, Debts};
+use super::recovery::{self, Backlog, PendingCleanup};
 use super::scrubber::ScrubWaker;
 use super::snapshot;
 use super::warm_up::{self, WarmUp};
@@ -31,8 +31,8 @@ use crate::model::{Admission, PushOutcome, StepProgress};
 use crate::shard::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::shard::read::{Marks, ReadError, Reader};
 use crate::shard::state::{
-    AppliedState, AwaitedCuts, OffenceJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError, scan_begin,
-    scan_run,
+    AppliedState, AwaitedCuts, NonFiniteJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError,
+    scan_begin, scan_run,
 };
 
 /// A replica's state machine.
@@ -42,8 +42,8 @@ pub struct ShardMachine {
     pub(super) rows: Arc<Rows>,
     pub(super) store: Arc<ReplicaStore>,
     /// One flush cycle, link or install at a time.
-    debts: Mutex<Debts>,
-    small: Mutex<AppliedState>,
+    cleanup: Mutex<PendingCleanup>,
+    state: Mutex<AppliedState>,
     applier: Mutex<Applier>,
     pub(super) mark: Mutex<SnapshotMark>,
     pub(super) scrub_waker: Option<ScrubWaker>,
@@ -53,13 +53,13 @@ pub struct ShardMachine {
     waits_for_flush: AtomicBool,
     pub(crate) backlog: Mutex<Backlog>,
     pub(crate) work: Work,
-    offences: OffenceJournal,
+    non_finite_events: NonFiniteJournal,
     pub(super) awaited_cuts: AwaitedCuts,
     pub(super) local_scans: AtomicU64,
     pub(super) warming: WarmUp,
-    /// As in the small state, for whoever stamps entries: read without a lock.
+    /// As in the shard metadata, for whoever stamps entries: read without a lock.
     clock_ms: AtomicU64,
-    /// As in the small state, for the doors: read without a lock.
+    /// As in the shard metadata, for the handlers: read without a lock.
     sealed: AtomicBool,
     paused: AtomicBool,
     /// The first `kept_above` since the replica was opened.
@@ -75,21 +75,21 @@ impl ShardMachine {
         let identity = store.identity();
         let recovered = recovery::recover(&identity, &store.state())?;
         let scope = ShardScope { shard: identity.shard, range: options.range };
-        store.set_floors(&recovered.applied.small.floors);
-        store.set_kept_above(recovered.applied.small.kept_above);
+        store.set_floors(&recovered.applied.metadata.floors);
+        store.set_kept_above(recovered.applied.metadata.kept_above);
         let store = Arc::new(store);
         let rows = Rows::new(
             scope,
-            (recovered.tables, recovered.applied.small.floors.clone()),
-            Arc::clone(&recovered.applied.small.schemas),
+            (recovered.tables, recovered.applied.metadata.floors.clone()),
+            Arc::clone(&recovered.applied.metadata.schemas),
             (recovered.applied.index(), recovered.complete_at),
             Arc::clone(&store),
             (options.budget, options.on_damage),
         );
-        let clock_ms = AtomicU64::new(recovered.applied.small.clock_ms);
-        let sealed = AtomicBool::new(recovered.applied.small.sessions.is_sealed());
-        let paused = AtomicBool::new(recovered.applied.small.is_paused());
-        let earliest_cut = recovered.applied.small.kept_above.map(OnceLock::from).unwrap_or_default();
+        let clock_ms = AtomicU64::new(recovered.applied.metadata.clock_ms);
+        let sealed = AtomicBool::new(recovered.applied.metadata.sessions.is_sealed());
+        let paused = AtomicBool::new(recovered.applied.metadata.is_paused());
+        let earliest_cut = recovered.applied.metadata.kept_above.map(OnceLock::from).unwrap_or_default();
         let mark = SnapshotMark {
             position: recovered.applied.position,
             membership: recovered.applied.membership.clone(),
@@ -98,8 +98,8 @@ impl ShardMachine {
             identity,
             rows: Arc::new(rows),
             store,
-            debts: Mutex::new(recovered.debts),
-            small: Mutex::new(recovered.applied),
+            cleanup: Mutex::new(recovered.cleanup),
+            state: Mutex::new(recovered.applied),
             applier: Mutex::default(),
             mark: Mutex::new(mark),
             scrub_waker: options.scrub_waker,
@@ -108,7 +108,7 @@ impl ShardMachine {
             waits_for_flush: AtomicBool::new(false),
             backlog: Mutex::default(),
             work: Work::default(),
-            offences: OffenceJournal::default(),
+            non_finite_events: NonFiniteJournal::default(),
             awaited_cuts: AwaitedCuts::default(),
             local_scans: AtomicU64::new(0),
             warming: WarmUp::default(),
@@ -145,8 +145,8 @@ impl ShardMachine {
 
     /// What it remembers of values that were not finite.
     #[must_use]
-    pub fn offences(&self) -> &OffenceJournal {
-        &self.offences
+    pub fn non_finite_events(&self) -> &NonFiniteJournal {
+        &self.non_finite_events
     }
 
     /// False while a restarted replica still replays what its rows hold already: it serves nothing then.
@@ -170,13 +170,13 @@ impl ShardMachine {
     /// The lower half of the split that this group is frozen for, or 0.
     #[must_use]
     pub fn frozen_for(&self) -> u64 {
-        self.small.lock().small.frozen_for
+        self.state.lock().metadata.frozen_for
     }
 
     /// The last applied entry.
     #[must_use]
     pub fn applied(&self) -> Option<LogPosition> {
-        self.small.lock().position
+        self.state.lock().position
     }
 
     /// The replicated clock, in milliseconds since 1970.
@@ -188,7 +188,7 @@ impl ShardMachine {
     /// The lowest cut that a delta can build upon; `None` when nothing was cut yet.
     #[must_use]
     pub fn remembered_above(&self) -> Option<u64> {
-        self.lock_small().small.kept_above
+        self.lock_state().metadata.kept_above
     }
 
     /// Where the archive has to begin. Later checkpoints do not move it.
@@ -200,25 +200,25 @@ impl ShardMachine {
     /// Whether table steps continue across jobs.
     #[must_use]
     pub fn has_relative_clocks(&self) -> bool {
-        self.small.lock().small.clock_offsets.is_some()
+        self.state.lock().metadata.clock_offsets.is_some()
     }
 
     /// The step of a table whose rows live for so many steps.
     #[must_use]
     pub fn table_step(&self, table: u32) -> u64 {
-        self.small.lock().small.clocks.get(&table).copied().unwrap_or(0)
+        self.state.lock().metadata.clocks.get(&table).copied().unwrap_or(0)
     }
 
     /// The last sequence number of a session that was applied or refused here; 0 when there is none.
     #[must_use]
     pub fn last_seq(&self, session: u64) -> u64 {
-        self.small.lock().small.sessions.last(session)
+        self.state.lock().metadata.sessions.last(session)
     }
 
     /// What became of a push that was answered before, or whose session has expired; `None` when it is yet to be applied.
     #[must_use]
     pub fn recorded_outcome(&self, session: u64, seq: u64) -> Option<PushOutcome> {
-        match self.small.lock().small.sessions.admit(session, seq) {
+        match self.state.lock().metadata.sessions.admit(session, seq) {
             Admission::Next | Admission::Answer(PushOutcome::OutOfOrder { .. }) => None,
             Admission::Answer(outcome) => Some(outcome),
         }
@@ -227,7 +227,7 @@ impl ShardMachine {
     /// How far a job's steps are here; `None` when it made none.
     #[must_use]
     pub fn step_progress(&self, job: u64) -> Option<StepProgress> {
-        self.small.lock().small.steps.progress(job)
+        self.state.lock().metadata.steps.progress(job)
     }
 
     /// Bytes of a row of a table in a pull's reply; `None` when there is no such table.
@@ -286,13 +286,13 @@ impl ShardMachine {
         })
     }
 
-    pub(crate) fn lock_debts(&self) -> MutexGuard<'_, Debts> {
-        self.debts.lock()
+    pub(crate) fn lock_cleanup(&self) -> MutexGuard<'_, PendingCleanup> {
+        self.cleanup.lock()
     }
 
     /// `None` while another flush, a link or an install holds them: an install does so as long as it syncs.
-    pub(crate) fn try_lock_debts(&self) -> Option<MutexGuard<'_, Debts>> {
-        self.debts.try_lock()
+    pub(crate) fn try_lock_cleanup(&self) -> Option<MutexGuard<'_, PendingCleanup>> {
+        self.cleanup.try_lock()
     }
 
     /// Between two entries, until the guard goes.
@@ -300,8 +300,8 @@ impl ShardMachine {
         self.applier.lock()
     }
 
-    pub(crate) fn lock_small(&self) -> MutexGuard<'_, AppliedState> {
-        self.small.lock()
+    pub(crate) fn lock_state(&self) -> MutexGuard<'_, AppliedState> {
+        self.state.lock()
     }
 
     /// The last index that the store holds entirely; 0 before the first flush.
@@ -380,12 +380,12 @@ impl ShardMachine {
         dirty > all / 2
     }
 
-    /// The small state has another clock, or is another one.
+    /// The shard metadata has another clock, or is another one.
     pub(super) fn set_clock(&self, state: &AppliedState) {
-        self.sealed.store(state.small.sessions.is_sealed(), Ordering::Release);
-        self.paused.store(state.small.is_paused(), Ordering::Release);
-        self.clock_ms.store(state.small.clock_ms, Ordering::Release);
-        if let Some(cut) = state.small.kept_above {
+        self.sealed.store(state.metadata.sessions.is_sealed(), Ordering::Release);
+        self.paused.store(state.metadata.is_paused(), Ordering::Release);
+        self.clock_ms.store(state.metadata.clock_ms, Ordering::Release);
+        if let Some(cut) = state.metadata.kept_above {
             self.earliest_cut.get_or_init(|| cut);
         }
     }
@@ -397,7 +397,7 @@ impl ShardMachine {
             let reason = "a snapshot install failed half-way; the replica must be rebuilt".to_owned();
             return Err(Halt { index, reason });
         }
-        if let Some(last) = self.small.lock().position
+        if let Some(last) = self.state.lock().position
             && last.index.checked_add(1) != Some(index)
         {
             let reason = format!("the entry arrived out of order, after entry {}", last.index);
@@ -407,12 +407,12 @@ impl ShardMachine {
             EntryContent::Blank | EntryContent::Membership(_) => Bytes::new(),
             EntryContent::Command { command, time_ms } => {
                 let clock_ms = self.clock_ms().max(*time_ms);
-                let arithmetic = self.small.lock().small.arithmetic;
+                let arithmetic = self.state.lock().metadata.arithmetic;
                 let target = Target {
                     arithmetic,
-                    small: &self.small,
+                    state: &self.state,
                     rows: &self.rows,
-                    offences: &self.offences,
+                    non_finite_events: &self.non_finite_events,
                     cuts: &self.awaited_cuts,
                     index,
                     term: entry.position.term,
@@ -422,12 +422,12 @@ impl ShardMachine {
                 applier.command(&target, command)?
             }
         };
-        let mut state = self.small.lock();
+        let mut state = self.state.lock();
         match &entry.content {
             EntryContent::Blank => {}
             EntryContent::Membership(membership) => state.membership = membership.clone(),
             EntryContent::Command { time_ms, .. } => {
-                state.small.clock_ms = state.small.clock_ms.max(*time_ms);
+                state.metadata.clock_ms = state.metadata.clock_ms.max(*time_ms);
                 self.set_clock(&state);
             }
         }

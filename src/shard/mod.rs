@@ -8,9 +8,9 @@
 //! - only `apply` changes a row's value, in log order, with the same result on every replica;
 //! - the store has nothing newer than the durable log.
 //!
-//! Locks, always taken in this order: `debts` (one flush, link or install at a time) -> `applier` (one entry at a time) ->
-//! `small` (moments: the doors look at sessions) -> the rows' lock (short: a section, a batch of a pull, a slice of a scan).
-//! No lock is held over I/O but `debts`.
+//! Locks, always taken in this order: `cleanup` (one flush, link or install at a time) -> `applier` (one entry at a time) ->
+//! `state` (moments: the handlers look at sessions) -> the rows' lock (short: a section, a batch of a pull, a slice of a scan).
+//! No lock is held over I/O but `cleanup`.
 
 pub(crate) mod apply;
 pub(crate) mod checkpoint;
@@ -42,15 +42,15 @@ mod work;
 pub use machine::ShardMachine;
 pub use options::ShardOptions;
 pub(crate) use preload::preload;
-pub(crate) use recovery::{Debts, store_position};
+pub(crate) use recovery::{PendingCleanup, store_position};
 pub use scrubber::{ScrubWaker, Scrubber};
 pub use status::{ShardStatus, TableStatus};
 pub use sweeper::Sweeper;
 
 pub use crate::shard::state::{
-    ColdCounts, CutBegun, CutRows, CutSink, CutTable, CutTicket, OffenceJournal, OffenceLedger, OnDamage,
-    Prefetcher, Prefetches, Rows, ScrubResult, ShardError, Side, SkipReason, SmallState, SmallStateError,
-    TableOffences,
+    ColdCounts, CutBegun, CutRows, CutSink, CutTable, CutTicket, NonFiniteHistory, NonFiniteJournal,
+    NonFiniteTableHistory, OnDamage, Prefetcher, Prefetches, Rows, ScrubResult, ShardError, ShardMetadata,
+    ShardMetadataError, Side, SkipReason,
 };
 pub(crate) use recent_keys::RecentKeys;
 pub(crate) use split_source::{Round, SplitSource};

@@ -13,7 +13,7 @@ use evershard_raft::state_machine::LogPosition;
 use evershard_storage::rocks::{FlushedState, Position, ReplicaIdentity};
 use evershard_storage::table::Table;
 
-use crate::shard::state::{AppliedState, ShardError, SmallState};
+use crate::shard::state::{AppliedState, ShardError, ShardMetadata};
 
 /// What a store holds.
 #[derive(Debug)]
@@ -21,12 +21,12 @@ pub(crate) struct Recovered {
     pub(crate) applied: AppliedState,
     pub(crate) tables: BTreeMap<u32, Table>,
     pub(crate) complete_at: u64,
-    pub(crate) debts: Debts,
+    pub(crate) cleanup: PendingCleanup,
 }
 
 /// What memory and store still hold although the state does not: the next flush cycles clear it.
 #[derive(Debug, Default)]
-pub(crate) struct Debts {
+pub(crate) struct PendingCleanup {
     /// Tombstones in memory, flushed since this replica was opened: (table, key) -> version. They leave memory once
     /// `replay_from` has passed the version; the store forgets its own when it compacts.
     pub(crate) tombstones: BTreeMap<(u32, u64), u64>,
@@ -42,7 +42,7 @@ pub(crate) struct Debts {
     pub(crate) growth: i64,
 }
 
-/// The obsolete bytes of a store as of its last flush. Unlike [`Debts`], it can be read during a flush.
+/// The obsolete bytes of a store as of its last flush. Unlike [`PendingCleanup`], it can be read during a flush.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     pub(crate) waiting: u64,
@@ -52,15 +52,15 @@ pub(crate) struct Backlog {
     pub(crate) is_late: bool,
 }
 
-impl Debts {
+impl PendingCleanup {
     /// The dropped tables whose rows may still be on disk.
-    pub(crate) fn unsettled(&self, small: &SmallState) -> Vec<u32> {
-        small.dropped.keys().filter(|number| !self.settled.contains(number)).copied().collect()
+    pub(crate) fn unsettled(&self, metadata: &ShardMetadata) -> Vec<u32> {
+        metadata.dropped.keys().filter(|number| !self.settled.contains(number)).copied().collect()
     }
 
     /// True when there is nothing to clear.
-    pub(crate) fn is_empty(&self, small: &SmallState) -> bool {
-        small.dropped.keys().all(|number| self.settled.contains(number))
+    pub(crate) fn is_empty(&self, metadata: &ShardMetadata) -> bool {
+        metadata.dropped.keys().all(|number| self.settled.contains(number))
     }
 
     /// The rows of these tables are gone from disk.
@@ -73,18 +73,22 @@ impl Debts {
 /// Reads everything but the rows.
 pub(crate) fn recover(identity: &ReplicaIdentity, state: &FlushedState) -> Result<Recovered, ShardError> {
     let (shard, group) = (identity.shard, identity.group);
-    let small = SmallState::decode(&state.small_state).map_err(|source| ShardError::SmallState {
+    let metadata = ShardMetadata::decode(&state.small_state).map_err(|source| ShardError::ShardMetadata {
         shard,
         group,
         source,
     })?;
     let nothing_flushed = *state == FlushedState::default();
     let table = |shape| if nothing_flushed { Table::new(shape) } else { Table::on_disk(shape) };
-    let tables = small.schemas.iter().map(|(number, schema)| (*number, table(schema.shape()))).collect();
+    let tables = metadata.schemas.iter().map(|(number, schema)| (*number, table(schema.shape()))).collect();
     let position = state.replay_from.map(log_position);
-    let applied = AppliedState { position, membership: state.membership.clone(), small };
-    let debts = Debts { stored_to: state.complete_at, tombstones_to: state.complete_at, ..Debts::default() };
-    Ok(Recovered { applied, tables, complete_at: state.complete_at, debts })
+    let applied = AppliedState { position, membership: state.membership.clone(), metadata };
+    let cleanup = PendingCleanup {
+        stored_to: state.complete_at,
+        tombstones_to: state.complete_at,
+        ..PendingCleanup::default()
+    };
+    Ok(Recovered { applied, tables, complete_at: state.complete_at, cleanup })
 }
 
 pub(crate) fn log_position(position: Position) -> LogPosition {

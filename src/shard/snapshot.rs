@@ -19,7 +19,7 @@ use super::warm_up;
 
 /// See `StateMachine::link_snapshot`.
 pub(super) fn link(machine: &ShardMachine, directory: &Path) -> Result<SnapshotMark, SnapshotError> {
-    let _one_at_a_time = machine.lock_debts();
+    let _one_at_a_time = machine.lock_cleanup();
     let state = machine.store.link_to(directory).map_err(|error| snapshot_error(directory, error))?;
     Ok(mark_of(&state))
 }
@@ -30,7 +30,7 @@ pub(super) fn install(
     mark: &SnapshotMark,
     directory: &Path,
 ) -> Result<(), SnapshotError> {
-    let mut debts = machine.lock_debts();
+    let mut cleanup = machine.lock_cleanup();
     let mut installed = machine.store.install(directory).map_err(|error| snapshot_error(directory, error))?;
     let state = installed.state().clone();
     // From here on the disk holds the new state: if it cannot be loaded, there is no way back to the old one.
@@ -49,24 +49,24 @@ pub(super) fn install(
             return Err(SnapshotError::Invalid(reason));
         }
     };
-    *debts = loaded.debts;
+    *cleanup = loaded.cleanup;
     fail::fail_point!("install::before_rows");
     let old = {
         let _between_entries = machine.lock_applier();
-        let mut small = machine.lock_small();
-        let schemas = Arc::clone(&loaded.applied.small.schemas);
-        let floors = loaded.applied.small.floors.clone();
+        let mut applied = machine.lock_state();
+        let schemas = Arc::clone(&loaded.applied.metadata.schemas);
+        let floors = loaded.applied.metadata.floors.clone();
         let reach = (loaded.applied.index(), loaded.complete_at);
         let old = machine.rows.replace((loaded.tables, floors), schemas, reach, || installed.show());
-        machine.store.set_floors(&loaded.applied.small.floors);
-        machine.store.set_kept_above(loaded.applied.small.kept_above);
+        machine.store.set_floors(&loaded.applied.metadata.floors);
+        machine.store.set_kept_above(loaded.applied.metadata.kept_above);
         warm_up::warm_up_again(machine);
-        *small = loaded.applied;
-        machine.set_clock(&small);
+        *applied = loaded.applied;
+        machine.set_clock(&applied);
         machine.set_mark(mark_of(&state));
         old
     };
-    // The doors look at the small state: they do not wait for this.
+    // The handlers look at the shard metadata: they do not wait for this.
     drop(old);
     drop(installed);
     super::preload::preload_snapshot(machine);

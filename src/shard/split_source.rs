@@ -13,7 +13,7 @@ use super::machine::ShardMachine;
 use super::{ShardStatus, cut};
 use crate::model::KeyRange;
 use crate::shard::state::{
-    ChangeTracker, ChangedKeys, CopyRound, CutSink, ShardError, SkipReason, SmallState, rows_a_lock,
+    ChangeTracker, ChangedKeys, CopyRound, CutSink, ShardError, ShardMetadata, SkipReason, rows_a_lock,
 };
 
 /// Rows are sent once this much is collected.
@@ -44,7 +44,7 @@ pub(crate) struct Round {
     /// `None` for all rows.
     keys: Option<ChangedKeys>,
     /// It has the tables of all these rows.
-    pub(crate) state: SmallState,
+    pub(crate) state: ShardMetadata,
     /// See [`CopyRound::brakes`].
     pub(crate) brakes: bool,
 }
@@ -63,7 +63,7 @@ impl SplitSource {
     }
 
     fn round(&self, keys: Option<ChangedKeys>) -> Round {
-        let state = self.machine.lock_small().small.clone();
+        let state = self.machine.lock_state().metadata.clone();
         Round { machine: Arc::clone(&self.machine), keys, state, brakes: false }
     }
 }

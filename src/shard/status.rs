@@ -49,8 +49,8 @@ impl ShardStatus {
     #[must_use]
     pub fn of(machine: &ShardMachine) -> Self {
         let (applied, sessions) = {
-            let small = machine.lock_small();
-            (small.index(), small.small.sessions.len())
+            let state = machine.lock_state();
+            (state.index(), state.metadata.sessions.len())
         };
         let set = machine.rows.read();
         let tables = set

@@ -23,7 +23,7 @@ use evershard_raft::group::Answer;
 use evershard_raft::{CommittedEntry, Group, Halt, Runtime, SnapshotError, SnapshotMark, StateMachine};
 use evershard_server::model::KeyRange;
 use evershard_server::shard::flush::FlushReport;
-use evershard_server::shard::ingest::SequenceDoor;
+use evershard_server::shard::ingest::SequenceCheck;
 use evershard_server::shard::{ScrubResult, ShardError, ShardMachine, ShardOptions, own_scans, warm_up};
 use evershard_storage::log::GroupLog;
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore, RocksOptions, RocksShared, StoreError};
@@ -92,7 +92,7 @@ pub struct Shard {
     node: u64,
     /// `None` once the process is dead.
     machine: Mutex<Option<Arc<ShardMachine>>>,
-    door: SequenceDoor,
+    sequences: SequenceCheck,
     /// The flush under way, and the store's `complete_at` when it began.
     cycle: Mutex<Option<(Cycle, u64)>>,
     /// The last index at which this process took a digest of its own.
@@ -129,7 +129,7 @@ impl Machine for Shard {
         Arc::new(Self {
             node: place.node,
             machine: Mutex::new(Some(Arc::new(machine))),
-            door: SequenceDoor::default(),
+            sequences: SequenceCheck::default(),
             cycle: Mutex::default(),
             digested: AtomicU64::new(0),
             oracle: Arc::clone(place.oracle),
@@ -167,14 +167,14 @@ impl Shard {
         let term = group.leadership().term;
         let body = PushBody::parse(bytes).expect("a push of ours");
         machine.check_push(&body).ok()?;
-        self.door.admit(term, body.session, body.seq, || machine.last_seq(body.session)).ok()?;
+        self.sequences.admit(term, body.session, body.seq, || machine.last_seq(body.session)).ok()?;
         let answer = group.propose(bytes.clone());
-        answer.inspect_err(|_| self.door.retract(term, body.session)).ok()
+        answer.inspect_err(|_| self.sequences.retract(term, body.session)).ok()
     }
 
-    /// A message of the session was not answered: see [`SequenceDoor::retract`].
+    /// A message of the session was not answered: see [`SequenceCheck::retract`].
     pub fn unanswered(&self, term: u64, session: u64) {
-        self.door.retract(term, session);
+        self.sequences.retract(term, session);
     }
 
     /// Begins a flush cycle, unless one is under way, and drives it with pauses in between until it ends.

@@ -133,7 +133,7 @@ impl Files {
 fn check_shard(shard: &ShardEntry, files: &mut Files) -> Result<(), ManifestError> {
     let place = format!("shard {}", shard.shard);
     if shard.state.bytes > STATE_BYTES_MAX {
-        return invalid(place, "its shard metadata is too long");
+        return invalid(place, "its metadata is too long");
     }
     files.add(&place, shard.state.file())?;
     if shard.links.len() > LINKS_MAX {

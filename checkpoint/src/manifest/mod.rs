@@ -47,5 +47,5 @@ pub const RUNS_MAX: usize = 2 * evershard_proto::limits::TABLE_SHARDS_MAX;
 pub const METADATA_ENTRIES_MAX: usize = 1000;
 /// Bytes of user metadata, names and values together.
 pub const METADATA_BYTES_MAX: usize = 1 << 20;
-/// Bytes of a shard's small state.
+/// Bytes of a shard's metadata.
 pub const STATE_BYTES_MAX: u64 = 256 << 20;

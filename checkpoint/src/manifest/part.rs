@@ -1,4 +1,4 @@
-//! A shard's part: a chain of links, and its small state.
+//! A shard's part: a chain of links, and its metadata.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +84,7 @@ pub struct RunEntry {
     pub crc32: u32,
 }
 
-/// A shard's small state.
+/// A shard's metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct StateEntry {
     /// Its file.
@@ -100,7 +100,7 @@ pub struct StateEntry {
 pub enum FileKind {
     /// Rows.
     Run,
-    /// A shard's small state.
+    /// A shard's metadata.
     State,
 }
 

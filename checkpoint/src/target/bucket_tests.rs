@@ -79,7 +79,7 @@ async fn checkpoints_live_in_a_bucket() {
     let done = prune(&target, &keep_last(1), |_| ControlFlow::Continue(())).await.expect("pruned");
     assert_eq!((done.removed.len(), done.files), (1, 1), "{done:?}");
     assert_eq!(names(&target).await, ["b"]);
-    assert_eq!(bucket.names("one/model/files").len(), 2, "rows, and the small state");
+    assert_eq!(bucket.names("one/model/files").len(), 2, "rows, and the shard metadata");
     assert!(bucket.names("one/model/writing").is_empty() && bucket.names("one/model/pruning").is_empty());
     // A byte that flips there is noticed here.
     let path = bucket.path(&format!("one/model/{}", second.shards[0].links[0].runs[0].file().path()));

@@ -3,7 +3,7 @@
 //! ```text
 //! manifests/<name>.json           one checkpoint
 //! files/<hash>.run                rows
-//! files/<hash>.state              a shard's small state
+//! files/<hash>.state              a shard's metadata
 //! writing/<name>-<nonce>.json     a checkpoint in the making
 //! pruning/<nonce>.json            files are being collected
 //! schedules/<hash>.json           the jobs whose schedules a cluster runs here
@@ -291,7 +291,7 @@ impl Target {
         FileStream::open(self, file).await
     }
 
-    /// Reads a shard's small state.
+    /// Reads a shard's metadata.
     ///
     /// # Errors
     /// It is missing, cut or damaged, or the store fails.
@@ -321,7 +321,7 @@ impl Target {
         })
     }
 
-    /// Puts a shard's small state.
+    /// Puts a shard's metadata.
     ///
     /// # Errors
     /// [`TargetError`]. A part of the file is never seen.

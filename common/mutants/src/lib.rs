@@ -86,7 +86,7 @@ pub enum Mutant {
     AckBeforeFsync,
     /// A push that comes again is applied again.
     NoDedup,
-    /// The small state is laid out without its sessions: in flushes, and so in raft snapshots, and in checkpoints.
+    /// The shard metadata is laid out without its sessions: in flushes, and so in raft snapshots, and in checkpoints.
     SessionsLeftOut,
     /// An entry changes rows that hold it already.
     VersionIgnored,

@@ -1,4 +1,4 @@
-//! The admin door: looking at a cluster and changing it.
+//! The admin handler: looking at a cluster and changing it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ const SCRUB_WITHIN_MAX: Duration = Duration::from_secs(86_400);
 /// The admin service.
 #[derive(Clone, new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(super) struct AdminDoor {
+pub(super) struct AdminHandler {
     config: Arc<ServerConfig>,
     versions: Arc<VersionGate>,
     membership: Arc<Membership>,
@@ -44,7 +44,7 @@ pub(super) struct AdminDoor {
 }
 
 #[tonic::async_trait]
-impl AdminService for AdminDoor {
+impl AdminService for AdminHandler {
     async fn init_cluster(
         &self,
         request: Request<InitClusterRequest>,

@@ -1,4 +1,4 @@
-//! The checkpoint door: whoever is asked asks the meta group's leader.
+//! The checkpoint handler: whoever is asked asks the meta group's leader.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ fn check_metadata(request: &CreateCheckpointRequest) -> Result<(), RequestError>
 
 /// The checkpoint service.
 #[derive(Clone, new)]
-pub(super) struct CheckpointDoor {
+pub(super) struct CheckpointHandler {
     peers: Arc<PeerClients>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -101,7 +101,7 @@ pub(super) struct CheckpointDoor {
 }
 
 #[tonic::async_trait]
-impl CheckpointService for CheckpointDoor {
+impl CheckpointService for CheckpointHandler {
     type CreateCheckpointStream = Events<CreateCheckpointEvent>;
 
     async fn create_checkpoint(

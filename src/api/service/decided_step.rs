@@ -110,7 +110,7 @@ impl DecidedSteps<'_> {
         let internal = |what: String| RequestError::new(ErrorKind::Internal, what).in_group(self.group);
         let KeyRange { start, end } = replica.machine.rows().scope().range;
         let (known, prepared) = {
-            let steps = &replica.machine.lock_small().small.steps;
+            let steps = &replica.machine.lock_state().metadata.steps;
             let prepared = steps.prepared_parts(job, StepAttempt { ballot, step }).map(<[Bytes]>::len);
             (steps.progress(job).unwrap_or_default(), prepared)
         };
@@ -172,7 +172,7 @@ async fn prepare_parts(
                 return Err(RequestError::new(ErrorKind::Unavailable, "a later attempt has begun"));
             }
         }
-        summed.note_offences();
+        summed.note_non_finite();
         Ok(whole)
     };
     if let Some(whole) = attempt(&handler.stop, &replica, term, &proposal, preparing).await {

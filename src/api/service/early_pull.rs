@@ -28,7 +28,7 @@ use super::pull_reply::check_sections;
 use super::step::StepHandler;
 use super::summed::{LOOK_EVERY, sum_of};
 use super::write_access::leading;
-use super::{ParameterDoor, RequestError, early_rows};
+use super::{ParameterHandler, RequestError, early_rows};
 use crate::meta::decisions::certain_contributors;
 use crate::meta::steps::publication_of;
 use crate::node::replica::ShardReplica;
@@ -54,7 +54,7 @@ pub(super) enum Source {
 #[derive(new)]
 pub(super) struct EarlyPulls<'a> {
     steps: &'a StepHandler,
-    service: &'a ParameterDoor,
+    service: &'a ParameterHandler,
 }
 
 impl EarlyPulls<'_> {

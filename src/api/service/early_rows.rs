@@ -21,7 +21,7 @@ pub(super) fn after_step(
     if progress.has(step) || progress.begun(step).is_some() {
         return None;
     }
-    let arithmetic = machine.lock_small().small.arithmetic;
+    let arithmetic = machine.lock_state().metadata.arithmetic;
     let preview = Preview { rows, sum, step, index, arithmetic, may_read_disk };
     let (reader, is_partial) = (machine.reader(), !before.marks.is_empty());
     let marks = if is_partial { before.marks.to_vec() } else { vec![1; pull.keys.len() / 8] };

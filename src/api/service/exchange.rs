@@ -28,7 +28,7 @@ use tonic::Status;
 
 use super::client_budget::permits;
 use super::early_pull::EarlyPulls;
-use super::parameter::ParameterDoor;
+use super::parameter::ParameterHandler;
 use super::push_order::PushOrder;
 use super::replies::{Held, Permits, Replies, replies};
 use super::step::StepHandler;
@@ -54,16 +54,16 @@ pub(super) struct Streams {
 /// Serves one stream until the client or the node ends it.
 pub(super) fn serve(
     streams: Arc<Streams>,
-    door: ParameterDoor,
+    handler: ParameterHandler,
     mut requests: impl Stream<Item = Result<ExchangeRequest, Status>> + Send + Unpin + 'static,
 ) -> Replies {
     let (sender, receiver, watch) = replies();
     let tasks = streams.tasks.clone();
-    let door = Arc::new(door);
+    let handler = Arc::new(handler);
     tasks.spawn(async move {
-        let stuck = watch.stuck(door.budget.bounds.reply_patience);
+        let stuck = watch.stuck(handler.budget.bounds.reply_patience);
         let mut stuck = std::pin::pin!(stuck);
-        let budget = Arc::new(Semaphore::new(door.budget.bounds.stream_bytes));
+        let budget = Arc::new(Semaphore::new(handler.budget.bounds.stream_bytes));
         let mut answers = JoinSet::new();
         let (mut begun_bytes, mut order) = (0, PushOrder::default());
         loop {
@@ -77,8 +77,8 @@ pub(super) fn serve(
             let next = async {
                 match requests.try_next().await {
                     Ok(Some(request)) => {
-                        let rows = reply_bytes(&door, &request);
-                        let permits = admit(&door, &request, rows, &budget).await;
+                        let rows = reply_bytes(&handler, &request);
+                        let permits = admit(&handler, &request, rows, &budget).await;
                         return permits.map(|permits| (request, rows, permits));
                     }
                     Ok(None) => {}
@@ -106,7 +106,7 @@ pub(super) fn serve(
             let Some((request, rows, mut permits)) = next else { break };
             begun_bytes += permits.0.num_permits();
             let replies = sender.clone();
-            let door = door.clone();
+            let handler = handler.clone();
             let id = request.id;
             // An answer in time is worth nothing when the client is of another history.
             if let Err(error) = streams.recovery.expect(request.recovery_epoch) {
@@ -117,15 +117,20 @@ pub(super) fn serve(
                 Some(Request::Push(push)) => {
                     let place = order.next(push.group);
                     let answer = async move {
-                        send(&replies, id, door.push_in_order(push, place).await.map(Reply::Push), permits)
-                            .await;
+                        send(
+                            &replies,
+                            id,
+                            handler.push_in_order(push, place).await.map(Reply::Push),
+                            permits,
+                        )
+                        .await;
                     };
                     run_or_spawn(&mut answers, answer).await;
                 }
                 Some(Request::Pull(pull)) => {
                     let is_small = permits.0.num_permits() <= SMALL_PULL_BYTES;
                     let answer = async move {
-                        let reply = door.puller.pull(&door.tenant, pull).await;
+                        let reply = handler.puller.pull(&handler.tenant, pull).await;
                         send(&replies, id, reply.map(Reply::Pull), permits).await;
                     };
                     run_if(is_small, &mut answers, answer).await;
@@ -133,7 +138,7 @@ pub(super) fn serve(
                 Some(Request::PullMany(pull)) => {
                     let is_small = permits.0.num_permits() <= SMALL_PULL_BYTES;
                     let answer = async move {
-                        let reply = door.puller.pull_many(&door.tenant, pull.shards, rows).await;
+                        let reply = handler.puller.pull_many(&handler.tenant, pull.shards, rows).await;
                         send(&replies, id, reply.map(Reply::PullMany), permits).await;
                     };
                     run_if(is_small, &mut answers, answer).await;
@@ -141,25 +146,26 @@ pub(super) fn serve(
                 Some(Request::PushPull(both)) => {
                     let place = order.next(both.push.as_ref().map_or(0, |push| push.group));
                     let answer = async move {
-                        let reply = door.push_pull_in_order(both, place).await;
+                        let reply = handler.push_pull_in_order(both, place).await;
                         send(&replies, id, reply.map(Reply::PushPull), permits).await;
                     };
                     run_or_spawn(&mut answers, answer).await;
                 }
                 Some(Request::Contribute(part)) => {
-                    let taken = streams.steps.contribute(&door.tenant, &part).await.map(Reply::Contribute);
+                    let taken = streams.steps.contribute(&handler.tenant, &part).await.map(Reply::Contribute);
                     drop(part);
                     run_or_spawn(&mut answers, async move { send(&replies, id, taken, permits).await }).await;
                 }
                 Some(Request::AnnounceStep(parts)) => {
-                    let told = EarlyPulls::new(&streams.steps, &door).announce(&parts).map(Reply::Contribute);
+                    let told =
+                        EarlyPulls::new(&streams.steps, &handler).announce(&parts).map(Reply::Contribute);
                     run_or_spawn(&mut answers, async move { send(&replies, id, told, permits).await }).await;
                 }
                 Some(Request::PullAfterStep(pull)) => {
                     let (streams, budget) = (Arc::clone(&streams), Arc::clone(&budget));
                     answers.spawn(async move {
                         if let Some((reply, permits)) =
-                            pull_after_step(&streams, &door, pull, permits, &budget).await
+                            pull_after_step(&streams, &handler, pull, permits, &budget).await
                         {
                             send(&replies, id, reply, permits).await;
                         }
@@ -168,7 +174,7 @@ pub(super) fn serve(
                 Some(Request::Step(step)) => {
                     let streams = Arc::clone(&streams);
                     answers.spawn(async move {
-                        let reply = streams.steps.step(&door.tenant, step).await;
+                        let reply = streams.steps.step(&handler.tenant, step).await;
                         send(&replies, id, reply.map(Reply::Step), permits).await;
                     });
                 }
@@ -177,7 +183,7 @@ pub(super) fn serve(
                     drop(permits.1.split(permits.1.num_permits()));
                     let driver = Arc::clone(&streams.driver);
                     answers.spawn(async move {
-                        let owned = door
+                        let owned = handler
                             .tenant
                             .check_worker(finish.arrival.as_ref().and_then(|arrival| arrival.worker));
                         let reply = match owned {
@@ -189,12 +195,12 @@ pub(super) fn serve(
                 }
                 Some(Request::Scan(scan)) => {
                     answers.spawn(async move {
-                        send(&replies, id, scan::scan(&door, scan).await.map(Reply::Scan), permits).await;
+                        send(&replies, id, scan::scan(&handler, scan).await.map(Reply::Scan), permits).await;
                     });
                 }
                 Some(Request::Size(size)) => {
                     answers.spawn(async move {
-                        send(&replies, id, scan::size(&door, size).await.map(Reply::Size), permits).await;
+                        send(&replies, id, scan::size(&handler, size).await.map(Reply::Size), permits).await;
                     });
                 }
                 None => {
@@ -212,7 +218,7 @@ pub(super) fn serve(
 /// Gives its permits back while it waits, and then takes those for its reply. `None` when the node is shutting down.
 async fn pull_after_step(
     streams: &Streams,
-    service: &ParameterDoor,
+    service: &ParameterHandler,
     pull: PullAfterStepRequest,
     permits: Permits,
     stream: &Arc<Semaphore>,
@@ -233,11 +239,13 @@ async fn pull_after_step(
 }
 
 /// The bytes of rows that a request is admitted for.
-fn reply_bytes(door: &ParameterDoor, request: &ExchangeRequest) -> usize {
+fn reply_bytes(handler: &ParameterHandler, request: &ExchangeRequest) -> usize {
     match &request.request {
-        Some(Request::Pull(pull)) => door.puller.reply_bytes(pull),
-        Some(Request::PullMany(pull)) => door.puller.asked_bytes(&pull.shards),
-        Some(Request::PushPull(both)) => both.pull.as_ref().map_or(0, |pull| door.puller.reply_bytes(pull)),
+        Some(Request::Pull(pull)) => handler.puller.reply_bytes(pull),
+        Some(Request::PullMany(pull)) => handler.puller.asked_bytes(&pull.shards),
+        Some(Request::PushPull(both)) => {
+            both.pull.as_ref().map_or(0, |pull| handler.puller.reply_bytes(pull))
+        }
         Some(Request::Scan(_)) => PULL_REPLY_BYTES_MAX,
         Some(
             Request::Push(_)
@@ -254,7 +262,7 @@ fn reply_bytes(door: &ParameterDoor, request: &ExchangeRequest) -> usize {
 
 /// Waits until the stream and the node have room for a request and its reply; `None` when the node is shutting down.
 async fn admit(
-    door: &ParameterDoor,
+    handler: &ParameterHandler,
     request: &ExchangeRequest,
     reply_bytes: usize,
     stream: &Arc<Semaphore>,
@@ -263,13 +271,13 @@ async fn admit(
     let turn = match request.request {
         // These wait for other workers.
         Some(Request::Step(_) | Request::FinishStep(_) | Request::PullAfterStep(_)) => Turn::default(),
-        _ => door.tenant.turn(cost).await,
+        _ => handler.tenant.turn(cost).await,
     };
-    reserve(door, cost, stream, turn).await
+    reserve(handler, cost, stream, turn).await
 }
 
 async fn reserve(
-    service: &ParameterDoor,
+    service: &ParameterHandler,
     cost: usize,
     stream: &Arc<Semaphore>,
     turn: Turn,

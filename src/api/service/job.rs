@@ -1,4 +1,4 @@
-//! The job door: workers join, tick and leave; people look.
+//! The job handler: workers join, tick and leave; people look.
 //!
 //! What needs the meta group's leader is answered NOT_LEADER by the other nodes, with its address: a call that waits for other
 //! workers is not forwarded.
@@ -24,13 +24,13 @@ use crate::control::job::Jobs;
 
 /// The job service.
 #[derive(Clone, new)]
-pub(super) struct JobDoor {
+pub(super) struct JobHandler {
     jobs: Arc<Jobs>,
     backups: Arc<Backups>,
 }
 
 #[tonic::async_trait]
-impl JobService for JobDoor {
+impl JobService for JobHandler {
     async fn create_job(
         &self,
         request: Request<CreateJobRequest>,

@@ -43,7 +43,7 @@ mod write_access;
 use crate::error::RequestError;
 pub(crate) use client_budget::{ClientBounds, ClientBudget};
 pub(crate) use consistency::ReadConsistency;
-pub(crate) use parameter::ParameterDoor;
+pub(crate) use parameter::ParameterHandler;
 pub(crate) use pull::Puller;
 pub(crate) use read_pool::{ReadPool, ReadPoolError};
 pub(crate) use routes::routes;

@@ -1,4 +1,4 @@
-//! The node door: what other nodes ask of this one.
+//! The node handler: what other nodes ask of this one.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ use crate::node::replica::{IdentityStore, MetaView};
 /// The node service.
 #[derive(Clone, new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(super) struct NodeDoor {
+pub(super) struct NodeHandler {
     config: Arc<ServerConfig>,
     recovery: RecoveryEpoch,
     identity: Arc<IdentityStore>,
@@ -45,7 +45,7 @@ pub(super) struct NodeDoor {
     backups: Arc<Backups>,
 }
 
-impl NodeDoor {
+impl NodeHandler {
     fn check_cluster(&self, asked: &str) -> Result<(), RequestError> {
         let own = self.identity.cluster_id();
         if own == asked {
@@ -62,7 +62,7 @@ impl NodeDoor {
 }
 
 #[tonic::async_trait]
-impl NodeService for NodeDoor {
+impl NodeService for NodeHandler {
     async fn create_replica(
         &self,
         request: Request<CreateReplicaRequest>,

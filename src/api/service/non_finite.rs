@@ -4,7 +4,7 @@
 //! - what a client tells is checked whole before any of it is counted;
 //! - it is believed as its pushes are: a client that lies spoils counts, and nothing else depends on them.
 //!
-//! Not here: what is remembered of them (`state::offence_journal`), what apply counts (`apply`).
+//! Not here: what is remembered of them (`state::non_finite_journal`), what apply counts (`apply`).
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,10 +15,10 @@ use evershard_proto::v1::{
 };
 
 use super::RequestError;
-use crate::model::{Action, BadRows, BadValue, Offence, OffenceCounts, Source};
+use crate::model::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
 use crate::node::replica::{Replicas, ShardReplica};
-use crate::shard::apply::{PushRefusal, StepOffence};
-use crate::shard::{OffenceLedger, Side};
+use crate::shard::apply::{NonFiniteStepEvent, PushRefusal};
+use crate::shard::{NonFiniteHistory, Side};
 
 fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -37,7 +37,11 @@ pub(super) fn source_of(session: u64, worker: Option<&WorkerIdentity>) -> Source
 pub(super) fn note_refusal(replica: &ShardReplica, source: Source, refusal: &PushRefusal) {
     if let Some((table, value)) = refusal.bad_value() {
         let (action, rows, time_ms) = (Action::Rejected, BadRows::one(value), now_ms());
-        replica.machine.offences().note(Side::Heard, table, Offence { source, action, rows, time_ms });
+        replica.machine.non_finite_events().note(
+            Side::Heard,
+            table,
+            NonFiniteEvent { source, action, rows, time_ms },
+        );
     }
 }
 
@@ -46,17 +50,17 @@ pub(super) fn note_step(
     replica: &ShardReplica,
     job: u64,
     contributors: &[StepContributor],
-    offences: &[StepOffence],
+    non_finite_events: &[NonFiniteStepEvent],
 ) {
     let time_ms = now_ms();
-    for offence in offences {
-        let Some(contributor) = contributors.get(offence.contributor) else { continue };
+    for event in non_finite_events {
+        let Some(contributor) = contributors.get(event.contributor) else { continue };
         let source = Source::Worker { job, rank: contributor.rank };
-        let (action, rows) = (offence.action, offence.rows);
-        replica.machine.offences().note(
+        let (action, rows) = (event.action, event.rows);
+        replica.machine.non_finite_events().note(
             Side::Heard,
-            offence.table,
-            Offence { source, action, rows, time_ms },
+            event.table,
+            NonFiniteEvent { source, action, rows, time_ms },
         );
     }
 }
@@ -79,7 +83,11 @@ pub(super) fn note_report(
     let source = source_of(report.session, report.worker.as_ref());
     let time_ms = now_ms();
     for (table, action, rows) in told {
-        replica.machine.offences().note(Side::Heard, table, Offence { source, action, rows, time_ms });
+        replica.machine.non_finite_events().note(
+            Side::Heard,
+            table,
+            NonFiniteEvent { source, action, rows, time_ms },
+        );
     }
     Ok(NonFiniteReportReply {})
 }
@@ -110,15 +118,15 @@ pub(super) fn of_replica(
     table: u32,
     worker_of: impl Fn(u64) -> Option<WorkerIdentity>,
 ) -> ReplicaNonFinite {
-    let known = replica.machine.offences().of(table);
-    let ledger = |ledger: &OffenceLedger| NonFiniteLedger {
+    let known = replica.machine.non_finite_events().of(table);
+    let ledger = |ledger: &NonFiniteHistory| NonFiniteLedger {
         total: Some(counts(ledger.total)),
         sources: ledger
             .sources
             .iter()
             .map(|(source, of)| NonFiniteSource { counts: Some(counts(*of)), ..told(*source, &worker_of) })
             .collect(),
-        last: ledger.last.iter().map(|offence| offence_of(table, offence, &worker_of)).collect(),
+        last: ledger.last.iter().map(|event| event_of(table, event, &worker_of)).collect(),
     };
     ReplicaNonFinite {
         shard: replica.listed.shard,
@@ -127,7 +135,7 @@ pub(super) fn of_replica(
     }
 }
 
-fn counts(of: OffenceCounts) -> NonFiniteCounts {
+fn counts(of: NonFiniteTotals) -> NonFiniteCounts {
     NonFiniteCounts {
         rejected: of.of(Action::Rejected),
         skipped: of.of(Action::Skipped),
@@ -146,21 +154,17 @@ fn told(source: Source, worker_of: impl Fn(u64) -> Option<WorkerIdentity>) -> No
     }
 }
 
-fn offence_of(
+fn event_of(
     table: u32,
-    offence: &Offence,
+    event: &NonFiniteEvent,
     worker_of: impl Fn(u64) -> Option<WorkerIdentity>,
 ) -> NonFiniteOffence {
-    let action = match offence.action {
+    let action = match event.action {
         Action::Rejected => NonFiniteAction::Rejected,
         Action::Skipped => NonFiniteAction::Skipped,
         Action::Clipped => NonFiniteAction::Clipped,
     };
-    let BadRows { count, first: BadValue { id, column, value, of_sum } } = offence.rows;
+    let BadRows { count, first: BadValue { id, column, value, of_sum } } = event.rows;
     let rows = NonFiniteRows { table, action: action.into(), count, id, column, value, of_sum };
-    NonFiniteOffence {
-        time_ms: offence.time_ms,
-        rows: Some(rows),
-        source: Some(told(offence.source, worker_of)),
-    }
+    NonFiniteOffence { time_ms: event.time_ms, rows: Some(rows), source: Some(told(event.source, worker_of)) }
 }

@@ -1,4 +1,4 @@
-//! The parameter door: pulls and pushes, one by one or many on one stream.
+//! The parameter handler: pulls and pushes, one by one or many on one stream.
 //!
 //! A push walks: the group's replica here -> is it the leader, and serving, with room on its disk? -> the body's checksum and lengths -> the
 //! schemas -> the order of its session -> the log -> the answer of apply. Before all that, it waits if the shard is busy.
@@ -50,7 +50,7 @@ const ANSWER_WITHIN: Duration = if cfg!(test) { Duration::from_millis(50) } else
 
 /// The parameter service of a node. Cheap to clone.
 #[derive(Clone, new)]
-pub(crate) struct ParameterDoor {
+pub(crate) struct ParameterHandler {
     pub(super) replicas: Arc<Replicas>,
     pub(super) consistency: ReadConsistency,
     writes: WriteAccess,
@@ -74,7 +74,7 @@ struct BegunPush {
     room: Option<OwnedSemaphorePermit>,
 }
 
-impl ParameterDoor {
+impl ParameterHandler {
     /// Applies a push once its place is reached.
     pub(super) async fn push_in_order(
         &self,
@@ -140,7 +140,7 @@ impl ParameterDoor {
                 format!("session {session} has ended, or is of another cluster or a rolled-back history");
             return Err(RequestError::new(ErrorKind::SessionExpired, what).in_group(group));
         }
-        if let Err(refused) = replica.door.admit(term, session, body.seq, applied) {
+        if let Err(refused) = replica.sequences.admit(term, session, body.seq, applied) {
             // An expired session has no next number: it is refused by name.
             if let Some(outcome) = replica.machine.recorded_outcome(session, body.seq) {
                 return Err(outcome_reply(group, outcome)
@@ -152,7 +152,7 @@ impl ParameterDoor {
         match replica.raft.propose_from(session, request.body.clone(), checksum_with_header(&request.body)) {
             Ok(answer) => Ok((answer, session)),
             Err(error) => {
-                replica.door.retract(term, session);
+                replica.sequences.retract(term, session);
                 Err(RequestError::from_propose(group, &error))
             }
         }
@@ -182,7 +182,7 @@ impl ParameterDoor {
         };
         let answer = answered.map_err(|error| {
             count_push("failed");
-            replica.door.retract(term, session);
+            replica.sequences.retract(term, session);
             RequestError::from_propose(group, &error)
         })?;
         let outcome = PushOutcome::decode(&answer).map_err(|e| {
@@ -252,7 +252,7 @@ pub(super) fn checked<'a>(
     };
     let checked = if part.is_some_and(|part| part.resent) && !Mutant::ResendRefused.is_on() {
         // The leader that accepted it first would have left dropped tables out of the sum.
-        let is_dropped = |table| replica.machine.lock_small().small.dropped.contains_key(&table);
+        let is_dropped = |table| replica.machine.lock_state().metadata.dropped.contains_key(&table);
         let rows = replica.machine.rows();
         validate_push_except(&body, &rows.schemas(), &rows.scope(), is_dropped)
     } else {
@@ -294,7 +294,7 @@ fn out_of_order(group: u64, refused: OutOfOrder) -> RequestError {
 }
 
 #[tonic::async_trait]
-impl ParameterService for ParameterDoor {
+impl ParameterService for ParameterHandler {
     type ExchangeStream = Replies;
 
     async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullReply>, Status> {

@@ -13,13 +13,13 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
-use super::ParameterDoor;
+use super::ParameterHandler;
 use super::exchange::{self, Streams};
 use crate::api::access::{Tenant, policy};
 
 #[derive(Clone, new)]
 pub(super) struct ParameterRoutes {
-    shards: ParameterDoor,
+    shards: ParameterHandler,
     streams: Arc<Streams>,
 }
 

@@ -24,25 +24,25 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
-use super::admin::AdminDoor;
-use super::checkpoint::CheckpointDoor;
+use super::admin::AdminHandler;
+use super::checkpoint::CheckpointHandler;
 use super::client_budget::countable;
 use super::cluster::ClusterHandler;
 use super::exchange::Streams;
 use super::import::ImportHandler;
-use super::job::JobDoor;
+use super::job::JobHandler;
 use super::link::LinkHandler;
 use super::local_state::LocalStateHandler;
 use super::monitor::MonitorHandler;
 use super::namespace::NamespaceHandler;
-use super::node::NodeDoor;
+use super::node::NodeHandler;
 use super::parameter_routes::ParameterRoutes;
 use super::relayed_step::RelayedSteps;
 use super::search::SearchHandler;
 use super::status::StatusHandler;
 use super::step::StepHandler;
 use super::stream::StreamHandler;
-use super::{ClientBounds, ClientBudget, ParameterDoor, Puller, ReadConsistency, ReadPool, WriteAccess};
+use super::{ClientBounds, ClientBudget, ParameterHandler, Puller, ReadConsistency, ReadPool, WriteAccess};
 use crate::api::access::{Fairness, KnownCluster, refuse_strangers, with_element_limit, with_tenants};
 use crate::api::gateway::Gateway;
 use crate::config::ServerConfig;
@@ -69,7 +69,7 @@ pub(crate) fn routes(
     let writes = wire!(WriteAccess(node.usage, node.push_gate, known));
     let budget = ClientBudget::new(client_bounds(config), stop.clone());
     let puller = wire!(Puller(replicas, consistency, budget, read_pool, cold_pool));
-    let parameter = wire!(ParameterDoor(replicas, consistency, writes, budget, puller, cold_pool));
+    let parameter = wire!(ParameterHandler(replicas, consistency, writes, budget, puller, cold_pool));
     let steps = StepHandler::new(node, writes, read_pool, tasks.clone(), stop.clone());
     let streams = shared!(Streams(steps, jobs.driver, recovery, tasks, stop));
     let fairness = Arc::new(Fairness::new(config.apply_threads, config.heavy_namespace_rest));
@@ -89,10 +89,10 @@ pub(crate) fn routes(
         node.incarnations,
         jobs.stalls
     ));
-    let admin = AdminServiceServer::new(wire!(AdminDoor(
+    let admin = AdminServiceServer::new(wire!(AdminHandler(
         config, versions, membership, catalog, jobs, scrubs, placement, status
     )));
-    let peer = NodeServiceServer::new(wire!(NodeDoor(
+    let peer = NodeServiceServer::new(wire!(NodeHandler(
         config,
         recovery,
         node.identity,
@@ -103,10 +103,11 @@ pub(crate) fn routes(
         scrubs,
         backups
     )));
-    let job = JobServiceServer::new(wire!(JobDoor(jobs, backups)));
+    let job = JobServiceServer::new(wire!(JobHandler(jobs, backups)));
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
     let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));
-    let checkpoint = CheckpointServiceServer::new(wire!(CheckpointDoor(node.peers, view, proposer, backups)));
+    let checkpoint =
+        CheckpointServiceServer::new(wire!(CheckpointHandler(node.peers, view, proposer, backups)));
     let cluster = wire!(ClusterHandler(recovery, liveness, node.links, raft_host, view, placement.requests));
     let gateway = TableServiceServer::new(wire!(Gateway(view, node.peers, liveness, node.usage)));
     let monitor = wire!(MonitorHandler(exporter, node.readiness, raft_host.elections));

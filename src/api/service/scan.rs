@@ -8,21 +8,24 @@ use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::v1::{ErrorKind, ScanReply, ScanRequest, SizeReply, SizeRequest};
 
 use super::consistency::ReadTerms;
-use super::parameter::ParameterDoor;
+use super::parameter::ParameterHandler;
 use super::pull_reply::read_error;
 use super::{ReadPoolError, RequestError};
 
 /// Reads a piece of a table. It may have to wait for the disk: it takes the room and the threads of those that do.
-pub(super) async fn scan(door: &ParameterDoor, request: ScanRequest) -> Result<ScanReply, RequestError> {
+pub(super) async fn scan(
+    handler: &ParameterHandler,
+    request: ScanRequest,
+) -> Result<ScanReply, RequestError> {
     let ScanRequest { group, table, consistency, max_staleness_ms, min_index, from_key, rows_max } = request;
-    let replica = door.replicas.shard(group)?;
+    let replica = handler.replicas.shard(group)?;
     let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-    door.consistency.before_read(&door.tenant, &replica, &[table], &terms).await?;
-    let room = door.budget.admit_cold(PULL_REPLY_BYTES_MAX, group)?;
+    handler.consistency.before_read(&handler.tenant, &replica, &[table], &terms).await?;
+    let room = handler.budget.admit_cold(PULL_REPLY_BYTES_MAX, group)?;
     let scanning = Arc::clone(&replica);
-    let piece = door.cold_pool.run_in(room, move || scanning.reader.scan(table, from_key, rows_max)).await;
+    let piece = handler.cold_pool.run_in(room, move || scanning.reader.scan(table, from_key, rows_max)).await;
     let piece = piece.map_err(|e| ReadPoolError::in_group(e, group))?.map_err(|e| read_error(group, &e))?;
-    door.consistency.after_read(&replica, &terms, piece.index)?;
+    handler.consistency.after_read(&replica, &terms, piece.index)?;
     let mut crc32 = crc32fast::Hasher::new();
     crc32.update(&piece.keys);
     crc32.update(&piece.rows);
@@ -36,11 +39,14 @@ pub(super) async fn scan(door: &ParameterDoor, request: ScanRequest) -> Result<S
 }
 
 /// Counts a table's rows.
-pub(super) async fn size(door: &ParameterDoor, request: SizeRequest) -> Result<SizeReply, RequestError> {
+pub(super) async fn size(
+    handler: &ParameterHandler,
+    request: SizeRequest,
+) -> Result<SizeReply, RequestError> {
     let SizeRequest { group, table, consistency, max_staleness_ms, min_index } = request;
-    let replica = door.replicas.shard(group)?;
+    let replica = handler.replicas.shard(group)?;
     let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
-    door.consistency.before_read(&door.tenant, &replica, &[table], &terms).await?;
+    handler.consistency.before_read(&handler.tenant, &replica, &[table], &terms).await?;
     let Some((rows, index)) = replica.reader.size(table).map_err(|e| read_error(group, &e))? else {
         let what = format!(
             "group {group}: this replica started recently and is still counting the rows of table \
@@ -48,6 +54,6 @@ pub(super) async fn size(door: &ParameterDoor, request: SizeRequest) -> Result<S
         );
         return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
     };
-    door.consistency.after_read(&replica, &terms, index)?;
+    handler.consistency.after_read(&replica, &terms, index)?;
     Ok(SizeReply { index, rows })
 }

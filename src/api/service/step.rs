@@ -301,7 +301,7 @@ impl StepHandler {
             while Instant::now() < deadline {
                 let known = replica.machine.step_progress(job).unwrap_or_default();
                 if known.has(step) {
-                    summed.note_offences();
+                    summed.note_non_finite();
                     return Ok(());
                 }
                 // Parts that an earlier leader got through stay, and fix how the others are cut.

@@ -106,8 +106,13 @@ impl<'a> Summed<'a> {
     }
 
     /// Counts the gradients that a table's policy skipped or clipped.
-    pub(super) fn note_offences(&self) {
-        note_step(self.replica, self.publication.job, &self.publication.contributors, self.sum.offences());
+    pub(super) fn note_non_finite(&self) {
+        note_step(
+            self.replica,
+            self.publication.job,
+            &self.publication.contributors,
+            self.sum.non_finite_events(),
+        );
     }
 }
 

@@ -30,7 +30,7 @@ use crate::error::RequestError;
 use crate::node::peer::PeerClients;
 use crate::node::replica::{IdentityStore, Replicas, ShardReplica};
 use crate::shard::checkpoint::{Part, PartError, Written, write_part};
-use crate::shard::{SkipReason, SmallState, cut, warm_up};
+use crate::shard::{ShardMetadata, SkipReason, cut, warm_up};
 
 /// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
 /// Whoever asked is gone before, if anything is wrong.
@@ -86,7 +86,7 @@ impl PartWriter {
             Some(rate) => target.at_rate(Arc::clone(rate)),
             None => target,
         };
-        let descends = parent.is_none_or(|cut| replica.machine.lock_small().small.ancestry.contains(cut))
+        let descends = parent.is_none_or(|cut| replica.machine.lock_state().metadata.ancestry.contains(cut))
             || Mutant::DeltaOnAnyHistory.is_on();
         if !descends {
             tracing::warn!(
@@ -122,8 +122,9 @@ impl PartWriter {
                 RequestError::new(kind, format!("group {group}: the replica {reason}")).in_group(group)
             })?;
         tell(events, Event::Begun(PartBegun { index: begun.index })).await?;
-        let ancestry =
-            SmallState::decode(&begun.small_state).map_err(|error| unavailable(error.to_string()))?.ancestry;
+        let ancestry = ShardMetadata::decode(&begun.small_state)
+            .map_err(|error| unavailable(error.to_string()))?
+            .ancestry;
         let progress = |written: Written| {
             let progress = PartProgress { rows: written.rows, bytes: written.bytes };
             // Who does not take them in time does without, and who is gone is noticed below.

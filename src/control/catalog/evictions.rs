@@ -117,9 +117,9 @@ impl Evictor {
             self.propose_eviction(group, &tick).await?;
         }
         let cut_off = {
-            let small = &replica.machine.lock_small().small;
-            let step = small.clocks.get(&table).copied().unwrap_or(0);
-            CutOff { clock_ms: small.table_time_ms(table, small.clock_ms), step }
+            let metadata = &replica.machine.lock_state().metadata;
+            let step = metadata.clocks.get(&table).copied().unwrap_or(0);
+            CutOff { clock_ms: metadata.table_time_ms(table, metadata.clock_ms), step }
         };
         let Some(found) = look_apart(replica, schema, cut_off).await? else { return Ok(()) };
         for rows in found.rows.chunks(EVICTED_ROWS_MAX) {
@@ -127,9 +127,9 @@ impl Evictor {
             let evict = ShardCommand::Evict { table, clock_ms, step, rows: rows.to_vec() }.encode();
             let answer = {
                 // Under the lock, so that the entry is queued before new rules are applied, or not at all.
-                let state = replica.machine.lock_small();
+                let state = replica.machine.lock_state();
                 let is_current =
-                    state.small.schemas.get(&table).is_some_and(|now| now.rules() == schema.rules());
+                    state.metadata.schemas.get(&table).is_some_and(|now| now.rules() == schema.rules());
                 if !is_current && !Mutant::OutdatedRuleEvicts.is_on() {
                     break;
                 }

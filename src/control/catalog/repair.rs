@@ -66,7 +66,7 @@ impl TableRepair {
                 && !machine.is_paused()
                 && !machine.is_sealed()
                 && !machine.rows().schemas().is_empty()
-                && machine.lock_small().small.arithmetic == Arithmetic::Plain;
+                && machine.lock_state().metadata.arithmetic == Arithmetic::Plain;
             let deadline = Instant::now() + PROPOSE_WITHIN;
             if is_due
                 && let Err(error) =
@@ -104,7 +104,7 @@ fn entries_for(state: &MetaState, replica: &ShardReplica) -> Vec<ShardCommand> {
     let schemas = replica.machine.rows().schemas();
     let is_behind = |table: &&MetaTable| match schemas.get(&table.number) {
         Some(schema) => schema.version() < table.told_version,
-        None => !replica.machine.lock_small().small.dropped.contains_key(&table.number),
+        None => !replica.machine.lock_state().metadata.dropped.contains_key(&table.number),
     };
     let behind = state.tables.iter().filter(|table| table.active).filter(is_behind);
     let defined =

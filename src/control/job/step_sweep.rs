@@ -33,7 +33,7 @@ pub(super) async fn run(replicas: Arc<Replicas>, view: Arc<MetaView>, stop: Canc
 }
 
 fn keep_more_jobs(view: &MetaView, replica: &ShardReplica) {
-    let is_needed = replica.machine.lock_small().small.steps.should_keep_more();
+    let is_needed = replica.machine.lock_state().metadata.steps.should_keep_more();
     if is_needed && view.meta_state().cluster_version >= CLUSTER_VERSION_IDENTITY {
         // If this fails, the next sweep repeats it.
         let _ = replica.raft.propose(StepTable::keep_more_entry().encode());
@@ -42,8 +42,8 @@ fn keep_more_jobs(view: &MetaView, replica: &ShardReplica) {
 
 fn discard_abandoned(view: &MetaView, replica: &ShardReplica) {
     let prepared: Vec<_> = {
-        let state = replica.machine.lock_small();
-        state.small.steps.prepared().iter().map(|(job, sum)| (*job, sum.attempt)).collect()
+        let state = replica.machine.lock_state();
+        state.metadata.steps.prepared().iter().map(|(job, sum)| (*job, sum.attempt)).collect()
     };
     for (job, StepAttempt { ballot, step }) in prepared {
         if is_abandoned(&view.meta_state(), job, ballot) {

@@ -108,12 +108,12 @@ impl Splitter {
                 );
                 let keys = KeyRange { start: half.listed.range_start, end: half.listed.range_end };
                 let mut halves = Halves::new(&self.proposer, &state, vec![(group, keys)]);
-                halves.round = half.machine.lock_small().small.filled_round;
+                halves.round = half.machine.lock_state().metadata.filled_round;
                 let (_source, everything) = SplitSource::begin(&parent.machine);
-                let small = everything.state.clone();
+                let metadata = everything.state.clone();
                 let filled = async {
                     halves.send(everything).await?;
-                    halves.send_state(LAST_ROUND, &small).await
+                    halves.send_state(LAST_ROUND, &metadata).await
                 };
                 if let Err(error) = filled.await {
                     tracing::warn!(group, %error, "cannot copy rows into a half of a split shard; retrying");

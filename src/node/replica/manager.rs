@@ -36,7 +36,7 @@ use crate::config::ServerConfig;
 use crate::meta::state::{META_GROUP, is_gone};
 use crate::meta::{MetaMachine, MetaRecordError};
 use crate::model::{CLUSTER_VERSION_MAX, KeyRange};
-use crate::shard::ingest::{PushRoom, SequenceDoor, StepBuffer};
+use crate::shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
 use crate::shard::{ShardMachine, ShardOptions};
 use crate::telemetry::Stopwatch;
 
@@ -277,7 +277,7 @@ impl ReplicaManager {
             raft,
             machine,
             reader,
-            door: SequenceDoor::default(),
+            sequences: SequenceCheck::default(),
             push_room: PushRoom::new(self.config.group_in_flight_bytes),
             steps: StepBuffer::default(),
             counted_compaction: AtomicU64::default(),

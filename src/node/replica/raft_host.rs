@@ -20,7 +20,7 @@ use crate::telemetry::Elections;
 const LEASE_MARGIN_PART: u64 = 10;
 
 /// The raft crate's service, which comes when the cluster is known.
-type LanesDoor = LateRaftService<evershard_raft::PeerService>;
+type LanesService = LateRaftService<evershard_raft::PeerService>;
 
 /// Owns the registry of Raft groups.
 #[derive(new)]
@@ -28,7 +28,7 @@ pub struct RaftHost {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     #[new(default)]
-    pub(crate) lanes: LanesDoor,
+    pub(crate) lanes: LanesService,
     connector: Connector,
     incarnations: Arc<Incarnations>,
     #[new(default)]

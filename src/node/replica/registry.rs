@@ -22,7 +22,7 @@ use crate::meta::MetaMachine;
 use crate::meta::splits::ancestors;
 use crate::meta::state::{META_GROUP, begins_empty};
 use crate::shard::ShardMachine;
-use crate::shard::ingest::{PushRoom, SequenceDoor, StepBuffer};
+use crate::shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
 use crate::shard::read::Reader;
 
 /// A shard's replica on this node.
@@ -36,7 +36,7 @@ pub struct ShardReplica {
     /// Its rows, for pulls.
     pub reader: Reader,
     /// The order of its sessions' pushes, when it leads.
-    pub door: SequenceDoor,
+    pub sequences: SequenceCheck,
     /// What its pushes wait for, when it leads.
     pub push_room: PushRoom,
     /// What workers contribute to their steps, when it leads.
@@ -58,7 +58,7 @@ impl ShardReplica {
 
     /// Whether it has all the rows that its group began with. It may still lack later pushes.
     pub(crate) fn is_complete(&self) -> bool {
-        begins_empty(self.listed.group, self.listed.shard) || self.machine.lock_small().small.is_filled()
+        begins_empty(self.listed.group, self.listed.shard) || self.machine.lock_state().metadata.is_filled()
     }
 
     /// The seal of one that is left may not be applied yet, or was never taken.

@@ -5,40 +5,40 @@ use evershard_proto::v1::age_entry::Change;
 
 use super::Target;
 use crate::model::{CommandOutcome, Writer};
-use crate::shard::state::SmallState;
+use crate::shard::state::ShardMetadata;
 
 pub(super) fn apply(target: &Target<'_>, change: &Change) -> CommandOutcome {
-    let small = &mut target.small.lock().small;
+    let metadata = &mut target.state.lock().metadata;
     match change {
         Change::Order(table) => {
             // The shape of existing rows never changes.
-            if !small.schemas.contains_key(table) && !small.dropped.contains_key(table) {
-                small.ages.entry(*table).or_default().is_ordered = true;
+            if !metadata.schemas.contains_key(table) && !metadata.dropped.contains_key(table) {
+                metadata.ages.entry(*table).or_default().is_ordered = true;
             }
         }
-        Change::Resume(ages) => ages.tables.iter().for_each(|age| resume(small, age, target.clock_ms)),
+        Change::Resume(ages) => ages.tables.iter().for_each(|age| resume(metadata, age, target.clock_ms)),
     }
     CommandOutcome::Done
 }
 
 /// Like a load, a late copy of the entry has no effect once the table serves.
-fn resume(small: &mut SmallState, age: &TableAge, clock_ms: u64) {
+fn resume(metadata: &mut ShardMetadata, age: &TableAge, clock_ms: u64) {
     let table = age.table;
-    let Some(schema) = small.schemas.get(&table) else { return };
+    let Some(schema) = metadata.schemas.get(&table) else { return };
     let (rules, is_loading) = (*schema.rules(), schema.is_loading());
-    if small.sessions.floor() > 0 && !is_loading {
+    if metadata.sessions.floor() > 0 && !is_loading {
         return;
     }
     if rules.is_timed() {
-        small.set_table_time(table, age.time_ms, clock_ms);
+        metadata.set_table_time(table, age.time_ms, clock_ms);
     }
     if rules.counts_steps() {
-        small.clocks.insert(table, age.step);
-        if let Some(offsets) = &mut small.clock_offsets {
+        metadata.clocks.insert(table, age.step);
+        if let Some(offsets) = &mut metadata.clock_offsets {
             offsets.extend(age.offsets.iter().map(|offset| ((table, Writer::Job(offset.job)), offset.steps)));
         }
         if is_loading {
-            small.ages.entry(table).or_default().is_transplanted = true;
+            metadata.ages.entry(table).or_default().is_transplanted = true;
         }
     }
 }

@@ -12,7 +12,7 @@
 
 use super::Target;
 use crate::model::CommandOutcome;
-use crate::shard::state::{CutBegun, SkipReason, SmallState, cleared_above, scan_begin};
+use crate::shard::state::{CutBegun, ShardMetadata, SkipReason, cleared_above, scan_begin};
 
 /// The entry.
 #[derive(Debug, Clone, Copy)]
@@ -26,20 +26,20 @@ pub(super) struct Cut {
 pub(super) fn apply(target: &Target<'_>, cut: Cut) -> CommandOutcome {
     let index = target.index;
     let above = Some(cut.above).filter(|above| *above > 0);
-    let small = {
-        let mut state = target.small.lock();
-        let remembered = state.small.kept_above;
+    let metadata = {
+        let mut state = target.state.lock();
+        let remembered = state.metadata.kept_above;
         if above.is_some_and(|above| above >= index || remembered.is_none_or(|known| above < known)) {
             drop(state);
             target.cuts.tell(cut.checkpoint, target.rows, || Err(SkipReason::CutTooOld));
             return CommandOutcome::CutTooOld;
         }
-        state.small.kept_above = Some(above.unwrap_or(index));
+        state.metadata.kept_above = Some(above.unwrap_or(index));
         if cut.is_recorded {
-            state.small.record_cut(target.term, cut.checkpoint);
+            state.metadata.record_cut(target.term, cut.checkpoint);
         }
         // With its sessions: a restore ends them, but a replay of the log behind the cut must know what was sent before.
-        SmallState { clock_ms: state.small.clock_ms.max(target.clock_ms), ..state.small.clone() }
+        ShardMetadata { clock_ms: state.metadata.clock_ms.max(target.clock_ms), ..state.metadata.clone() }
     };
     target.rows.write().removed = 0;
     let own = target.cuts.above(cut.checkpoint).unwrap_or(cut.above);
@@ -49,8 +49,8 @@ pub(super) fn apply(target: &Target<'_>, cut: Cut) -> CommandOutcome {
         }
         let above = Some(own).filter(|above| *above > 0);
         scan_begin::begin_cut(target.rows, cut.checkpoint, index, own)?;
-        let cleared = above.map(|above| cleared_above(&small.floors, above)).unwrap_or_default();
-        Ok(CutBegun { index, term: target.term, above, small_state: small.encode(), cleared })
+        let cleared = above.map(|above| cleared_above(&metadata.floors, above)).unwrap_or_default();
+        Ok(CutBegun { index, term: target.term, above, small_state: metadata.encode(), cleared })
     });
     CommandOutcome::Done
 }

@@ -29,7 +29,7 @@ pub(super) fn apply(
     number: u32,
     rows: &[EvictedRow],
 ) -> Result<CommandOutcome, Halt> {
-    let schema = target.small.lock().small.schemas.get(&number).map(Arc::clone);
+    let schema = target.state.lock().metadata.schemas.get(&number).map(Arc::clone);
     let Some(schema) = schema else {
         // Dropped since, and its rows with it.
         return Ok(CommandOutcome::Done);

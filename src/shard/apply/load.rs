@@ -34,9 +34,9 @@ pub(super) fn apply(
 ) -> Result<CommandOutcome, Halt> {
     let number = body.table;
     let schema = {
-        let state = target.small.lock();
-        let schema = state.small.schemas.get(&number).map(Arc::clone);
-        if state.small.sessions.floor() > 0 && !schema.as_ref().is_some_and(|schema| schema.is_loading()) {
+        let state = target.state.lock();
+        let schema = state.metadata.schemas.get(&number).map(Arc::clone);
+        if state.metadata.sessions.floor() > 0 && !schema.as_ref().is_some_and(|schema| schema.is_loading()) {
             return Ok(CommandOutcome::Closed);
         }
         schema
@@ -92,28 +92,28 @@ fn put(
 
 /// Puts in what else there is. Nothing goes back.
 pub(super) fn apply_state(target: &Target<'_>, loaded: &v1::LoadedState) -> CommandOutcome {
-    let mut state = target.small.lock();
-    let small = &mut state.small;
-    if small.sessions.floor() > 0 {
+    let mut state = target.state.lock();
+    let metadata = &mut state.metadata;
+    if metadata.sessions.floor() > 0 {
         return CommandOutcome::Closed;
     }
-    small.clock_ms = small.clock_ms.max(loaded.clock_ms);
+    metadata.clock_ms = metadata.clock_ms.max(loaded.clock_ms);
     for v1::TableClock { table, clock } in &loaded.clocks {
-        if small.schemas.get(table).is_some_and(|schema| schema.rules().counts_steps()) {
-            let known = small.clocks.entry(*table).or_default();
+        if metadata.schemas.get(table).is_some_and(|schema| schema.rules().counts_steps()) {
+            let known = metadata.clocks.entry(*table).or_default();
             *known = (*known).max(*clock);
         }
     }
     // Only cluster version 10 restores this many jobs.
     if loaded.steps.len() > evershard_proto::limits::JOBS_MAX {
-        small.steps.keep_more();
+        metadata.steps.keep_more();
     }
     for v1::JobSteps { job, steps } in &loaded.steps {
-        let is_behind = small.steps.progress(*job).is_none_or(|known| known.steps < *steps);
+        let is_behind = metadata.steps.progress(*job).is_none_or(|known| known.steps < *steps);
         if let Some(last) = steps.checked_sub(1)
             && is_behind
         {
-            small.steps.record(*job, last, 0, 1, target.index);
+            metadata.steps.record(*job, last, 0, 1, target.index);
         }
     }
     CommandOutcome::Done

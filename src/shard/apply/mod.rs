@@ -21,7 +21,7 @@ mod duplicates;
 mod evict;
 mod finite;
 mod load;
-mod offences;
+mod non_finite_events;
 mod preview;
 mod push;
 mod push_check;
@@ -49,14 +49,14 @@ use parking_lot::Mutex;
 
 use crate::model::{CommandOutcome, RowUse, TableSchema, Writer};
 use crate::optimizer::Arithmetic;
-use crate::shard::state::{AppliedState, AwaitedCuts, OffenceJournal, Rows, ShardError};
+use crate::shard::state::{AppliedState, AwaitedCuts, NonFiniteJournal, Rows, ShardError};
 
 pub(crate) use crate::shard::state::ShardScope;
 pub(crate) use preview::Preview;
 pub(crate) use push_check::{validate_push, validate_push_except};
 pub(crate) use push_refusal::PushRefusal;
 pub(crate) use step_parts::{Division, StepParts};
-pub(crate) use step_sum::{EqualRanges, StepOffence, StepSum};
+pub(crate) use step_sum::{EqualRanges, NonFiniteStepEvent, StepSum};
 
 /// Applies one shard's commands; keeps the buffers that pushes need.
 #[derive(Debug, Default)]
@@ -68,14 +68,14 @@ pub(crate) struct Applier {
 #[derive(Debug)]
 pub(crate) struct Target<'a> {
     /// Sessions, schemas, clock. Locked briefly, not while rows change: the doors look at it too.
-    pub(crate) small: &'a Mutex<AppliedState>,
+    pub(crate) state: &'a Mutex<AppliedState>,
     /// The rows.
     pub(crate) rows: &'a Rows,
     /// What is counted of values that are not finite: no state, and nothing depends on it.
-    pub(crate) offences: &'a OffenceJournal,
+    pub(crate) non_finite_events: &'a NonFiniteJournal,
     /// Who waits for cuts: no state, and nothing depends on it.
     pub(crate) cuts: &'a AwaitedCuts,
-    /// As in the small state before the entry.
+    /// As in the shard metadata before the entry.
     pub(crate) arithmetic: Arithmetic,
     /// The entry's index.
     pub(crate) index: u64,
@@ -90,7 +90,7 @@ pub(crate) struct Target<'a> {
 impl Target<'_> {
     /// What the rows of a table record of this entry.
     fn row_use(&self, schema: &TableSchema, table_step: u64) -> RowUse {
-        let time = || self.small.lock().small.table_time_ms(schema.number(), self.clock_ms);
+        let time = || self.state.lock().metadata.table_time_ms(schema.number(), self.clock_ms);
         RowUse::at(if schema.rules().is_timed() { time() } else { 0 }, self.index, table_step)
     }
 
@@ -99,7 +99,7 @@ impl Target<'_> {
         if !schema.rules().counts_steps() {
             return 0;
         }
-        self.small.lock().small.advance_table_step(schema.number(), writer, clock)
+        self.state.lock().metadata.advance_table_step(schema.number(), writer, clock)
     }
 }
 
@@ -169,11 +169,11 @@ impl Applier {
             ShardCommand::Load(body) => load::apply(target, &mut self.push, &body),
             ShardCommand::LoadState(state) => Ok(load::apply_state(target, &state)),
             ShardCommand::RelativeClocks => {
-                target.small.lock().small.clock_offsets.get_or_insert_default();
+                target.state.lock().metadata.clock_offsets.get_or_insert_default();
                 Ok(CommandOutcome::Done)
             }
             ShardCommand::LongRun => {
-                target.small.lock().small.arithmetic = Arithmetic::LongRun;
+                target.state.lock().metadata.arithmetic = Arithmetic::LongRun;
                 Ok(CommandOutcome::Done)
             }
             ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),

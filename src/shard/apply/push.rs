@@ -18,7 +18,7 @@ use evershard_storage::table::RowShape;
 use super::cold_rows::ColdRows;
 use super::duplicates::Distinct;
 use super::finite::{self, Magnitude};
-use super::offences::Offences;
+use super::non_finite_events::NonFiniteEvents;
 use super::push_check::validate_push;
 use super::push_refusal::PushRefusal;
 use super::row_update::{RowUpdate, RowUpdateScratch};
@@ -32,7 +32,7 @@ pub(super) struct PushScratch {
     distinct: Distinct,
     cold: ColdRows,
     update: RowUpdateScratch,
-    pub(super) offences: Offences,
+    pub(super) non_finite_events: NonFiniteEvents,
     /// Keys of a body that has ids: computed once, looked at several times.
     keys: Vec<u64>,
 }
@@ -68,17 +68,17 @@ fn apply_with(
         return Ok(PushOutcome::Refused(Refusal { kind: RefusalKind::SeqZero, table: 0 }));
     }
     let schemas = {
-        let state = target.small.lock();
-        if let Admission::Answer(outcome) = state.small.sessions.admit(session, seq) {
+        let state = target.state.lock();
+        if let Admission::Answer(outcome) = state.metadata.sessions.admit(session, seq) {
             return Ok(outcome);
         }
-        if state.small.frozen_for != 0 {
+        if state.metadata.frozen_for != 0 {
             // The number is not used up. Its client sends it again, here after a thaw or else to the halves.
             return Ok(PushOutcome::OutOfOrder { expected: seq });
         }
-        Arc::clone(&state.small.schemas)
+        Arc::clone(&state.metadata.schemas)
     };
-    scratch.offences.begin();
+    scratch.non_finite_events.begin();
     let refusal = match check(target, &schemas, bytes, keys) {
         Ok(body) => {
             for section in body.sections() {
@@ -107,8 +107,8 @@ fn apply_with(
         }
         Err(refusal) => Some(refusal),
     };
-    target.small.lock().small.sessions.record(session, seq, refusal);
-    scratch.offences.count(target, Source::Session(session));
+    target.state.lock().metadata.sessions.record(session, seq, refusal);
+    scratch.non_finite_events.count(target, Source::Session(session));
     Ok(match refusal {
         None => PushOutcome::Applied { index: target.index },
         Some(refusal) => PushOutcome::Refused(refusal),
@@ -147,7 +147,7 @@ pub(super) fn change_section(
     let skip_rows = dirty && policy == NonFinite::SkipRow;
     let clip = dirty && policy == NonFinite::Clip;
     if dirty {
-        scratch.offences.add(section.table, policy, finite::bad_rows(section));
+        scratch.non_finite_events.add(section.table, policy, finite::bad_rows(section));
     }
     let mut distinct = std::mem::take(&mut scratch.distinct);
     let counts = schema.rules().counts();
@@ -167,7 +167,7 @@ pub(super) fn change_section(
         },
     );
     scratch.distinct = distinct;
-    scratch.offences.add(section.table, policy, bad_sums);
+    scratch.non_finite_events.add(section.table, policy, bad_sums);
     changed
 }
 

@@ -18,7 +18,7 @@ use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{Probe, RowHeader, RowShape, Slot, Table};
 
 use super::duplicates::Distinct;
-use super::offences::add_row;
+use super::non_finite_events::add_row;
 use super::{Target, finite};
 use crate::model::{BadRows, NonFinite, RowUse, TableSchema};
 use crate::optimizer::{Arithmetic, Stepper};

@@ -22,16 +22,16 @@ pub(super) fn apply(target: &Target<'_>, table: &v1::TableDescription, dropped: 
 
 fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> CommandOutcome {
     let number = table.number;
-    let mut state = target.small.lock();
-    let small = &mut state.small;
-    if small.dropped.contains_key(&number) {
+    let mut state = target.state.lock();
+    let metadata = &mut state.metadata;
+    if metadata.dropped.contains_key(&number) {
         return CommandOutcome::Dropped { table: number };
     }
     let Ok(schema) = TableSchema::from_description(table) else {
         return CommandOutcome::Invalid { table: number };
     };
-    let schema = schema.ordered(small.is_ordered(number));
-    if let Some(known) = small.schemas.get(&number) {
+    let schema = schema.ordered(metadata.is_ordered(number));
+    if let Some(known) = metadata.schemas.get(&number) {
         let same = known.same_definition(&schema);
         if !same && (known.version() == schema.version() || !known.differs_in_hyper_parameters_only(&schema))
         {
@@ -39,33 +39,33 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
         }
         // Also when it says the same: one that lies between the two may still come.
         if schema.version() > known.version() {
-            Arc::make_mut(&mut small.schemas).insert(number, Arc::new(schema));
-            target.rows.set_schemas(&small.schemas);
+            Arc::make_mut(&mut metadata.schemas).insert(number, Arc::new(schema));
+            target.rows.set_schemas(&metadata.schemas);
         }
         return CommandOutcome::Done;
     }
     let schema = Arc::new(schema);
-    Arc::make_mut(&mut small.schemas).insert(number, Arc::clone(&schema));
-    target.rows.create_table(&schema, &small.schemas);
+    Arc::make_mut(&mut metadata.schemas).insert(number, Arc::clone(&schema));
+    target.rows.create_table(&schema, &metadata.schemas);
     CommandOutcome::Done
 }
 
 fn drop_table(target: &Target<'_>, number: u32) -> CommandOutcome {
     let others = {
-        let mut state = target.small.lock();
-        let small = &mut state.small;
+        let mut state = target.state.lock();
+        let metadata = &mut state.metadata;
         // Also a number never seen here: it must not appear later.
-        small.dropped.entry(number).or_insert(target.index);
-        small.floors.remove(&number);
-        small.clocks.remove(&number);
-        small.ages.remove(&number);
-        let was_known = Arc::make_mut(&mut small.schemas).remove(&number).is_some();
-        was_known.then(|| Arc::clone(&small.schemas))
+        metadata.dropped.entry(number).or_insert(target.index);
+        metadata.floors.remove(&number);
+        metadata.clocks.remove(&number);
+        metadata.ages.remove(&number);
+        let was_known = Arc::make_mut(&mut metadata.schemas).remove(&number).is_some();
+        was_known.then(|| Arc::clone(&metadata.schemas))
     };
     // Not under that lock: giving the rows' memory back takes long.
     if let Some(others) = others {
         target.rows.drop_table(number, &others);
-        target.offences.forget(number);
+        target.non_finite_events.forget(number);
     }
     CommandOutcome::Done
 }

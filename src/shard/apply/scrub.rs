@@ -1,5 +1,5 @@
 //! Applying a scrub entry: from here on a digest of the state as of this index is being taken, beside everything else: of
-//! the small state at once (replicas that disagree on what was applied would double or lose a push later), then of the rows.
+//! the shard metadata at once (replicas that disagree on what was applied would double or lose a push later), then of the rows.
 //!
 //! Invariants:
 //! - nothing replicated changes; a replica that cannot take the digest says so when it is asked;
@@ -15,8 +15,8 @@ pub(super) fn apply(target: &Target<'_>, scrub_id: u64) -> CommandOutcome {
     if target.rows.scan_result(id).is_some() {
         return CommandOutcome::Done;
     }
-    let mut small = Digest::default();
-    small.add_small_state(&target.small.lock().small.encode());
-    scan_begin::begin_scan(target.rows, id, target.index, small);
+    let mut metadata = Digest::default();
+    metadata.add_small_state(&target.state.lock().metadata.encode());
+    scan_begin::begin_scan(target.rows, id, target.index, metadata);
     CommandOutcome::Done
 }

@@ -14,7 +14,7 @@ use crate::model::CommandOutcome;
 
 /// Seals the shard.
 pub(super) fn apply(target: &Target<'_>) -> CommandOutcome {
-    target.small.lock().small.sessions.seal();
+    target.state.lock().metadata.sessions.seal();
     CommandOutcome::Done
 }
 
@@ -22,7 +22,7 @@ pub(super) fn apply(target: &Target<'_>) -> CommandOutcome {
 pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<CommandOutcome> {
     match command {
         ShardCommand::Seal | ShardCommand::Scrub { .. } | ShardCommand::Split(_) => None,
-        _ if target.small.lock().small.is_paused() => Some(CommandOutcome::Closed),
+        _ if target.state.lock().metadata.is_paused() => Some(CommandOutcome::Closed),
         ShardCommand::Sessions { .. } => None,
         // A row that goes changes what nobody reads.
         ShardCommand::Evict { .. } | ShardCommand::RelativeClocks => refuse(target, CommandOutcome::Done),
@@ -38,5 +38,5 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
 }
 
 fn refuse(target: &Target<'_>, outcome: CommandOutcome) -> Option<CommandOutcome> {
-    target.small.lock().small.sessions.is_sealed().then_some(outcome)
+    target.state.lock().metadata.sessions.is_sealed().then_some(outcome)
 }

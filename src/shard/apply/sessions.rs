@@ -7,8 +7,8 @@ use crate::model::CommandOutcome;
 
 /// Applies one sessions entry.
 pub(super) fn apply(target: &Target<'_>, floor: u64, live: &[u64]) -> CommandOutcome {
-    let small = &mut target.small.lock().small;
-    small.sessions.expire(floor, live);
-    small.prune_clock_offsets();
+    let metadata = &mut target.state.lock().metadata;
+    metadata.sessions.expire(floor, live);
+    metadata.prune_clock_offsets();
     CommandOutcome::Done
 }

@@ -12,7 +12,7 @@ use evershard_storage::table::RowHeader;
 use super::push::PushScratch;
 use super::{Target, load, schema};
 use crate::model::{CommandOutcome, SessionTable};
-use crate::shard::state::{LAST_ROUND, SmallState, rows_a_lock};
+use crate::shard::state::{LAST_ROUND, ShardMetadata, rows_a_lock};
 
 /// Rows that are marked under one taking of the lock; fewer of wide ones.
 const MARKED_AT_ONCE: usize = 4096;
@@ -28,7 +28,7 @@ pub(super) fn apply(
         Step::Marks(marks) => return mark(target, scratch, marks),
         Step::Freeze(low) | Step::Thaw(low) => *low,
     };
-    let frozen_for = &mut target.small.lock().small.frozen_for;
+    let frozen_for = &mut target.state.lock().metadata.frozen_for;
     match step {
         // A later attempt exists only once the earlier one has failed.
         Step::Freeze(_) if low >= *frozen_for => *frozen_for = low,
@@ -39,17 +39,21 @@ pub(super) fn apply(
 }
 
 fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
-    let Ok(parent) = SmallState::decode(&entry.small_state) else { return CommandOutcome::Malformed };
-    let round = target.small.lock().small.filled_round;
+    let Ok(parent) = ShardMetadata::decode(&entry.small_state) else { return CommandOutcome::Malformed };
+    let round = target.state.lock().metadata.filled_round;
     if entry.round <= round {
-        return if entry.round == round { begun(&target.small.lock().small) } else { CommandOutcome::Closed };
+        return if entry.round == round {
+            begun(&target.state.lock().metadata)
+        } else {
+            CommandOutcome::Closed
+        };
     }
     let is_last = entry.round == LAST_ROUND;
     if is_last && entry.keeps_ages && target.time_ms < target.clock_ms {
         // A replay starts at this entry and knows only its time, so it would derive other offsets.
         return CommandOutcome::Closed;
     }
-    target.small.lock().small.ages.extend(&parent.ages);
+    target.state.lock().metadata.ages.extend(&parent.ages);
     let dropped = parent
         .dropped
         .keys()
@@ -63,29 +67,29 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
             return outcome;
         }
     }
-    let small = &mut target.small.lock().small;
-    small.filled_round = entry.round;
+    let metadata = &mut target.state.lock().metadata;
+    metadata.filled_round = entry.round;
     if is_last {
         let timed = parent.schemas.values().filter(|schema| entry.keeps_ages && schema.rules().is_timed());
         for table in timed.map(|schema| schema.number()) {
             // A millisecond later, because the indexes that order writes within one start again.
             let time_ms = parent.table_time_ms(table, parent.clock_ms).saturating_add(1);
-            small.set_table_time(table, time_ms, target.clock_ms.max(parent.clock_ms));
+            metadata.set_table_time(table, time_ms, target.clock_ms.max(parent.clock_ms));
         }
-        small.sessions = SessionTable::restore(parent.sessions.floor(), parent.sessions.live(), []);
-        small.clock_ms = small.clock_ms.max(parent.clock_ms);
-        (small.steps, small.clocks, small.clock_offsets) =
+        metadata.sessions = SessionTable::restore(parent.sessions.floor(), parent.sessions.live(), []);
+        metadata.clock_ms = metadata.clock_ms.max(parent.clock_ms);
+        (metadata.steps, metadata.clocks, metadata.clock_offsets) =
             (parent.steps, parent.clocks, parent.clock_offsets);
-        small.kept_above = parent.kept_above.map(|_| target.index);
-        small.ancestry = parent.ancestry;
-        small.arithmetic = parent.arithmetic;
+        metadata.kept_above = parent.kept_above.map(|_| target.index);
+        metadata.ancestry = parent.ancestry;
+        metadata.arithmetic = parent.arithmetic;
     }
-    begun(small)
+    begun(metadata)
 }
 
-fn begun(small: &SmallState) -> CommandOutcome {
-    match small.filled_round {
-        LAST_ROUND => CommandOutcome::Filled { kept_above: small.kept_above.unwrap_or(0) },
+fn begun(metadata: &ShardMetadata) -> CommandOutcome {
+    match metadata.filled_round {
+        LAST_ROUND => CommandOutcome::Filled { kept_above: metadata.kept_above.unwrap_or(0) },
         _ => CommandOutcome::Done,
     }
 }
@@ -95,7 +99,7 @@ fn put_rows(
     scratch: &mut PushScratch,
     entry: &SplitRows,
 ) -> Result<CommandOutcome, Halt> {
-    let round = target.small.lock().small.filled_round;
+    let round = target.state.lock().metadata.filled_round;
     if entry.round != round || [0, LAST_ROUND].contains(&round) {
         return Ok(CommandOutcome::Closed);
     }
@@ -119,7 +123,7 @@ fn put_rows(
 
 /// No value changes, so a late copy of the entry is harmless.
 fn mark(target: &Target<'_>, scratch: &mut PushScratch, marks: &SplitMarks) -> Result<CommandOutcome, Halt> {
-    if target.small.lock().small.filled_round != LAST_ROUND {
+    if target.state.lock().metadata.filled_round != LAST_ROUND {
         return Ok(CommandOutcome::Closed);
     }
     let (number, version) = (marks.table, target.index);

@@ -42,8 +42,8 @@ pub(super) fn apply_prepared(
 ) -> Result<CommandOutcome, Halt> {
     let PreparedEntry { job, step, ballot, action } = entry;
     let attempt = StepAttempt { ballot, step };
-    let mut state = target.small.lock();
-    let steps = &mut state.small.steps;
+    let mut state = target.state.lock();
+    let steps = &mut state.metadata.steps;
     let is_done = match action {
         Some(Action::Prepare(part)) => steps.prepare(job, attempt, part),
         Some(Action::Discard(_)) => {
@@ -87,15 +87,15 @@ pub(super) fn apply(
 ) -> Result<CommandOutcome, Halt> {
     let StepPart { job, step, part, of, ref body } = *entry;
     let schemas = {
-        let state = target.small.lock();
-        match state.small.steps.admit(job, step, part, of) {
+        let state = target.state.lock();
+        match state.metadata.steps.admit(job, step, part, of) {
             StepAdmission::Next => {}
             StepAdmission::Before => return Ok(CommandOutcome::Done),
             StepAdmission::OutOfOrder => return Ok(CommandOutcome::OutOfOrder),
         }
-        Arc::clone(&state.small.schemas)
+        Arc::clone(&state.metadata.schemas)
     };
-    scratch.offences.begin();
+    scratch.non_finite_events.begin();
     let Ok(body) = PushBody::parse_step(body) else { return Ok(CommandOutcome::Malformed) };
     let scope = target.rows.scope();
     for section in body.sections().filter(|section| section.operation == Operation::Gradient) {
@@ -106,7 +106,7 @@ pub(super) fn apply(
         }
         change_section(target, scratch, &section, (schema, policy_for_sums(schema)), step, table_step)?;
     }
-    target.small.lock().small.steps.record(job, step, part, of, target.index);
-    scratch.offences.count(target, Source::Step { job });
+    target.state.lock().metadata.steps.record(job, step, part, of, target.index);
+    scratch.non_finite_events.count(target, Source::Step { job });
     Ok(CommandOutcome::Done)
 }

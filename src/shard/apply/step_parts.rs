@@ -12,7 +12,7 @@ use evershard_proto::push_body::{
 };
 use half::bf16;
 
-use super::step_sum::{EqualRanges, StepOffence, StepSum, TableSum};
+use super::step_sum::{EqualRanges, NonFiniteStepEvent, StepSum, TableSum};
 use crate::model::KeyRange;
 
 /// Entries of a step, at the most.
@@ -25,7 +25,7 @@ pub(crate) struct StepParts {
     tables: Vec<(u32, TableSum)>,
     keys: KeyRange,
     encoding: Encoding,
-    offences: Vec<StepOffence>,
+    non_finite_events: Vec<NonFiniteStepEvent>,
 }
 
 /// The rows of each part, as a position in [`StepParts::tables`] and a place in that sum.
@@ -35,18 +35,23 @@ pub(crate) struct Division(Vec<Vec<(u32, u32)>>);
 impl StepParts {
     /// Joins the sums of all ranges of `keys`.
     pub(crate) fn new(sums: Vec<StepSum>, keys: KeyRange, is_bf16: bool) -> Self {
-        let (mut tables, mut offences) = (Vec::new(), Vec::new());
+        let (mut tables, mut non_finite_events) = (Vec::new(), Vec::new());
         for sum in sums {
             tables.extend(sum.tables.into_iter().filter(|(_, table)| !table.keys.is_empty()));
-            offences.extend(sum.offences);
+            non_finite_events.extend(sum.non_finite_events);
         }
         tables.sort_by_key(|(number, _)| *number);
-        StepParts { tables, keys, encoding: if is_bf16 { Encoding::Bf16 } else { Encoding::F32 }, offences }
+        StepParts {
+            tables,
+            keys,
+            encoding: if is_bf16 { Encoding::Bf16 } else { Encoding::F32 },
+            non_finite_events,
+        }
     }
 
     /// What the tables' policies took out of the gradients before they were added.
-    pub(crate) fn offences(&self) -> &[StepOffence] {
-        &self.offences
+    pub(crate) fn non_finite_events(&self) -> &[NonFiniteStepEvent] {
+        &self.non_finite_events
     }
 
     /// Looks up keys of a table, as [`TableSum::find`] does.
@@ -277,7 +282,7 @@ mod tests {
         assert_eq!(all[&(2, key_of(2, 7))], bits([2.0, -f32::MAX]));
         assert_eq!(all.len(), 2, "rows 8 and 9 are left out");
         let told: Vec<_> = sum
-            .offences()
+            .non_finite_events()
             .iter()
             .map(|o| (o.contributor, o.table, o.action, o.rows.count, o.rows.first.id, o.rows.first.column))
             .collect();
@@ -356,8 +361,8 @@ mod tests {
     #[test]
     fn a_bf16_sum_is_rounded_once_to_the_nearest_value() {
         // Alone, each small term would be rounded away. The second column is a tie, which goes to the even value.
-        let small = part(1, &[(7, [3.0 / 1024.0, 1.0 / 512.0])]);
-        let contributions = [vec![part(1, &[(7, [1.0, 1.0])])], vec![small.clone()], vec![small]];
+        let metadata = part(1, &[(7, [3.0 / 1024.0, 1.0 / 512.0])]);
+        let contributions = [vec![part(1, &[(7, [1.0, 1.0])])], vec![metadata.clone()], vec![metadata]];
         let rounded = StepParts { encoding: Encoding::Bf16, ..sum(&contributions, None) };
         let bodies = cut(&rounded, 1, 0..1);
         assert_eq!(rows(&bodies)[&(1, key_of(1, 7))], [1.0 + 1.0 / 128.0, 1.0].map(f32::to_bits));

@@ -21,7 +21,7 @@ use evershard_proto::push_body::{Encoding, PushBody, Section};
 use evershard_storage::mutants::Mutant;
 
 use super::finite::{self, Magnitude};
-use super::offences::action_of;
+use super::non_finite_events::action_of;
 use crate::model::{Action, BadRows, KeyRange, NonFinite, TableSchema};
 
 /// Divides a shard's keys into ranges of equal width. A step's parts are such ranges, so all builds must divide alike.
@@ -88,12 +88,12 @@ pub(super) struct TableSum {
 pub(crate) struct StepSum {
     pub(super) tables: BTreeMap<u32, TableSum>,
     /// Those of all ranges are in the sum of the first.
-    pub(super) offences: Vec<StepOffence>,
+    pub(super) non_finite_events: Vec<NonFiniteStepEvent>,
 }
 
 /// What a policy did to gradients of one part of a contribution, before they were added.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StepOffence {
+pub(crate) struct NonFiniteStepEvent {
     /// The contribution's place.
     pub(crate) contributor: usize,
     /// The table.
@@ -117,7 +117,7 @@ impl StepSum {
         schemas: &BTreeMap<u32, Arc<TableSchema>>,
         (ranges, number): (EqualRanges, u32),
     ) -> io::Result<Self> {
-        let mut sum = StepSum { tables: BTreeMap::new(), offences: Vec::new() };
+        let mut sum = StepSum { tables: BTreeMap::new(), non_finite_events: Vec::new() };
         let is_whole = ranges.count == 1 || Mutant::RangeSumsEveryKey.is_on();
         let (mut values, mut keys) = (Vec::new(), Vec::new());
         let parts =
@@ -135,7 +135,12 @@ impl StepSum {
                     && number == 0
                     && let Some(rows) = finite::bad_rows(&section)
                 {
-                    sum.offences.push(StepOffence { contributor, table, action: action_of(policy), rows });
+                    sum.non_finite_events.push(NonFiniteStepEvent {
+                        contributor,
+                        table,
+                        action: action_of(policy),
+                        rows,
+                    });
                 }
                 let own = sum.tables.entry(table).or_default();
                 own.dim = dim as usize;

@@ -1,4 +1,4 @@
-//! A shard's part of a checkpoint, written by one of its replicas: rows as of the cut, in runs, and the small state.
+//! A shard's part of a checkpoint, written by one of its replicas: rows as of the cut, in runs, and the shard metadata.
 //!
 //! A part walks: rows as of the cut (`crate::shard`'s `CutTicket`), on a thread of their own -> `part`: runs of 8 MiB, sorted -> the
 //! target. `plan` says upon which cut it builds. `replay` takes a part of a checkpoint to a later point.

@@ -18,7 +18,7 @@ use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{RowHeader, RowShape};
 use tokio::sync::mpsc;
 
-use crate::shard::state::SmallState;
+use crate::shard::state::ShardMetadata;
 use crate::shard::{CutBegun, CutSink, CutTable, CutTicket, SkipReason};
 
 /// Bytes of a run, about.
@@ -33,7 +33,7 @@ const TOLD_EVERY: Duration = Duration::from_secs(5);
 pub(crate) struct Part {
     /// The last link of its chain.
     pub link: Link,
-    /// The small state as of the cut.
+    /// The shard metadata as of the cut.
     pub state: StateEntry,
     /// Term of the cut's entry.
     pub term: u64,
@@ -85,12 +85,12 @@ pub(crate) async fn write_part(
     mut tell: impl FnMut(Written),
 ) -> Result<Part, PartError> {
     let (complete, mut runs) = mpsc::channel(RUNS_WAITING);
-    let small =
-        SmallState::decode(&begun.small_state).map_err(|_| PartError::Skipped(SkipReason::ReadFailed))?;
-    let schemas = Arc::clone(&small.schemas);
+    let metadata =
+        ShardMetadata::decode(&begun.small_state).map_err(|_| PartError::Skipped(SkipReason::ReadFailed))?;
+    let schemas = Arc::clone(&metadata.schemas);
     let is_wanted = |table: &u32| schemas.get(table).is_some_and(|schema| scope.contains(schema.name()));
     if !scope.is_all() && !Mutant::SumsOfOthers.is_on() {
-        begun.small_state = without_other_sums(small, is_wanted).encode();
+        begun.small_state = without_other_sums(metadata, is_wanted).encode();
     }
     let mut shapes = ticket.shapes();
     shapes.retain(|table, _| is_wanted(table));
@@ -137,13 +137,13 @@ pub(crate) async fn write_part(
 }
 
 /// Removes the prepared steps that have gradients of other tables. Only the scope's own jobs were paused for the cut.
-fn without_other_sums(small: SmallState, is_wanted: impl Fn(&u32) -> bool) -> SmallState {
+fn without_other_sums(metadata: ShardMetadata, is_wanted: impl Fn(&u32) -> bool) -> ShardMetadata {
     let is_own = |part: &Bytes| {
         PushBody::parse_step(part).is_ok_and(|body| body.sections().all(|section| is_wanted(&section.table)))
     };
-    let mut prepared = small.steps.prepared().clone();
+    let mut prepared = metadata.steps.prepared().clone();
     prepared.retain(|_, sum| sum.parts.iter().all(is_own));
-    SmallState { steps: small.steps.with_prepared(prepared), ..small }
+    ShardMetadata { steps: metadata.steps.with_prepared(prepared), ..metadata }
 }
 
 /// Rows of a table on their way to a run.

@@ -11,7 +11,7 @@ use evershard_storage::table::{DirtyRow, FlushCursor, RowHeader, Table};
 
 use super::{DurableIndex, space};
 use crate::shard::state::rows_a_lock;
-use crate::shard::{Debts, ShardError, ShardMachine, store_position};
+use crate::shard::{PendingCleanup, ShardError, ShardMachine, store_position};
 
 /// Rows copied under one taking of the lock for reading.
 const ROWS_PER_LOCK: usize = if cfg!(test) { 2 } else { 256 };
@@ -40,11 +40,11 @@ struct Noted {
     tables: Vec<u32>,
     /// Dropped tables whose rows may be on disk.
     unsettled: Vec<u32>,
-    /// See [`Debts`].
+    /// See [`PendingCleanup`].
     stored_to: u64,
     /// The run will hold everything that is still needed of the store.
     is_complete: bool,
-    /// See [`Debts`].
+    /// See [`PendingCleanup`].
     growth: i64,
 }
 
@@ -57,26 +57,26 @@ pub fn flush_replica(
     machine: &ShardMachine,
     log: &dyn DurableIndex,
 ) -> Result<Option<FlushReport>, ShardError> {
-    let Some(mut debts) = machine.try_lock_debts() else { return Ok(None) };
+    let Some(mut cleanup) = machine.try_lock_cleanup() else { return Ok(None) };
     if machine.rows().are_given_up() {
-        // What is left of the small state does not belong to what the store holds.
+        // What is left of the shard metadata does not belong to what the store holds.
         return Ok(None);
     }
-    settle_absent(machine, &mut debts)?;
-    let wants_rewrite = space::prepare_rewrite(machine, &debts);
+    settle_absent(machine, &mut cleanup)?;
+    let wants_rewrite = space::prepare_rewrite(machine, &cleanup);
     if !wants_rewrite {
-        space::reclaim(machine, &mut debts);
+        space::reclaim(machine, &mut cleanup);
     }
-    let Some(noted) = note(machine, &debts, wants_rewrite) else { return Ok(None) };
+    let Some(noted) = note(machine, &cleanup, wants_rewrite) else { return Ok(None) };
     let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
     let outcome = cycle.run(log);
     // A run that failed may have been ingested all the same.
-    debts.tombstones_to =
-        cycle.tombstones.iter().map(|(_, version)| *version).fold(debts.tombstones_to, u64::max);
+    cleanup.tombstones_to =
+        cycle.tombstones.iter().map(|(_, version)| *version).fold(cleanup.tombstones_to, u64::max);
     match outcome {
         Ok(report) => {
-            cycle.finish(&mut debts, report.bytes);
-            space::reclaim(machine, &mut debts);
+            cycle.finish(&mut cleanup, report.bytes);
+            space::reclaim(machine, &mut cleanup);
             Ok(Some(report))
         }
         Err(error) => {
@@ -93,22 +93,22 @@ pub fn flush_replica(
 /// # Errors
 /// As [`flush_replica`].
 pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<Option<u64>, ShardError> {
-    let Some(mut debts) = machine.try_lock_debts() else { return Ok(None) };
-    let Some(noted) = note_cold(machine, &debts) else { return Ok(None) };
+    let Some(mut cleanup) = machine.try_lock_cleanup() else { return Ok(None) };
+    let Some(noted) = note_cold(machine, &cleanup) else { return Ok(None) };
     let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
     match cycle.spill(log) {
         Ok(bytes) => {
             cycle.commit_tables();
             // A row can be removed between the choice and its copy.
-            debts.tombstones_to =
-                cycle.tombstones.iter().map(|(_, version)| *version).fold(debts.tombstones_to, u64::max);
-            debts.tombstones.extend(cycle.tombstones);
-            space::count_run(machine, &mut debts, bytes, cycle.noted.growth);
-            space::reclaim(machine, &mut debts);
+            cleanup.tombstones_to =
+                cycle.tombstones.iter().map(|(_, version)| *version).fold(cleanup.tombstones_to, u64::max);
+            cleanup.tombstones.extend(cycle.tombstones);
+            space::count_run(machine, &mut cleanup, bytes, cycle.noted.growth);
+            space::reclaim(machine, &mut cleanup);
             Ok(Some(bytes))
         }
         Err(error) => {
-            debts.tombstones_to = debts.tombstones_to.max(machine.rows().applied());
+            cleanup.tombstones_to = cleanup.tombstones_to.max(machine.rows().applied());
             cycle.abort();
             machine.note_failed_flush();
             Err(error)
@@ -117,16 +117,16 @@ pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<O
 }
 
 /// Chooses the rows of a spill, if they are between a half and seven eighths of the dirty ones.
-fn note_cold(machine: &ShardMachine, debts: &Debts) -> Option<Noted> {
+fn note_cold(machine: &ShardMachine, cleanup: &PendingCleanup) -> Option<Noted> {
     let _between_entries = machine.lock_applier();
-    let state = machine.lock_small();
+    let state = machine.lock_state();
     // The next cycle deletes all that the store has of a table that was cleared since the last one.
-    let was_cleared = state.small.floors.values().any(|floor| *floor > debts.stored_to);
+    let was_cleared = state.metadata.floors.values().any(|floor| *floor > cleanup.stored_to);
     let is_scanned = machine.rows().read().scans().need_cleared_rows();
     if was_cleared || is_scanned || !machine.ready() || machine.flushed_position().is_none() {
         return None;
     }
-    let (position, tables) = (state.position?, Vec::from_iter(state.small.schemas.keys().copied()));
+    let (position, tables) = (state.position?, Vec::from_iter(state.metadata.schemas.keys().copied()));
     let mut set = machine.rows().write();
     let dirty: u64 = set.tables().values().map(Table::dirty_rows).sum();
     let cold: u64 =
@@ -148,11 +148,11 @@ fn note_cold(machine: &ShardMachine, debts: &Debts) -> Option<Noted> {
 }
 
 /// Dropped tables that have nothing on disk need no clearing: after a restart that is to be found out.
-fn settle_absent(machine: &ShardMachine, debts: &mut Debts) -> Result<(), ShardError> {
-    let unsettled = debts.unsettled(&machine.lock_small().small);
+fn settle_absent(machine: &ShardMachine, cleanup: &mut PendingCleanup) -> Result<(), ShardError> {
+    let unsettled = cleanup.unsettled(&machine.lock_state().metadata);
     for number in unsettled {
         match machine.store().has_rows(number) {
-            Ok(false) => debts.settle(&[number]),
+            Ok(false) => cleanup.settle(&[number]),
             Err(source) if source.is_damage() => return Err(machine.rows().store_error(source)),
             // Not known is as good as yes. And a store that an error has closed is opened anew by the run that follows, and by nobody before.
             Ok(true) | Err(_) => {}
@@ -161,40 +161,40 @@ fn settle_absent(machine: &ShardMachine, debts: &mut Debts) -> Result<(), ShardE
     Ok(())
 }
 
-/// Step 1: between two entries, so that rows, small state and position belong together.
-fn note(machine: &ShardMachine, debts: &Debts, wants_rewrite: bool) -> Option<Noted> {
+/// Step 1: between two entries, so that rows, shard metadata and position belong together.
+fn note(machine: &ShardMachine, cleanup: &PendingCleanup, wants_rewrite: bool) -> Option<Noted> {
     let _between_entries = machine.lock_applier();
-    let state = machine.lock_small();
+    let state = machine.lock_state();
     let position = state.position?;
-    let is_flushed = machine.flushed_position() == Some(position) && debts.is_empty(&state.small);
+    let is_flushed = machine.flushed_position() == Some(position) && cleanup.is_empty(&state.metadata);
     if is_flushed || machine.rows().read().scans().need_cleared_rows() {
         return None;
     }
-    let tables: Vec<u32> = state.small.schemas.keys().copied().collect();
+    let tables: Vec<u32> = state.metadata.schemas.keys().copied().collect();
     let mut set = machine.rows().write();
     for number in &tables {
         if let Some(entry) = set.table_mut(*number) {
             entry.table.begin_flush();
         }
     }
-    let kept_above = state.small.kept_above.map(|index| set.scans().tombstones_needed_above(index));
+    let kept_above = state.metadata.kept_above.map(|index| set.scans().tombstones_needed_above(index));
     let is_complete = wants_rewrite
         && machine.ready()
         && set.tables().values().all(|table| table.is_whole() && table.flushing_rows() == table.resident())
         && !set.scans_need_the_store()
-        && !space::needs_tombstones(debts, kept_above);
+        && !space::needs_tombstones(cleanup, kept_above);
     Some(Noted {
         position,
         membership: state.membership.clone(),
-        small_state: state.small.encode(),
-        floors: state.small.floors.clone(),
+        small_state: state.metadata.encode(),
+        floors: state.metadata.floors.clone(),
         kept_above,
         is_complete,
         growth: set.tables().values().map(space::growth).sum(),
         tables,
         // A scan that has not opened the store yet may need the rows of a table that was dropped since it began.
-        unsettled: if set.scans_need_the_store() { Vec::new() } else { debts.unsettled(&state.small) },
-        stored_to: debts.stored_to,
+        unsettled: if set.scans_need_the_store() { Vec::new() } else { cleanup.unsettled(&state.metadata) },
+        stored_to: cleanup.stored_to,
     })
 }
 
@@ -221,8 +221,8 @@ impl Cycle<'_> {
         {
             // Scans that a clear ends are told of it by then, and do not look for what goes here.
             let _between_entries = self.machine.lock_applier();
-            let state = self.machine.lock_small();
-            for (number, index) in state.small.dropped.iter().chain(&state.small.floors) {
+            let state = self.machine.lock_state();
+            for (number, index) in state.metadata.dropped.iter().chain(&state.metadata.floors) {
                 if self.noted.tables.contains(number) {
                     dropped_at = dropped_at.max(*index);
                 }
@@ -231,7 +231,7 @@ impl Cycle<'_> {
             // rows may be there and nowhere else.
             // What a scan still needs is left to compaction.
             let is_scanned = self.machine.rows().read().scans().need_cleared_rows();
-            for (number, floor) in &state.small.floors {
+            for (number, floor) in &state.metadata.floors {
                 if !is_scanned && *floor > self.noted.stored_to && self.noted.tables.contains(number) {
                     run.drop_table(*number);
                 }
@@ -350,18 +350,18 @@ impl Cycle<'_> {
     }
 
     /// After the commit: what was flushed is clean, and the snapshot mark moves.
-    fn finish(self, debts: &mut Debts, run_bytes: u64) {
+    fn finish(self, cleanup: &mut PendingCleanup, run_bytes: u64) {
         self.commit_tables();
         if self.noted.is_complete {
-            space::count_rewrite(debts, self.tombstones.len(), self.noted.growth);
+            space::count_rewrite(cleanup, self.tombstones.len(), self.noted.growth);
         } else {
-            space::count_run(self.machine, debts, run_bytes, self.noted.growth);
+            space::count_run(self.machine, cleanup, run_bytes, self.noted.growth);
         }
-        debts.tombstones.extend(self.tombstones);
+        cleanup.tombstones.extend(self.tombstones);
         // Replay begins behind these: nobody needs them any more. The store forgets its own when it compacts.
         let old: Vec<(u32, u64)> = {
             let is_old = |_: &(u32, u64), version: &mut u64| *version <= self.noted.position.index;
-            debts.tombstones.extract_if(.., is_old).map(|(place, _)| place).collect()
+            cleanup.tombstones.extract_if(.., is_old).map(|(place, _)| place).collect()
         };
         for old in old.chunks(ROWS_PER_LOCK) {
             let mut set = self.machine.rows().write();
@@ -372,8 +372,8 @@ impl Cycle<'_> {
                 }
             }
         }
-        debts.settle(&self.noted.unsettled);
-        debts.stored_to = self.machine.store().state().complete_at;
+        cleanup.settle(&self.noted.unsettled);
+        cleanup.stored_to = self.machine.store().state().complete_at;
         // The record has them: compaction may forget what is below.
         self.machine.store().set_floors(&self.noted.floors);
         let mark = SnapshotMark { position: Some(self.noted.position), membership: self.noted.membership };

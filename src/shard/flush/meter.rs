@@ -48,7 +48,7 @@ impl Meter {
         }
         let (flushed, applied, now) =
             (machine.flushed_index(), machine.rows().applied(), Counters::of(machine));
-        let (identity, membership) = (machine.identity(), machine.lock_small().membership.clone());
+        let (identity, membership) = (machine.identity(), machine.lock_state().membership.clone());
         let (voters, position) =
             (voters(membership.clone()), voter_position(membership.clone(), identity.replica));
         let mut backlog = Backlog {

@@ -1,6 +1,6 @@
 //! Moving what changed in memory to the store, in the background: the flush.
 //!
-//! A cycle ([`flush_replica`]) has three steps: note the applied index `s` with the small state, begin a
+//! A cycle ([`flush_replica`]) has three steps: note the applied index `s` with the shard metadata, begin a
 //! flush of every table -> copy dirty rows out, whole, into a sorted run -> wait for the log to be durable up to the
 //! highest version, commit the run with `replay_from = s`. Then the snapshot mark moves, and the log may be purged.
 //!

@@ -8,7 +8,7 @@
 
 use evershard_storage::table::Table;
 
-use crate::shard::{Debts, ShardMachine, status};
+use crate::shard::{PendingCleanup, ShardMachine, status};
 
 /// Below this size, compacting a store is cheaper than creating a new one.
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
@@ -21,16 +21,16 @@ const STORED_HEAD_BYTES: u64 = 29;
 const SLOTS_PER_LOCK: u32 = 1 << 14;
 
 /// If a rewrite is worthwhile, marks every row as dirty and returns true.
-pub(super) fn prepare_rewrite(machine: &ShardMachine, debts: &Debts) -> bool {
+pub(super) fn prepare_rewrite(machine: &ShardMachine, cleanup: &PendingCleanup) -> bool {
     let dirty = status::dirty_bytes(machine.rows());
     if dirty == 0 {
         return false;
     }
     let on_disk = machine.store().metrics().disk_bytes;
-    let obsolete = debts.obsolete_bytes.unwrap_or(0);
+    let obsolete = cleanup.obsolete_bytes.unwrap_or(0);
     // After this flush, if its rows are not new.
     let is_due = obsolete >= on_disk / 4 && is_due(obsolete + dirty, on_disk + dirty);
-    let kept_above = machine.lock_small().small.kept_above;
+    let kept_above = machine.lock_state().metadata.kept_above;
     let slots: Vec<(u32, u32)> = {
         let set = machine.rows().read();
         let resident: u64 = set.tables().values().map(|t| t.resident() * t.row_bytes() as u64).sum();
@@ -40,9 +40,9 @@ pub(super) fn prepare_rewrite(machine: &ShardMachine, debts: &Debts) -> bool {
         let is_possible = machine.ready()
             && set.tables().values().all(Table::is_whole)
             && !set.scans_need_the_store()
-            && !needs_tombstones(debts, kept_above);
+            && !needs_tombstones(cleanup, kept_above);
         // Dirty rows cannot be evicted, so new rows need room while the flush runs.
-        let added = set.tables().values().map(growth).sum::<i64>() - debts.growth;
+        let added = set.tables().values().map(growth).sum::<i64>() - cleanup.growth;
         let room = (added.max(0) as u64).saturating_mul(resident.div_ceil(dirty)).min(resident);
         if !is_worthwhile || !is_possible || !machine.rows().budget().has_room_for(room) {
             return false;
@@ -60,8 +60,8 @@ pub(super) fn prepare_rewrite(machine: &ShardMachine, debts: &Debts) -> bool {
 }
 
 /// Whether the next incremental checkpoint may need tombstones that exist only on disk.
-pub(super) fn needs_tombstones(debts: &Debts, kept_above: Option<u64>) -> bool {
-    kept_above.is_some_and(|index| debts.tombstones_to > index)
+pub(super) fn needs_tombstones(cleanup: &PendingCleanup, kept_above: Option<u64>) -> bool {
+    kept_above.is_some_and(|index| cleanup.tombstones_to > index)
 }
 
 /// By how many bytes a table's live rows have grown since it was opened.
@@ -75,26 +75,26 @@ pub(super) fn row_bytes(table: &Table) -> u64 {
 }
 
 /// Accounts for a committed run: whatever it added beyond the growth of the live rows made as many bytes obsolete.
-pub(super) fn count_run(machine: &ShardMachine, debts: &mut Debts, run_bytes: u64, growth: i64) {
-    let before = debts.obsolete_bytes.unwrap_or_else(|| {
+pub(super) fn count_run(machine: &ShardMachine, cleanup: &mut PendingCleanup, run_bytes: u64, growth: i64) {
+    let before = cleanup.obsolete_bytes.unwrap_or_else(|| {
         // The count does not survive a restart. Guess from the files that were never merged.
         let metrics = machine.store().metrics();
         metrics.compaction_pending_bytes.saturating_sub(run_bytes).min(metrics.disk_bytes / 4)
     });
-    debts.obsolete_bytes = Some((before + run_bytes).saturating_add_signed(debts.growth - growth));
-    debts.growth = growth;
+    cleanup.obsolete_bytes = Some((before + run_bytes).saturating_add_signed(cleanup.growth - growth));
+    cleanup.growth = growth;
 }
 
 /// Accounts for a committed rewrite, which leaves nothing obsolete but its tombstones.
-pub(super) fn count_rewrite(debts: &mut Debts, tombstones: usize, growth: i64) {
-    debts.obsolete_bytes = Some(tombstones as u64 * STORED_HEAD_BYTES);
-    debts.growth = growth;
+pub(super) fn count_rewrite(cleanup: &mut PendingCleanup, tombstones: usize, growth: i64) {
+    cleanup.obsolete_bytes = Some(tombstones as u64 * STORED_HEAD_BYTES);
+    cleanup.growth = growth;
 }
 
 /// Compacts the store if it is due. RocksDB can tell neither new rows from overwritten ones, nor tombstones from small
 /// rows.
-pub(super) fn reclaim(machine: &ShardMachine, debts: &mut Debts) {
-    let (store, obsolete) = (machine.store(), debts.obsolete_bytes.unwrap_or(0));
+pub(super) fn reclaim(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
+    let (store, obsolete) = (machine.store(), cleanup.obsolete_bytes.unwrap_or(0));
     store.delete_obsolete_files();
     let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.metrics().disk_bytes);
     let has_started = is_due && store.reclaim_space();
@@ -102,7 +102,7 @@ pub(super) fn reclaim(machine: &ShardMachine, debts: &mut Debts) {
     backlog.is_late = is_due && !has_started && obsolete >= LATE_BYTES_MIN;
     backlog.waiting = obsolete;
     if has_started {
-        (backlog.waiting, backlog.started, debts.obsolete_bytes) = (0, obsolete, Some(0));
+        (backlog.waiting, backlog.started, cleanup.obsolete_bytes) = (0, obsolete, Some(0));
     }
 }
 

@@ -3,12 +3,12 @@
 //! Not here: checks of the message itself (`apply::validate`), what it does (`apply`).
 
 mod push_room;
-mod sequence_door;
+mod sequence_check;
 mod step_buffer;
 mod step_part;
 
 pub use push_room::PushRoom;
-pub use sequence_door::{OutOfOrder, SequenceDoor};
+pub use sequence_check::{OutOfOrder, SequenceCheck};
 pub(crate) use step_buffer::AnnouncedStep;
 pub use step_buffer::{StepBuffer, StepRefusal};
 pub(crate) use step_part::Spill;

@@ -46,7 +46,7 @@ pub struct CutBegun {
     pub term: u64,
     /// Rows of higher versions are handed over, and removed ones; `None`: all rows.
     pub above: Option<u64>,
-    /// The small state as of the cut.
+    /// The shard metadata as of the cut.
     pub small_state: Bytes,
     /// Tables that were cleared since the cut that this one builds upon, and the entries that did it.
     pub cleared: BTreeMap<u32, u64>,

@@ -2,7 +2,7 @@
 
 use evershard_storage::rocks::StoreError;
 
-use super::small_codec::SmallStateError;
+use super::metadata_codec::ShardMetadataError;
 
 /// A replica that cannot be opened, flushed or installed.
 #[derive(Debug, thiserror::Error)]
@@ -17,15 +17,15 @@ pub enum ShardError {
         /// What the store said.
         source: StoreError,
     },
-    /// The small state in the store's record does not decode.
+    /// The shard metadata in the store's record does not decode.
     #[error("shard {shard} (group {group}): {source}")]
-    SmallState {
+    ShardMetadata {
         /// The shard.
         shard: u32,
         /// Its group.
         group: u64,
         /// What is wrong with it.
-        source: SmallStateError,
+        source: ShardMetadataError,
     },
     /// A row in the store does not fit its table's schema, or has none although `replay_from` has passed it.
     #[error(
@@ -78,7 +78,7 @@ impl ShardError {
         match self {
             ShardError::LogNotDurable { .. } | ShardError::FlushAbandoned { .. } => false,
             ShardError::Store { source, .. } => source.is_damage(),
-            ShardError::SmallState { .. } | ShardError::RowShape { .. } => true,
+            ShardError::ShardMetadata { .. } | ShardError::RowShape { .. } => true,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A replica's rows, table by table, behind one lock: apply writes, pulls and scans read.
 //!
 //! Invariants:
-//! - every schema of the small state has its table here, and no other has one;
+//! - every schema of the shard metadata has its table here, and no other has one;
 //! - `applied` is the index of the last entry whose changes to rows are all in; it is read under the lock to say what a
 //!   pull reflects, and advances only after the rows did;
 //! - a row that is not in memory is in the store as it is; what the store has below its table's floor is no row;
@@ -53,7 +53,7 @@ const SAVES_COUNTS_FROM_BYTES: usize = 64 << 20;
 pub struct Rows {
     scope: ShardScope,
     set: RwLock<RowSet>,
-    /// As in the small state, for the doors: read without a lock.
+    /// As in the shard metadata, for the handlers: read without a lock.
     schemas: ArcSwap<Schemas>,
     applied: AtomicU64,
     complete_at: AtomicU64,
@@ -80,7 +80,7 @@ impl std::fmt::Debug for Rows {
 pub(crate) struct RowSet {
     tables: BTreeMap<u32, Table>,
     scans: Scans,
-    /// As in the small state.
+    /// As in the shard metadata.
     floors: Floors,
     account: Account,
     footprint: Footprint,

@@ -80,7 +80,7 @@ fn rows_of_every_kind_go_and_stay_gone() {
     assert_cleared(&replica);
     // Now it is in the record, and the rows are gone from disk.
     replica.crash();
-    assert_eq!(replica.machine().lock_small().small.floors, [(TABLE, 10)].into());
+    assert_eq!(replica.machine().lock_state().metadata.floors, [(TABLE, 10)].into());
     assert!(!replica.machine().store().has_rows(TABLE).expect("read"));
     assert_cleared(&replica);
     warm_up::warm_up(replica.machine());

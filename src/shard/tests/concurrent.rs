@@ -114,7 +114,7 @@ async fn removing_a_replica_does_not_hold_the_runtime_while_it_is_flushed() {
     tokio::task::spawn_blocking(move || flusher.stop()).await.expect("it ends");
 }
 
-/// The doors look at the small state on threads of the runtime, and a large table takes long to go.
+/// The handlers look at the shard metadata on threads of the runtime, and a large table takes long to go.
 #[test]
 fn nobody_waits_for_the_small_state_while_a_table_goes() {
     for entry in [clear(1, 1, 3), schema(3, true)] {
@@ -123,8 +123,8 @@ fn nobody_waits_for_the_small_state_while_a_table_goes() {
         apply(machine, command(1, schema(3, false)));
         let (looked, has_looked) = std::sync::mpsc::channel();
         let has_begun = || {
-            let state = machine.lock_small();
-            !state.small.floors.is_empty() || !state.small.dropped.is_empty()
+            let state = machine.lock_state();
+            !state.metadata.floors.is_empty() || !state.metadata.dropped.is_empty()
         };
         std::thread::scope(|scope| {
             // As long as somebody reads, the table stays.
@@ -151,7 +151,7 @@ fn a_flush_does_not_wait_for_an_install() {
     let (ended, has_ended) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         // As an install does while it syncs.
-        let _installing = machine.lock_debts();
+        let _installing = machine.lock_cleanup();
         scope.spawn(move || ended.send(flush(machine)));
         // Longer than anything here takes, unless it waits.
         let flushed = has_ended.recv_timeout(Duration::from_secs(20)).expect("it waits");

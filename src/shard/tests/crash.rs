@@ -304,7 +304,7 @@ fn a_replica_that_is_ahead_of_its_log_serves_nothing() {
     apply(&machine, command(1, schema(2, false)));
     apply(&machine, command(2, one(1, 1, 2, Operation::Gradient, &[(5, &[-1.0])])));
     let later = command(3, one(1, 2, 2, Operation::Gradient, &[(5, &[-1.0])]));
-    // The row is copied with entry 3 in it, the small state is that of entry 2.
+    // The row is copied with entry 3 in it, the shard metadata is that of entry 2.
     let mut applied = false;
     flush_with(&machine, true, || {
         if !std::mem::replace(&mut applied, true) {

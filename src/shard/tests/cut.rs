@@ -17,8 +17,8 @@ use crate::model::{CommandOutcome, KeyRange};
 use crate::shard::read::Digest;
 use crate::shard::state::{AddRow, scan_begin};
 use crate::shard::{
-    CutBegun, CutRows, CutSink, CutTicket, ShardMachine, ShardStatus, SkipReason, SmallState, cut, own_scans,
-    warm_up,
+    CutBegun, CutRows, CutSink, CutTicket, ShardMachine, ShardMetadata, ShardStatus, SkipReason, cut,
+    own_scans, warm_up,
 };
 
 /// What links of a chain add up to.
@@ -49,8 +49,8 @@ impl Chain {
         self.rows.extend(link.0);
         let floor = |table: &u32| begun.cleared.get(table).copied().unwrap_or(0);
         self.rows.retain(|(table, _), (header, _)| !header.is_tombstone() && header.version >= floor(table));
-        let small = SmallState::decode(&begun.small_state).expect("a small state");
-        self.rows.retain(|(table, _), _| small.schemas.contains_key(table));
+        let metadata = ShardMetadata::decode(&begun.small_state).expect("shard metadata");
+        self.rows.retain(|(table, _), _| metadata.schemas.contains_key(table));
     }
 
     fn digest(&self, shapes: &BTreeMap<u32, RowShape>) -> Digest {

@@ -18,7 +18,7 @@ use crate::model::KeyRange;
 use crate::shard::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
 use crate::shard::memory::MemoryBudget;
 use crate::shard::read::Digest;
-use crate::shard::{OnDamage, ShardError, ShardMachine, ShardOptions, ShardStatus, SmallState, own_scans};
+use crate::shard::{OnDamage, ShardError, ShardMachine, ShardMetadata, ShardOptions, ShardStatus, own_scans};
 
 /// Each case opens stores on a real disk: fewer than usual, unless PROPTEST_CASES says otherwise.
 pub(super) fn cases() -> ProptestConfig {
@@ -157,7 +157,7 @@ pub(super) fn wait_until(is_so: impl Fn() -> bool) {
 #[derive(Debug, PartialEq)]
 pub(super) struct Fingerprint {
     pub(super) digest: Digest,
-    pub(super) small: SmallState,
+    pub(super) metadata: ShardMetadata,
     pub(super) membership: Bytes,
     pub(super) applied: Option<LogPosition>,
 }
@@ -170,10 +170,10 @@ pub(super) fn fingerprint(machine: &ShardMachine) -> Fingerprint {
     for (kept, scanned) in kept.iter().zip(counts()).filter(|(kept, _)| kept.is_counted) {
         assert_eq!(kept.rows, scanned.rows, "the row count of table {}", kept.table);
     }
-    let state = machine.lock_small();
+    let state = machine.lock_state();
     Fingerprint {
         digest,
-        small: state.small.clone(),
+        metadata: state.metadata.clone(),
         membership: state.membership.clone(),
         applied: state.position,
     }

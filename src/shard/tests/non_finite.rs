@@ -60,17 +60,17 @@ fn row(machine: &ShardMachine, table: u32, id: u64) -> [f32; 2] {
 
 /// What apply counted of a table: rejected, skipped, clipped.
 fn counted(machine: &ShardMachine, table: u32) -> [u64; 3] {
-    let total = machine.offences().of(table).logged.total;
+    let total = machine.non_finite_events().of(table).logged.total;
     Action::ALL.map(|action| total.of(action))
 }
 
-/// The last offence: source, action, count, id, column, of a sum.
+/// The last event: source, action, count, id, column, of a sum.
 fn last(machine: &ShardMachine, table: u32) -> (Source, Action, u64, u64, u32, bool) {
-    let known = machine.offences().of(table).logged.last;
-    let offence = known.back().expect("one");
-    let first = offence.rows.first;
+    let known = machine.non_finite_events().of(table).logged.last;
+    let event = known.back().expect("one");
+    let first = event.rows.first;
     assert!(!first.value.is_finite());
-    (offence.source, offence.action, offence.rows.count, first.id, first.column, first.of_sum)
+    (event.source, event.action, event.rows.count, first.id, first.column, first.of_sum)
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn counts_begin_with_the_replica_and_say_again_what_is_replayed() {
     // A dropped table is forgotten.
     let table = v1::TableDescription { number: SKIP, ..Default::default() };
     apply(replica.machine(), command(6, ShardCommand::Schema { table, dropped: true }.encode()));
-    assert!(replica.machine().offences().totals().is_empty());
+    assert!(replica.machine().non_finite_events().totals().is_empty());
 }
 
 /// What is finite is no policy's affair: large values, denormals and both zeros have the bits that f32 arithmetic gives them, and

@@ -118,7 +118,7 @@ fn a_replica_whose_install_failed_half_way_answers_nothing() {
     let refused = machine.reader().pull(TABLE, &keys, None, &mut rows);
     assert!(matches!(refused, Err(ReadError::GivenUp { .. })), "{refused:?}");
     assert!(!machine.ready() && own_scans::digest(machine).is_none());
-    assert_eq!(flush(machine), None, "the old small state would become that of the new rows");
+    assert_eq!(flush(machine), None, "the old shard metadata would become that of the new rows");
     machine.apply(&[command(5, clear(1, 3, TABLE))]).expect_err("it must be rebuilt");
 }
 

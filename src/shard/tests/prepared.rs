@@ -60,7 +60,7 @@ fn only_the_complete_sum_of_the_latest_attempt_is_committed() {
         let answer = CommandOutcome::decode(&apply(replica.machine(), entry));
         assert_eq!((answer, rows(replica.machine())), (Ok(outcome), expected), "entry {index}");
     }
-    assert!(replica.machine().lock_small().small.steps.prepared().is_empty());
+    assert!(replica.machine().lock_state().metadata.steps.prepared().is_empty());
 }
 
 #[test]

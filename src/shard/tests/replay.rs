@@ -207,7 +207,7 @@ proptest! {
         prop_assert_eq!(reached.entries, rest.len() as u64);
         let (found, expected) = (fingerprint(&replayed), fingerprint(machine));
         prop_assert_eq!(found.digest, expected.digest);
-        prop_assert_eq!(found.small, expected.small);
+        prop_assert_eq!(found.metadata, expected.metadata);
         prop_assert_eq!(found.applied.map(|at| at.index), Some(end));
         // What it writes is a delta upon the checkpoint, and both add up to what there is.
         if !rest.is_empty() {

@@ -39,7 +39,7 @@ proptest! {
             machine.rows().let_go(10);
         }
         machine.run_scans();
-        let expected = with_small_state(machine);
+        let expected = with_metadata(machine);
         // The scrub entry takes the place of the next one; everything behind moves by one.
         let index = at as u64 + 1;
         apply(machine, command(index, ShardCommand::Scrub { scrub_id: 1_000_000 }.encode()));
@@ -179,7 +179,7 @@ fn a_row_that_leaves_and_comes_back_before_the_scan_looks_counts_once() {
     let machine = replica.machine();
     apply(machine, command(1, schema(2, false)));
     apply(machine, command(2, one(1, 1, 2, Operation::Gradient, &[(5, &[-1.0])])));
-    let expected = with_small_state(machine);
+    let expected = with_metadata(machine);
     // Unflushed at the scrub; then flushed, let go of, read again as it was, and changed.
     apply(machine, command(3, ShardCommand::Scrub { scrub_id: 7 }.encode()));
     flush(machine);
@@ -197,13 +197,13 @@ fn a_row_that_changes_and_is_flushed_before_the_scan_looks_counts_as_it_was() {
     apply(machine, command(2, one(1, 1, 2, Operation::Gradient, &[(5, &[-1.0])])));
     // On disk as it is at the scrub, in memory or not.
     flush(machine);
-    let expected = with_small_state(machine);
+    let expected = with_metadata(machine);
     for (in_memory, scrub) in [(true, 7), (false, 8)] {
         let index = machine.applied().expect("some").index + 1;
         if !in_memory {
             machine.rows().let_go(1);
         }
-        let expected = if in_memory { expected } else { with_small_state(machine) };
+        let expected = if in_memory { expected } else { with_metadata(machine) };
         apply(machine, command(index, ShardCommand::Scrub { scrub_id: scrub }.encode()));
         let push = one(1, scrub - 5, 2, Operation::Gradient, &[(5, &[-1.0])]);
         apply(machine, command(index + 1, push));
@@ -214,8 +214,8 @@ fn a_row_that_changes_and_is_flushed_before_the_scan_looks_counts_as_it_was() {
 }
 
 /// What a scrub of the stopped replica would find.
-fn with_small_state(machine: &ShardMachine) -> Digest {
+fn with_metadata(machine: &ShardMachine) -> Digest {
     let mut beside = Digest::default();
-    beside.add_small_state(&machine.lock_small().small.encode());
+    beside.add_small_state(&machine.lock_state().metadata.encode());
     own_scans::digest(machine).expect("ready").1.merge(beside)
 }

@@ -16,7 +16,7 @@ use super::harness::{Replica, pull, wait_until};
 use super::script::{one, schema};
 use crate::api::access::KnownCluster;
 use crate::api::service::{
-    ClientBounds, ClientBudget, ParameterDoor, Puller, ReadConsistency, ReadPool, WriteAccess,
+    ClientBounds, ClientBudget, ParameterHandler, Puller, ReadConsistency, ReadPool, WriteAccess,
 };
 use crate::error::RequestError;
 use crate::model::KeyRange;
@@ -61,7 +61,7 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
         raft,
         machine: machine.clone(),
         reader: machine.reader(),
-        door: Default::default(),
+        sequences: Default::default(),
         push_room: PushRoom::new(8 << 20),
         steps: Default::default(),
         counted_compaction: Default::default(),
@@ -78,11 +78,11 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
     let writes = WriteAccess::new(usage, Arc::default(), known);
     let puller =
         Puller::new(replicas.clone(), consistency.clone(), budget.clone(), pool.clone(), pool.clone());
-    let door = ParameterDoor::new(replicas, consistency, writes, budget, puller, pool);
+    let handler = ParameterHandler::new(replicas, consistency, writes, budget, puller, pool);
     let push = |seq| {
         let body = one(7, seq, 2, Operation::Add, &[(5, &[1.0])]);
         let request = tonic::Request::new(PushRequest { group: 1, body });
-        let answered = runtime.block_on(async { timeout(PATIENCE, door.push(request)).await });
+        let answered = runtime.block_on(async { timeout(PATIENCE, handler.push(request)).await });
         answered.expect("it is answered").map_err(|status| RequestError::from_status(&status).kind())
     };
 

@@ -1,6 +1,6 @@
 //! Looking at a replica's store that nobody has open. No file is written, renamed or removed.
 //!
-//! Not here: what the small state and the rows mean; keeping a node from opening it meanwhile.
+//! Not here: what the shard metadata and the rows mean; keeping a node from opening it meanwhile.
 
 use std::ops::ControlFlow;
 use std::path::Path;

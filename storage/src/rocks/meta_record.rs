@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! [8]  "EVSHMETA"
-//! u32  version: 3 when the small state is of its version 3, since there may be rows that are none, counting records, notes, or
+//! u32  version: 3 when the shard metadata is of its version 3, since there may be rows that are none, counting records, notes, or
 //!      dense tensors; else 2
 //! u32  crc32 of everything behind this field
 //! u64  length of the rest
@@ -18,11 +18,11 @@
 //! u8   1 when replay_from is there, else 0
 //! u64  replay_from: term   u64 leader   u64 index      (zeros when not there)
 //! u32+ membership
-//! u32+ small state
+//! u32+ shard metadata
 //! ```
 //!
-//! Version 3 is laid out as version 2. It says that the small state's own version, its first byte, is 3 or higher: a build that
-//! does not know that refuses the whole, and does not take the small state for damaged.
+//! Version 3 is laid out as version 2. It says that the shard metadata's own version, its first byte, is 3 or higher: a build that
+//! does not know that refuses the whole, and does not take the shard metadata for damaged.
 //!
 //! Not here: when it is written (`store`, `install`).
 
@@ -39,14 +39,14 @@ use crate::keyspace::ReplicaFile;
 
 const MAGIC: &[u8; 8] = b"EVSHMETA";
 const VERSION: u32 = 3;
-/// With a small state that every build of this version reads.
+/// With shard metadata that every build of this version reads.
 const VERSION_2: u32 = 2;
-/// The small state's version from which on it is not.
+/// The shard metadata's version from which on it is not.
 const SMALL_STATE_ROW_RULES: u8 = 3;
 /// Without a sequence.
 const VERSION_1: u32 = 1;
 const HEAD_BYTES: usize = 8 + 4 + 4 + 8;
-/// More than any small state; a longer file is not ours, and is not read into memory.
+/// More than any shard metadata; a longer file is not ours, and is not read into memory.
 const BYTES_MAX: u64 = 2 << 30;
 
 /// What the file says.
@@ -238,7 +238,7 @@ mod tests {
 
     /// Never change this file: stores in the field are read with it. A new layout gets a new version and a new file.
     const GOLDEN: &[u8] = include_bytes!("golden/meta-2.bin");
-    /// The same with a small state of version 3.
+    /// The same with shard metadata of version 3.
     const GOLDEN_3: &[u8] = include_bytes!("golden/meta-3.bin");
     /// What builds before the sequence wrote.
     const GOLDEN_1: &[u8] = include_bytes!("golden/meta-1.bin");

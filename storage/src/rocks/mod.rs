@@ -12,7 +12,7 @@
 //!
 //! [`StoreInspection`] looks at a store that nobody has open, and changes nothing.
 //!
-//! Not here: rows in memory (`table`), the log (`log`), what the small state holds (the server).
+//! Not here: rows in memory (`table`), the log (`log`), what the shard metadata holds (the server).
 
 mod batch;
 mod database;

@@ -73,7 +73,7 @@ pub struct Position {
 /// once it has applied `complete_at`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FlushedState {
-    /// The last entry that the rows and the small state hold entirely; `None` before the first flush.
+    /// The last entry that the rows and the shard metadata hold entirely; `None` before the first flush.
     pub replay_from: Option<Position>,
     /// No row has a version above this.
     pub complete_at: u64,

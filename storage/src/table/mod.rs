@@ -23,6 +23,7 @@
 //!
 //! Not here: what rows mean, RocksDB (`rocks`), locks, how much memory there is.
 
+mod absent_keys;
 mod arena;
 mod bucket;
 mod dirty;
@@ -30,7 +31,6 @@ mod flush;
 mod hash;
 mod index;
 mod lookup;
-mod nowhere;
 mod residency;
 mod row;
 mod segment;

@@ -16,10 +16,10 @@
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
 use super::Table;
+use super::absent_keys::AbsentKeys;
 use super::arena::Arena;
 use super::dirty::Dirty;
 use super::index::Index;
-use super::nowhere::Nowhere;
 use super::row::RowRef;
 use super::slot::Slot;
 
@@ -44,7 +44,7 @@ pub(super) struct Residency {
     /// counted or took at the same time.
     uses: Vec<AtomicU8>,
     departures: Vec<u32>,
-    nowhere: Nowhere,
+    absent_keys: AbsentKeys,
     /// See [`Table::arrivals`].
     arrivals: u64,
 }
@@ -57,7 +57,7 @@ impl Residency {
             hand: 0,
             uses: Vec::new(),
             departures: Vec::new(),
-            nowhere: Nowhere::default(),
+            absent_keys: AbsentKeys::default(),
             arrivals: 0,
         }
     }
@@ -97,7 +97,7 @@ impl Residency {
         }
         let count = &mut self.departures[stripe(key)];
         *count = count.wrapping_add(1);
-        self.nowhere.remove(key);
+        self.absent_keys.remove(key);
     }
 
     fn departures(&self, key: u64) -> Departures {
@@ -105,7 +105,7 @@ impl Residency {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.uses.capacity() + self.departures.capacity() * size_of::<u32>() + self.nowhere.bytes()
+        self.uses.capacity() + self.departures.capacity() * size_of::<u32>() + self.absent_keys.bytes()
     }
 
     /// A slot's count.
@@ -292,14 +292,14 @@ impl Table {
     pub fn note_not_on_disk(&mut self, keys: impl Iterator<Item = (u64, Departures)>) {
         let keys: Vec<u64> =
             keys.filter(|(key, seen)| self.departures(*key) == *seen).map(|(key, _)| key).collect();
-        self.residency.nowhere.extend(&keys);
+        self.residency.absent_keys.extend(&keys);
     }
 
     /// Whether a key that is absent from memory has to be looked up on disk.
     #[inline]
     #[must_use]
     pub fn may_be_on_disk(&self, key: u64) -> bool {
-        !self.is_whole() && !self.residency.nowhere.contains(key)
+        !self.is_whole() && !self.residency.absent_keys.contains(key)
     }
 
     /// The slot's row leaves, if there is one.

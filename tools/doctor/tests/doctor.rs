@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const ITEMS: u32 = 9;
-/// The table `items` of dim 2, with number 9, as a shard's small state has it.
+/// The table `items` of dim 2, with number 9, as a shard's metadata has it.
 const SMALL_STATE: &[u8] = include_bytes!("../../../tests/golden/small-state-2.bin");
 const META_STATE: &[u8] = include_bytes!("../../../tests/golden/meta-state-1.bin");
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::meta::namespaces;
 use crate::meta::state::serving;
-use crate::shard::SmallState;
+use crate::shard::ShardMetadata;
 
 /// Targets whose manifests are remembered.
 const TARGETS_MAX: usize = 512;
@@ -126,7 +126,7 @@ async fn is_of_scope(
         .filter(|number| content.table(*number).is_none())
         .collect();
     let Some(shard) = content.shards.first().filter(|_| !new.is_empty()) else { return Ok(true) };
-    let then = SmallState::decode(&target.read_state(&shard.state).await?);
+    let then = ShardMetadata::decode(&target.read_state(&shard.state).await?);
     let is_own = then.is_ok_and(|then| new.iter().all(|number| !then.schemas.contains_key(number)));
     Ok(is_own || Mutant::CopyBuiltUpon.is_on())
 }

@@ -22,7 +22,7 @@ use crate::error::RequestError;
 use crate::meta::steps::sums_steps;
 use crate::model::StepTable;
 use crate::process::random_id;
-use crate::shard::SmallState;
+use crate::shard::ShardMetadata;
 
 /// Jobs that are not exact, one a line, in the checkpoint's metadata.
 const INEXACT: &str = "replayed.inexact";
@@ -40,11 +40,11 @@ pub(super) fn is_inexact(content: &Content, job: &str) -> bool {
 pub(super) fn expect_same_tables(
     scope: &Scope,
     state: &MetaState,
-    shards: &[SmallState],
+    shards: &[ShardMetadata],
 ) -> Result<(), RequestError> {
     for table in state.tables.iter().filter(|table| table.active) {
         let name = table.definition.as_ref().map_or("", |definition| &definition.name);
-        let differs = |shard: &SmallState| match shard.schemas.get(&table.number) {
+        let differs = |shard: &ShardMetadata| match shard.schemas.get(&table.number) {
             Some(schema) => schema.is_loading(),
             None => {
                 shard.dropped.contains_key(&table.number)
@@ -91,13 +91,13 @@ impl Replay {
         })
     }
 
-    /// Each shard's small state.
-    pub(super) async fn states_of(&self, parts: &[Replayed]) -> Result<Vec<SmallState>, RequestError> {
+    /// Each shard's metadata.
+    pub(super) async fn states_of(&self, parts: &[Replayed]) -> Result<Vec<ShardMetadata>, RequestError> {
         let mut states = Vec::new();
         for (_, part) in parts {
             let state: StateEntry = serde_json::from_slice(&part.state).map_err(malformed)?;
             let state = self.target.read_state(&state).await.map_err(|error| target_error(&error))?;
-            states.push(SmallState::decode(&state).map_err(malformed)?);
+            states.push(ShardMetadata::decode(&state).map_err(malformed)?);
         }
         Ok(states)
     }

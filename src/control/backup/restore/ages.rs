@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use evershard_proto::v1::{JobSteps, TableAge};
 
 use crate::model::{KeyRange, RowRules, Writer};
-use crate::shard::SmallState;
+use crate::shard::ShardMetadata;
 
 #[derive(Debug, Default)]
 pub(super) struct Ages {
@@ -27,7 +27,7 @@ struct Source {
 }
 
 impl Ages {
-    pub(super) fn add_shard(&mut self, keys: KeyRange, state: &SmallState) {
+    pub(super) fn add_shard(&mut self, keys: KeyRange, state: &ShardMetadata) {
         for (&table, schema) in state.schemas.iter() {
             let rules = *schema.rules();
             if !rules.is_timed() && !rules.counts_steps() {
@@ -96,7 +96,7 @@ mod tests {
             let (schemas, clocks) = (Arc::clone(&schemas), [(1, step)].into());
             ages.add_shard(
                 keys,
-                &SmallState { schemas, clock_ms, clocks, clock_offsets, ..Default::default() },
+                &ShardMetadata { schemas, clock_ms, clocks, clock_offsets, ..Default::default() },
             );
         }
         let of = |keys| ages.of(1, keys, &[(2, 8)]).map(|age| (age.time_ms, age.step, age.offsets));

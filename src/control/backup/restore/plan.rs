@@ -26,7 +26,7 @@ use crate::meta::state::serving;
 use crate::meta::steps::sums_steps;
 use crate::meta::{capacity, local_state, restore, streams};
 use crate::model::KeyRange;
-use crate::shard::SmallState;
+use crate::shard::ShardMetadata;
 
 /// A checkpoint to restore, read as far as its manifest and small states.
 pub(super) struct Plan {
@@ -57,7 +57,7 @@ impl Plan {
         let (mut clock_ms, mut clocks, mut ages) = (0, BTreeMap::new(), Ages::default());
         for shard in &content.shards {
             let bytes = target.read_state(&shard.state).await.map_err(|error| target_error(&error))?;
-            let state = SmallState::decode(&bytes).map_err(|error| {
+            let state = ShardMetadata::decode(&bytes).map_err(|error| {
                 let what = format!("the state of shard {} of checkpoint {name}: {error}", shard.shard);
                 RequestError::new(ErrorKind::Corrupt, what)
             })?;

@@ -202,7 +202,7 @@ impl Attempt<'_> {
     async fn freeze(&mut self) -> Result<bool, RequestError> {
         // A prepared step is soon applied or discarded, and a freeze before that would be undone.
         let (parent, deadline) = (self.parent, Instant::now() + PROPOSE_WITHIN);
-        while !parent.machine.lock_small().small.steps.prepared().is_empty() && Instant::now() < deadline {
+        while !parent.machine.lock_state().metadata.steps.prepared().is_empty() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         (self.freezes, self.frozen_since) = (self.freezes + 1, Instant::now());

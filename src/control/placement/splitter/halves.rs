@@ -13,7 +13,7 @@ use crate::error::RequestError;
 use crate::model::{CommandOutcome, KeyRange, SessionTable};
 use crate::node::group::Proposer;
 use crate::shard::Round;
-use crate::shard::state::{ChangedKeys, SmallState};
+use crate::shard::state::{ChangedKeys, ShardMetadata};
 
 pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(15);
 /// Enough that the copy is not bound by the latency of a commit.
@@ -71,13 +71,17 @@ impl<'a> Halves<'a> {
     }
 
     /// After the last round, returns the entry behind which each half is archived.
-    pub(super) async fn send_state(&self, round: u64, state: &SmallState) -> Result<Vec<u64>, RequestError> {
+    pub(super) async fn send_state(
+        &self,
+        round: u64,
+        state: &ShardMetadata,
+    ) -> Result<Vec<u64>, RequestError> {
         let sessions = SessionTable::restore(state.sessions.floor(), state.sessions.live(), []);
         let steps = state.steps.clone().with_prepared(Default::default());
         let entry = SplitState {
             round,
             keeps_ages: self.keeps_ages,
-            small_state: SmallState { sessions, steps, ..state.clone() }.encode(),
+            small_state: ShardMetadata { sessions, steps, ..state.clone() }.encode(),
         };
         try_join_all((0..self.halves.len()).map(|half| self.to_half(half, Step::State(entry.clone())))).await
     }

@@ -5,7 +5,7 @@ use evershard_checkpoint::target::TargetError;
 use evershard_raft::{DecodeError, Halt};
 use evershard_storage::rocks::StoreError;
 
-use crate::shard::{ShardError, SmallStateError};
+use crate::shard::{ShardError, ShardMetadataError};
 
 /// Why a shard was not replayed.
 #[derive(Debug, thiserror::Error)]
@@ -22,13 +22,13 @@ pub(crate) enum ReplayError {
     /// The same, or its rows.
     #[error(transparent)]
     Shard(#[from] ShardError),
-    /// The checkpoint's small state.
+    /// The checkpoint's metadata.
     #[error("the checkpoint's state of group {group}: {source}")]
-    SmallState {
+    ShardMetadata {
         /// The group.
         group: u64,
         /// What is wrong.
-        source: SmallStateError,
+        source: ShardMetadataError,
     },
     /// An entry that this build does not know.
     #[error("entry {index} of group {group} cannot be decoded by this build: {source}")]

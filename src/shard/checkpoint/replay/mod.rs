@@ -1,4 +1,4 @@
-//! Replaying one shard of a checkpoint: its rows and small state are put into a store of their own, the archived entries behind the cut are
+//! Replaying one shard of a checkpoint: its rows and shard metadata are put into a store of their own, the archived entries behind the cut are
 //! applied by the very code that applied them in the group, and what comes out is cut as any replica is.
 //!
 //! `revive` (a replica as of the cut) -> `replay` (entries, until [`Stop`] says so) -> `crate::shard::checkpoint::write_part`.

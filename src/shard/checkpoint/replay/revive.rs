@@ -11,7 +11,7 @@ use evershard_storage::table::RowHeader;
 use tokio::runtime::Handle;
 
 use super::ReplayError;
-use crate::shard::{ShardMachine, ShardOptions, SmallState};
+use crate::shard::{ShardMachine, ShardMetadata, ShardOptions};
 
 /// A shard of a checkpoint that is to be brought to life.
 #[derive(Debug)]
@@ -41,13 +41,13 @@ pub(crate) fn revive(
     let Revived { target, content, shard, node } = revived;
     let runtime = Handle::current();
     let mut small_state = runtime.block_on(target.read_state(&shard.state))?;
-    let small = SmallState::decode(&small_state)
-        .map_err(|source| ReplayError::SmallState { group: shard.group, source })?;
+    let metadata = ShardMetadata::decode(&small_state)
+        .map_err(|source| ReplayError::ShardMetadata { group: shard.group, source })?;
     let is_half = shard.links.is_empty();
     if is_half {
         // The next entry brings the rest.
-        let (schemas, ages) = (Arc::clone(&small.schemas), small.ages.clone());
-        small_state = SmallState { schemas, ages, ..SmallState::default() }.encode();
+        let (schemas, ages) = (Arc::clone(&metadata.schemas), metadata.ages.clone());
+        small_state = ShardMetadata { schemas, ages, ..ShardMetadata::default() }.encode();
     }
     let identity = ReplicaIdentity {
         cluster: content.cluster.clone(),
@@ -60,7 +60,7 @@ pub(crate) fn revive(
     let store = ReplicaStore::create(directory, &identity, rocks)?;
     let mut run = store.begin_run()?;
     let (mut batch, mut floats) = (Batch::default(), Vec::new());
-    for (number, schema) in small.schemas.iter() {
+    for (number, schema) in metadata.schemas.iter() {
         let selection = Selection { keys: shard.first_key..=shard.last_key, counting: true };
         let mut rows = TableRows::new(target, content, *number, selection);
         while runtime.block_on(rows.next_batch(&mut batch))? {

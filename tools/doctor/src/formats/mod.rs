@@ -9,4 +9,4 @@ pub(crate) use evershard_raft::describe::{committed_in_words, membership_in_word
 pub(crate) use evershard_server::meta::state::META_GROUP;
 pub(crate) use evershard_server::meta::{MetaRecord, MetaRecordError};
 pub(crate) use evershard_server::node::replica::{Identity, ListedReplica};
-pub(crate) use evershard_server::shard::state::SmallState;
+pub(crate) use evershard_server::shard::state::ShardMetadata;

@@ -18,7 +18,7 @@ use crate::connection::Connection;
 
 /// A node that has not answered by then is left out.
 const NODE_ANSWER_MAX: Duration = Duration::from_secs(2);
-/// Offences that are shown.
+/// Events that are shown.
 const LAST_SHOWN: usize = 16;
 
 /// Counts, by what was done.
@@ -93,7 +93,7 @@ pub(super) struct SourceView {
 
 /// What one push did.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct OffenceView {
+pub(super) struct NonFiniteEventView {
     /// In unix time.
     pub(super) time_ms: u64,
     pub(super) shard: u32,
@@ -119,7 +119,7 @@ pub(super) struct NonFiniteView {
     /// Whoever did most first; bounded on every node, so that they may add up to less than the total.
     pub(super) sources: Vec<SourceView>,
     /// The newest first.
-    pub(super) last: Vec<OffenceView>,
+    pub(super) last: Vec<NonFiniteEventView>,
 }
 
 impl NonFiniteView {
@@ -160,7 +160,7 @@ impl NonFiniteView {
         }
         view.sources = sources.into_iter().map(|(source, counts)| SourceView { source, counts }).collect();
         view.sources.sort_by_key(|known| std::cmp::Reverse(known.counts.all()));
-        view.last.sort_by_key(|offence| std::cmp::Reverse(offence.time_ms));
+        view.last.sort_by_key(|event| std::cmp::Reverse(event.time_ms));
         view.last.truncate(LAST_SHOWN);
         view
     }
@@ -170,17 +170,17 @@ impl NonFiniteView {
         for source in &ledger.sources {
             sources.entry(Source::of(source)).or_default().add(Counts::of(source.counts));
         }
-        self.last.extend(ledger.last.iter().map(|offence| OffenceView::of(shard, offence)));
+        self.last.extend(ledger.last.iter().map(|event| NonFiniteEventView::of(shard, event)));
     }
 }
 
-impl OffenceView {
-    fn of(shard: u32, offence: &NonFiniteOffence) -> Self {
-        let rows = offence.rows.unwrap_or_default();
-        OffenceView {
-            time_ms: offence.time_ms,
+impl NonFiniteEventView {
+    fn of(shard: u32, event: &NonFiniteOffence) -> Self {
+        let rows = event.rows.unwrap_or_default();
+        NonFiniteEventView {
+            time_ms: event.time_ms,
             shard,
-            source: Source::of(&offence.source.unwrap_or_default()),
+            source: Source::of(&event.source.unwrap_or_default()),
             action: match rows.action() {
                 NonFiniteAction::Rejected => "rejected",
                 NonFiniteAction::Skipped => "skipped",
@@ -205,8 +205,8 @@ mod tests {
         let counts = Some(NonFiniteCounts { rejected, skipped, clipped: 0 });
         let source = NonFiniteSource { session, counts, ..Default::default() };
         let rows = NonFiniteRows { id: session, value: f32::NEG_INFINITY, ..Default::default() };
-        let offence = NonFiniteOffence { time_ms, rows: Some(rows), source: Some(source) };
-        NonFiniteLedger { total: counts, sources: vec![source], last: vec![offence] }
+        let event = NonFiniteOffence { time_ms, rows: Some(rows), source: Some(source) };
+        NonFiniteLedger { total: counts, sources: vec![source], last: vec![event] }
     }
 
     #[test]

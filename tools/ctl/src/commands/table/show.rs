@@ -55,15 +55,15 @@ fn show_non_finite(view: &NonFiniteView) -> Result<(), CtlError> {
     output::text_line("\nNot finite, since the nodes were started:")?;
     output::print(&output::table(["who", "pushes rejected", "rows skipped", "rows clipped"], rows))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let last = view.last.iter().map(|offence| {
+    let last = view.last.iter().map(|event| {
         [
-            ago(now, offence.time_ms),
-            offence.source.plain(),
-            offence.action.to_owned(),
-            offence.count.to_string(),
-            offence.id.to_string(),
-            offence.column.to_string(),
-            if offence.of_sum { format!("{} (a sum)", offence.value) } else { offence.value.clone() },
+            ago(now, event.time_ms),
+            event.source.plain(),
+            event.action.to_owned(),
+            event.count.to_string(),
+            event.id.to_string(),
+            event.column.to_string(),
+            if event.of_sum { format!("{} (a sum)", event.value) } else { event.value.clone() },
         ]
     });
     output::text_line("\nThe last of them, and the first value of each:")?;

@@ -12,7 +12,7 @@ use super::findings::{Findings, Verdict};
 use super::log::Logs;
 use crate::data_directory::DataDirectory;
 use crate::error::DoctorError;
-use crate::formats::{Identity, ListedReplica, MetaRecord, MetaRecordError, SmallState};
+use crate::formats::{Identity, ListedReplica, MetaRecord, MetaRecordError, ShardMetadata};
 use crate::output::bytes;
 
 /// Of a replica that does not take part any more: said, and not looked into.
@@ -89,16 +89,16 @@ pub(super) fn check_shard(
             None => findings.add(Verdict::Damaged, listed.name(), "its log is missing or corrupt"),
         }
     }
-    let small = match SmallState::decode(&store.state().small_state) {
-        Ok(small) => small,
+    let metadata = match ShardMetadata::decode(&store.state().small_state) {
+        Ok(metadata) => metadata,
         Err(error) => {
-            let is_other = SmallState::is_other_version(&store.state().small_state);
+            let is_other = ShardMetadata::is_other_version(&store.state().small_state);
             let verdict = if is_other { Verdict::Unread } else { Verdict::Damaged };
             findings.add(verdict, listed.name(), error.to_string());
-            SmallState::default()
+            ShardMetadata::default()
         }
     };
-    let mut rows = Rows::new(listed, store.state().complete_at, &small);
+    let mut rows = Rows::new(listed, store.state().complete_at, &metadata);
     let scanned = store.scan_rows(|table, key, header, floats| {
         rows.take(table, key, header, floats.len());
         ControlFlow::Continue(())
@@ -147,7 +147,7 @@ const PROBLEMS_MAX: usize = 10;
 struct Rows<'a> {
     listed: &'a ListedReplica,
     complete_at: u64,
-    small: &'a SmallState,
+    metadata: &'a ShardMetadata,
     live: u64,
     /// By table, the floats of its first live row: all have as many.
     floats: BTreeMap<u32, usize>,
@@ -155,8 +155,8 @@ struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    fn new(listed: &'a ListedReplica, complete_at: u64, small: &'a SmallState) -> Self {
-        Rows { listed, complete_at, small, live: 0, floats: BTreeMap::new(), problems: Vec::new() }
+    fn new(listed: &'a ListedReplica, complete_at: u64, metadata: &'a ShardMetadata) -> Self {
+        Rows { listed, complete_at, metadata, live: 0, floats: BTreeMap::new(), problems: Vec::new() }
     }
 
     fn take(&mut self, table: u32, key: u64, header: RowHeader, floats: usize) {
@@ -171,7 +171,7 @@ impl<'a> Rows<'a> {
             return;
         }
         self.live += 1;
-        let dim = self.small.schemas.get(&table).map_or(0, |schema| schema.shape().dim as usize);
+        let dim = self.metadata.schemas.get(&table).map_or(0, |schema| schema.shape().dim as usize);
         let expected = *self.floats.entry(table).or_insert(floats);
         if floats != expected || floats < dim {
             self.report(table, key, format!("has {floats} floats, expected {}", expected.max(dim)));

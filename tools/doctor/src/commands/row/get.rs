@@ -17,7 +17,7 @@ use super::changes::{change_of, defined_by, entries_behind};
 use crate::cli::{Output, Place};
 use crate::data_directory::DataDirectory;
 use crate::error::DoctorError;
-use crate::formats::{ListedReplica, META_GROUP, SmallState};
+use crate::formats::{ListedReplica, META_GROUP, ShardMetadata};
 use crate::output;
 
 /// Changes that are listed.
@@ -74,7 +74,7 @@ impl RowView {
         table: &TableDescription,
         key: u64,
     ) -> Result<Self, DoctorError> {
-        let floors = SmallState::decode(&store.state().small_state).unwrap_or_default().floors;
+        let floors = ShardMetadata::decode(&store.state().small_state).unwrap_or_default().floors;
         let found = store.get(table.number, key)?;
         let state = match &found {
             None => "absent",
@@ -149,7 +149,7 @@ fn find_table(
     wanted: &str,
 ) -> Result<TableDescription, DoctorError> {
     let flushed =
-        |store: &StoreInspection| SmallState::decode(&store.state().small_state).unwrap_or_default();
+        |store: &StoreInspection| ShardMetadata::decode(&store.state().small_state).unwrap_or_default();
     let mut tables: Vec<TableDescription> = stores
         .iter()
         .flat_map(|(_, store)| {

@@ -1,4 +1,4 @@
-//! The order of a session's pushes at the leader's door: what was proposed in this term and is not yet applied.
+//! The order of a session's pushes as the leader receives them: what was proposed in this term and is not yet applied.
 //!
 //! Apply decides for good (session table); the door keeps what must be refused anyway out of the log, and keeps a
 //! pipelining client from overtaking itself.
@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 /// More sessions than push to one shard in a lease, by far.
 const SESSIONS_MAX: usize = if cfg!(test) { 4 } else { 1 << 16 };
 
-/// The door of one group on this node.
+/// The sequence check of one group on this node.
 #[derive(Debug, Default)]
-pub struct SequenceDoor {
+pub struct SequenceCheck {
     state: Mutex<State>,
 }
 
@@ -40,7 +40,7 @@ pub struct OutOfOrder {
     pub expected: u64,
 }
 
-impl SequenceDoor {
+impl SequenceCheck {
     /// Lets `seq` in, in the leader's term `term`. `applied` gives the session's last applied number on this shard; it is
     /// only asked when what is remembered does not settle it.
     ///
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn pipelined_numbers_pass_in_order_and_gaps_do_not() {
-        let door = SequenceDoor::default();
+        let door = SequenceCheck::default();
         assert_eq!(door.admit(1, 7, 1, || 0), Ok(()));
         assert_eq!(door.admit(1, 7, 2, || 0), Ok(()));
         assert_eq!(door.admit(1, 7, 4, || 0), Err(OutOfOrder { session: 7, seq: 4, expected: 3 }));
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn what_is_remembered_is_bounded() {
-        let door = SequenceDoor::default();
+        let door = SequenceCheck::default();
         for session in 0..100 {
             assert_eq!(door.admit(1, session, 1, || 0), Ok(()));
             assert!(door.state.lock().highest.len() <= SESSIONS_MAX);
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_retracted_number_and_a_new_term_start_from_what_is_applied() {
-        let door = SequenceDoor::default();
+        let door = SequenceCheck::default();
         assert_eq!(door.admit(1, 7, 1, || 0), Ok(()));
         assert_eq!(door.admit(1, 7, 2, || 0), Ok(()));
         door.retract(1, 7);

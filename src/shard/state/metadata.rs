@@ -13,7 +13,7 @@ use crate::optimizer::Arithmetic;
 
 /// What a replica's state holds besides rows. Everything in it follows from the log.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct SmallState {
+pub struct ShardMetadata {
     /// Exactly-once bookkeeping.
     pub sessions: SessionTable,
     /// The tables on this shard.
@@ -27,7 +27,7 @@ pub struct SmallState {
     pub steps: StepTable,
     /// Tables that were cleared, and the entry that did it last: rows of lower versions are no rows.
     pub floors: BTreeMap<u32, u64>,
-    /// Of tables whose rules count steps: their step. See [`SmallState::advance_table_step`].
+    /// Of tables whose rules count steps: their step. See [`ShardMetadata::advance_table_step`].
     pub clocks: BTreeMap<u32, u64>,
     /// Removed rows of higher versions are remembered, for the next checkpoint; `None` until the first cut.
     pub kept_above: Option<u64>,
@@ -61,7 +61,7 @@ pub struct Aging {
 /// The round that completes a half.
 pub const LAST_ROUND: u64 = u64::MAX;
 
-impl SmallState {
+impl ShardMetadata {
     /// Adds a cut to the ancestry. A copy of the log can continue only in a new term, and so gets another id.
     pub(crate) fn record_cut(&mut self, term: u64, checkpoint: u64) {
         let continued = self.ancestry.latest().filter(|_| self.cut_term == term);
@@ -135,7 +135,7 @@ impl SmallState {
     }
 }
 
-/// The small state with its place in the log.
+/// The shard metadata with its place in the log.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct AppliedState {
     /// The last entry applied.
@@ -143,7 +143,7 @@ pub(crate) struct AppliedState {
     /// The membership as of it, encoded by the raft crate.
     pub(crate) membership: Bytes,
     /// The state as of it.
-    pub(crate) small: SmallState,
+    pub(crate) metadata: ShardMetadata,
 }
 
 impl AppliedState {

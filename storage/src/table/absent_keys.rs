@@ -11,9 +11,9 @@ const KEYS_MAX: usize = 1 << 15;
 
 /// Each key has one place, and displaces the key that was there.
 #[derive(Debug, Default)]
-pub(super) struct Nowhere(Vec<u64>);
+pub(super) struct AbsentKeys(Vec<u64>);
 
-impl Nowhere {
+impl AbsentKeys {
     pub(super) fn contains(&self, key: u64) -> bool {
         self.0.get(self.place(key)) == Some(&key)
     }

@@ -4,20 +4,20 @@
 //! - an entry is counted once: one that halts half-way counts nothing, and everything when it is applied again;
 //! - it depends on the entry and the schemas alone, also where rows hold the entry already: replay counts what was counted.
 //!
-//! Not here: what is done about them (`push`, `row_update`), what is remembered (`state::offence_journal`).
+//! Not here: what is done about them (`push`, `row_update`), what is remembered (`state::non_finite_journal`).
 
 use super::Target;
-use crate::model::{Action, BadRows, BadValue, NonFinite, Offence, Source};
+use crate::model::{Action, BadRows, BadValue, NonFinite, NonFiniteEvent, Source};
 use crate::shard::state::Side;
 
 /// Of the entry that is being applied.
 #[derive(Debug, Default)]
-pub(super) struct Offences {
+pub(super) struct NonFiniteEvents {
     /// By table.
     found: Vec<(u32, Action, BadRows)>,
 }
 
-impl Offences {
+impl NonFiniteEvents {
     /// Another entry begins.
     pub(super) fn begin(&mut self) {
         self.found.clear();
@@ -35,7 +35,11 @@ impl Offences {
         for (table, action, mut rows) in self.found.drain(..) {
             // All that a step brings are sums.
             rows.first.of_sum |= matches!(source, Source::Step { .. });
-            target.offences.note(Side::Logged, table, Offence { source, action, rows, time_ms });
+            target.non_finite_events.note(
+                Side::Logged,
+                table,
+                NonFiniteEvent { source, action, rows, time_ms },
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Values that are not finite, as they are counted and shown: who sent them, and what was done about them.
 //!
-//! Not here: the policy (`schema`), finding them (`apply`), how many are remembered (`state::offence_journal`).
+//! Not here: the policy (`schema`), finding them (`apply`), how many are remembered (`state::non_finite_journal`).
 
 /// Who sent values that are not finite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// All of them, in the order of [`OffenceCounts`].
+    /// All of them, in the order of [`NonFiniteTotals`].
     pub const ALL: [Action; 3] = [Action::Rejected, Action::Skipped, Action::Clipped];
 
     /// In metrics.
@@ -79,7 +79,7 @@ impl BadRows {
 
 /// What one push did to one table.
 #[derive(Debug, Clone, Copy)]
-pub struct Offence {
+pub struct NonFiniteEvent {
     /// Who.
     pub source: Source,
     /// What was done about it.
@@ -92,9 +92,9 @@ pub struct Offence {
 
 /// Pushes rejected, rows skipped, rows clipped.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct OffenceCounts([u64; 3]);
+pub struct NonFiniteTotals([u64; 3]);
 
-impl OffenceCounts {
+impl NonFiniteTotals {
     /// Of one action.
     #[must_use]
     pub fn of(&self, action: Action) -> u64 {
@@ -108,7 +108,7 @@ impl OffenceCounts {
     }
 
     /// Adds all of `other`.
-    pub fn merge(&mut self, other: OffenceCounts) {
+    pub fn merge(&mut self, other: NonFiniteTotals) {
         Action::ALL.into_iter().for_each(|action| self.add(action, other.of(action)));
     }
 }

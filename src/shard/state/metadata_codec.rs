@@ -1,4 +1,4 @@
-//! The small state as bytes, in a flush's record and in raft snapshots. A disk format: golden bytes in the tests. Its
+//! The shard metadata as bytes, in a flush's record and in raft snapshots. A disk format: golden bytes in the tests. Its
 //! checksum is that of the record around it.
 //!
 //! ```text
@@ -31,7 +31,7 @@ use evershard_proto::v1;
 use evershard_storage::mutants::Mutant;
 use prost::Message;
 
-use super::small_state::{Aging, SmallState};
+use super::metadata::{Aging, ShardMetadata};
 use crate::model::{
     PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable, TableSchema, Writer,
     refusal_kind,
@@ -59,17 +59,17 @@ const VERSION_ANCESTRY: u8 = 9;
 /// The same layout, of a shard with [`Arithmetic::LongRun`].
 const VERSION_LONG_RUN: u8 = 10;
 
-/// Bytes that are not a small state of a version this build knows.
+/// Bytes that are not shard metadata of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("shard metadata: {what} at byte {at}")]
-pub struct SmallStateError {
+pub struct ShardMetadataError {
     /// What is wrong.
     what: String,
     /// Where.
     at: usize,
 }
 
-impl SmallState {
+impl ShardMetadata {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
@@ -215,13 +215,13 @@ impl SmallState {
         }
     }
 
-    /// Reads what [`SmallState::encode`] laid out. Takes no memory by a declared length.
+    /// Reads what [`ShardMetadata::encode`] laid out. Takes no memory by a declared length.
     ///
     /// # Errors
-    /// [`SmallStateError`] saying what is wrong and where.
-    pub fn decode(bytes: &[u8]) -> Result<Self, SmallStateError> {
+    /// [`ShardMetadataError`] saying what is wrong and where.
+    pub fn decode(bytes: &[u8]) -> Result<Self, ShardMetadataError> {
         if bytes.is_empty() {
-            return Ok(SmallState::default());
+            return Ok(ShardMetadata::default());
         }
         let mut reader = Reader { rest: bytes, all: bytes.len() };
         let version = reader.u8()?;
@@ -270,7 +270,7 @@ impl SmallState {
             return Err(reader.error("bytes after the end"));
         }
         let schemas = Arc::new(schemas);
-        let state = SmallState {
+        let state = ShardMetadata {
             sessions,
             schemas,
             dropped,
@@ -318,11 +318,11 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn error(&self, what: impl Into<String>) -> SmallStateError {
-        SmallStateError { what: what.into(), at: self.all - self.rest.len() }
+    fn error(&self, what: impl Into<String>) -> ShardMetadataError {
+        ShardMetadataError { what: what.into(), at: self.all - self.rest.len() }
     }
 
-    fn flag(&mut self) -> Result<bool, SmallStateError> {
+    fn flag(&mut self) -> Result<bool, ShardMetadataError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -330,7 +330,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn clock_offsets(&mut self) -> Result<BTreeMap<(u32, Writer), u64>, SmallStateError> {
+    fn clock_offsets(&mut self) -> Result<BTreeMap<(u32, Writer), u64>, ShardMetadataError> {
         let mut offsets = BTreeMap::new();
         for _ in 0..self.u32()? {
             let (table, is_job, number) = (self.u32()?, self.flag()?, self.u64()?);
@@ -340,7 +340,7 @@ impl<'a> Reader<'a> {
         Ok(offsets)
     }
 
-    fn ages(&mut self) -> Result<BTreeMap<u32, Aging>, SmallStateError> {
+    fn ages(&mut self) -> Result<BTreeMap<u32, Aging>, ShardMetadataError> {
         let mut ages = BTreeMap::new();
         for _ in 0..self.u32()? {
             let (table, offset_ms) = (self.u32()?, self.u64()?.cast_signed());
@@ -349,7 +349,7 @@ impl<'a> Reader<'a> {
         Ok(ages)
     }
 
-    fn ancestry(&mut self) -> Result<v1::Ancestry, SmallStateError> {
+    fn ancestry(&mut self) -> Result<v1::Ancestry, ShardMetadataError> {
         let (forgotten, mut ends) = (self.u64()?, Vec::new());
         for _ in 0..self.u32()? {
             ends.push(v1::HistoryPoint { history: self.u64()?, count: self.u64()? });
@@ -357,7 +357,7 @@ impl<'a> Reader<'a> {
         Ok(v1::Ancestry { ends, forgotten })
     }
 
-    fn take(&mut self, count: usize) -> Result<&'a [u8], SmallStateError> {
+    fn take(&mut self, count: usize) -> Result<&'a [u8], ShardMetadataError> {
         if self.rest.len() < count {
             return Err(self.error("cut short"));
         }
@@ -366,19 +366,19 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    fn u8(&mut self) -> Result<u8, SmallStateError> {
+    fn u8(&mut self) -> Result<u8, ShardMetadataError> {
         Ok(self.take(1)?.get_u8())
     }
 
-    fn u32(&mut self) -> Result<u32, SmallStateError> {
+    fn u32(&mut self) -> Result<u32, ShardMetadataError> {
         Ok(self.take(4)?.get_u32_le())
     }
 
-    fn u64(&mut self) -> Result<u64, SmallStateError> {
+    fn u64(&mut self) -> Result<u64, ShardMetadataError> {
         Ok(self.take(8)?.get_u64_le())
     }
 
-    fn sessions(&mut self) -> Result<SessionTable, SmallStateError> {
+    fn sessions(&mut self) -> Result<SessionTable, ShardMetadataError> {
         let floor = self.u64()?;
         let mut live = Vec::new();
         for _ in 0..self.u32()? {
@@ -397,7 +397,7 @@ impl<'a> Reader<'a> {
         Ok(SessionTable::restore(floor, live, sessions))
     }
 
-    fn steps(&mut self) -> Result<StepTable, SmallStateError> {
+    fn steps(&mut self) -> Result<StepTable, ShardMetadataError> {
         let mut jobs = BTreeMap::new();
         for _ in 0..self.u32()? {
             let job = self.u64()?;
@@ -407,7 +407,7 @@ impl<'a> Reader<'a> {
         Ok(StepTable::restore(jobs))
     }
 
-    fn prepared(&mut self) -> Result<BTreeMap<u64, PreparedSum>, SmallStateError> {
+    fn prepared(&mut self) -> Result<BTreeMap<u64, PreparedSum>, ShardMetadataError> {
         let mut prepared = BTreeMap::new();
         for _ in 0..self.u32()? {
             let (job, attempt) = (self.u64()?, StepAttempt { ballot: self.u64()?, step: self.u64()? });
@@ -421,7 +421,7 @@ impl<'a> Reader<'a> {
         Ok(prepared)
     }
 
-    fn result(&mut self) -> Result<Option<Refusal>, SmallStateError> {
+    fn result(&mut self) -> Result<Option<Refusal>, ShardMetadataError> {
         match self.u8()? {
             0 => Ok(None),
             code => {
@@ -432,7 +432,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn schema(&mut self) -> Result<TableSchema, SmallStateError> {
+    fn schema(&mut self) -> Result<TableSchema, ShardMetadataError> {
         let length = self.u32()? as usize;
         let description = v1::TableDescription::decode(self.take(length)?)
             .map_err(|error| self.error(format!("schema: {error}")))?;
@@ -448,8 +448,8 @@ mod tests {
     use evershard_formats::{bytes_or_damaged, frugal};
     use proptest::prelude::*;
 
-    fn sample() -> SmallState {
-        let mut state = SmallState { clock_ms: 1_234_567, ..SmallState::default() };
+    fn sample() -> ShardMetadata {
+        let mut state = ShardMetadata { clock_ms: 1_234_567, ..ShardMetadata::default() };
         state.sessions.expire(5, &[3]);
         state.sessions.record(3, 1, None);
         state.sessions.record(3, 2, Some(Refusal { kind: RefusalKind::WrongDim, table: 9 }));
@@ -461,14 +461,14 @@ mod tests {
         state
     }
 
-    fn sample_with_steps() -> SmallState {
+    fn sample_with_steps() -> ShardMetadata {
         let mut state = sample();
         state.steps.record(3, 41, 0, 1, 70);
         state.steps.record(8, 5, 0, 3, 76);
         state
     }
 
-    fn sample_with_tensor() -> SmallState {
+    fn sample_with_tensor() -> ShardMetadata {
         let mut state = sample_with_steps();
         let tensor = Some(v1::TensorDefinition { shape: vec![300, 100], dtype: 2 });
         let definition = v1::TableDefinition {
@@ -494,14 +494,14 @@ mod tests {
             VERSION_STEPS,
             "builds that know no versions of definitions must not read it"
         );
-        let cleared = SmallState { floors: [(9, 5), (2, u64::MAX)].into(), ..sample() };
+        let cleared = ShardMetadata { floors: [(9, 5), (2, u64::MAX)].into(), ..sample() };
         let mut refused = sample();
         refused.sessions.record(3, 3, Some(Refusal { kind: RefusalKind::OutOfRange, table: 8 }));
         assert_eq!(refused.encode()[0], VERSION_NEWER_TABLES, "the tensor may be dropped meanwhile");
         let (tensor, rules) = (sample_with_tensor(), sample_with_rules());
-        let uncut = SmallState { kept_above: None, ..sample_with_offsets() };
-        assert_eq!(SmallState::decode(&uncut.encode()), Ok(uncut));
-        let cut = SmallState { kept_above: Some(0), ..sample() };
+        let uncut = ShardMetadata { kept_above: None, ..sample_with_offsets() };
+        assert_eq!(ShardMetadata::decode(&uncut.encode()), Ok(uncut));
+        let cut = ShardMetadata { kept_above: Some(0), ..sample() };
         for state in [
             sample(),
             sample_with_steps(),
@@ -511,11 +511,11 @@ mod tests {
             refused,
             cleared,
             cut,
-            SmallState::default(),
+            ShardMetadata::default(),
         ] {
-            assert_eq!(SmallState::decode(&state.encode()), Ok(state));
+            assert_eq!(ShardMetadata::decode(&state.encode()), Ok(state));
         }
-        assert_eq!(SmallState::decode(&[]), Ok(SmallState::default()));
+        assert_eq!(ShardMetadata::decode(&[]), Ok(ShardMetadata::default()));
     }
 
     #[test]
@@ -532,19 +532,19 @@ mod tests {
     fn every_truncation_and_extension_is_refused() {
         let bytes = sample().encode();
         for length in 1..bytes.len() {
-            assert!(SmallState::decode(&bytes[..length]).is_err(), "{length}");
+            assert!(ShardMetadata::decode(&bytes[..length]).is_err(), "{length}");
         }
         let mut longer = bytes.to_vec();
         longer.push(0);
-        assert!(SmallState::decode(&longer).is_err());
+        assert!(ShardMetadata::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
         newer[0] = VERSION_LONG_RUN + 1;
         assert!(
-            SmallState::decode(&newer).expect_err("another version").to_string().contains("another build")
+            ShardMetadata::decode(&newer).expect_err("another version").to_string().contains("another build")
         );
     }
 
-    fn sample_with_rules() -> SmallState {
+    fn sample_with_rules() -> ShardMetadata {
         let mut state = sample_with_steps();
         let eviction = Some(v1::Eviction { steps_to_live: 5, ..Default::default() });
         let admission = Some(v1::Admission { filter_freq: 3, admit_probability: 0.5, seed: 8 });
@@ -557,16 +557,16 @@ mod tests {
         state
     }
 
-    fn sample_with_offsets() -> SmallState {
+    fn sample_with_offsets() -> ShardMetadata {
         let offsets = [((10, Writer::Session(4)), 90), ((10, Writer::Job(2)), 7)];
-        SmallState { clock_offsets: Some(offsets.into()), ..sample_with_cut() }
+        ShardMetadata { clock_offsets: Some(offsets.into()), ..sample_with_cut() }
     }
 
-    fn sample_of_split() -> SmallState {
-        SmallState { filled_round: u64::MAX, frozen_for: 9, ..sample_with_offsets() }
+    fn sample_of_split() -> ShardMetadata {
+        ShardMetadata { filled_round: u64::MAX, frozen_for: 9, ..sample_with_offsets() }
     }
 
-    fn sample_with_prepared() -> SmallState {
+    fn sample_with_prepared() -> ShardMetadata {
         let mut state = sample_with_steps();
         for (job, of, body) in [(3, 1, "whole"), (4, 2, "half")] {
             let part = v1::PreparedPart { part: 0, of, body: body.into() };
@@ -578,18 +578,18 @@ mod tests {
     #[test]
     fn version_7_is_stable() {
         let bytes = golden("small-state-7.bin", &sample_with_prepared().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_prepared()));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_prepared()));
     }
 
     #[test]
     fn version_6_is_stable() {
         let bytes = golden("small-state-6.bin", &sample_of_split().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample_of_split()));
-        let bare = SmallState { filled_round: 1, ..SmallState::default() };
-        assert_eq!(SmallState::decode(&bare.encode()), Ok(bare));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_of_split()));
+        let bare = ShardMetadata { filled_round: 1, ..ShardMetadata::default() };
+        assert_eq!(ShardMetadata::decode(&bare.encode()), Ok(bare));
     }
 
-    fn sample_with_ages() -> SmallState {
+    fn sample_with_ages() -> ShardMetadata {
         let mut state = sample_of_split();
         let ordered = TableSchema::clone(&state.schemas[&10]).ordered(true);
         Arc::make_mut(&mut state.schemas).insert(10, Arc::new(ordered));
@@ -600,8 +600,8 @@ mod tests {
 
     #[test]
     fn version_10_is_stable() {
-        let state = SmallState { arithmetic: Arithmetic::LongRun, ..sample_with_ages() };
-        assert_eq!(SmallState::decode(&golden("small-state-10.bin", &state.encode())), Ok(state));
+        let state = ShardMetadata { arithmetic: Arithmetic::LongRun, ..sample_with_ages() };
+        assert_eq!(ShardMetadata::decode(&golden("small-state-10.bin", &state.encode())), Ok(state));
     }
 
     #[test]
@@ -614,47 +614,47 @@ mod tests {
             Vec::from_iter(state.ancestry.ends.iter().map(|end| (end.history, end.count))),
             [(70, 2), (72, 3)]
         );
-        assert_eq!(SmallState::decode(&golden("small-state-9.bin", &state.encode())), Ok(state));
+        assert_eq!(ShardMetadata::decode(&golden("small-state-9.bin", &state.encode())), Ok(state));
     }
 
     #[test]
     fn version_8_is_stable() {
         let bytes = golden("small-state-8.bin", &sample_with_ages().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_ages()));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_ages()));
     }
 
     #[test]
     fn version_5_is_stable() {
         let bytes = golden("small-state-5.bin", &sample_with_offsets().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_offsets()));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_offsets()));
     }
 
-    fn sample_with_cut() -> SmallState {
-        SmallState { kept_above: Some(72), ..sample_with_rules() }
+    fn sample_with_cut() -> ShardMetadata {
+        ShardMetadata { kept_above: Some(72), ..sample_with_rules() }
     }
 
     #[test]
     fn version_4_stays_as_it_is() {
         let bytes = golden("small-state-4.bin", &sample_with_cut().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_cut()));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_cut()));
     }
 
     #[test]
     fn version_3_stays_as_it_is() {
         let bytes = golden("small-state-3.bin", &sample_with_rules().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_rules()));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_rules()));
     }
 
     #[test]
     fn version_2_stays_as_it_is() {
         let bytes = golden("small-state-2.bin", &sample_with_steps().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample_with_steps()));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_steps()));
     }
 
     #[test]
     fn version_1_stays_as_it_is() {
         let bytes = golden("small-state-1.bin", &sample().encode());
-        assert_eq!(SmallState::decode(&bytes), Ok(sample()));
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample()));
     }
 
     proptest! {
@@ -670,9 +670,9 @@ mod tests {
             Just(sample_with_cut().encode().to_vec()),
             Just(sample_with_ages().encode().to_vec()),
         ])) {
-            if let Ok(state) = frugal(bytes.len(), || SmallState::decode(&bytes)) {
+            if let Ok(state) = frugal(bytes.len(), || ShardMetadata::decode(&bytes)) {
                 // What is read as a state can be written, and is the same then.
-                prop_assert_eq!(SmallState::decode(&state.encode()), Ok(state));
+                prop_assert_eq!(ShardMetadata::decode(&state.encode()), Ok(state));
             }
         }
     }
