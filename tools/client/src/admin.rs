@@ -10,6 +10,7 @@ use evershard_proto::v1::{
     ScrubReply, ScrubRequest, SetOptimizerRequest, SetRulesRequest, TableDefinition, TableDescription,
     TransferLeaderRequest,
 };
+use futures_util::future::BoxFuture;
 use tonic::{Response, Status};
 
 use crate::Error;
@@ -130,12 +131,19 @@ impl Admin {
     }
 
     /// Number 0 drops nothing. Returns the table's number.
-    async fn ask_to_drop(&self, name: &str, number: u32, deadline: Instant) -> Result<u32, Error> {
-        let asked = self.call("drop a table", deadline, move |mut client| {
-            let request = DropTableRequest { name: name.into(), number };
-            async move { client.drop_table(request).await }
-        });
-        Ok(asked.await?.number)
+    fn ask_to_drop<'a>(
+        &'a self,
+        name: &'a str,
+        number: u32,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<u32, Error>> {
+        Box::pin(async move {
+            let asked = self.call("drop a table", deadline, move |mut client| {
+                let request = DropTableRequest { name: name.into(), number };
+                async move { client.drop_table(request).await }
+            });
+            Ok(asked.await?.number)
+        })
     }
 
     /// Digests of all replicas of all shards.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 
 use crate::batch::get_row;
@@ -64,38 +65,40 @@ impl CachedRows {
 }
 
 /// `copies` are of one client, and not empty. They cannot be refreshed again after a call with `after_step`.
-pub(crate) async fn refresh_together(
-    copies: &mut [&mut CachedRows],
+pub(crate) fn refresh_together<'a>(
+    copies: &'a mut [&mut CachedRows],
     after_step: AfterStep,
-) -> Result<Pulled, Error> {
-    let inner = Arc::clone(&copies[0].table.bound.inner);
-    loop {
-        let epoch = inner.routing.recovery_epoch();
-        let (mut used, mut wanted, mut outputs) = (Vec::new(), Vec::new(), Vec::new());
-        for copy in copies.iter_mut() {
-            let CachedRows { table, ids, rows, indexes, valid_for } = &mut **copy;
-            let number = table.number();
-            if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
-                *indexes = Arc::default();
+) -> BoxFuture<'a, Result<Pulled, Error>> {
+    Box::pin(async move {
+        let inner = Arc::clone(&copies[0].table.bound.inner);
+        loop {
+            let epoch = inner.routing.recovery_epoch();
+            let (mut used, mut wanted, mut outputs) = (Vec::new(), Vec::new(), Vec::new());
+            for copy in copies.iter_mut() {
+                let CachedRows { table, ids, rows, indexes, valid_for } = &mut **copy;
+                let number = table.number();
+                if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
+                    *indexes = Arc::default();
+                }
+                rows.resize(ids.len() * table.dim(), 0.0);
+                let all = Wanted::all((number, table.name()), table.dim(), ids);
+                wanted.push(Wanted { newer_than: Some(&**indexes), may_be_removed: true, after_step, ..all });
+                used.push((&table.bound, number));
+                outputs.push(rows);
             }
-            rows.resize(ids.len() * table.dim(), 0.0);
-            let all = Wanted::all((number, table.name()), table.dim(), ids);
-            wanted.push(Wanted { newer_than: Some(&**indexes), may_be_removed: true, after_step, ..all });
-            used.push((&table.bound, number));
-            outputs.push(rows);
+            let take = |position: usize, place: usize, row: &[u8]| {
+                let dim = row.len() / 4;
+                get_row(&mut outputs[position][place * dim..][..dim], row);
+            };
+            let mut pulled = match pull_each(&inner, &wanted, PullOptions::default(), take).await {
+                Err(error) if Bound::any_renumbered(&used, &error).await => continue,
+                pulled => pulled?,
+            };
+            if inner.routing.recovery_epoch() == epoch {
+                let indexes = Arc::new(std::mem::take(&mut pulled.indexes));
+                copies.iter_mut().for_each(|copy| copy.indexes = Arc::clone(&indexes));
+                return Ok(pulled);
+            }
         }
-        let take = |position: usize, place: usize, row: &[u8]| {
-            let dim = row.len() / 4;
-            get_row(&mut outputs[position][place * dim..][..dim], row);
-        };
-        let mut pulled = match pull_each(&inner, &wanted, PullOptions::default(), take).await {
-            Err(error) if Bound::any_renumbered(&used, &error).await => continue,
-            pulled => pulled?,
-        };
-        if inner.routing.recovery_epoch() == epoch {
-            let indexes = Arc::new(std::mem::take(&mut pulled.indexes));
-            copies.iter_mut().for_each(|copy| copy.indexes = Arc::clone(&indexes));
-            return Ok(pulled);
-        }
-    }
+    })
 }

@@ -14,6 +14,7 @@ use evershard_proto::v1::restore_checkpoint_event::Event as RestoreEvent;
 use evershard_proto::v1::{
     CreateCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreJobRequest,
 };
+use futures_util::future::BoxFuture;
 
 pub use evershard_proto::v1::{CheckpointDone, CheckpointSchedule, RestoreDone, RestorePlan};
 
@@ -59,75 +60,84 @@ fn broken_off(what: &str) -> Error {
     )
 }
 
-pub(crate) async fn create(
-    inner: &Inner,
-    url: &str,
-    name: &str,
+pub(crate) fn create<'a>(
+    inner: &'a Inner,
+    url: &'a str,
+    name: &'a str,
     options: CheckpointOptions,
-) -> Result<CheckpointDone, Error> {
-    let hold_ms = options.hold_within.unwrap_or_default().as_millis();
-    let request = CreateCheckpointRequest {
-        url: url.into(),
-        name: name.into(),
-        metadata: options.metadata,
-        base: options.base,
-        hold_within_ms: u32::try_from(hold_ms).unwrap_or(u32::MAX),
-        forwarded: false,
-    };
-    let deadline = inner.deadline();
-    let mut events = inner
-        .jobs
-        .ask("create a checkpoint", deadline, BEGIN_WITHIN, |channel| {
-            let request = request.clone();
-            async move { CheckpointServiceClient::new(channel).create_checkpoint(request).await }
-        })
-        .await?;
-    while let Some(event) = events.message().await.map_err(|status| failed(&status))? {
-        if let Some(CreateEvent::Done(done)) = event.event {
-            return Ok(done);
+) -> BoxFuture<'a, Result<CheckpointDone, Error>> {
+    Box::pin(async move {
+        let hold_ms = options.hold_within.unwrap_or_default().as_millis();
+        let request = CreateCheckpointRequest {
+            url: url.into(),
+            name: name.into(),
+            metadata: options.metadata,
+            base: options.base,
+            hold_within_ms: u32::try_from(hold_ms).unwrap_or(u32::MAX),
+            forwarded: false,
+        };
+        let deadline = inner.deadline();
+        let mut events = inner
+            .jobs
+            .ask("create a checkpoint", deadline, BEGIN_WITHIN, |channel| {
+                let request = request.clone();
+                async move { CheckpointServiceClient::new(channel).create_checkpoint(request).await }
+            })
+            .await?;
+        while let Some(event) = events.message().await.map_err(|status| failed(&status))? {
+            if let Some(CreateEvent::Done(done)) = event.event {
+                return Ok(done);
+            }
         }
-    }
-    Err(broken_off("checkpoint"))
+        Err(broken_off("checkpoint"))
+    })
 }
 
-pub(crate) async fn restore(
-    inner: &Inner,
-    namespace: Option<&str>,
-    url: &str,
-    name: &str,
+pub(crate) fn restore<'a>(
+    inner: &'a Inner,
+    namespace: Option<&'a str>,
+    url: &'a str,
+    name: &'a str,
     options: RestoreOptions,
-) -> Result<RestoreDone, Error> {
-    if let Some(source) = namespace {
-        check_namespace(source)?;
-        require_namespaces(&inner.admin.routing().await?)?;
-    }
-    let request = RestoreCheckpointRequest {
-        from_namespace: namespace.unwrap_or_default().to_owned(),
-        url: url.into(),
-        name: name.into(),
-        tables: options.tables,
-        shards: options.shards,
-        replicas: options.replicas,
-        ..RestoreCheckpointRequest::default()
-    };
-    let deadline = inner.deadline();
-    let events = inner
-        .jobs
-        .ask("restore a checkpoint", deadline, BEGIN_WITHIN, |channel| {
-            let request = request.clone();
-            async move { CheckpointServiceClient::new(channel).restore_checkpoint(request).await }
-        })
-        .await?;
-    await_restore(inner, events).await
+) -> BoxFuture<'a, Result<RestoreDone, Error>> {
+    Box::pin(async move {
+        if let Some(source) = namespace {
+            check_namespace(source)?;
+            require_namespaces(&inner.admin.routing().await?)?;
+        }
+        let request = RestoreCheckpointRequest {
+            from_namespace: namespace.unwrap_or_default().to_owned(),
+            url: url.into(),
+            name: name.into(),
+            tables: options.tables,
+            shards: options.shards,
+            replicas: options.replicas,
+            ..RestoreCheckpointRequest::default()
+        };
+        let deadline = inner.deadline();
+        let events = inner
+            .jobs
+            .ask("restore a checkpoint", deadline, BEGIN_WITHIN, |channel| {
+                let request = request.clone();
+                async move { CheckpointServiceClient::new(channel).restore_checkpoint(request).await }
+            })
+            .await?;
+        await_restore(inner, events).await
+    })
 }
 
-pub(crate) async fn restore_job(inner: &Inner, request: RestoreJobRequest) -> Result<RestoreDone, Error> {
-    let ask = |channel| {
-        let request = request.clone();
-        async move { CheckpointServiceClient::new(channel).restore_job(request).await }
-    };
-    let events = inner.jobs.ask("restore a job", inner.deadline(), BEGIN_WITHIN, ask).await?;
-    await_restore(inner, events).await
+pub(crate) fn restore_job(
+    inner: &Inner,
+    request: RestoreJobRequest,
+) -> BoxFuture<'_, Result<RestoreDone, Error>> {
+    Box::pin(async move {
+        let ask = |channel| {
+            let request = request.clone();
+            async move { CheckpointServiceClient::new(channel).restore_job(request).await }
+        };
+        let events = inner.jobs.ask("restore a job", inner.deadline(), BEGIN_WITHIN, ask).await?;
+        await_restore(inner, events).await
+    })
 }
 
 async fn await_restore(

@@ -11,6 +11,7 @@ use evershard_proto::namespace;
 use evershard_proto::push_body::{Encoding, Operation};
 use evershard_proto::v1::{ErrorKind, JobDescription, Optimizer, Routing, TableDefinition, TableDescription};
 use evershard_security::{Connector, Credentials};
+use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -117,20 +118,24 @@ impl Client {
         futures_util::future::try_join_all(all).await
     }
 
-    async fn create(&self, definition: TableDefinition) -> Result<Table, Error> {
-        if definition.name.len() > TABLE_NAME_BYTES_MAX {
-            return Err(Error::invalid(format!("a table's name has at most {TABLE_NAME_BYTES_MAX} bytes")));
-        }
-        let rules = (definition.admission, definition.eviction, definition.dtype);
-        let description = self.inner.admin.create_table(definition).await?;
-        let created = description.definition.as_ref();
-        if created.is_none_or(|created| (created.admission, created.eviction, created.dtype) != rules) {
-            // A build that knows no such rules has read over them.
-            let what = "the table was created without its admission, eviction or dtype: a node runs an older \
+    fn create(&self, definition: TableDefinition) -> BoxFuture<'_, Result<Table, Error>> {
+        Box::pin(async move {
+            if definition.name.len() > TABLE_NAME_BYTES_MAX {
+                return Err(Error::invalid(format!(
+                    "a table's name has at most {TABLE_NAME_BYTES_MAX} bytes"
+                )));
+            }
+            let rules = (definition.admission, definition.eviction, definition.dtype);
+            let description = self.inner.admin.create_table(definition).await?;
+            let created = description.definition.as_ref();
+            if created.is_none_or(|created| (created.admission, created.eviction, created.dtype) != rules) {
+                // A build that knows no such rules has read over them.
+                let what = "the table was created without its admission, eviction or dtype: a node runs an older \
                  build. Upgrade all nodes, then drop the table and create it again";
-            return Err(Error::invalid(what));
-        }
-        Ok(self.handle(&description))
+                return Err(Error::invalid(what));
+            }
+            Ok(self.handle(&description))
+        })
     }
 
     /// An existing table.
@@ -157,19 +162,21 @@ impl Client {
     /// Which table has the name now the meta group's leader says: other nodes may not have heard of it yet, or not that it was
     /// replaced. While nobody leads, one that any node knows will do: whoever uses a table that was replaced hears so. That there is
     /// none, only a leader can say.
-    async fn find(&self, name: &str) -> Result<Table, Error> {
-        let inner = &self.inner;
-        let told = match inner.admin.confirmed_routing_now().await {
-            Err(Error::Unavailable { .. }) => {
-                match inner.routing.of_who_knows(|told| described(told, name).is_some()).await {
-                    Some(table) => table.routing.clone(),
-                    None => inner.admin.confirmed_routing().await?,
+    fn find<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Table, Error>> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            let told = match inner.admin.confirmed_routing_now().await {
+                Err(Error::Unavailable { .. }) => {
+                    match inner.routing.of_who_knows(|told| described(told, name).is_some()).await {
+                        Some(table) => table.routing.clone(),
+                        None => inner.admin.confirmed_routing().await?,
+                    }
                 }
-            }
-            told => told?,
-        };
-        let unknown = || Error::refused(ErrorKind::UnknownTable, format!("there is no table {name:?}"));
-        Ok(self.handle(described(&told, name).ok_or_else(unknown)?))
+                told => told?,
+            };
+            let unknown = || Error::refused(ErrorKind::UnknownTable, format!("there is no table {name:?}"));
+            Ok(self.handle(described(&told, name).ok_or_else(unknown)?))
+        })
     }
 
     /// Gives a table other hyper-parameters: [`Table::set_optimizer`] of the table that has the name now.

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::{ErrorKind, Routing, WorkerIdentity};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -118,15 +119,17 @@ impl Inner {
     }
 
     /// Fetches the current table numbers from the meta leader, if this cluster can change them.
-    pub(crate) async fn refresh_numbers(&self) -> Result<(), Error> {
-        if self
-            .routing
-            .known()
-            .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_NAMESPACES)
-        {
-            Box::pin(self.admin.confirmed_routing()).await?;
-        }
-        Ok(())
+    pub(crate) fn refresh_numbers(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if self
+                .routing
+                .known()
+                .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_NAMESPACES)
+            {
+                Box::pin(self.admin.confirmed_routing()).await?;
+            }
+            Ok(())
+        })
     }
 }
 

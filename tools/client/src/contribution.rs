@@ -24,6 +24,7 @@ use evershard_proto::v1::{
     AnnouncedParts, ArriveAtStepRequest, ContributeReply, ContributeRequest, FinishStepRequest, StepManifest,
     StepPublication, StepReply, StepRequest, WorkerIdentity,
 };
+use futures_util::future::BoxFuture;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 
@@ -156,22 +157,24 @@ impl Contribution {
     ///
     /// # Errors
     /// As a push that is refused before it is sent.
-    pub(crate) async fn begin(
-        &self,
-        inner: &Arc<Inner>,
-        contents: &[Content<'_>],
+    pub(crate) fn begin<'a>(
+        &'a self,
+        inner: &'a Arc<Inner>,
+        contents: &'a [Content<'_>],
         options: PushOptions,
-    ) -> Result<Begun, Error> {
-        let (messages, receipt) = pack_for_step(inner, contents, options).await?;
-        let mut kept = self.kept.lock();
-        kept.pushes += 1;
-        let (push, step) = (kept.pushes, kept.step);
-        for (group, builder) in messages {
-            let of_group = kept.parts.entry(group).or_default();
-            let body = builder.finish(0, of_group.len() as u64 + 1, step);
-            of_group.push(Part { push, body });
-        }
-        Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
+    ) -> BoxFuture<'a, Result<Begun, Error>> {
+        Box::pin(async move {
+            let (messages, receipt) = pack_for_step(inner, contents, options).await?;
+            let mut kept = self.kept.lock();
+            kept.pushes += 1;
+            let (push, step) = (kept.pushes, kept.step);
+            for (group, builder) in messages {
+                let of_group = kept.parts.entry(group).or_default();
+                let body = builder.finish(0, of_group.len() as u64 + 1, step);
+                of_group.push(Part { push, body });
+            }
+            Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
+        })
     }
 
     /// What there is for each shard of `table`. `None` if other groups have parts, because the table is out of date.
@@ -381,35 +384,38 @@ impl Begun {
     ///
     /// # Errors
     /// What a shard refused, or [`Error::Unavailable`]: the push is not part of the step, on no shard.
-    pub(crate) async fn wait(mut self, inner: Arc<Inner>) -> Result<PushReceipt, Error> {
-        let deadline = inner.deadline();
-        let (groups, sent) = loop {
-            let parts = {
-                let mut kept = self.contribution.kept.lock();
-                kept.follow_splits(&inner.routing)?;
-                kept.of_push(self.push)
+    pub(crate) fn wait(mut self, inner: Arc<Inner>) -> BoxFuture<'static, Result<PushReceipt, Error>> {
+        Box::pin(async move {
+            let deadline = inner.deadline();
+            let (groups, sent) = loop {
+                let parts = {
+                    let mut kept = self.contribution.kept.lock();
+                    kept.follow_splits(&inner.routing)?;
+                    kept.of_push(self.push)
+                };
+                let groups: BTreeSet<u64> = parts.iter().map(|(group, _)| *group).collect();
+                let sent = parts
+                    .into_iter()
+                    .map(|(group, body)| self.contribution.send(&inner, group, (body, false), deadline));
+                let is_split = |group: &u64| inner.routing.splits.contains(*group);
+                match try_join_all(sent).await {
+                    Err(error) if error.is_gone() && groups.iter().any(is_split) => {}
+                    sent => break (groups, sent),
+                }
             };
-            let groups: BTreeSet<u64> = parts.iter().map(|(group, _)| *group).collect();
-            let sent = parts
-                .into_iter()
-                .map(|(group, body)| self.contribution.send(&inner, group, (body, false), deadline));
-            let is_split = |group: &u64| inner.routing.splits.contains(*group);
-            match try_join_all(sent).await {
-                Err(error) if error.is_gone() && groups.iter().any(is_split) => {}
-                sent => break (groups, sent),
+            if let Err(error) = sent {
+                self.withdraw();
+                // So that the shards give back the room that its parts take. One that does not hear of it hears of it at the tick.
+                let deadline = Instant::now() + TELL_WITHIN;
+                let told =
+                    groups.into_iter().map(|group| self.contribution.ask(&inner, group, None, deadline));
+                join_all(told).await;
+                return Err(error);
             }
-        };
-        if let Err(error) = sent {
-            self.withdraw();
-            // So that the shards give back the room that its parts take. One that does not hear of it hears of it at the tick.
-            let deadline = Instant::now() + TELL_WITHIN;
-            let told = groups.into_iter().map(|group| self.contribution.ask(&inner, group, None, deadline));
-            join_all(told).await;
-            return Err(error);
-        }
-        self.is_settled = true;
-        inner.stats.acked(self.receipt.rows as u64);
-        Ok(self.receipt)
+            self.is_settled = true;
+            inner.stats.acked(self.receipt.rows as u64);
+            Ok(self.receipt)
+        })
     }
 }
 

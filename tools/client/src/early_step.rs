@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{AnnounceStepRequest, AnnouncedParts, WorkerIdentity};
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 
 use crate::cached_rows::refresh_together;
@@ -50,25 +51,31 @@ impl EarlyStep {
             .await;
     }
 
-    async fn tell(&self, address: String, shards: Vec<AnnouncedParts>) {
-        let (inner, deadline) = (&self.client.inner, Instant::now() + ANNOUNCE_WITHIN);
-        let call = |group| GroupCall { operation: "announce a step to", group, to: To::Leader, deadline };
-        let request = |shards| {
-            Request::AnnounceStep(AnnounceStepRequest { worker: Some(self.worker), step: self.step, shards })
-        };
-        let all = request(shards.clone());
-        if !address.is_empty()
-            && call(shards[0].group).attempt(inner, &address, all, ANNOUNCE_WITHIN / 2).await.is_ok()
-        {
-            return;
-        }
-        // This also finds the new leaders of shards that the worker has no rows on.
-        let mut calls = Vec::new();
-        for parts in shards {
-            let (call, request) = (call(parts.group), request(vec![parts]));
-            calls.push(async move { call.ask(inner, request, |_| Ok(())).await });
-        }
-        join_all(calls).await;
+    fn tell(&self, address: String, shards: Vec<AnnouncedParts>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (inner, deadline) = (&self.client.inner, Instant::now() + ANNOUNCE_WITHIN);
+            let call = |group| GroupCall { operation: "announce a step to", group, to: To::Leader, deadline };
+            let request = |shards| {
+                Request::AnnounceStep(AnnounceStepRequest {
+                    worker: Some(self.worker),
+                    step: self.step,
+                    shards,
+                })
+            };
+            let all = request(shards.clone());
+            if !address.is_empty()
+                && call(shards[0].group).attempt(inner, &address, all, ANNOUNCE_WITHIN / 2).await.is_ok()
+            {
+                return;
+            }
+            // This also finds the new leaders of shards that the worker has no rows on.
+            let mut calls = Vec::new();
+            for parts in shards {
+                let (call, request) = (call(parts.group), request(vec![parts]));
+                calls.push(async move { call.ask(inner, request, |_| Ok(())).await });
+            }
+            join_all(calls).await;
+        })
     }
 
     /// Returns the rows of each copy after the step, and whether a shard has waited for the commit. It transfers only what the

@@ -11,6 +11,7 @@ use evershard_proto::v1::{
     CheckpointSchedule, CreateJobRequest, ErrorKind, JobDefinition, JobDescription, JoinJobRequest,
     ListJobsRequest, RemoveJobRequest,
 };
+use futures_util::future::BoxFuture;
 use tonic::Request;
 
 pub use evershard_proto::v1::{Aggregation, DeadWorkerPolicy};
@@ -59,58 +60,60 @@ pub struct Job {
     definition: JobDefinition,
 }
 
-pub(crate) async fn create(
-    client: &Client,
-    name: &str,
+pub(crate) fn create<'a>(
+    client: &'a Client,
+    name: &'a str,
     options: JobOptions,
     sums: Encoding,
-) -> Result<Job, Error> {
-    let inner = &*client.inner;
-    let bf16_sums = sums == Encoding::Bf16;
-    if !bf16_sums && sums != Encoding::F32 {
-        return Err(Error::invalid(format!("sums are f32 or bf16, not {}", sums.name())));
-    }
-    let lease_ms = u32::try_from(options.lease.as_millis())
-        .map_err(|_| Error::invalid(format!("a lease of {:?} is too long", options.lease)))?;
-    let by_default = if options.staleness == Some(0) { Aggregation::Sum } else { Aggregation::Apart };
-    let definition = JobDefinition {
-        name: name.into(),
-        workers: options.workers,
-        staleness: options.staleness.unwrap_or(0),
-        asynchronous: options.staleness.is_none(),
-        dead_worker: options.dead_worker as i32,
-        lease_ms,
-        aggregation: options.aggregation.unwrap_or(by_default) as i32,
-        checkpoints: None,
-        bf16_sums,
-    };
-    let create = |resize| {
-        let request = CreateJobRequest { definition: Some(definition.clone()), resize };
-        call(inner, "create a job", move |mut client| {
-            let request = request.clone();
-            async move { client.create_job(request).await }
-        })
-    };
-    let conflicts = |result: &Result<_, Error>| matches!(result, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict);
-    let mut created = create(false).await;
-    if conflicts(&created) && can_resize_to(inner, &definition).await? {
-        let until = Instant::now() + (options.lease + EXPIRY_DELAY).min(inner.options.deadline);
-        created = create(true).await;
-        while conflicts(&created) && Instant::now() < until {
-            tokio::time::sleep(RESIZE_PAUSE).await;
+) -> BoxFuture<'a, Result<Job, Error>> {
+    Box::pin(async move {
+        let inner = &*client.inner;
+        let bf16_sums = sums == Encoding::Bf16;
+        if !bf16_sums && sums != Encoding::F32 {
+            return Err(Error::invalid(format!("sums are f32 or bf16, not {}", sums.name())));
+        }
+        let lease_ms = u32::try_from(options.lease.as_millis())
+            .map_err(|_| Error::invalid(format!("a lease of {:?} is too long", options.lease)))?;
+        let by_default = if options.staleness == Some(0) { Aggregation::Sum } else { Aggregation::Apart };
+        let definition = JobDefinition {
+            name: name.into(),
+            workers: options.workers,
+            staleness: options.staleness.unwrap_or(0),
+            asynchronous: options.staleness.is_none(),
+            dead_worker: options.dead_worker as i32,
+            lease_ms,
+            aggregation: options.aggregation.unwrap_or(by_default) as i32,
+            checkpoints: None,
+            bf16_sums,
+        };
+        let create = |resize| {
+            let request = CreateJobRequest { definition: Some(definition.clone()), resize };
+            call(inner, "create a job", move |mut client| {
+                let request = request.clone();
+                async move { client.create_job(request).await }
+            })
+        };
+        let conflicts = |result: &Result<_, Error>| matches!(result, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict);
+        let mut created = create(false).await;
+        if conflicts(&created) && can_resize_to(inner, &definition).await? {
+            let until = Instant::now() + (options.lease + EXPIRY_DELAY).min(inner.options.deadline);
             created = create(true).await;
+            while conflicts(&created) && Instant::now() < until {
+                tokio::time::sleep(RESIZE_PAUSE).await;
+                created = create(true).await;
+            }
         }
-    }
-    created?;
-    if bf16_sums {
-        let known = list(inner, Some(name)).await?.pop().and_then(|job| job.definition);
-        if known.is_some_and(|known| !known.bf16_sums) {
-            let what = "the job was created without bf16 sums, because a node runs an older build. Upgrade all \
+        created?;
+        if bf16_sums {
+            let known = list(inner, Some(name)).await?.pop().and_then(|job| job.definition);
+            if known.is_some_and(|known| !known.bf16_sums) {
+                let what = "the job was created without bf16 sums, because a node runs an older build. Upgrade all \
                  nodes, then remove the job and create it again";
-            return Err(Error::invalid(what));
+                return Err(Error::invalid(what));
+            }
         }
-    }
-    Ok(Job { client: client.clone(), definition })
+        Ok(Job { client: client.clone(), definition })
+    })
 }
 
 async fn can_resize_to(inner: &Inner, asked: &JobDefinition) -> Result<bool, Error> {
@@ -119,37 +122,44 @@ async fn can_resize_to(inner: &Inner, asked: &JobDefinition) -> Result<bool, Err
         .is_some_and(|known| JobDefinition { workers: asked.workers, checkpoints: None, ..known } == *asked))
 }
 
-pub(crate) async fn list(inner: &Inner, name: Option<&str>) -> Result<Vec<JobDescription>, Error> {
-    let request = ListJobsRequest { name: name.unwrap_or_default().into(), with_cursors: true };
-    let listed = call(inner, "list jobs", |mut client| {
-        let request = request.clone();
-        async move { client.list_jobs(request).await }
-    });
-    Ok(listed.await?.jobs)
+pub(crate) fn list<'a>(
+    inner: &'a Inner,
+    name: Option<&'a str>,
+) -> BoxFuture<'a, Result<Vec<JobDescription>, Error>> {
+    Box::pin(async move {
+        let request = ListJobsRequest { name: name.unwrap_or_default().into(), with_cursors: true };
+        let listed = call(inner, "list jobs", |mut client| {
+            let request = request.clone();
+            async move { client.list_jobs(request).await }
+        });
+        Ok(listed.await?.jobs)
+    })
 }
 
-pub(crate) async fn remove(inner: &Inner, name: &str) -> Result<(), Error> {
-    if name.len() > TABLE_NAME_BYTES_MAX {
-        let problem = format!("a name has at most {TABLE_NAME_BYTES_MAX} bytes, not {}", name.len());
-        return Err(Error::invalid(problem));
-    }
-    let listed = call(inner, "remove a job", |mut client| {
-        let request = ListJobsRequest { name: name.into(), with_cursors: false };
-        async move { client.list_jobs(request).await }
-    });
-    let jobs = listed.await?.jobs;
-    // An empty name lists every job.
-    let job = jobs.iter().find(|job| job.definition.as_ref().is_some_and(|known| known.name == name));
-    let Some(number) = job.map(|job| job.number) else {
-        return Err(Error::refused(ErrorKind::UnknownJob, format!("there is no job {name:?}")));
-    };
-    call(inner, "remove a job", |mut client| {
-        let mut request = Request::new(RemoveJobRequest { name: name.into() });
-        request.metadata_mut().insert(JOB_NUMBER_METADATA, number.into());
-        async move { client.remove_job(request).await }
+pub(crate) fn remove<'a>(inner: &'a Inner, name: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        if name.len() > TABLE_NAME_BYTES_MAX {
+            let problem = format!("a name has at most {TABLE_NAME_BYTES_MAX} bytes, not {}", name.len());
+            return Err(Error::invalid(problem));
+        }
+        let listed = call(inner, "remove a job", |mut client| {
+            let request = ListJobsRequest { name: name.into(), with_cursors: false };
+            async move { client.list_jobs(request).await }
+        });
+        let jobs = listed.await?.jobs;
+        // An empty name lists every job.
+        let job = jobs.iter().find(|job| job.definition.as_ref().is_some_and(|known| known.name == name));
+        let Some(number) = job.map(|job| job.number) else {
+            return Err(Error::refused(ErrorKind::UnknownJob, format!("there is no job {name:?}")));
+        };
+        call(inner, "remove a job", |mut client| {
+            let mut request = Request::new(RemoveJobRequest { name: name.into() });
+            request.metadata_mut().insert(JOB_NUMBER_METADATA, number.into());
+            async move { client.remove_job(request).await }
+        })
+        .await
+        .map(|_| ())
     })
-    .await
-    .map(|_| ())
 }
 
 impl Job {

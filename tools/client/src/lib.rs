@@ -16,6 +16,9 @@
 //! node). A pull walks: `batch` -> `pull` (a request a shard and megabyte) -> `replica_call` (who may answer) -> `node_channel`. A push of a job that sums its
 //! steps: `batch` -> `contribution` (kept until the step is over) -> `node_channel`.
 //!
+//! A program compiles its own copy of every `async fn` that it awaits. So the public ones are thin, and await large
+//! functions that return a `BoxFuture`, which are compiled once, here.
+//!
 //! Not here: the server. This crate knows the words of the wire (`evershard_proto`) and nothing else of ours.
 
 mod acked;

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use evershard_proto::push_body::Operation;
+use futures_util::future::BoxFuture;
 use futures_util::future::{try_join, try_join_all};
 
 use crate::batch::get_row;
@@ -159,26 +160,28 @@ impl<'a> Prepared<'a> {
 type Rows<'a> = (&'a Bound, &'a [u64], &'a mut [f32]);
 
 /// The tables of one client share their requests.
-pub(crate) async fn pull_all(parts: &mut [PullPart<'_>]) -> Result<(), Error> {
-    let (mut by_client, mut tensors) = (Vec::<Vec<Rows<'_>>>::new(), Vec::new());
-    for part in parts {
-        match part {
-            PullPart::Rows { table, ids, out } => {
-                check_output(ids, table.dim(), out)?;
-                let rows: Rows<'_> = (&table.bound, ids, out);
-                match by_client.iter_mut().find(|tables| tables[0].0.shares_client(rows.0)) {
-                    Some(tables) => tables.push(rows),
-                    None => by_client.push(vec![rows]),
+pub(crate) fn pull_all<'a>(parts: &'a mut [PullPart<'_>]) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        let (mut by_client, mut tensors) = (Vec::<Vec<Rows<'_>>>::new(), Vec::new());
+        for part in parts {
+            match part {
+                PullPart::Rows { table, ids, out } => {
+                    check_output(ids, table.dim(), out)?;
+                    let rows: Rows<'_> = (&table.bound, ids, out);
+                    match by_client.iter_mut().find(|tables| tables[0].0.shares_client(rows.0)) {
+                        Some(tables) => tables.push(rows),
+                        None => by_client.push(vec![rows]),
+                    }
                 }
+                tensor => tensors.push(tensor.pull()),
             }
-            tensor => tensors.push(tensor.pull()),
         }
-    }
-    let mut tables = Vec::new();
-    for own in by_client {
-        tables.push(pull_tables(own));
-    }
-    try_join(try_join_all(tables), try_join_all(tensors)).await.map(drop)
+        let mut tables = Vec::new();
+        for own in by_client {
+            tables.push(pull_tables(own));
+        }
+        try_join(try_join_all(tables), try_join_all(tensors)).await.map(drop)
+    })
 }
 
 async fn pull_tables(mut tables: Vec<Rows<'_>>) -> Result<(), Error> {

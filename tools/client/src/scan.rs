@@ -14,6 +14,7 @@ use evershard_proto::key::id_of;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{Consistency, ScanReply, ScanRequest, SizeReply, SizeRequest};
+use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 
 use crate::Error;
@@ -181,16 +182,22 @@ impl TableScan {
 }
 
 /// Rows of a table that exist, over all shards: of each as of some moment of the call.
-pub(crate) async fn size(inner: &Inner, table: (u32, &str), options: ScanOptions) -> Result<u64, Error> {
-    let terms = options.terms(0);
-    terms.check()?;
-    let deadline = inner.deadline();
-    loop {
-        match size_once(inner, table, terms, deadline).await {
-            Err(error) if error.is_gone() && Instant::now() < deadline => {}
-            size => return size,
+pub(crate) fn size<'a>(
+    inner: &'a Inner,
+    table: (u32, &'a str),
+    options: ScanOptions,
+) -> BoxFuture<'a, Result<u64, Error>> {
+    Box::pin(async move {
+        let terms = options.terms(0);
+        terms.check()?;
+        let deadline = inner.deadline();
+        loop {
+            match size_once(inner, table, terms, deadline).await {
+                Err(error) if error.is_gone() && Instant::now() < deadline => {}
+                size => return size,
+            }
         }
-    }
+    })
 }
 
 async fn size_once(

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::{OpenSessionRequest, RenewSessionRequest, WorkerIdentity};
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -129,17 +130,19 @@ impl Sessions {
     }
 
     /// Asks the cluster to end the sessions. If that fails, they end with their leases. A worker's end with the worker.
-    pub(crate) async fn close(&self) {
-        if self.worker.is_some() {
-            return;
-        }
-        let (live, deadline) = (std::mem::take(&mut *self.live.lock()), Instant::now() + CLOSE_WITHIN);
-        let close = |session: u64| {
-            self.admin.call("close a session", deadline, move |mut client| async move {
-                client.renew_session(RenewSessionRequest { session, close: true }).await
-            })
-        };
-        let _ = tokio::time::timeout(CLOSE_WITHIN, join_all(live.into_keys().map(close))).await;
+    pub(crate) fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.worker.is_some() {
+                return;
+            }
+            let (live, deadline) = (std::mem::take(&mut *self.live.lock()), Instant::now() + CLOSE_WITHIN);
+            let close = |session: u64| {
+                self.admin.call("close a session", deadline, move |mut client| async move {
+                    client.renew_session(RenewSessionRequest { session, close: true }).await
+                })
+            };
+            let _ = tokio::time::timeout(CLOSE_WITHIN, join_all(live.into_keys().map(close))).await;
+        })
     }
 
     /// Renews leases until `stop`.

@@ -12,6 +12,7 @@ use evershard_proto::v1::search_service_client::SearchServiceClient;
 use evershard_proto::v1::{
     Consistency, ErrorDetail, ErrorKind, IdList, Matches, Metric, SearchShardRequest, TopKQuery, TopKReply,
 };
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use tonic::service::interceptor::InterceptedService;
 
@@ -40,29 +41,31 @@ pub struct TopKOptions<'a> {
     pub node: Option<u64>,
 }
 
-pub(crate) async fn search(
-    table: &Bound,
-    vectors: &[f32],
+pub(crate) fn search<'a>(
+    table: &'a Bound,
+    vectors: &'a [f32],
     k: u32,
-    options: TopKOptions<'_>,
-) -> Result<Vec<Matches>, Error> {
-    let TopKOptions { consistency, max_staleness_ms, node, .. } = options;
-    let terms = ReadTerms { consistency, max_staleness_ms, node, min_index: 0 };
-    terms.check()?;
-    let mut all = Vec::new();
-    for query in requests(vectors, table.dim(), k, options)? {
-        let mut deadline = None;
-        let best = loop {
-            match search_all_shards(table, &query, terms).await {
-                Err(error)
-                    if error.is_gone()
-                        && Instant::now() < *deadline.get_or_insert(table.inner.deadline()) => {}
-                best => break best?,
-            }
-        };
-        all.extend(best.matches);
-    }
-    Ok(all)
+    options: TopKOptions<'a>,
+) -> BoxFuture<'a, Result<Vec<Matches>, Error>> {
+    Box::pin(async move {
+        let TopKOptions { consistency, max_staleness_ms, node, .. } = options;
+        let terms = ReadTerms { consistency, max_staleness_ms, node, min_index: 0 };
+        terms.check()?;
+        let mut all = Vec::new();
+        for query in requests(vectors, table.dim(), k, options)? {
+            let mut deadline = None;
+            let best = loop {
+                match search_all_shards(table, &query, terms).await {
+                    Err(error)
+                        if error.is_gone()
+                            && Instant::now() < *deadline.get_or_insert(table.inner.deadline()) => {}
+                    best => break best?,
+                }
+            };
+            all.extend(best.matches);
+        }
+        Ok(all)
+    })
 }
 
 /// Cuts the queries into checked requests within the limits.

@@ -1,7 +1,6 @@
 //! A worker of a job: an incarnation of a rank, with a lease, a clock and a cursor.
 //!
-//! Its pushes go under sessions that belong to it: when another takes its rank, or its lease ends, no shard takes them any
-//! more, and every call of it fails with FENCED.
+//! Its pushes use its own sessions. Once another takes its rank or its lease ends, shards refuse them, and its calls fail with FENCED.
 //!
 //! Invariants:
 //! - a step ends only when all pushes of it are acknowledged: who is allowed to read them by the staleness reads them;
@@ -28,6 +27,7 @@ use evershard_proto::v1::{
     JoinJobReply, LeasePartitionReply, LeasePartitionRequest, LeaveJobRequest, PartitionProgress,
     RenewWorkerRequest, WorkerIdentity,
 };
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::DropGuard;
@@ -39,11 +39,9 @@ use crate::job_call::{call, call_within};
 use crate::parts::{self, Prepared};
 use crate::push::{self, Content, PushOptions, PushReceipt};
 use crate::{Error, PullPart, PushPart, Table};
-use meeting::{Meeting, Position};
+use meeting::{Meeting, Position, WAIT_MS};
 use renewal::renew;
 
-/// How long a node is asked to wait for the other workers in one call.
-const WAIT_MS: u32 = 3000;
 /// For the servers to say whether a worker whose push failed is fenced. Who has just waited for a cluster that does not answer is not kept
 /// for as long again: if it is fenced, its next call says so.
 const JUDGE_WITHIN: Duration = Duration::from_secs(10);
@@ -306,67 +304,69 @@ impl Worker {
 
     /// Normally the meta leader ends the step. Otherwise the worker delivers its parts, arrives, has the publication applied
     /// and reports that. Each of these is idempotent.
-    async fn end_summed_step(
-        &mut self,
-        contribution: &Contribution,
+    fn end_summed_step<'a>(
+        &'a mut self,
+        contribution: &'a Contribution,
         position: Position,
-    ) -> Result<(), Error> {
-        let inner = self.client.inner.clone();
-        if self.ending.is_none()
-            && inner
-                .routing
-                .known()
-                .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS)
-        {
-            self.ending = Some(position.clone());
-            if contribution
-                .finish(&inner, self.arrival(&position, false))
-                .await
-                .map_err(|error| self.note(error))?
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let inner = self.client.inner.clone();
+            if self.ending.is_none()
+                && inner
+                    .routing
+                    .known()
+                    .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS)
             {
-                (self.clock, self.cursor, self.ending) = (self.clock + 1, position.cursor, None);
-                contribution.move_to(self.clock, false);
-                return Ok(());
-            }
-        }
-        let (mut is_delivered, mut is_stuck) = (false, false);
-        loop {
-            self.check()?;
-            if !is_delivered && let Err(error) = contribution.deliver(&inner).await {
-                return Err(self.judge(error).await);
-            }
-            // From here on the shards may apply it, whoever hears of it.
-            let position = self.ending.get_or_insert_with(|| position.clone()).clone();
-            let arrived = self.arrive(&position, is_stuck).await?;
-            let ArriveAtStepReply { publication, over, counted, step, waits_for } = arrived;
-            (is_delivered, is_stuck) = (false, false);
-            if over {
-                // Too late for a step that the others ended without it: its gradients go with the next one.
-                contribution.move_to(step, !counted);
-                self.clock = step;
-                if counted {
-                    self.cursor = position.cursor;
-                    self.ending = None;
+                self.ending = Some(position.clone());
+                if contribution
+                    .finish(&inner, self.arrival(&position, false))
+                    .await
+                    .map_err(|error| self.note(error))?
+                {
+                    (self.clock, self.cursor, self.ending) = (self.clock + 1, position.cursor, None);
+                    contribution.move_to(self.clock, false);
                     return Ok(());
                 }
-                continue;
             }
-            let Some(publication) = publication else {
-                tracing::debug!(rank = self.identity.rank, step, ?waits_for, "waiting for other workers");
-                continue;
-            };
-            match contribution.apply(&inner, &publication).await {
-                Ok(Progress::Applied) => {
-                    self.complete(step).await?;
-                    is_delivered = true;
+            let (mut is_delivered, mut is_stuck) = (false, false);
+            loop {
+                self.check()?;
+                if !is_delivered && let Err(error) = contribution.deliver(&inner).await {
+                    return Err(self.judge(error).await);
                 }
-                // It takes long, and has what a worker contributed that may be dead by now.
-                Ok(Progress::UnderWay) => {}
-                // Some leader lacks what others contribute: they will see it, or are gone.
-                Ok(Progress::Collecting) => is_stuck = true,
-                Err(error) => return Err(self.judge(error).await),
+                // From here on the shards may apply it, whoever hears of it.
+                let position = self.ending.get_or_insert_with(|| position.clone()).clone();
+                let arrived = self.arrive(&position, is_stuck).await?;
+                let ArriveAtStepReply { publication, over, counted, step, waits_for } = arrived;
+                (is_delivered, is_stuck) = (false, false);
+                if over {
+                    // Too late for a step that the others ended without it: its gradients go with the next one.
+                    contribution.move_to(step, !counted);
+                    self.clock = step;
+                    if counted {
+                        self.cursor = position.cursor;
+                        self.ending = None;
+                        return Ok(());
+                    }
+                    continue;
+                }
+                let Some(publication) = publication else {
+                    tracing::debug!(rank = self.identity.rank, step, ?waits_for, "waiting for other workers");
+                    continue;
+                };
+                match contribution.apply(&inner, &publication).await {
+                    Ok(Progress::Applied) => {
+                        self.complete(step).await?;
+                        is_delivered = true;
+                    }
+                    // It takes long, and has what a worker contributed that may be dead by now.
+                    Ok(Progress::UnderWay) => {}
+                    // Some leader lacks what others contribute: they will see it, or are gone.
+                    Ok(Progress::Collecting) => is_stuck = true,
+                    Err(error) => return Err(self.judge(error).await),
+                }
             }
-        }
+        })
     }
 
     fn arrival(&self, position: &Position, stuck: bool) -> ArriveAtStepRequest {

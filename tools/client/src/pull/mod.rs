@@ -15,6 +15,7 @@ use evershard_proto::precision::Precision;
 use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
 use evershard_proto::v1::{Consistency, ErrorKind, PullReply, WorkerIdentity};
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use crate::Error;
@@ -99,17 +100,20 @@ pub(crate) struct Pulled {
 }
 
 /// Pulls `ids` into `out` (`ids.len() x dim`).
-pub(crate) async fn pull(
-    inner: &Inner,
-    wanted: Wanted<'_>,
+pub(crate) fn pull<'a>(
+    inner: &'a Inner,
+    wanted: Wanted<'a>,
     options: PullOptions,
-    out: &mut [f32],
-) -> Result<PullInfo, Error> {
-    let dim = wanted.dim;
-    check_output(wanted.ids, dim, out)?;
-    let take = |_: usize, place: usize, row: &[u8]| get_row(&mut out[place * dim..(place + 1) * dim], row);
-    let Pulled { mut exists, indexes, .. } = pull_each(inner, &[wanted], options, take).await?;
-    Ok(PullInfo { exists: exists.pop().unwrap_or_default(), indexes })
+    out: &'a mut [f32],
+) -> BoxFuture<'a, Result<PullInfo, Error>> {
+    Box::pin(async move {
+        let dim = wanted.dim;
+        check_output(wanted.ids, dim, out)?;
+        let take =
+            |_: usize, place: usize, row: &[u8]| get_row(&mut out[place * dim..(place + 1) * dim], row);
+        let Pulled { mut exists, indexes, .. } = pull_each(inner, &[wanted], options, take).await?;
+        Ok(PullInfo { exists: exists.pop().unwrap_or_default(), indexes })
+    })
 }
 
 pub(crate) fn check_output(ids: &[u64], dim: usize, out: &[f32]) -> Result<(), Error> {

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -121,14 +122,16 @@ impl PushHandle {
         self.conclude()
     }
 
-    async fn settle(&mut self) -> Result<(), Error> {
-        let mut parts = VecDeque::from(self.resume().await?);
-        while let Some((group, ids, settles)) = parts.pop_front() {
-            let closed =
-                |_| Settled::Expired("the client was closed while the push was not acknowledged".into());
-            self.take_in(group, ids, settles.await.unwrap_or_else(closed), &mut parts);
-        }
-        Ok(())
+    fn settle(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let mut parts = VecDeque::from(self.resume().await?);
+            while let Some((group, ids, settles)) = parts.pop_front() {
+                let closed =
+                    |_| Settled::Expired("the client was closed while the push was not acknowledged".into());
+                self.take_in(group, ids, settles.await.unwrap_or_else(closed), &mut parts);
+            }
+            Ok(())
+        })
     }
 
     /// Gets everything under way that is not: first what has numbers, then what has none.

@@ -21,6 +21,7 @@ mod row_sum;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use content::check;
@@ -70,45 +71,47 @@ pub(crate) async fn begin(
 
 /// The same of several groups, each with options of its own. Whatever packing may refuse is packed before anything is sent, and one handle tells of all of
 /// them: what is refused as a whole has changed nothing, and a retry is one of the whole push.
-pub(crate) async fn begin_all(
-    inner: &Arc<Inner>,
-    groups: &[(Vec<Content<'_>>, PushOptions)],
-) -> Result<PushHandle, Error> {
-    let deadline = inner.deadline();
-    let mut handle = PushHandle::new(inner.clone());
-    let mut is_safe = true;
-    // Before any is packed: that changes what encodings left out of earlier pushes.
-    for (contents, options) in groups {
-        is_safe &= check_whole(inner, contents, *options).await?;
-    }
-    let (mut packed, mut streamed) = (Vec::new(), Vec::new());
-    for (at, (contents, options)) in groups.iter().enumerate() {
-        // A later group may name the same table, and must not overtake this one.
-        let is_last = at + 1 == groups.len();
-        let streams = |content: &&Content<'_>| {
-            let least = if contents.len() == 1 { BATCH_BYTES } else { STREAM_BYTES_MIN };
-            is_safe
-                && is_last
-                && content.urgent.is_none()
-                && content.encoding != Encoding::Int8
-                && size_of_val(content.values) >= least
-        };
-        let (later, now): (Vec<Content<'_>>, Vec<_>) = contents.iter().partition(streams);
-        let (messages, _) = pack_checked(inner, &now, *options, deadline).await?;
-        packed.extend(messages.into_iter().map(|message| (message, options.clock)));
-        for content in later {
-            let routing = inner.routing.table(deadline).await?;
-            routing.check_table(content.table, content.name)?;
-            streamed.push((content, *options, routing));
+pub(crate) fn begin_all<'a>(
+    inner: &'a Arc<Inner>,
+    groups: &'a [(Vec<Content<'_>>, PushOptions)],
+) -> BoxFuture<'a, Result<PushHandle, Error>> {
+    Box::pin(async move {
+        let deadline = inner.deadline();
+        let mut handle = PushHandle::new(inner.clone());
+        let mut is_safe = true;
+        // Before any is packed: that changes what encodings left out of earlier pushes.
+        for (contents, options) in groups {
+            is_safe &= check_whole(inner, contents, *options).await?;
         }
-    }
-    for (message, clock) in packed {
-        send(inner, &mut handle, message, clock, None, deadline).await?;
-    }
-    for (content, options, routing) in streamed {
-        stream(inner, &mut handle, &content, options, &routing, deadline).await?;
-    }
-    Ok(handle)
+        let (mut packed, mut streamed) = (Vec::new(), Vec::new());
+        for (at, (contents, options)) in groups.iter().enumerate() {
+            // A later group may name the same table, and must not overtake this one.
+            let is_last = at + 1 == groups.len();
+            let streams = |content: &&Content<'_>| {
+                let least = if contents.len() == 1 { BATCH_BYTES } else { STREAM_BYTES_MIN };
+                is_safe
+                    && is_last
+                    && content.urgent.is_none()
+                    && content.encoding != Encoding::Int8
+                    && size_of_val(content.values) >= least
+            };
+            let (later, now): (Vec<Content<'_>>, Vec<_>) = contents.iter().partition(streams);
+            let (messages, _) = pack_checked(inner, &now, *options, deadline).await?;
+            packed.extend(messages.into_iter().map(|message| (message, options.clock)));
+            for content in later {
+                let routing = inner.routing.table(deadline).await?;
+                routing.check_table(content.table, content.name)?;
+                streamed.push((content, *options, routing));
+            }
+        }
+        for (message, clock) in packed {
+            send(inner, &mut handle, message, clock, None, deadline).await?;
+        }
+        for (content, options, routing) in streamed {
+            stream(inner, &mut handle, &content, options, &routing, deadline).await?;
+        }
+        Ok(handle)
+    })
 }
 
 /// Sends each message as soon as it is packed, so that the servers work while the rest is packed.
@@ -219,22 +222,28 @@ async fn pack_checked(
 }
 
 /// Begins to clear a table: a message to every shard.
-pub(crate) async fn clear(inner: &Arc<Inner>, table: u32, name: &str) -> Result<PushHandle, Error> {
-    let deadline = inner.deadline();
-    let routing = inner.routing.table(deadline).await?;
-    let mut handle = PushHandle::new(inner.clone());
-    inner.check_not_restored()?;
-    routing.check_table(table, name)?;
-    handle.receipt = PushReceipt { messages: routing.shards.len(), rows: 0 };
-    inner.residuals.lock().forget_table(table);
-    for shard in &routing.shards {
-        let mut builder = PushBodyBuilder::new(0);
-        builder.clear(table);
-        let content = MessageContent { builder, clock: 0, rows: 0, read_back: None };
-        let settles = submit(inner, shard.group, content, deadline).await?;
-        handle.add(shard.group, Vec::new(), settles);
-    }
-    Ok(handle)
+pub(crate) fn clear<'a>(
+    inner: &'a Arc<Inner>,
+    table: u32,
+    name: &'a str,
+) -> BoxFuture<'a, Result<PushHandle, Error>> {
+    Box::pin(async move {
+        let deadline = inner.deadline();
+        let routing = inner.routing.table(deadline).await?;
+        let mut handle = PushHandle::new(inner.clone());
+        inner.check_not_restored()?;
+        routing.check_table(table, name)?;
+        handle.receipt = PushReceipt { messages: routing.shards.len(), rows: 0 };
+        inner.residuals.lock().forget_table(table);
+        for shard in &routing.shards {
+            let mut builder = PushBodyBuilder::new(0);
+            builder.clear(table);
+            let content = MessageContent { builder, clock: 0, rows: 0, read_back: None };
+            let settles = submit(inner, shard.group, content, deadline).await?;
+            handle.add(shard.group, Vec::new(), settles);
+        }
+        Ok(handle)
+    })
 }
 
 /// Packs a push for a step that is summed: a message and its group each, in the order to send them.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use evershard_proto::key::key_of;
 use evershard_proto::v1::{PullReply, PullRequest};
+use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::{Content, PushHandle, PushOptions, PushReceipt, check_whole, pack_checked, send};
@@ -18,62 +19,66 @@ use crate::push_lane::ReadBack;
 use crate::{Error, PartialPush};
 
 /// Pushes `content` and writes the updated rows to `out`.
-pub(crate) async fn push_and_read(
-    inner: &Arc<Inner>,
-    content: Content<'_>,
+pub(crate) fn push_and_read<'a>(
+    inner: &'a Arc<Inner>,
+    content: Content<'a>,
     options: PushOptions,
-    out: &mut [f32],
-) -> Result<PushReceipt, Error> {
-    let Content { table, dim, ids, .. } = content;
-    let deadline = inner.deadline();
-    pull::check_output(ids, dim, out)?;
-    check_whole(inner, &[content], options).await?;
-    let mut handle = PushHandle::new(inner.clone());
-    let mut replies = Vec::new();
-    for message in pack_checked(inner, &[content], options, deadline).await?.0 {
-        let keys: Vec<u64> = message.ids.iter().map(|id| key_of(table, *id)).collect();
-        let bytes = keys.iter().flat_map(|key| key.to_le_bytes()).collect();
-        let request = PullRequest {
-            group: message.group,
-            table,
-            keys: bytes,
-            accepts_half: true,
-            ..PullRequest::default()
-        };
-        let (rows, reply) = oneshot::channel();
-        replies.push((keys, reply));
-        send(
-            inner,
-            &mut handle,
-            message,
-            options.clock,
-            Some(Box::new(ReadBack { request, rows })),
-            deadline,
-        )
-        .await?;
-    }
-    let batch = Batch::new(table, ids);
-    let receipt = handle.wait().await?;
-    if replies
-        .iter_mut()
-        .all(|(keys, reply)| reply.try_recv().is_ok_and(|reply| scatter(&batch, keys, &reply, dim, out)))
-    {
-        inner.stats.pulled(ids.len() as u64);
-        return Ok(receipt);
-    }
-    match pull::pull(inner, Wanted::all((table, content.name), dim, ids), PullOptions::default(), out).await {
-        Ok(_) => Ok(receipt),
-        // Any other error would invite the caller to push again.
-        Err(error) => Err(Error::PartialPush(Box::new(PartialPush {
-            applied: (0..batch.len() as u32).map(|distinct| ids[batch.first_row(distinct)]).collect(),
-            refused: Vec::new(),
-            unknown: Vec::new(),
-            unsent: Vec::new(),
-            cause: format!("the push was applied, but reading the updated rows failed: {error}"),
-            kind: None,
-            retry: None,
-        }))),
-    }
+    out: &'a mut [f32],
+) -> BoxFuture<'a, Result<PushReceipt, Error>> {
+    Box::pin(async move {
+        let Content { table, dim, ids, .. } = content;
+        let deadline = inner.deadline();
+        pull::check_output(ids, dim, out)?;
+        check_whole(inner, &[content], options).await?;
+        let mut handle = PushHandle::new(inner.clone());
+        let mut replies = Vec::new();
+        for message in pack_checked(inner, &[content], options, deadline).await?.0 {
+            let keys: Vec<u64> = message.ids.iter().map(|id| key_of(table, *id)).collect();
+            let bytes = keys.iter().flat_map(|key| key.to_le_bytes()).collect();
+            let request = PullRequest {
+                group: message.group,
+                table,
+                keys: bytes,
+                accepts_half: true,
+                ..PullRequest::default()
+            };
+            let (rows, reply) = oneshot::channel();
+            replies.push((keys, reply));
+            send(
+                inner,
+                &mut handle,
+                message,
+                options.clock,
+                Some(Box::new(ReadBack { request, rows })),
+                deadline,
+            )
+            .await?;
+        }
+        let batch = Batch::new(table, ids);
+        let receipt = handle.wait().await?;
+        if replies
+            .iter_mut()
+            .all(|(keys, reply)| reply.try_recv().is_ok_and(|reply| scatter(&batch, keys, &reply, dim, out)))
+        {
+            inner.stats.pulled(ids.len() as u64);
+            return Ok(receipt);
+        }
+        match pull::pull(inner, Wanted::all((table, content.name), dim, ids), PullOptions::default(), out)
+            .await
+        {
+            Ok(_) => Ok(receipt),
+            // Any other error would invite the caller to push again.
+            Err(error) => Err(Error::PartialPush(Box::new(PartialPush {
+                applied: (0..batch.len() as u32).map(|distinct| ids[batch.first_row(distinct)]).collect(),
+                refused: Vec::new(),
+                unknown: Vec::new(),
+                unsent: Vec::new(),
+                cause: format!("the push was applied, but reading the updated rows failed: {error}"),
+                kind: None,
+                retry: None,
+            }))),
+        }
+    })
 }
 
 /// Copies each row of a reply to every position of its id. Returns false if the reply is corrupt.

@@ -43,44 +43,48 @@ fn is_refusal(error: &ErrorDetail) -> bool {
 
 impl RoutingCache {
     /// Refreshes now and then, so that an idle client knows the new nodes before the last of the old ones goes.
-    pub(crate) async fn keep_fresh(self: Arc<Self>) {
-        loop {
-            tokio::time::sleep(REFRESH_EVERY).await;
-            while self.refresh(Instant::now() + REFRESH_EVERY).await.is_err() {
-                tokio::time::sleep(REFRESH_RETRY).await;
+    pub(crate) fn keep_fresh(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                tokio::time::sleep(REFRESH_EVERY).await;
+                while self.refresh(Instant::now() + REFRESH_EVERY).await.is_err() {
+                    tokio::time::sleep(REFRESH_RETRY).await;
+                }
             }
-        }
+        })
     }
 
     /// Asks until some node answers.
-    pub(crate) async fn refresh_until(
+    pub(crate) fn refresh_until(
         self: &Arc<Self>,
         deadline: Instant,
-    ) -> Result<Arc<RoutingTable>, Error> {
-        let started = Instant::now();
-        let mut backoff = Backoff::default();
-        loop {
-            let last = match self.refresh(deadline).await {
-                Ok(table) => return Ok(table),
-                Err(error) => error,
-            };
-            if last.kind() == ErrorKind::WrongCluster {
-                return Err(Error::refused(ErrorKind::WrongCluster, last.message));
+    ) -> BoxFuture<'_, Result<Arc<RoutingTable>, Error>> {
+        Box::pin(async move {
+            let started = Instant::now();
+            let mut backoff = Backoff::default();
+            loop {
+                let last = match self.refresh(deadline).await {
+                    Ok(table) => return Ok(table),
+                    Err(error) => error,
+                };
+                if last.kind() == ErrorKind::WrongCluster {
+                    return Err(Error::refused(ErrorKind::WrongCluster, last.message));
+                }
+                if is_refusal(&last) && self.known().is_none() {
+                    return Err(Error::invalid(last.message));
+                }
+                let pause = backoff.pause(last.retry_after_ms);
+                if Instant::now() + pause >= deadline {
+                    return Err(Error::Unavailable {
+                        operation: "ask for the routing table".into(),
+                        tried: self.addresses(),
+                        last: last.message,
+                        elapsed: started.elapsed(),
+                    });
+                }
+                tokio::time::sleep(pause).await;
             }
-            if is_refusal(&last) && self.known().is_none() {
-                return Err(Error::invalid(last.message));
-            }
-            let pause = backoff.pause(last.retry_after_ms);
-            if Instant::now() + pause >= deadline {
-                return Err(Error::Unavailable {
-                    operation: "ask for the routing table".into(),
-                    tried: self.addresses(),
-                    last: last.message,
-                    elapsed: started.elapsed(),
-                });
-            }
-            tokio::time::sleep(pause).await;
-        }
+        })
     }
 
     /// A table that a node told in a round of questions that ended after this was called, or why none did until `deadline`.

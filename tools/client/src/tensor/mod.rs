@@ -21,6 +21,7 @@ use std::ops::Range;
 use evershard_proto::push_body::{Encoding, Operation};
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{ErrorKind, Optimizer, TableDefinition, TensorDtype, optimizer};
+use futures_util::future::BoxFuture;
 
 use crate::batch::get_row;
 use crate::pull::{self, PullOptions, Pulled, Wanted};
@@ -408,34 +409,37 @@ impl Tensor {
     }
 
     /// Pulls elements; of groups in `newer_than` only blocks that were changed since.
-    async fn pull_elements(
-        &self,
+    fn pull_elements<'a>(
+        &'a self,
         elements: Range<u64>,
-        newer_than: Option<&std::collections::BTreeMap<u64, u64>>,
-        out: &mut [f32],
-    ) -> Result<Pulled, Error> {
-        self.check_length(&elements, out.len())?;
-        let ids: Vec<u64> = self.layout.blocks_of(&elements).collect();
-        let dim = u64::from(self.layout.dim());
-        let mut take = |_: usize, place: usize, row: &[u8]| {
-            let block = ids[place] * dim..(ids[place] + 1) * dim;
-            let (start, end) = (block.start.max(elements.start), block.end.min(elements.end));
-            // All fit: `out` has as many elements as are asked for.
-            let from = ((start - block.start) * 4) as usize;
-            let to = (start - elements.start) as usize..(end - elements.start) as usize;
-            get_row(&mut out[to], &row[from..]);
-        };
-        loop {
-            let wanted = Wanted {
-                newer_than,
-                ..Wanted::all((self.number(), self.table.name()), self.table.dim(), &ids)
+        newer_than: Option<&'a std::collections::BTreeMap<u64, u64>>,
+        out: &'a mut [f32],
+    ) -> BoxFuture<'a, Result<Pulled, Error>> {
+        Box::pin(async move {
+            self.check_length(&elements, out.len())?;
+            let ids: Vec<u64> = self.layout.blocks_of(&elements).collect();
+            let dim = u64::from(self.layout.dim());
+            let mut take = |_: usize, place: usize, row: &[u8]| {
+                let block = ids[place] * dim..(ids[place] + 1) * dim;
+                let (start, end) = (block.start.max(elements.start), block.end.min(elements.end));
+                // All fit: `out` has as many elements as are asked for.
+                let from = ((start - block.start) * 4) as usize;
+                let to = (start - elements.start) as usize..(end - elements.start) as usize;
+                get_row(&mut out[to], &row[from..]);
             };
-            match pull::pull_each(&self.table.bound.inner, &[wanted], PullOptions::default(), &mut take).await
-            {
-                Err(error) if self.table.bound.was_renumbered(wanted.table, &error).await => {}
-                pulled => return pulled,
+            loop {
+                let wanted = Wanted {
+                    newer_than,
+                    ..Wanted::all((self.number(), self.table.name()), self.table.dim(), &ids)
+                };
+                match pull::pull_each(&self.table.bound.inner, &[wanted], PullOptions::default(), &mut take)
+                    .await
+                {
+                    Err(error) if self.table.bound.was_renumbered(wanted.table, &error).await => {}
+                    pulled => return pulled,
+                }
             }
-        }
+        })
     }
 }
 

@@ -14,10 +14,14 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use evershard_proto::v1::{PartitionProgress, TickReply, TickRequest};
+use futures_util::future::BoxFuture;
 
-use super::{WAIT_MS, Worker};
+use super::Worker;
 use crate::Error;
 use crate::job_call::call;
+
+/// How long a node is asked to wait for the other workers in one call.
+pub(super) const WAIT_MS: u32 = 3000;
 
 /// Where a worker is in its data at the end of a step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -37,17 +41,19 @@ pub(super) enum Meeting {
 
 impl Worker {
     /// Comes to a meeting, and returns when the job lets the worker go on.
-    pub(super) async fn come_to(&mut self, meeting: Meeting) -> Result<(), Error> {
-        // Who has pushed since is in its next step, and may end that with the same cursor.
-        let has_gone_on = meeting != Meeting::Barrier && self.has_pushed();
-        if self.meeting.as_ref().is_some_and(|begun| *begun != meeting || has_gone_on) {
-            self.meet().await?;
-        }
-        if self.meeting.is_none() && meeting != Meeting::Barrier {
-            self.pushed_before = self.client.inner.lanes.submitted();
-        }
-        self.meeting = Some(meeting);
-        self.meet().await
+    pub(super) fn come_to(&mut self, meeting: Meeting) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            // Who has pushed since is in its next step, and may end that with the same cursor.
+            let has_gone_on = meeting != Meeting::Barrier && self.has_pushed();
+            if self.meeting.as_ref().is_some_and(|begun| *begun != meeting || has_gone_on) {
+                self.meet().await?;
+            }
+            if self.meeting.is_none() && meeting != Meeting::Barrier {
+                self.pushed_before = self.client.inner.lanes.submitted();
+            }
+            self.meeting = Some(meeting);
+            self.meet().await
+        })
     }
 
     /// Whether it has pushed since the end of its last step was begun.
