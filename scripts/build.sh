@@ -4,7 +4,7 @@ source "$(dirname "$0")/common.sh"
 
 scripts/setup.sh "${1:-build}"
 if first_time release; then
-    say "first build on this machine: RocksDB (5-8 minutes on 2 cores, once) and all dependencies (15-25 minutes); later builds take seconds"
+    say "first build on this machine: RocksDB (5-8 minutes on 2 cores, once) and all dependencies (15-25 minutes)"
 fi
 use_static_rocksdb
 

@@ -6,12 +6,13 @@ EVERSHARD_CACHE="${EVERSHARD_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/evershard}"
 export EVERSHARD_CACHE
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$EVERSHARD_CACHE/target}"
 VENV="${VENV:-.venv}"
-# Every test command selects the same packages, features and options, so that nothing is compiled twice. Each codegen unit compiles
-# its own copy of every async function that it awaits. So there are few, and then incremental compilation saves little.
-# Without CFLAGS, jemalloc would compile at level 3.
-WORKSPACE=(--locked --workspace --features evershard/failpoints --config 'env.CFLAGS="-O1 -g0"'
-    --config 'build.rustc-wrapper="scripts/rustc.sh"' --config 'build.rustc-workspace-wrapper="scripts/rustc.sh"'
-    --config profile.dev.incremental=false --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
+# Cargo's options for development builds. Each codegen unit compiles its own copy of every async function that it awaits, so there
+# are few. Without CFLAGS, jemalloc would compile at level 3, and any change of them compiles it again.
+DEVELOPMENT=(--locked --config 'env.CFLAGS="-O1 -g0"' --config 'build.rustc-wrapper="scripts/rustc.sh"'
+    --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
+# Every test command uses the same features and options, so that nothing is compiled twice. The second wrapper adds Clippy.
+TESTING=("${DEVELOPMENT[@]}" --features failpoints --config 'build.rustc-workspace-wrapper="scripts/rustc.sh"')
+WORKSPACE=(--workspace "${TESTING[@]}")
 
 say() { printf '\033[1mevershard:\033[0m %s\n' "$*" >&2; }
 fail() { printf 'evershard: %s\n' "$*" >&2; exit 1; }

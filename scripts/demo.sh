@@ -5,7 +5,7 @@ source "$(dirname "$0")/common.sh"
 scripts/setup.sh demo
 use_rocksdb
 say "building the server, evershardctl and the Python module (development profile)"
-cargo build --locked --no-default-features -p evershard -p evershardctl -p evershard-python
+CARGO_INCREMENTAL=0 cargo build "${DEVELOPMENT[@]}" --no-default-features -p evershard -p evershardctl -p evershard-python
 
 package="$(mktemp -d)"
 trap 'rm -rf "$package"' EXIT

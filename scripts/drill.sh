@@ -13,7 +13,7 @@ if [ -z "${EVERSHARD_BIN:-}" ]; then
     scripts/setup.sh build
     use_rocksdb
     say "building the programs and the Python module (development profile)"
-    cargo build --locked --no-default-features -p evershard -p evershardctl -p evershard-doctor -p evershard-python
+    CARGO_INCREMENTAL=0 cargo build "${DEVELOPMENT[@]}" --no-default-features -p evershard -p evershardctl -p evershard-doctor -p evershard-python
     package="$(mktemp -d)"
     trap 'rm -rf "$package"' EXIT
     use_development_package "$package"

@@ -11,7 +11,7 @@ only="${ONLY:-}"
 scripts/setup.sh test
 use_rocksdb
 # The tools' own tests lie in their binaries.
-cargo_args=(--locked --workspace --features evershard/failpoints --lib --bin evershardctl --bin evershard-doctor --test log)
+cargo_args=("${WORKSPACE[@]}" --lib --bin evershardctl --bin evershard-doctor --test log)
 filter="test(/fuzz_/) and test(/$only/)"
 # The time is looked at between rounds: the slowest test takes one to three minutes for so many.
 export PROPTEST_CASES="${PROPTEST_CASES:-1000}"

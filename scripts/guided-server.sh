@@ -41,7 +41,7 @@ if [ ! -x "$server" ]; then
     build -Cprofile-use="$work/server.profdata" -Cllvm-args=-pgso=false \
         -Cllvm-args=-inline-cold-callsite-threshold=250 -Cllvm-args=-inlinecold-threshold=250
     # LLVM silently ignores a profile of other symbols.
-    symbols() { grep -o '_ZN16evershard_server[A-Za-z0-9_]*' | sort -u; }
+    symbols() { grep -o '_ZN15evershard_shard[A-Za-z0-9_]*' | sort -u; }
     [ -n "$(comm -12 <("$profdata" show --all-functions "$work/server.profdata" | symbols) <(nm "$built" | symbols) | grep 'E$')" ] ||
         fail "the profile does not match the server"
     mv "$built" "$server"

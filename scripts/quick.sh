@@ -5,4 +5,4 @@ source "$(dirname "$0")/common.sh"
 scripts/setup.sh test
 use_rocksdb
 cargo nextest run "${WORKSPACE[@]}" \
-    -E 'not (package(evershard) and binary(/^(cluster|simulation)$/)) and not package(evershard-simulator)' "$@"
+    -E 'not binary_id(evershard-tests::cluster) and not binary_id(evershard::simulation) and not package(evershard-simulator)' "$@"

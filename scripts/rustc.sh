@@ -1,14 +1,19 @@
 #!/usr/bin/env bash
-# Compiles every crate of a test build, with options that Cargo's profiles cannot express. Cargo passes the path of rustc,
+# Compiles every crate of a development build, with options that Cargo's profiles cannot express. Cargo passes the path of rustc,
 # and its arguments.
 
-# For this workspace's crates, it is both of Cargo's wrappers. The inner one keeps them apart from builds without Clippy.
-[ "$1" != "$0" ] || shift
+# In a test build, it is both of Cargo's wrappers for this workspace's crates. Clippy then lints while it compiles, which saves a
+# second pass over every crate and dependency.
+clippy=()
+if [ "$1" = "$0" ]; then
+    clippy=(clippy-driver)
+    shift
+fi
 
 case "${CARGO_PKG_NAME:-} ${CARGO_CRATE_NAME:-} $* " in
     */examples/*.rs" "*) is_optimized=false ;;
     # In these test binaries, their own code does most of the work.
-    "evershard-raft "* | "evershard-storage "* | "evershard cluster "* | "evershard simulation "*) is_optimized=true ;;
+    "evershard-raft "* | "evershard-storage "* | "evershard-tests cluster "* | "evershard simulation "*) is_optimized=true ;;
     *" --test "*) is_optimized=false ;;
     *) is_optimized=true ;;
 esac
@@ -23,12 +28,9 @@ elif [[ " $* " = *" opt-level=1 "* ]]; then
         -C llvm-args=-inline-threshold=40
 fi
 
-if [[ "${CARGO_PKG_NAME:-}" = evershard* ]]; then
-    # Keeps `debug_assert!` and overflow checks, without the pointer checks in every instance of the standard library's generics.
-    # The storage crate handles raw pointers, and keeps those too.
-    [ "$CARGO_PKG_NAME" = evershard-storage ] ||
-        set -- "$@" -C debug-assertions=off -C overflow-checks=on --cfg debug_assertions -A explicit_builtin_cfgs_in_flags
-    # Clippy lints while it compiles, which saves a second pass over every crate and dependency.
-    set -- clippy-driver "$@"
+# Keeps `debug_assert!` and overflow checks, without the pointer checks in every instance of the standard library's generics.
+# The storage crate handles raw pointers, and keeps those too.
+if [[ "${CARGO_PKG_NAME:-}" = evershard* && "$CARGO_PKG_NAME" != evershard-storage ]]; then
+    set -- "$@" -C debug-assertions=off -C overflow-checks=on --cfg debug_assertions -A explicit_builtin_cfgs_in_flags
 fi
-exec "$@"
+exec "${clippy[@]}" "$@"

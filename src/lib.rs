@@ -1,32 +1,17 @@
-//! The Evershard server: what a push and a pull mean, and the node that serves them.
+//! The Evershard server: starts a node from the crates in the folders beside this file, or a whole local cluster.
 //!
-//! Each module imports only from those after it: `server` starts the node, `api` takes requests, `control` coordinates the
-//! cluster, `node` hosts the replicas, and `shard` and `meta` are their state machines. The rest are shared definitions.
-//! docs/internals/architecture.md follows a request through them.
+//! Each crate may use only those below it:
 //!
-//! This library is not a stable interface. What is public is used by the binary, the doctor or a test.
+//! ```text
+//! api                        gRPC handlers, access control and the dashboard
+//! control                    coordinators of tables, jobs, membership, placement, scrubs and backups
+//! node                       this node's replicas, and its connections to the others
+//! shard   meta   config      the two state machines; settings
+//! model   telemetry          definitions and optimizers; logs and metrics
+//! process                    failpoints, essential threads and background tasks
+//! ```
+//!
+//! docs/internals/architecture.md follows a request through them. None of them is a stable interface: what is public is
+//! used by a crate above, the doctor, the simulator or a test.
 
-// The futures that write a checkpoint nest deeper than the default allows.
-#![recursion_limit = "256"]
-
-mod api;
-pub mod config;
-mod control;
-mod error;
-pub mod meta;
-pub mod model;
-pub mod node;
-mod optimizer;
-pub mod process;
 pub mod server;
-pub mod shard;
-pub mod telemetry;
-
-#[cfg(test)]
-fn golden(name: &str, encoded: &[u8]) -> Vec<u8> {
-    use evershard_formats::golden::{golden_in, package};
-    golden_in(&package(env!("CARGO_MANIFEST_DIR")).join("tests/golden"), name, encoded)
-}
-
-#[cfg(test)]
-evershard_formats::count_allocations!();

@@ -4,10 +4,10 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use evershard_server::config::{self, ServerArgs};
-use evershard_server::process::{failpoints, open_files, stderr, vital_threads};
+use evershard_config::{self as config, ServerArgs};
+use evershard_process::{failpoints, open_files, stderr, vital_threads};
+use evershard_server::server;
 use evershard_server::server::dev::{self, DevArgs};
-use evershard_server::{server, telemetry};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -72,7 +72,7 @@ fn run_server(args: &ServerArgs) -> Result<(), Box<dyn std::error::Error>> {
     }
     failpoints::arm_from_environment()?;
     stderr::detach()?;
-    telemetry::init_logging();
+    evershard_telemetry::init_logging();
     vital_threads::end_with_them();
     open_files::raise_limit();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();

@@ -2,28 +2,26 @@
 //! tables name exists.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
-fn root() -> PathBuf {
-    evershard_formats::golden::package(env!("CARGO_MANIFEST_DIR"))
-}
+use evershard_formats::golden::repository;
 
 /// Every file that git keeps, or would.
 fn tracked() -> Vec<String> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
-        .current_dir(root())
+        .current_dir(repository())
         .output()
         .expect("git ls-files");
     let names = String::from_utf8(output.stdout).expect("names are UTF-8");
-    let is_there = |name: &&str| !name.is_empty() && root().join(name).is_file();
+    let is_there = |name: &&str| !name.is_empty() && repository().join(name).is_file();
     names.split('\0').filter(is_there).map(str::to_owned).collect()
 }
 
 fn sources() -> Vec<(String, String)> {
     let read = |name: String| {
-        let text = std::fs::read_to_string(root().join(&name)).expect("source is text");
+        let text = std::fs::read_to_string(repository().join(&name)).expect("source is text");
         (name, text)
     };
     tracked()
@@ -35,8 +33,8 @@ fn sources() -> Vec<(String, String)> {
 
 /// The rows of the tables: cells without the spaces around them.
 fn rows() -> Vec<Vec<String>> {
-    let text =
-        std::fs::read_to_string(root().join("docs/internals/formats.md")).expect("docs/internals/formats.md");
+    let text = std::fs::read_to_string(repository().join("docs/internals/formats.md"))
+        .expect("docs/internals/formats.md");
     let cells = |line: &str| line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect();
     let is_row = |line: &&str| line.starts_with("| ") && !line.starts_with("| format ");
     text.lines().filter(is_row).map(cells).collect()
@@ -65,7 +63,7 @@ fn what_the_tables_name_exists() {
         let exists = if name.starts_with("fuzz_") {
             fuzz.contains(&name)
         } else {
-            Path::new(&root()).join(&name).is_file()
+            Path::new(&repository()).join(&name).is_file()
         };
         assert!(exists, "docs/internals/formats.md names {name}");
     }

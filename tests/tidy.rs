@@ -1,128 +1,17 @@
-//! Holds the house in order: who may depend on whom, what every file begins with, what no file may contain.
-//!
-//! The plan of the house is in docs/internals/architecture.md; this test is what makes it true.
+//! Rules for the repository that the compiler does not check: what every file begins with, what no file may contain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
+use cargo_metadata::{Metadata, MetadataCommand};
+use evershard_formats::golden::repository;
 
-/// Who may name whom (of ours). Tests may name more: see `TEST_ARROWS`.
-const ARROWS: [(&str, &[&str]); 20] = [
-    ("evershard-cli", &[]),
-    ("evershard-proto", &[]),
-    ("evershard-mutants", &[]),
-    ("evershard-storage", &["evershard-mutants"]),
-    ("evershard-security", &["evershard-mutants"]),
-    ("evershard-raft", &["evershard-storage", "evershard-proto", "evershard-security"]),
-    ("evershard-health", &["evershard-proto"]),
-    ("evershard-checkpoint", &["evershard-proto"]),
-    ("evershard-import", &["evershard-proto"]),
-    (
-        "evershard",
-        &[
-            "evershard-cli",
-            "evershard-checkpoint",
-            "evershard-health",
-            "evershard-raft",
-            "evershard-storage",
-            "evershard-proto",
-            "evershard-security",
-        ],
-    ),
-    ("evershard-client", &["evershard-mutants", "evershard-proto", "evershard-security"]),
-    ("evershard-formats", &[]),
-    ("evershard-test-bucket", &[]),
-    ("evershard-test-runtime", &[]),
-    (
-        "evershardctl",
-        &[
-            "evershard-cli",
-            "evershard-checkpoint",
-            "evershard-client",
-            "evershard-health",
-            "evershard-import",
-            "evershard-mutants",
-            "evershard-proto",
-            "evershard-security",
-        ],
-    ),
-    (
-        "evershard-doctor",
-        &["evershard-cli", "evershard", "evershard-raft", "evershard-storage", "evershard-proto"],
-    ),
-    ("evershard-bench", &["evershard-client", "evershard-proto"]),
-    (
-        "evershard-chaos",
-        &[
-            "evershard-checkpoint",
-            "evershard-cli",
-            "evershard-health",
-            "evershard-client",
-            "evershard-proto",
-            "evershard-security",
-        ],
-    ),
-    ("evershard-simulator", &["evershard", "evershard-chaos", "evershard-storage", "evershardctl"]),
-    ("evershard-python", &["evershard-client", "evershard-proto"]),
-];
-/// The server's tests drive it as its users do; the tests of every format share their tools.
-const TEST_ARROWS: [(&str, &str); 17] = [
-    ("evershard", "evershard-chaos"),
-    ("evershard", "evershard-client"),
-    ("evershard", "evershard-formats"),
-    ("evershard-proto", "evershard-formats"),
-    ("evershard-storage", "evershard-formats"),
-    ("evershard-raft", "evershard-formats"),
-    ("evershard-checkpoint", "evershard-formats"),
-    ("evershard-client", "evershard-formats"),
-    ("evershard-import", "evershard-formats"),
-    ("evershardctl", "evershard-formats"),
-    ("evershard-doctor", "evershard-formats"),
-    ("evershard-simulator", "evershard-formats"),
-    ("evershard-checkpoint", "evershard-test-bucket"),
-    ("evershardctl", "evershard-test-bucket"),
-    ("evershard", "evershard-test-bucket"),
-    ("evershard-raft", "evershard-test-runtime"),
-    ("evershard", "evershard-test-runtime"),
-];
 /// Crates that only one room may name.
 const ONLY: [(&str, &str); 3] =
     [("rocksdb", "evershard-storage"), ("openraft", "evershard-raft"), ("pyo3", "evershard-python")];
-/// The modules of `src/`, from the top. Each may import only from later lines. A group stands for its unlisted files.
-const LAYERS: &[&[&str]] = &[
-    &["lib", "main"],
-    &["server"],
-    &["api"],
-    &["api::service"],
-    &["api::gateway", "api::dashboard"],
-    &["api::access"],
-    &["control"],
-    &["control::placement"],
-    &["control::backup"],
-    &["control::membership", "control::catalog", "control::job", "control::scrub"],
-    &["control::phases"],
-    &["node"],
-    &["node::group"],
-    &["node::replica"],
-    &["node::peer", "node::disk", "node::routing", "node::incarnation"],
-    &["shard::flush", "shard::eviction", "shard::checkpoint"],
-    &["shard"],
-    &["shard::ingest"],
-    &["shard::apply", "shard::read"],
-    &["shard::state", "meta"],
-    &["shard::memory"],
-    &["model"],
-    &["error", "config", "telemetry", "optimizer"],
-    &["process"],
-];
 /// Lines of a file, tests at its end not counted.
 const LINES_MAX: usize = 500;
-
-fn root() -> PathBuf {
-    evershard_formats::golden::package(env!("CARGO_MANIFEST_DIR"))
-}
 
 fn metadata() -> Metadata {
     MetadataCommand::new()
@@ -136,7 +25,7 @@ fn metadata() -> Metadata {
 fn tracked() -> Vec<PathBuf> {
     let output = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
-        .current_dir(root())
+        .current_dir(repository())
         .output()
         .expect("git ls-files");
     assert!(output.status.success(), "git ls-files failed: {}", String::from_utf8_lossy(&output.stderr));
@@ -144,7 +33,7 @@ fn tracked() -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> =
         names.split('\0').filter(|name| !name.is_empty()).map(PathBuf::from).collect();
     // Removed, but not committed yet.
-    files.retain(|file| root().join(file).is_file());
+    files.retain(|file| repository().join(file).is_file());
     files.sort();
     files.dedup();
     files
@@ -152,7 +41,7 @@ fn tracked() -> Vec<PathBuf> {
 
 fn read(file: &Path) -> Option<String> {
     // Pictures are not text.
-    String::from_utf8(std::fs::read(root().join(file)).expect("a tracked file is readable")).ok()
+    String::from_utf8(std::fs::read(repository().join(file)).expect("a tracked file is readable")).ok()
 }
 
 fn with_extension<'a>(files: &'a [PathBuf], extension: &str) -> impl Iterator<Item = &'a PathBuf> {
@@ -163,62 +52,38 @@ fn assert_none(problems: Vec<String>, rule: &str) {
     assert!(problems.is_empty(), "{rule}:\n  {}", problems.join("\n  "));
 }
 
-#[test]
-fn arrows_between_crates_point_one_way() {
-    let metadata = metadata();
-    let allowed: BTreeMap<&str, &[&str]> = ARROWS.into_iter().collect();
-    let ours: BTreeSet<String> = metadata.packages.iter().map(|package| package.name.to_string()).collect();
-    let mut problems = Vec::new();
-    for package in &metadata.packages {
-        let name = package.name.to_string();
-        let Some(targets) = allowed.get(name.as_str()) else {
-            problems.push(format!("{name} has no arrows in tests/tidy.rs: say what it may depend on"));
-            continue;
-        };
-        for dependency in package.dependencies.iter().filter(|dependency| ours.contains(&dependency.name)) {
-            let to = dependency.name.as_str();
-            let for_tests =
-                dependency.kind == DependencyKind::Development && TEST_ARROWS.contains(&(name.as_str(), to));
-            if !targets.contains(&to) && !for_tests {
-                problems.push(format!("{name} -> {to}"));
-            }
-        }
-    }
-    assert_none(problems, "arrows that the plan does not have");
+/// The packages and features that `cargo tree` selects with these arguments.
+fn tree(arguments: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(
+            "tree --locked --offline --prefix=none --format={p}[{f}]".split(' ').chain(arguments.split(' ')),
+        )
+        .current_dir(repository())
+        .output()
+        .expect("cargo tree");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let lines = String::from_utf8_lossy(&output.stdout);
+    lines.lines().filter(|line| !line.is_empty()).map(|line| line.replace(" (*)", "")).collect()
 }
 
+/// The client installs without a C++ compiler, and an edit of the server does not recompile the cluster tests.
 #[test]
-fn imports_between_server_modules_point_down() {
-    // The layer and the name of the innermost listed module of a path.
-    let layer = |path: &str| {
-        let listed =
-            LAYERS.iter().enumerate().flat_map(|(at, names)| names.iter().map(move |name| (at, *name)));
-        let ends = |rest: &str| !rest.starts_with(|c: char| c.is_alphanumeric() || c == '_');
-        listed
-            .filter(|(_, name)| path.strip_prefix(name).is_some_and(ends))
-            .max_by_key(|(_, name)| name.len())
-    };
-    let mut problems = Vec::new();
-    for file in with_extension(&tracked(), "rs").filter(|file| file.starts_with("src") && !is_test(file)) {
-        let path = file.with_extension("");
-        let modules: Vec<&str> =
-            path.iter().skip(1).filter_map(|part| part.to_str()).filter(|part| *part != "mod").collect();
-        let own = layer(&modules.join("::")).unwrap_or_else(|| panic!("add {} to LAYERS", modules[0]));
-        let text = (0..modules.len()).fold(read(file).unwrap_or_default(), |text, kept| {
-            let parent = [&["crate"], &modules[..kept], &[""]].concat().join("::");
-            text.replace(&"super::".repeat(modules.len() - kept), &parent)
-        });
-        let code = text
-            .lines()
-            .take_while(|line| !line.ends_with("mod tests {"))
-            .filter(|line| !line.trim_start().starts_with("//"));
-        for named in code.flat_map(|line| line.split("crate::").skip(1)) {
-            if layer(named).is_none_or(|other| other != own && other.0 <= own.0) {
-                problems.push(format!("{}: crate::{named}", file.display()));
-            }
-        }
-    }
-    assert_none(problems, "imports against the layers");
+fn clients_and_cluster_tests_do_not_link_the_server() {
+    let clients = tree("-e normal -p evershard-python -p evershardctl -p evershard-chaos -p evershard-bench");
+    let storage = clients.iter().filter(|line| line.starts_with("evershard-storage "));
+    let server = format!("({}", repository().join("src").display());
+    let of_tests = tree("-p evershard-tests");
+    let linked = of_tests.iter().filter(|line| line.contains(&server));
+    assert!(of_tests.iter().any(|line| line.starts_with("evershard-client ")), "{of_tests:?}");
+    assert_none(storage.chain(linked).cloned().collect(), "unwanted dependencies");
+}
+
+/// Otherwise `make one` compiles the dependencies a second time.
+#[test]
+fn one_package_is_tested_with_the_features_of_the_workspace() {
+    let (all, one) = (tree("--workspace -F failpoints"), tree("-p evershard-features -F failpoints"));
+    assert!(one.len() > 100, "{one:?}");
+    assert_none(one.difference(&all).cloned().collect(), "tests/kit/features lacks what adds features to");
 }
 
 /// The first name of each path that follows `crate::` in the code before the tests.
@@ -234,9 +99,15 @@ fn named_from_crate(text: &str) -> BTreeSet<String> {
     paths.map(first).collect()
 }
 
+/// Cargo forbids cycles between crates, but not between the modules of one.
 #[test]
-fn the_rust_client_has_no_import_cycle() {
-    let source = Path::new("tools/client/src");
+fn large_crates_have_no_import_cycle() {
+    for source in ["tools/client/src", "src/api", "src/control", "src/node", "src/shard"] {
+        assert_no_import_cycle(Path::new(source));
+    }
+}
+
+fn assert_no_import_cycle(source: &Path) {
     let lib = read(&source.join("lib.rs")).expect("text");
     let exports = lib.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()?.split_once("::"));
     let homes: BTreeMap<&str, &str> = exports
@@ -251,7 +122,7 @@ fn the_rust_client_has_no_import_cycle() {
         let others: Vec<String> = modules.filter(|other| *other != module).map(Into::into).collect();
         imports.entry(module).or_default().extend(others);
     }
-    assert!(imports["tensor"].contains("table"), "re-exports are resolved");
+    assert!(imports.values().flatten().any(|name| imports.contains_key(name)), "imports are found");
     // What remains after removing the modules that import nothing, again and again, is on or above a cycle.
     while let Some((leaf, _)) =
         imports.iter().find(|(_, named)| named.iter().all(|name| !imports.contains_key(name)))
@@ -334,7 +205,7 @@ fn nothing_is_left_unfinished() {
 /// no randomness, and no function whose last bit depends on the platform.
 #[test]
 fn what_applies_entries_is_deterministic() {
-    const ROOMS: [&str; 4] = ["src/shard/apply", "src/model", "src/optimizer", "src/meta"];
+    const ROOMS: [&str; 3] = ["src/shard/apply", "src/model", "src/meta"];
     const BANNED: [&str; 12] = [
         "Instant",
         "SystemTime",
@@ -510,8 +381,8 @@ fn paths_named_in_the_docs_exist() {
     for file in with_extension(&files, "md") {
         let text = read(file).unwrap_or_default();
         for named in named_paths(&text) {
-            let from_root = root().join(&named);
-            let from_file = root().join(file).parent().expect("a file has a folder").join(&named);
+            let from_root = repository().join(&named);
+            let from_file = repository().join(file).parent().expect("a file has a folder").join(&named);
             if !from_root.exists() && !from_file.exists() {
                 problems.push(format!("{}: {named}", file.display()));
             }

@@ -8,7 +8,7 @@ use super::settings::FLUSH_INTERVAL_MS;
 use super::{Durability, ServerConfig};
 
 /// The size of the file system that holds `data`, or will hold it. 0 if it is unknown.
-pub(crate) fn disk_bytes(data: &Path) -> u64 {
+pub fn disk_bytes(data: &Path) -> u64 {
     let data = std::path::absolute(data).unwrap_or_default();
     data.ancestors().find_map(|path| FreeSpace::of(path).ok()).map_or(0, |space| space.bytes_total)
 }

@@ -4,6 +4,8 @@
 //! [`ServerConfig::validate`] with the field's name, never repaired.
 //!
 //! Not here: the list of settings (`settings.rs`).
+//!
+//! It uses none of the server's other crates, only the limits of `proto` and `storage`.
 
 mod derived;
 mod error;
@@ -14,12 +16,11 @@ mod settings;
 mod size;
 mod sources;
 
-use evershard_proto::limits::{REPLICAS_MAX, SHARDS_MAX};
-use serde::{Deserialize, Serialize};
-
-pub(crate) use derived::disk_bytes;
+pub use derived::disk_bytes;
 pub use error::ConfigError;
+use evershard_proto::limits::{REPLICAS_MAX, SHARDS_MAX};
 pub use host::HostShare;
+use serde::{Deserialize, Serialize};
 pub use settings::{ServerArgs, ServerConfig, show_defaults};
 pub use sources::load;
 
@@ -192,3 +193,6 @@ mod tests {
         assert!(error.to_string().contains("advertise"), "{error}");
     }
 }
+
+#[cfg(test)]
+evershard_formats::count_allocations!();

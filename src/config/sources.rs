@@ -156,8 +156,7 @@ mod tests {
             "docs/operations",
             "docs/reference",
         ];
-        let mut paths =
-            folders.map(|folder| std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).to_vec();
+        let mut paths = folders.map(|folder| evershard_formats::golden::repository().join(folder)).to_vec();
         let (fields, mut seen) = (field_names(), 0);
         while let Some(path) = paths.pop() {
             paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.expect("listed").path()));

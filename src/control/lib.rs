@@ -1,39 +1,45 @@
 //! The coordinators of the cluster: tables, jobs, membership, placement, scrubs and backups.
 //!
-//! Each folder builds its own parts, and gives the server one handle and its background tasks. A request from `api` or a
-//! task reads the meta state, and proposes commands to the meta group and the shards through `node`.
+//! Each folder builds its own parts, and gives the server one handle and its background tasks. A request or a
+//! task reads the meta state, and proposes commands to the meta group and the shards through `evershard_node`.
 //!
 //! Invariants:
 //! - every node runs every task, and a task that decides for a group acts only while this node leads it;
 //! - each step of a change can be repeated, so a new leader can finish or abort it from the meta state.
+//!
+//! It may use `evershard_node` and the crates below it, but knows nothing of callers or their permissions.
 
-pub(crate) mod backup;
-pub(crate) mod catalog;
-pub(crate) mod job;
-pub(crate) mod membership;
+#![allow(missing_docs, reason = "only the server uses this crate, and many items are plain handles")]
+// The futures that write a checkpoint nest deeper than the default allows.
+#![recursion_limit = "256"]
+
+pub mod backup;
+pub mod catalog;
+pub mod job;
+pub mod membership;
 mod phases;
-pub(crate) mod placement;
-pub(crate) mod scrub;
+pub mod placement;
+pub mod scrub;
 
 use std::sync::Arc;
 
-use crate::node::NodeParts;
-use crate::node::replica::NodeError;
-use crate::process::wiring::Tasks;
+use evershard_node::NodeParts;
+use evershard_node::replica::NodeError;
+use evershard_process::wiring::Tasks;
 
 /// The handle of each folder.
-pub(crate) struct Control {
-    pub(crate) membership: Arc<membership::Membership>,
-    pub(crate) catalog: Arc<catalog::Catalog>,
-    pub(crate) table_repair: Arc<catalog::TableRepair>,
-    pub(crate) jobs: Arc<job::Jobs>,
-    pub(crate) scrubs: Arc<scrub::Scrubs>,
-    pub(crate) backups: Arc<backup::Backups>,
-    pub(crate) placement: Arc<placement::Placement>,
+pub struct Control {
+    pub membership: Arc<membership::Membership>,
+    pub catalog: Arc<catalog::Catalog>,
+    pub table_repair: Arc<catalog::TableRepair>,
+    pub jobs: Arc<job::Jobs>,
+    pub scrubs: Arc<scrub::Scrubs>,
+    pub backups: Arc<backup::Backups>,
+    pub placement: Arc<placement::Placement>,
 }
 
 impl Control {
-    pub(crate) fn new(node: &NodeParts, tasks: &mut Tasks) -> Result<Self, NodeError> {
+    pub fn new(node: &NodeParts, tasks: &mut Tasks) -> Result<Self, NodeError> {
         let membership = membership::Membership::new(node, tasks);
         let (catalog, table_repair) = catalog::build(node, tasks);
         let jobs = job::Jobs::new(node, tasks);
@@ -43,3 +49,6 @@ impl Control {
         Ok(Control { membership, catalog, table_repair, jobs, scrubs, backups, placement })
     }
 }
+
+#[cfg(test)]
+evershard_formats::count_allocations!();

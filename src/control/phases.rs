@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 use std::pin::pin;
 
-use crate::error::RequestError;
+use evershard_node::error::RequestError;
 
 /// What follows a phase.
 pub(super) enum Next<P: Protocol> {

@@ -70,7 +70,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::meta::state::{apply, is_gone, plan_cluster};
+    use crate::state::{apply, is_gone, plan_cluster};
 
     fn run(state: &mut MetaState, command: Command) -> MetaOutcome {
         let outcome = apply(state, MetaCommand { command: Some(command) });

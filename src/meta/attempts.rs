@@ -20,7 +20,7 @@ const COMMITTED: u64 = u32::MAX as u64;
 
 /// Whether a command is logged with its attempt at this cluster version, because a late duplicate could undo a later change.
 /// The others name an epoch or a step. No command stands for a call whose effect is outside the meta state.
-pub(crate) fn needs_attempt(command: Option<&Command>, cluster_version: u32) -> bool {
+pub fn needs_attempt(command: Option<&Command>, cluster_version: u32) -> bool {
     let since = match command {
         Some(
             Command::CreateTable(_)
@@ -101,7 +101,7 @@ mod tests {
     use evershard_proto::v1::{BeginRestore, CallAttempt, CommitRestore, MetaCommand, MetaRestore, Quota};
 
     use super::*;
-    use crate::meta::state::apply;
+    use crate::state::apply;
 
     fn set_tables(state: &mut MetaState, (call, number): (u64, u64), tables: u32) -> u32 {
         let quota = Command::SetQuota(Quota { namespace: "ads".into(), tables, ..Quota::default() });

@@ -14,7 +14,7 @@ const LOCK_JOB: &str = "evershard.initialize.";
 const FOLLOW_JOB: &str = "evershard.follow";
 
 /// Whether this stored name of a table or job is one of them.
-pub(crate) fn has(stored: &str) -> bool {
+pub fn has(stored: &str) -> bool {
     let name = split(stored).1;
     TABLES.contains(&name)
         || name.starts_with(STATE_TABLE)

@@ -10,7 +10,7 @@ use prost::Message;
 use super::state::serving;
 
 /// What a worker takes beside its cursor.
-pub(crate) const WORKER_BYTES: usize = 32;
+pub const WORKER_BYTES: usize = 32;
 
 fn bytes_of(job: &MetaJob) -> usize {
     let cursors = job.workers.iter().map(|worker| worker.cursor.len().max(worker.arriving_cursor.len()));
@@ -21,7 +21,7 @@ fn bytes_of(job: &MetaJob) -> usize {
 }
 
 /// Refuses to let a part of a job's state grow from `before` to `after` bytes, if all jobs together would then exceed the limit.
-pub(crate) fn check_job_state(state: &MetaState, before: usize, after: usize) -> Result<(), String> {
+pub fn check_job_state(state: &MetaState, before: usize, after: usize) -> Result<(), String> {
     if after <= before {
         return Ok(());
     }
@@ -55,17 +55,13 @@ fn check_replacement(state: &MetaState, before: usize, after: usize) -> Result<(
 }
 
 /// Refuses to add so many tables and shards, if a checkpoint would then need too many files.
-pub(crate) fn check_table_shards(
-    state: &MetaState,
-    more_tables: usize,
-    more_shards: usize,
-) -> Result<(), String> {
+pub fn check_table_shards(state: &MetaState, more_tables: usize, more_shards: usize) -> Result<(), String> {
     let tables = state.tables.iter().filter(|table| !table.dropped && table.restoring == 0).count();
     check_shape(tables + more_tables, serving(state).count() + state.pending_splits.len() + more_shards)
 }
 
 /// The same for a cluster of this shape.
-pub(crate) fn check_shape(tables: usize, shards: usize) -> Result<(), String> {
+pub fn check_shape(tables: usize, shards: usize) -> Result<(), String> {
     if tables * shards <= TABLE_SHARDS_MAX {
         return Ok(());
     }

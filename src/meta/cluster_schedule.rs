@@ -4,7 +4,7 @@
 use evershard_proto::v1::{CheckpointSchedule, JobDefinition, MetaJob, MetaOutcome, MetaState};
 
 /// No real job has it.
-pub(crate) const NUMBER: u64 = 0;
+pub const NUMBER: u64 = 0;
 
 /// Its name begins those of the checkpoints.
 fn definition(schedule: CheckpointSchedule) -> JobDefinition {

@@ -8,6 +8,7 @@
 //!
 //! Not here: finding out what the nodes' builds know (`group/cluster_version.rs`).
 
+use evershard_model::{CLUSTER_VERSION_MAX, needed_cluster_version};
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, ShardCommand,
 };
@@ -16,7 +17,6 @@ use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion, TableDefinition, TableDescription};
 
 use super::state::refused;
-use crate::model::{CLUSTER_VERSION_MAX, needed_cluster_version};
 
 /// Applies one raise. The answer is the same from every build that knows the command.
 pub(super) fn apply_raise(state: &mut MetaState, raise: &RaiseClusterVersion) -> MetaOutcome {
@@ -91,7 +91,7 @@ mod tests {
     use evershard_proto::v1::{Admission, CreateTable, MetaCommand};
 
     use super::*;
-    use crate::meta::state::apply;
+    use crate::state::apply;
 
     #[test]
     fn a_table_with_rules_waits_for_the_cluster_version_that_knows_them() {

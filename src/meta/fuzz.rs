@@ -4,6 +4,7 @@
 //! Not here: commands that make sense (beside what they do), what does not decode (the node door refuses it, and a replica halts at it).
 
 use evershard_formats::{damaged, frugal};
+use evershard_model::CLUSTER_VERSION_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{self, MetaCommand, MetaState, NodeAddress, TableDefinition, WorkerIdentity};
@@ -13,7 +14,6 @@ use prost::Message;
 use super::cluster_version::beyond_this_build;
 use super::jobs;
 use super::state::{apply, plan_cluster, serving};
-use crate::model::CLUSTER_VERSION_MAX;
 
 /// The largest honest answer: groups for all shards that a cluster can have, or as many workers.
 const ROOM: usize = 16 << 10;

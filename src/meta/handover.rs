@@ -33,12 +33,12 @@ fn outgoing(state: &MetaState) -> BTreeMap<&str, &MetaTable> {
 }
 
 /// Whether a name in this scope is passing to another table.
-pub(crate) fn is_pending(state: &MetaState, scope: &Scope) -> bool {
+pub fn is_pending(state: &MetaState, scope: &Scope) -> bool {
     outgoing(state).keys().any(|name| scope.contains(name))
 }
 
 /// The tables that clients are given.
-pub(crate) fn visible(state: &MetaState) -> impl Iterator<Item = &MetaTable> {
+pub fn visible(state: &MetaState) -> impl Iterator<Item = &MetaTable> {
     let outgoing = outgoing(state);
     let active = state.tables.iter().filter(|table| table.active);
     active.map(move |table| outgoing.get(name_of(table)).copied().unwrap_or(table))

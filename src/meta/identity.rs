@@ -11,7 +11,7 @@ use super::placement::GROUP_BLOCK;
 use super::state::{apply, refused};
 
 /// Whether the command is logged as an [`IdentifiedCommand`], from [`CLUSTER_VERSION_IDENTITY`] on.
-pub(crate) fn creates(command: &Command) -> bool {
+pub fn creates(command: &Command) -> bool {
     matches!(
         command,
         Command::OpenSession(_)

@@ -32,7 +32,7 @@ use super::steps::{job_sums_steps, publish_on_arrival, sums_steps};
 /// The shortest lease a job may give: shorter ones end by themselves on a busy machine.
 const LEASE_MS_MIN: u32 = 1000;
 /// The shortest time between two checkpoints of a schedule.
-pub(crate) const CHECKPOINT_EVERY_MS_MIN: u64 = 1000;
+pub const CHECKPOINT_EVERY_MS_MIN: u64 = 1000;
 /// The longest.
 const LEASE_MS_MAX: u32 = 24 * 3600 * 1000;
 
@@ -114,7 +114,7 @@ pub fn find_job<'a>(state: &'a MetaState, name: &str) -> Option<&'a MetaJob> {
     state.jobs.iter().find(|job| name_of(job) == name)
 }
 
-pub(crate) fn name_of(job: &MetaJob) -> &str {
+pub fn name_of(job: &MetaJob) -> &str {
     job.definition.as_ref().map_or("", |definition| &definition.name)
 }
 

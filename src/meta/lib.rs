@@ -1,42 +1,48 @@
-//! The meta group (group 0): who is in the cluster, which tables and shards there are, and who may do what next.
+//! The state machine of the meta group (group 0): the cluster's nodes, tables, shards, sessions and jobs.
 //!
-//! `state.rs`, `redefine.rs`, `cluster_version.rs`, `after_loss.rs`, `jobs.rs`, `moves.rs`, `splits.rs`, `steps.rs`, `decisions.rs`, `restore.rs`, `table_restore.rs` and `placement.rs` are the pure core, `machine.rs` drives it
-//! from the log and keeps it on disk; `replay.rs` does so from an archive.
+//! `state` applies a command, as a pure function, with one module for each subject. [`MetaMachine`] feeds it from the log and
+//! stores the result, and [`MetaReplay`] feeds it from an archive. `evershard_control` acts on the state.
 //!
-//! Not here: acting on the state (`placement/`, `catalog/`, `job/`), and telling clients about it (`routing/`).
+//! It may use `evershard_model`, and implements the state machine of `evershard_raft`.
+
+#![allow(missing_docs, reason = "only the server uses this crate, and many items are plain handles")]
 
 mod after_loss;
-pub(crate) mod attempts;
-pub(crate) mod bookkeeping;
-pub(crate) mod capacity;
-pub(crate) mod cluster_schedule;
+pub mod attempts;
+pub mod bookkeeping;
+pub mod capacity;
+pub mod cluster_schedule;
 pub mod cluster_version;
 pub mod decisions;
 #[cfg(test)]
 mod fuzz;
-pub(crate) mod handover;
-pub(crate) mod identity;
+pub mod handover;
+pub mod identity;
 pub mod jobs;
-pub(crate) mod local_state;
+pub mod local_state;
 mod machine;
 pub mod moves;
-pub(crate) mod namespace_restore;
-pub(crate) mod namespaces;
+pub mod namespace_restore;
+pub mod namespaces;
 pub mod partitions;
 mod placement;
 mod record;
 mod redefine;
 mod replay;
 mod resize;
-pub(crate) mod restore;
+pub mod restore;
 pub mod splits;
-pub(crate) mod staging;
+pub mod staging;
 pub mod state;
 pub mod steps;
-pub(crate) mod stream_changes;
-pub(crate) mod streams;
-pub(crate) mod table_restore;
+pub mod stream_changes;
+pub mod streams;
+pub mod table_restore;
+pub mod testing;
 
 pub use machine::MetaMachine;
 pub use record::{MetaRecord, MetaRecordError};
 pub use replay::MetaReplay;
+
+#[cfg(test)]
+evershard_formats::count_allocations!();

@@ -28,17 +28,17 @@ use super::state::{conflict, find_table, refused};
 use super::steps::job_sums_steps;
 
 /// The record of a rank.
-pub(crate) fn find(job: &MetaJob, rank: u32) -> Option<&LocalState> {
+pub fn find(job: &MetaJob, rank: u32) -> Option<&LocalState> {
     job.local_states.iter().find(|state| state.rank == rank)
 }
 
 /// The clock at which a rank would resume.
-pub(crate) fn clock_of(job: &MetaJob, rank: u32) -> u64 {
+pub fn clock_of(job: &MetaJob, rank: u32) -> u64 {
     if job_sums_steps(job) { job.step } else { job.workers.get(rank as usize).map_or(0, |own| own.clock) }
 }
 
 /// The ranks whose state a checkpoint taken now needs and the cluster lacks.
-pub(crate) fn unsaved(job: &MetaJob) -> impl Iterator<Item = u32> {
+pub fn unsaved(job: &MetaJob) -> impl Iterator<Item = u32> {
     let continues = job.workers.iter().any(|worker| worker.state() == WorkerState::Live);
     let is_needed = move |state: &&LocalState| {
         let Some(worker) = job.workers.get(state.rank as usize) else { return false };
@@ -52,7 +52,7 @@ pub(crate) fn unsaved(job: &MetaJob) -> impl Iterator<Item = u32> {
 }
 
 /// Whether a live worker has loaded a rank's state. One that has only joined may never find it.
-pub(crate) fn can_upload(job: &MetaJob, rank: u32) -> bool {
+pub fn can_upload(job: &MetaJob, rank: u32) -> bool {
     find(job, rank).is_some_and(|state| {
         let mut holders = (0..).zip(&job.workers).filter(|(own, _)| state.shared || rank == *own);
         holders.any(|(_, worker)| worker.state() == WorkerState::Live && worker.epoch <= state.epoch)
@@ -60,16 +60,12 @@ pub(crate) fn can_upload(job: &MetaJob, rank: u32) -> bool {
 }
 
 /// Whether the cluster lacks a state that no worker can upload.
-pub(crate) fn is_stranded(job: &MetaJob) -> bool {
+pub fn is_stranded(job: &MetaJob) -> bool {
     unsaved(job).any(|rank| !can_upload(job, rank))
 }
 
 /// The job of a fenced worker that may still add its last state to the record of `rank`.
-pub(crate) fn handed_over<'a>(
-    state: &'a MetaState,
-    worker: &WorkerIdentity,
-    rank: u32,
-) -> Option<&'a MetaJob> {
+pub fn handed_over<'a>(state: &'a MetaState, worker: &WorkerIdentity, rank: u32) -> Option<&'a MetaJob> {
     let job =
         state.jobs.numbered(worker.job).filter(|_| state.cluster_version >= CLUSTER_VERSION_IDENTITY)?;
     let (record, current) = (find(job, rank)?, job.workers.get(worker.rank as usize)?);
@@ -82,12 +78,12 @@ pub(crate) fn handed_over<'a>(
 }
 
 /// Whether a live worker keeps some local state of the job.
-pub(crate) fn is_kept(job: &MetaJob) -> bool {
+pub fn is_kept(job: &MetaJob) -> bool {
     job.local_states.iter().any(|state| has_keeper(job, state))
 }
 
 /// Whether a live worker could upload a state that the cluster lacks.
-pub(crate) fn awaits_upload(job: &MetaJob) -> bool {
+pub fn awaits_upload(job: &MetaJob) -> bool {
     unsaved(job).filter_map(|rank| find(job, rank)).any(|state| has_keeper(job, state))
 }
 
@@ -102,7 +98,7 @@ fn has_keeper(job: &MetaJob, state: &LocalState) -> bool {
 
 /// # Errors
 /// What is wrong with a record, whatever the job.
-pub(crate) fn check(state: &LocalState) -> Result<(), String> {
+pub fn check(state: &LocalState) -> Result<(), String> {
     if state.encoded_len() > LOCAL_STATE_BYTES_MAX {
         return Err(format!("the record of a local state has at most {LOCAL_STATE_BYTES_MAX} bytes"));
     }
@@ -113,7 +109,7 @@ pub(crate) fn check(state: &LocalState) -> Result<(), String> {
 }
 
 /// The bytes of the records that `new` takes the place of.
-pub(crate) fn replaced_bytes(job: &MetaJob, new: &LocalState) -> usize {
+pub fn replaced_bytes(job: &MetaJob, new: &LocalState) -> usize {
     let replaced = job.local_states.iter().filter(|other| new.shared || other.rank == new.rank);
     replaced.map(Message::encoded_len).sum()
 }
@@ -179,7 +175,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::meta::state::apply;
+    use crate::state::apply;
 
     const TABLE: &str = "evershard.state.ml";
 

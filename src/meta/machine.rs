@@ -247,8 +247,9 @@ impl StateMachine for MetaMachine {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_proto::v1::{OpenMetaSession, meta_command::Command};
+
+    use super::*;
 
     fn open_session(index: u64, nonce: &'static [u8]) -> CommittedEntry {
         let command = MetaCommand {

@@ -26,7 +26,7 @@ pub(super) fn apply(state: &mut MetaState, command: PlacementCommand) -> MetaOut
 }
 
 /// Applies one change, or says why not.
-pub(crate) fn make(state: &mut MetaState, change: Change) -> Result<(), String> {
+pub fn make(state: &mut MetaState, change: Change) -> Result<(), String> {
     match change {
         Change::BeginMoves(begun) => {
             return begun.moves.iter().map(|next| begin(state, next)).fold(Ok(()), Result::and);
@@ -83,7 +83,7 @@ pub fn is_changing(group: &GroupPlacement) -> bool {
 }
 
 /// Whether a replica is a successor that cannot be cancelled.
-pub(crate) fn is_irrevocable(placed: &ReplicaPlacement) -> bool {
+pub fn is_irrevocable(placed: &ReplicaPlacement) -> bool {
     placed.replaces != 0 && placed.moving.is_none_or(|moving| moving.irrevocable)
 }
 
@@ -94,7 +94,7 @@ pub fn is_draining(state: &MetaState, node: u64) -> bool {
 }
 
 /// The move that a replica is part of, if it is a successor or is being dropped.
-pub(crate) fn move_of(group: &GroupPlacement, placed: &ReplicaPlacement) -> Option<ReplicaMove> {
+pub fn move_of(group: &GroupPlacement, placed: &ReplicaPlacement) -> Option<ReplicaMove> {
     let (from_node, to_node, reason) = if placed.leaving {
         (placed.node, 0, MoveReason::ReplicaCount)
     } else if placed.replaces != 0 {
@@ -114,7 +114,7 @@ pub(crate) fn move_of(group: &GroupPlacement, placed: &ReplicaPlacement) -> Opti
 }
 
 /// Says why a move cannot begin now.
-pub(crate) fn check(state: &MetaState, next: &ReplicaMove) -> Result<(), String> {
+pub fn check(state: &MetaState, next: &ReplicaMove) -> Result<(), String> {
     let group = find_group(state, next.group).filter(|group| group.standing() == GroupStanding::Serving);
     let group = group.ok_or_else(|| format!("group {} does not serve", next.group))?;
     let (name, from, to) = (group_name(group), next.from_node, next.to_node);
@@ -263,4 +263,4 @@ pub(super) fn remove_drained(state: &mut MetaState) {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -17,7 +17,7 @@ use super::{namespaces, table_restore};
 const FORMER_NUMBERS_MAX: usize = 16;
 
 /// Whether a restore has replaced the job that had this number.
-pub(crate) fn has_replaced(state: &MetaState, job: u64) -> bool {
+pub fn has_replaced(state: &MetaState, job: u64) -> bool {
     state.jobs.iter().any(|known| known.former_numbers.contains(&job))
 }
 

@@ -13,14 +13,14 @@ use super::table_restore::name_of;
 const QUOTAS_MAX: usize = 4096;
 
 /// Those that have a table, a job or a quota, and the default one.
-pub(crate) fn all(state: &MetaState) -> BTreeSet<Scope> {
+pub fn all(state: &MetaState) -> BTreeSet<Scope> {
     let names = state.tables.iter().map(name_of).chain(state.jobs.iter().map(jobs::name_of));
     let limited = state.quotas.iter().filter_map(|quota| quota.namespace.parse().ok());
     names.map(Scope::of).chain(limited).chain([Scope::default()]).collect()
 }
 
 /// Whether no table or job is outside the scope.
-pub(crate) fn has_everything(state: &MetaState, scope: &Scope) -> bool {
+pub fn has_everything(state: &MetaState, scope: &Scope) -> bool {
     state
         .tables
         .iter()
@@ -30,19 +30,19 @@ pub(crate) fn has_everything(state: &MetaState, scope: &Scope) -> bool {
 }
 
 /// Without those that are dropped or being restored.
-pub(crate) fn tables<'a>(state: &'a MetaState, scope: &'a Scope) -> impl Iterator<Item = &'a MetaTable> {
+pub fn tables<'a>(state: &'a MetaState, scope: &'a Scope) -> impl Iterator<Item = &'a MetaTable> {
     state
         .tables
         .iter()
         .filter(|table| !table.dropped && table.restoring == 0 && scope.contains(name_of(table)))
 }
 
-pub(crate) fn jobs<'a>(state: &'a MetaState, scope: &'a Scope) -> impl Iterator<Item = &'a MetaJob> {
+pub fn jobs<'a>(state: &'a MetaState, scope: &'a Scope) -> impl Iterator<Item = &'a MetaJob> {
     state.jobs.iter().filter(|job| scope.contains(jobs::name_of(job)))
 }
 
 /// The state with only the scope's tables and jobs, under their local names.
-pub(crate) fn view(state: &MetaState, scope: &Scope) -> MetaState {
+pub fn view(state: &MetaState, scope: &Scope) -> MetaState {
     let localize =
         |name: &mut String| scope.local(name).map(str::to_owned).map(|local| *name = local).is_some();
     let mut state = state.clone();
@@ -51,12 +51,12 @@ pub(crate) fn view(state: &MetaState, scope: &Scope) -> MetaState {
     state
 }
 
-pub(crate) fn quota<'a>(state: &'a MetaState, namespace: &str) -> Option<&'a Quota> {
+pub fn quota<'a>(state: &'a MetaState, namespace: &str) -> Option<&'a Quota> {
     state.quotas.iter().find(|quota| quota.namespace == namespace)
 }
 
 /// The text of a refusal, if `needed` is past a limit.
-pub(crate) fn excess(namespace: &str, unit: &str, needed: u64, limit: u64) -> Option<String> {
+pub fn excess(namespace: &str, unit: &str, needed: u64, limit: u64) -> Option<String> {
     (limit > 0 && needed > limit).then(|| {
         format!("namespace {namespace} exceeds its quota of {limit} {unit}, with {needed}: remove some, or raise it with `evershardctl namespace set-quota`")
     })

@@ -87,7 +87,7 @@ mod tests {
     use evershard_proto::v1::{MetaCommand, MetaState, NodeAddress, meta_command::Command};
 
     use super::*;
-    use crate::meta::state::apply;
+    use crate::state::apply;
 
     fn cluster(node_count: u64, shards: u32, replicas: u32) -> MetaState {
         let nodes = (1..=node_count).map(|id| NodeAddress { id, address: format!("http://node{id}:1") });

@@ -138,7 +138,7 @@ fn is_of_version(disk: &dyn Disk, path: &Path, version: u32) -> Result<bool, Dur
 
 #[cfg(test)]
 mod tests {
-    use crate::golden;
+    use evershard_formats::golden::server_golden;
     use evershard_formats::{bytes_or_damaged, frugal};
     use evershard_proto::v1::{
         BeginRestore, GroupPlacement, GroupStanding, MetaRestore, MetaTable, NodeAddress, TableDefinition,
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn version_1_stays_as_it_is() {
-        let bytes = golden("meta-state-1.bin", &example().encode());
+        let bytes = server_golden("meta-state-1.bin", &example().encode());
         let found = MetaRecord::decode(&bytes).expect("of version 1");
         assert_eq!((found.mark, found.state), (example().mark, example().state));
     }
@@ -189,13 +189,13 @@ mod tests {
 
     #[test]
     fn version_3_stays_as_it_is() {
-        let bytes = golden("meta-state-3.bin", &building().encode());
+        let bytes = server_golden("meta-state-3.bin", &building().encode());
         assert_eq!(MetaRecord::decode(&bytes).expect("of version 3").state, building().state);
     }
 
     #[test]
     fn version_2_stays_as_it_is_and_is_written_of_tensors_only() {
-        let bytes = golden("meta-state-2.bin", &with_tensor().encode());
+        let bytes = server_golden("meta-state-2.bin", &with_tensor().encode());
         assert_eq!(MetaRecord::decode(&bytes).expect("of version 2").state, with_tensor().state);
         let directory = tempfile::tempdir().expect("tempdir");
         let records = [(building(), VERSION), (with_tensor(), VERSION_TENSORS), (example(), VERSION_PLAIN)];

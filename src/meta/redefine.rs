@@ -7,13 +7,13 @@
 //!
 //! Not here: telling the shards (`catalog/tables.rs`), what a shard does with it (`apply/schema.rs`).
 
+use evershard_model::{TableSchema, differences};
 use evershard_proto::v1::{
     ErrorKind, MetaOutcome, MetaState, MetaTable, SetRulesRequest, SetTableOptimizer, TableDefinition,
 };
 
 use super::state::{conflict, description, refused};
 use super::table_restore::name_of;
-use crate::model::{TableSchema, differences};
 
 pub(super) fn apply_optimizer(state: &mut MetaState, set: SetTableOptimizer) -> MetaOutcome {
     apply(state, (&set.name, set.number), set.expected_version, |known| match set.optimizer {
@@ -88,11 +88,12 @@ fn is_meant(table: &MetaTable, name: &str, number: u32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::meta::state;
     use evershard_proto::v1::{
         self, ActivateTable, CreateTable, MetaCommand, RemoveTable, meta_command::Command, optimizer,
     };
+
+    use super::*;
+    use crate::state;
 
     fn run(state: &mut MetaState, command: Command) -> MetaOutcome {
         state::apply(state, MetaCommand { command: Some(command) })

@@ -1,6 +1,6 @@
 //! The meta group's state at a later entry, by the very code that its replicas apply entries with.
 //!
-//! Not here: where the entries come from (`crate::control::backup::replay`).
+//! Not here: where the entries come from (`evershard_control::backup::replay`).
 
 use evershard_proto::v1::MetaState;
 use evershard_raft::state_machine::{CommittedEntry, Halt, LogPosition, SnapshotMark};

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeSet;
 
+use evershard_model::TableSchema;
 use evershard_proto::limits::{SHARDS_MAX, TABLES_MAX};
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS,
@@ -29,7 +30,6 @@ use super::bookkeeping::is_disposable;
 use super::jobs::{check_definition, find_job, of_kind};
 use super::placement::plan_shards;
 use super::state::{META_SHARD, conflict, refused};
-use crate::model::TableSchema;
 
 /// What a command hears that must wait for a restore; `None` when it need not.
 pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<MetaOutcome> {
@@ -101,7 +101,7 @@ fn job_name(job: &MetaJob) -> &str {
 }
 
 /// Why a restore may not begin, if it may not: what `BeginRestore` would be answered.
-pub(crate) fn check(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<MetaOutcome>> {
+pub fn check(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<MetaOutcome>> {
     let no = |outcome: MetaOutcome| Err(Box::new(outcome));
     let version = state.cluster_version;
     if version < CLUSTER_VERSION_RESTORES {

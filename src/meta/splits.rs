@@ -252,7 +252,7 @@ mod tests {
     use evershard_proto::v1::placement_command::Change;
 
     use super::*;
-    use crate::meta::moves::tests::{change, cluster, run};
+    use crate::testing::{change, cluster, run};
 
     fn claim(state: &mut MetaState, term: u64) -> String {
         change(state, Change::ClaimSplit(ClaimSplit { group: 1, term, attempt: 1 }))

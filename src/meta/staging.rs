@@ -17,12 +17,12 @@ const WHOLE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 65 * 1024;
 const PART_BYTES: usize = 1 << 20;
 
 /// Whether a command with this content has to be staged.
-pub(crate) fn is_needed_for(content: &impl Message) -> bool {
+pub fn is_needed_for(content: &impl Message) -> bool {
     content.encoded_len() > WHOLE_BYTES_MAX
 }
 
 /// The entries to log for a command, in order. `id` is random.
-pub(crate) fn entries(command: Command, id: u64) -> Vec<Command> {
+pub fn entries(command: Command, id: u64) -> Vec<Command> {
     let is_large = match &command {
         Command::BeginRestore(begin) => is_needed_for(begin),
         Command::BeginTables(begin) => is_needed_for(begin),
@@ -40,7 +40,7 @@ fn parts(command: Command, id: u64, part_bytes: usize) -> Vec<Command> {
 }
 
 /// The entry that frees the parts of a command whose coordinator is gone, if there are any.
-pub(crate) fn discard(state: &MetaState) -> Option<Command> {
+pub fn discard(state: &MetaState) -> Option<Command> {
     let staged = state.staged.as_ref().filter(|staged| !staged.parts.is_empty())?;
     Some(Command::Part(CommandPart { id: staged.id, ..CommandPart::default() }))
 }

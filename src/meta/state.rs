@@ -10,19 +10,18 @@
 //! - a table's definition changes in its hyper-parameters and rules only, and under a growing version (`redefine.rs`);
 //! - `version` grows with every change that a routing table shows.
 
+use evershard_model::TableSchema;
 use evershard_proto::limits::TABLES_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, GroupPlacement, MetaCommand, MetaOutcome, MetaSession, MetaState, MetaTable, ReplicaPlacement,
 };
 
+pub use super::placement::{begins_empty, plan_cluster, renumber_groups};
 use super::{
     after_loss, attempts, cluster_version, decisions, jobs, moves, namespaces, redefine, restore, steps,
     streams, table_restore,
 };
-
-pub use super::placement::{begins_empty, plan_cluster, renumber_groups};
-use crate::model::TableSchema;
 
 /// The shard number that stands for the meta group in a placement.
 pub const META_SHARD: u32 = u32::MAX;
@@ -145,7 +144,7 @@ fn without_tensor(mut create: v1::CreateTable) -> v1::CreateTable {
     create
 }
 
-pub(crate) fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> MetaOutcome {
+pub fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> MetaOutcome {
     let Some(definition) = create.definition else { return refused("create_table without a definition") };
     if let Err(error) = TableSchema::new(0, &definition) {
         return refused(error.to_string());
@@ -153,7 +152,7 @@ pub(crate) fn apply_create_table(state: &mut MetaState, create: v1::CreateTable)
     if let Some(known) = find_table(state, &definition.name) {
         let known_definition = known.definition.clone().unwrap_or_default();
         if known_definition != definition {
-            let differing = crate::model::differences(&known_definition, &definition);
+            let differing = evershard_model::differences(&known_definition, &definition);
             let name = &definition.name;
             let rules = |table: &v1::TableDefinition| (table.admission, table.eviction);
             let how = if known.definition_version == 0 {

@@ -35,7 +35,7 @@ pub fn sums_steps(definition: &JobDefinition) -> bool {
 }
 
 /// The same, of a job.
-pub(crate) fn job_sums_steps(job: &MetaJob) -> bool {
+pub fn job_sums_steps(job: &MetaJob) -> bool {
     job.definition.as_ref().is_some_and(sums_steps)
 }
 
@@ -168,7 +168,7 @@ pub(super) fn apply_arrivals(state: &mut MetaState, arrivals: Vec<v1::RecordArri
 }
 
 /// How many more arrivals the step can expect. A worker at a barrier that `rank` skipped waits for that arrival first.
-pub(crate) fn expected_arrivals(job: &MetaJob, rank: u32) -> usize {
+pub fn expected_arrivals(job: &MetaJob, rank: u32) -> usize {
     let policy = policy(job);
     let barriers = job.workers.get(rank as usize).map_or(0, |own| own.barriers_in_step);
     job.workers

@@ -9,7 +9,7 @@ use super::streams::{due_to, readers, view};
 
 /// The stream as one worker knows it. It shares its memory with the meta state, and is valid for one term.
 #[derive(Debug, Default)]
-pub(crate) struct Sent {
+pub struct Sent {
     token: u64,
     readers: Vec<u32>,
     open: LeaseChanges,
@@ -18,7 +18,7 @@ pub(crate) struct Sent {
 
 impl Sent {
     /// `since` is the request's token, and `token` a new random one.
-    pub(crate) fn reply(
+    pub fn reply(
         &mut self,
         job: &MetaJob,
         worker: &WorkerIdentity,

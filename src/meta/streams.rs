@@ -25,7 +25,7 @@ type Refusal = (ErrorKind, String);
 const REMEMBERED_FOR_ADDITIONS: u64 = 1024;
 
 /// How many partitions a stream may have, forgotten ones included.
-pub(crate) fn partitions_max(cluster_version: u32) -> usize {
+pub fn partitions_max(cluster_version: u32) -> usize {
     if cluster_version >= CLUSTER_VERSION_IDENTITY { STREAM_PARTITIONS_MAX } else { OPEN_PARTITIONS_MAX }
 }
 
@@ -104,7 +104,7 @@ fn check_size(request: &SyncStreamRequest, most: usize, is_first: bool) -> Resul
 ///
 /// # Errors
 /// CONFLICT if the job has other data; INVALID or TOO_LARGE if the listing itself is past a limit.
-pub(crate) fn prepare(
+pub fn prepare(
     state: &MetaState,
     job: &MetaJob,
     request: &mut SyncStreamRequest,
@@ -216,7 +216,7 @@ fn remember(data: &mut JobData, removed: Vec<PartitionLease>, additions: u64, mo
 }
 
 /// Drops what a cluster of this version cannot store from a checkpoint's data.
-pub(crate) fn fit_to_version(data: &mut JobData, cluster_version: u32) {
+pub fn fit_to_version(data: &mut JobData, cluster_version: u32) {
     if cluster_version >= CLUSTER_VERSION_STREAM_FINGERPRINTS {
         return;
     }

@@ -14,6 +14,7 @@
 
 use std::collections::BTreeSet;
 
+use evershard_model::TableSchema;
 use evershard_proto::limits::TABLES_MAX;
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
@@ -27,17 +28,16 @@ use evershard_proto::v1::{
 use super::jobs::of_kind;
 use super::state::{find_table, refused};
 use super::{namespace_restore, namespaces};
-use crate::model::TableSchema;
 
 /// What a restored table's definition begins with: shards take no more loads from the first version on.
-pub(crate) const RESTORED_VERSION: u64 = 1;
+pub const RESTORED_VERSION: u64 = 1;
 
-pub(crate) fn name_of(table: &MetaTable) -> &str {
+pub fn name_of(table: &MetaTable) -> &str {
     table.definition.as_ref().map_or("", |definition| &definition.name)
 }
 
 /// The id of the restore that is in progress.
-pub(crate) fn running(state: &MetaState) -> Option<u64> {
+pub fn running(state: &MetaState) -> Option<u64> {
     let whole = state.namespace_restore.as_ref().map(|restore| restore.id);
     whole.or_else(|| state.tables.iter().map(|table| table.restoring).find(|id| *id > 0))
 }
@@ -99,7 +99,7 @@ pub(super) fn apply_begin(state: &mut MetaState, begin: BeginTables) -> MetaOutc
 }
 
 /// Why these tables may not be restored now, if they may not: what `BeginTables` would be answered.
-pub(crate) fn check(state: &MetaState, begin: &BeginTables) -> Result<(), Box<MetaOutcome>> {
+pub fn check(state: &MetaState, begin: &BeginTables) -> Result<(), Box<MetaOutcome>> {
     let tables = &begin.tables;
     let no = |outcome: MetaOutcome| Err(Box::new(outcome));
     let version = state.cluster_version;
@@ -184,14 +184,13 @@ pub(super) fn apply_abort(state: &mut MetaState, abort: &AbortTables) -> MetaOut
 
 #[cfg(test)]
 mod tests {
+    use evershard_proto::v1::TableDefinition;
     use evershard_proto::v1::{
         ActivateTable, BeginRestore, CreateTable, MetaCommand, RaiseClusterVersion, RemoveTable,
     };
 
-    use evershard_proto::v1::TableDefinition;
-
     use super::*;
-    use crate::meta::state::{apply, find_table};
+    use crate::state::{apply, find_table};
 
     fn run(state: &mut MetaState, command: Command) -> MetaOutcome {
         apply(state, MetaCommand { command: Some(command) })

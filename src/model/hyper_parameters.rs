@@ -249,8 +249,9 @@ impl Checker<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use v1::optimizer::Kind;
+
+    use super::*;
 
     const CHECK: Checker<'static> = Checker { table: "items" };
 

@@ -1,15 +1,16 @@
-//! The words of the trade: tables, key ranges, sessions and what became of a push. No I/O, no clocks, no threads.
+//! What tables, key ranges, sessions and the outcomes of pushes are, and the optimizers. No I/O, clocks or threads.
 //!
-//! Everything here that is part of a replica's state is changed by `apply` only, in log order, and is encoded by
-//! `state::metadata`.
+//! Whatever is part of a replica's state changes only when a log entry is applied, and `evershard_shard` encodes it. Rows are in
+//! `evershard_storage`, and the layout of a push is in `evershard_proto`.
 //!
-//! Not here: rows (`evershard_storage::table`), arithmetic (`optimizer`), the push body's layout (`evershard_proto`).
+//! It uses none of the server's other crates, only `proto` and `storage`.
 
 mod command_outcome;
 mod definition_difference;
 mod hyper_parameters;
 mod key_range;
 mod non_finite;
+pub mod optimizer;
 mod outcome;
 mod row_rules;
 mod schema;
@@ -22,7 +23,7 @@ pub use command_outcome::CommandOutcome;
 pub use definition_difference::differences;
 pub use key_range::KeyRange;
 pub use non_finite::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
-pub(crate) use outcome::refusal_kind;
+pub use outcome::refusal_kind;
 pub use outcome::{OutcomeError, PushOutcome, Refusal, RefusalKind};
 pub use row_rules::{RowNotes, RowRules, RowUse, Writer, needed_cluster_version};
 pub use schema::{NonFinite, TableSchema};

@@ -66,7 +66,7 @@ impl RefusalKind {
     ];
 
     /// Whether builds that know no tensors know this kind.
-    pub(crate) fn is_of_tensors(self) -> bool {
+    pub fn is_of_tensors(self) -> bool {
         matches!(self, RefusalKind::OutOfRange | RefusalKind::NotOfTensor)
     }
 
@@ -237,14 +237,15 @@ impl PushOutcome {
 }
 
 /// The kind with this number.
-pub(crate) fn refusal_kind(code: u8) -> Option<RefusalKind> {
+pub fn refusal_kind(code: u8) -> Option<RefusalKind> {
     RefusalKind::ALL.into_iter().find(|kind| *kind as u8 == code)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn all() -> Vec<PushOutcome> {
         let mut all = vec![
@@ -290,7 +291,7 @@ mod tests {
             if let Ok(outcome) = PushOutcome::decode(&bytes) {
                 let _ = outcome.detail();
             }
-            let _ = crate::model::CommandOutcome::decode(&bytes);
+            let _ = crate::CommandOutcome::decode(&bytes);
         }
     }
 }

@@ -317,8 +317,9 @@ fn check_name(name: &str) -> Result<(), SchemaError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use v1::{initializer, optimizer};
+
+    use super::*;
 
     fn adagrad(lr: f32, eps: f32) -> Option<v1::Optimizer> {
         let kind = optimizer::Kind::Adagrad(v1::Adagrad { lr, eps, initial_accumulator: 0.0 });

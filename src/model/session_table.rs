@@ -162,9 +162,10 @@ impl SessionTable {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::model::RefusalKind;
     use proptest::prelude::*;
+
+    use super::*;
+    use crate::RefusalKind;
 
     const REFUSAL: Refusal = Refusal { kind: RefusalKind::NonFinite, table: 3 };
 

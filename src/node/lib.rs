@@ -6,64 +6,69 @@
 //! Invariants:
 //! - the local copy of the meta state may lag, so only the meta group's log decides;
 //! - `group` retries proposals of unknown outcome, so their commands must be idempotent. Pushes do not go through it.
+//!
+//! It may use the two state machines (`evershard_shard`, `evershard_meta`), `evershard_config` and the crates below them.
 
-pub(crate) mod disk;
-pub(crate) mod group;
+#![allow(missing_docs, reason = "only the server uses this crate, and many items are plain handles")]
+
+pub mod disk;
+pub mod error;
+pub mod group;
 pub mod incarnation;
-pub(crate) mod peer;
+pub mod peer;
 pub mod replica;
-pub(crate) mod routing;
+pub mod routing;
 mod usage;
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use evershard_security::Connector;
-
-use self::incarnation::Incarnations;
-use self::replica::IdentityError;
-use crate::config::ServerConfig;
-use crate::process::wiring::{Tasks, shared};
-use crate::telemetry::Readiness;
 use disk::{DiskWatch, PushGate};
+use evershard_config::ServerConfig;
+use evershard_process::wiring::{Tasks, shared};
+use evershard_security::Connector;
+use evershard_telemetry::Readiness;
 use group::{Freshness, Proposer, ReadIndex, VersionGate};
 use peer::{Links, Liveness, PeerClients, RecoveryEpoch};
 use replica::{
     IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Replicas, StatusReporter,
     Storage,
 };
-pub(crate) use usage::Usage;
+pub use usage::Usage;
+
+use self::incarnation::Incarnations;
+use self::replica::IdentityError;
 
 /// For the constructors of the groups above. A component keeps the handles that it uses, never this.
-pub(crate) struct NodeParts {
-    pub(crate) config: Arc<ServerConfig>,
-    pub(crate) started: Instant,
-    pub(crate) readiness: Readiness,
-    pub(crate) storage: Arc<Storage>,
-    pub(crate) disk: Arc<DiskWatch>,
-    pub(crate) push_gate: Arc<PushGate>,
-    pub(crate) recovery: RecoveryEpoch,
-    pub(crate) peers: Arc<PeerClients>,
-    pub(crate) liveness: Arc<Liveness>,
-    pub(crate) links: Arc<Links>,
-    pub(crate) raft_host: Arc<RaftHost>,
-    pub(crate) identity: Arc<IdentityStore>,
-    pub(crate) incarnations: Arc<Incarnations>,
-    pub(crate) replicas: Arc<Replicas>,
-    pub(crate) view: Arc<MetaView>,
-    pub(crate) manager: Arc<ReplicaManager>,
-    pub(crate) quarantine: Arc<Quarantine>,
-    pub(crate) reporter: Arc<StatusReporter>,
-    pub(crate) usage: Arc<Usage>,
-    pub(crate) proposer: Arc<Proposer>,
-    pub(crate) versions: Arc<VersionGate>,
-    pub(crate) freshness: Arc<Freshness>,
-    pub(crate) read_index: Arc<ReadIndex>,
+pub struct NodeParts {
+    pub config: Arc<ServerConfig>,
+    pub started: Instant,
+    pub readiness: Readiness,
+    pub storage: Arc<Storage>,
+    pub disk: Arc<DiskWatch>,
+    pub push_gate: Arc<PushGate>,
+    pub recovery: RecoveryEpoch,
+    pub peers: Arc<PeerClients>,
+    pub liveness: Arc<Liveness>,
+    pub links: Arc<Links>,
+    pub raft_host: Arc<RaftHost>,
+    pub identity: Arc<IdentityStore>,
+    pub incarnations: Arc<Incarnations>,
+    pub replicas: Arc<Replicas>,
+    pub view: Arc<MetaView>,
+    pub manager: Arc<ReplicaManager>,
+    pub quarantine: Arc<Quarantine>,
+    pub reporter: Arc<StatusReporter>,
+    pub usage: Arc<Usage>,
+    pub proposer: Arc<Proposer>,
+    pub versions: Arc<VersionGate>,
+    pub freshness: Arc<Freshness>,
+    pub read_index: Arc<ReadIndex>,
 }
 
 impl NodeParts {
     /// Opens the data directory. Blocks on the disk.
-    pub(crate) fn open(
+    pub fn open(
         config: Arc<ServerConfig>,
         connector: Connector,
         readiness: Readiness,
@@ -116,3 +121,6 @@ impl NodeParts {
         })
     }
 }
+
+#[cfg(test)]
+evershard_formats::count_allocations!();

@@ -4,20 +4,19 @@
 
 use std::collections::HashMap;
 
+use evershard_meta::handover;
+use evershard_meta::moves::is_draining;
+use evershard_meta::state::{description, serving};
 use evershard_proto::v1::{
     GroupPlacement, MetaState, NodeDescription, ReplicaDescription, Routing, ShardDescription,
 };
 
-use crate::meta::handover;
-use crate::meta::moves::is_draining;
-use crate::meta::state::{description, serving};
-
 /// Who leads a group, as this node knows: group -> node.
-pub(crate) type Leaders = HashMap<u64, u64>;
+pub type Leaders = HashMap<u64, u64>;
 
 /// The table as of `state`, with the leaders this node knows of. `up` says which nodes it hears of.
 #[must_use]
-pub(crate) fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u64) -> bool) -> Routing {
+pub fn routing_table(state: &MetaState, leaders: &Leaders, up: impl Fn(u64) -> bool) -> Routing {
     let describe = |node: &evershard_proto::v1::NodeAddress| NodeDescription {
         id: node.id,
         address: node.address.clone(),
@@ -59,9 +58,10 @@ fn shard(group: &GroupPlacement, leaders: &Leaders) -> ShardDescription {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::meta::state::{apply, plan_cluster};
+    use evershard_meta::state::{apply, plan_cluster};
     use evershard_proto::v1::{MetaCommand, NodeAddress, meta_command::Command};
+
+    use super::*;
 
     #[test]
     fn shards_come_with_leaders_and_the_meta_group_is_not_among_them() {

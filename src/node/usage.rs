@@ -9,6 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::namespaces;
+use evershard_meta::state::{find_table, serving};
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::{
     ErrorKind, GroupPlacement, ListNamespacesRequest, MetaState, MetaTable, NamespaceUsage,
@@ -18,10 +21,7 @@ use parking_lot::Mutex;
 
 use super::peer::PeerClients;
 use super::replica::{Replicas, ShardReplica};
-use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::meta::namespaces;
-use crate::meta::state::{find_table, serving};
 
 /// A count is reused for this long, or longer if that keeps counting under 2% of a core.
 const REUSED_FOR: Duration = Duration::from_millis(10);
@@ -30,7 +30,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const ASKED_MAX: usize = 3;
 
 #[derive(new)]
-pub(crate) struct Usage {
+pub struct Usage {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -46,7 +46,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    pub(crate) fn list(&self, state: &MetaState) -> Vec<NamespaceUsage> {
+    pub fn list(&self, state: &MetaState) -> Vec<NamespaceUsage> {
         let describe = |scope: &Scope| NamespaceUsage {
             name: scope.to_string(),
             bytes: self
@@ -60,19 +60,14 @@ impl Usage {
     }
 
     /// Refuses a write to the table of this stored name while its namespace is over its quota.
-    pub(crate) fn check(&self, state: &MetaState, table: &str) -> Result<(), RequestError> {
+    pub fn check(&self, state: &MetaState, table: &str) -> Result<(), RequestError> {
         let name = split(table).0;
         let Some(quota) = byte_quota(state, name) else { return Ok(()) };
         within(name, self.recent_count(state, table).unwrap_or_else(|| self.heard_of(name)), quota)
     }
 
     /// Refuses if the namespace is over its quota, or would be with `bytes` in this table.
-    pub(crate) fn check_growth(
-        &self,
-        state: &MetaState,
-        table: &str,
-        bytes: u64,
-    ) -> Result<(), RequestError> {
+    pub fn check_growth(&self, state: &MetaState, table: &str, bytes: u64) -> Result<(), RequestError> {
         self.check(state, table)?;
         let scope = Scope::of(table);
         let Some(quota) = byte_quota(state, scope.as_str()) else { return Ok(()) };
@@ -84,14 +79,14 @@ impl Usage {
     }
 
     /// Brings the figure for a check of this table up to date, if it has to come from another node.
-    pub(crate) async fn prepare_check(&self, state: &MetaState, table: &str) -> Result<(), RequestError> {
+    pub async fn prepare_check(&self, state: &MetaState, table: &str) -> Result<(), RequestError> {
         let is_needed =
             byte_quota(state, split(table).0).is_some() && self.recent_count(state, table).is_none();
         if is_needed { self.ask_another_node(state).await } else { Ok(()) }
     }
 
     /// The same for all namespaces.
-    pub(crate) async fn refresh(&self, state: &MetaState) -> Result<(), RequestError> {
+    pub async fn refresh(&self, state: &MetaState) -> Result<(), RequestError> {
         let is_counted = |group: &GroupPlacement| {
             self.replicas
                 .shard(group.group)

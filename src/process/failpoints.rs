@@ -23,7 +23,7 @@ pub enum FailpointError {
 /// `usual`, unless the failpoint `point` returns another number. The simulator uses this to reach with little data what
 /// otherwise takes gigabytes.
 #[cfg_attr(not(feature = "failpoints"), allow(unused_variables))]
-pub(crate) fn scaled<T: std::str::FromStr + Copy>(point: &str, usual: T) -> T {
+pub fn scaled<T: std::str::FromStr + Copy>(point: &str, usual: T) -> T {
     fail::fail_point!(point, |given: Option<String>| given.and_then(|it| it.parse().ok()).unwrap_or(usual));
     usual
 }

@@ -42,7 +42,7 @@ fn write_all(lines: &Receiver<Line>) {
 }
 
 /// Takes one line per write.
-pub(crate) struct Stderr;
+pub struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
@@ -67,6 +67,6 @@ pub(crate) fn is_stalled() -> bool {
 }
 
 /// Lines that were not written.
-pub(crate) fn dropped() -> u64 {
+pub fn dropped() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }

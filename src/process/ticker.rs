@@ -5,6 +5,6 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Sleeps, and returns false as soon as `stop` is cancelled.
-pub(crate) async fn sleep_unless(stop: &CancellationToken, pause: Duration) -> bool {
+pub async fn sleep_unless(stop: &CancellationToken, pause: Duration) -> bool {
     stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some()
 }

@@ -7,7 +7,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// Callers with the same key take turns, in the order of their calls.
 #[derive(Debug)]
-pub(crate) struct Turns<K>(parking_lot::Mutex<BTreeMap<K, Weak<Mutex<()>>>>);
+pub struct Turns<K>(parking_lot::Mutex<BTreeMap<K, Weak<Mutex<()>>>>);
 
 impl<K> Default for Turns<K> {
     fn default() -> Self {
@@ -16,7 +16,7 @@ impl<K> Default for Turns<K> {
 }
 
 impl<K: Ord + Clone> Turns<K> {
-    pub(crate) async fn lock(&self, key: &K) -> OwnedMutexGuard<()> {
+    pub async fn lock(&self, key: &K) -> OwnedMutexGuard<()> {
         let turn = {
             let mut turns = self.0.lock();
             turns.retain(|_, turn| turn.strong_count() > 0);

@@ -17,7 +17,7 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// The names that they have from where they begin. Without the first two nothing is written any more, without the next three memory and
 /// the log grow, or no digest is taken; without the last two the node does not see that its disk is full or hangs, or believes so for ever.
-const VITAL: [&str; 7] =
+pub const VITAL: [&str; 7] =
     ["log-writer", "log-chores", "flusher", "sweeper", "scrubber", "disk-watch", "disk-probe"];
 
 /// From here on the process ends when one of them panics, after the panic was told.
@@ -36,7 +36,7 @@ pub fn end_with_them() {
 /// From here on the process ends when its disk hangs: `hung_for` tells how long it has. Groups, installs, the flusher and the log all wait for
 /// it, perhaps for ever; each can be broken off at any moment, as by a crash. A disk that goes on is waited for, however much there is to
 /// write: with `durability = memory` only a clean end makes sure that a restart of the system afterwards costs nothing.
-pub(crate) fn end_if_hung(hung_for: impl Fn() -> Duration + Send + 'static) {
+pub fn end_if_hung(hung_for: impl Fn() -> Duration + Send + 'static) {
     let watching: std::io::Result<JoinHandle<()>> =
         std::thread::Builder::new().name("end-if-hung".to_owned()).spawn(move || {
             while hung_for() < HANGS_AFTER {
@@ -51,46 +51,9 @@ pub(crate) fn end_if_hung(hung_for: impl Fn() -> Duration + Send + 'static) {
 
 /// Says what has ended, and ends the process with status 70 (`EX_SOFTWARE`) as a crash would, so that its peers take over and a supervisor
 /// starts it again. Not by `exit`: that waits for RocksDB's compactions, and the node would look well until then.
-pub(crate) fn end_process(what: &str, why: &str) -> ! {
+pub fn end_process(what: &str, why: &str) -> ! {
     // With nobody to tell, the status says it.
     let _ = Stderr.write(format!("evershard: fatal: {what} ended: {why}; stopping the node\n").as_bytes());
     // SAFETY: it takes a number, and nothing of this process is there when it is through.
     unsafe { libc::_exit(70) }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Instant;
-
-    use super::*;
-    use crate::config::ServerConfig;
-    use crate::node::replica::Storage;
-
-    /// Under another name than the one above a thread could end, and the node would go on without it.
-    #[test]
-    fn a_node_has_a_thread_of_each_name() {
-        let home = tempfile::tempdir().expect("a folder");
-        let config = ServerConfig {
-            data: home.path().join("data"),
-            log_segment_bytes: 1 << 20,
-            // Without a limit nobody sweeps.
-            memory_budget: 1 << 30,
-            ..ServerConfig::default()
-        };
-        let _storage = Storage::open(&config).expect("a node");
-        let is_there = |name: &str| {
-            let threads = std::fs::read_dir("/proc/self/task").expect("this process has threads");
-            let mut names =
-                threads.flatten().map(|thread| std::fs::read_to_string(thread.path().join("comm")));
-            names.any(|found| found.is_ok_and(|found| found.trim_end() == name))
-        };
-        let until = Instant::now() + Duration::from_secs(60);
-        for name in VITAL {
-            // It takes its name when it has begun.
-            while !is_there(name) {
-                assert!(Instant::now() < until, "no thread is called {name}");
-                std::thread::sleep(Duration::from_millis(5));
-            }
-        }
-    }
 }

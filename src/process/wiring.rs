@@ -3,23 +3,28 @@
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-/// `wire!(A(b, c))` is `A::new` with clones of `b` and `c`. `shared!` puts it in an `Arc`.
+/// `wire!(A(b, c))` is `A::new` with clones of `b` and `c`.
+#[macro_export]
 macro_rules! wire {
     ($part:ident($($handle:expr),* $(,)?)) => { $part::new($($handle.to_owned()),*) };
 }
+
+/// [`wire!`], in an `Arc`.
+#[macro_export]
 macro_rules! shared {
-    ($($part:tt)*) => { std::sync::Arc::new($crate::process::wiring::wire!($($part)*)) };
+    ($($part:tt)*) => { std::sync::Arc::new($crate::wire!($($part)*)) };
 }
-pub(crate) use {shared, wire};
+
+pub use {shared, wire};
 
 /// Background tasks. The server starts them once the replicas are open.
-pub(crate) struct Tasks {
-    pub(crate) stop: CancellationToken,
-    pub(crate) futures: Vec<BoxFuture<'static, ()>>,
+pub struct Tasks {
+    pub stop: CancellationToken,
+    pub futures: Vec<BoxFuture<'static, ()>>,
 }
 
 impl Tasks {
-    pub(crate) fn add<F: Future<Output = ()> + Send + 'static>(
+    pub fn add<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         task: impl FnOnce(CancellationToken) -> F,
     ) {

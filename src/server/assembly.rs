@@ -3,7 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_api::access::IsElsewhere;
+use evershard_api::dashboard;
+use evershard_config::ServerConfig;
+use evershard_control::Control;
+use evershard_control::membership::{Fencing, Greeter};
+use evershard_node::NodeParts;
+use evershard_node::disk::DiskWatch;
+use evershard_node::replica::ReplicaManager;
+use evershard_process::wiring::{Tasks, shared, wire};
 use evershard_security::Connector;
+use evershard_telemetry::{Exporter, Readiness};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -19,16 +29,6 @@ use super::readiness::ReadinessProbe;
 use super::stop_wait::wait_for_uploads;
 use super::upkeep::Upkeep;
 use super::{ServerError, cluster_gauges, http};
-use crate::api::access::IsElsewhere;
-use crate::api::{self, dashboard};
-use crate::config::ServerConfig;
-use crate::control::Control;
-use crate::control::membership::{Fencing, Greeter};
-use crate::node::NodeParts;
-use crate::node::disk::DiskWatch;
-use crate::node::replica::ReplicaManager;
-use crate::process::wiring::{Tasks, shared, wire};
-use crate::telemetry::{Exporter, Readiness};
 
 /// What `run` drives. None of the futures has started.
 pub(super) struct Assembly {
@@ -65,7 +65,7 @@ pub(super) fn assemble(
     let exporter = Exporter::new(recorder, move || {
         gauges.sample() + &cluster_gauges::sample(&view, &backups, &jobs.streams)
     });
-    let (routes, relayed_steps) = api::routes(&node, &control, &exporter, streams, doors_stop)?;
+    let (routes, relayed_steps) = evershard_api::routes(&node, &control, &exporter, streams, doors_stop)?;
     let health = wire!(HealthGauges(node.peers, node.view));
     let pages =
         http::routes(node.readiness.clone(), exporter.clone(), health).merge(dashboard::routes(&node));

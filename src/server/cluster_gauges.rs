@@ -1,14 +1,14 @@
 //! Samples the metrics of the cluster's jobs.
 
+use evershard_control::backup::Backups;
+use evershard_control::job::Streams;
+use evershard_meta::jobs;
+use evershard_node::replica::MetaView;
 use evershard_proto::v1::{JobDescription, WorkerState};
+use evershard_telemetry::{metric_definitions as metric, render_once};
 use metrics::gauge;
 
 use super::labels::label_of;
-use crate::control::backup::Backups;
-use crate::control::job::Streams;
-use crate::meta::jobs;
-use crate::node::replica::MetaView;
-use crate::telemetry::{metric_definitions as metric, render_once};
 
 /// Returns the series of jobs, which only the meta leader has.
 pub(super) fn sample(view: &MetaView, backups: &Backups, streams: &Streams) -> String {

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use derive_new::new;
-
-use crate::control::job::Holds;
-use crate::meta::state::serving;
-use crate::model::Action;
-use crate::node::replica::{MetaView, RaftHost, Replicas, ShardReplica, Storage};
-use crate::shard::ShardStatus;
-use crate::shard::memory::Allocated;
-use crate::telemetry::{metric_definitions as metric, render_once};
+use evershard_control::job::Holds;
+use evershard_meta::state::serving;
+use evershard_model::Action;
+use evershard_node::replica::{MetaView, RaftHost, Replicas, ShardReplica, Storage};
+use evershard_shard::ShardStatus;
+use evershard_shard::memory::Allocated;
+use evershard_telemetry::{metric_definitions as metric, render_once};
 
 /// Of replicas, as the metric has them.
 const ROLES: [&str; 5] = ["leader", "follower", "learner", "candidate", "stopped"];

@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_api::dashboard::survey_nodes;
 use evershard_health::{META_GROUP, Report, Verdict, judge};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::MetaView;
+use evershard_telemetry::metric_definitions as metric;
 use metrics::gauge;
 use tokio::sync::Mutex;
-
-use crate::api::dashboard::survey_nodes;
-use crate::node::peer::PeerClients;
-use crate::node::replica::MetaView;
-use crate::telemetry::metric_definitions as metric;
 
 /// A slower survey finishes in the background, and the scrape gets the previous values.
 const SAMPLE_WITHIN: Duration = Duration::from_millis(250);

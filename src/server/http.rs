@@ -5,13 +5,13 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
+use evershard_api::access::{Keyring, Listener, Origin, guarded};
 use evershard_security::Protocol;
+use evershard_telemetry::{Exporter, Readiness};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::health_gauges::HealthGauges;
-use crate::api::access::{Keyring, Listener, Origin, guarded};
-use crate::telemetry::{Exporter, Readiness};
 
 pub(super) fn routes(readiness: Readiness, exporter: Exporter, health: HealthGauges) -> Router {
     let metrics = move || async move {

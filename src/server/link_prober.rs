@@ -7,6 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_node::peer::{Links, PeerClients, PeerReport, TcpCounters};
+use evershard_node::replica::MetaView;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::link::{full_size_probe, is_answer};
 use evershard_proto::v1::link_service_client::LinkServiceClient;
 use evershard_proto::v1::peer_link::State;
@@ -15,11 +19,6 @@ use evershard_security::Channel;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-
-use crate::config::ServerConfig;
-use crate::node::peer::{Links, PeerClients, PeerReport, TcpCounters};
-use crate::node::replica::MetaView;
-use crate::process::ticker::sleep_unless;
 
 const PROBE_EVERY: Duration = Duration::from_millis(400);
 

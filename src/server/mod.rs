@@ -23,8 +23,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use assembly::{Assembly, assemble};
+use evershard_api::access::{IsElsewhere, Keyring, Listener, guarded, refuse_misdirected};
+use evershard_config::ServerConfig;
+use evershard_node::replica::NodeError;
+use evershard_process::vital_threads::{end_if_hung, end_process};
 use evershard_proto::v1::{FILE_DESCRIPTORS, parameter_service_server, table_service_server};
 use evershard_security::{Protocol, SecurityError};
+use evershard_telemetry::{Readiness, Stopwatch, install_recorder};
 use futures_util::future::LocalBoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
@@ -34,13 +40,6 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
-
-use crate::api::access::{IsElsewhere, Keyring, Listener, guarded, refuse_misdirected};
-use crate::config::ServerConfig;
-use crate::node::replica::NodeError;
-use crate::process::vital_threads::{end_if_hung, end_process};
-use crate::telemetry::{Readiness, Stopwatch, install_recorder};
-use assembly::{Assembly, assemble};
 
 /// Streams and calls of one connection at a time.
 const STREAMS_PER_CONNECTION_MAX: u32 = 4096;

@@ -4,15 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_control::backup::Backups;
+use evershard_control::membership::Fencing;
+use evershard_node::Usage;
+use evershard_node::peer::{Liveness, PeerClients};
+use evershard_node::replica::{IdentityStore, MetaView};
+use evershard_process::ticker::sleep_unless;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::ServerConfig;
-use crate::control::backup::Backups;
-use crate::control::membership::Fencing;
-use crate::node::Usage;
-use crate::node::peer::{Liveness, PeerClients};
-use crate::node::replica::{IdentityStore, MetaView};
-use crate::process::ticker::sleep_unless;
 
 const HEARING_PAUSE: Duration = Duration::from_secs(1);
 

@@ -6,13 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::META_GROUP;
+use evershard_node::replica::{MetaView, Replicas};
 use evershard_proto::v1::{GroupPlacement, GroupStanding, MetaState, ReplicaPlacement};
 use evershard_raft::Group;
 use parking_lot::Mutex;
-
-use crate::config::ServerConfig;
-use crate::meta::state::META_GROUP;
-use crate::node::replica::{MetaView, Replicas};
 
 /// Entries that a replica may lack when its node is ready.
 const CAUGHT_UP_LAG: u64 = 256;

@@ -6,10 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_meta::{jobs, local_state};
+use evershard_node::replica::MetaView;
 use tokio::time::{Instant, sleep};
-
-use crate::meta::{jobs, local_state};
-use crate::node::replica::MetaView;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The node stays this long after the last upload, so that a tick in flight ends, the worker removes the previous

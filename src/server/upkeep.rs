@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_control::membership::Membership;
+use evershard_control::placement::Placement;
+use evershard_node::replica::{Quarantine, Replicas};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::v1::MetaState;
+use evershard_telemetry::Readiness;
 use tokio_util::sync::CancellationToken;
 
 use super::readiness::ReadinessProbe;
-use crate::control::membership::Membership;
-use crate::control::placement::Placement;
-use crate::node::replica::{Quarantine, Replicas};
-use crate::process::ticker::sleep_unless;
-use crate::telemetry::Readiness;
 
 const META_FLUSH_PAUSE: Duration = Duration::from_secs(1);
 /// The same, when nothing is wrong here but that some replica is led by nobody.

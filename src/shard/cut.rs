@@ -2,17 +2,17 @@
 
 use super::machine::ShardMachine;
 use super::{CutBegun, CutTicket};
-use crate::shard::state::{SkipReason, cleared_above, scan_begin};
+use crate::state::{SkipReason, cleared_above, scan_begin};
 
 /// Makes this replica keep its state as of a checkpoint's cut, once that is applied.
 #[must_use]
-pub(crate) fn await_cut(machine: &ShardMachine, checkpoint: u64) -> CutTicket {
+pub fn await_cut(machine: &ShardMachine, checkpoint: u64) -> CutTicket {
     CutTicket::new(&machine.rows, &machine.awaited_cuts, checkpoint, None)
 }
 
 /// The same for a part that builds upon `above`, or is a base if that is 0. The entry may retain older removals, for
 /// the checkpoints of other namespaces.
-pub(crate) fn await_cut_above(machine: &ShardMachine, checkpoint: u64, above: u64) -> CutTicket {
+pub fn await_cut_above(machine: &ShardMachine, checkpoint: u64, above: u64) -> CutTicket {
     CutTicket::new(&machine.rows, &machine.awaited_cuts, checkpoint, Some(above))
 }
 
@@ -20,7 +20,7 @@ pub(crate) fn await_cut_above(machine: &ShardMachine, checkpoint: u64, above: u6
 ///
 /// # Errors
 /// [`SkipReason`] when it cannot give its rows.
-pub(crate) fn cut_here(
+pub fn cut_here(
     machine: &ShardMachine,
     checkpoint: u64,
     above: Option<u64>,

@@ -11,16 +11,21 @@
 //! Locks, always taken in this order: `cleanup` (one flush, link or install at a time) -> `applier` (one entry at a time) ->
 //! `state` (moments: the handlers look at sessions) -> the rows' lock (short: a section, a batch of a pull, a slice of a scan).
 //! No lock is held over I/O but `cleanup`.
+//!
+//! It may use `evershard_model`, `evershard_telemetry` and `evershard_process`, but knows nothing of settings, the meta group or
+//! other nodes.
 
-pub(crate) mod apply;
-pub(crate) mod checkpoint;
-pub(crate) mod cut;
-pub(crate) mod eviction;
+#![allow(missing_docs, reason = "only the server uses this crate, and many items are plain handles")]
+
+pub mod apply;
+pub mod checkpoint;
+pub mod cut;
+pub mod eviction;
 pub mod flush;
 pub mod ingest;
-pub(crate) mod memory;
+pub mod memory;
 pub mod own_scans;
-pub(crate) mod read;
+pub mod read;
 pub mod state;
 pub mod warm_up;
 
@@ -41,16 +46,19 @@ mod work;
 
 pub use machine::ShardMachine;
 pub use options::ShardOptions;
-pub(crate) use preload::preload;
+pub use preload::preload;
+pub use recent_keys::RecentKeys;
 pub(crate) use recovery::{PendingCleanup, store_position};
 pub use scrubber::{ScrubWaker, Scrubber};
+pub use split_source::{Round, SplitSource};
 pub use status::{ShardStatus, TableStatus};
 pub use sweeper::Sweeper;
 
-pub use crate::shard::state::{
+pub use crate::state::{
     ColdCounts, CutBegun, CutRows, CutSink, CutTable, CutTicket, NonFiniteHistory, NonFiniteJournal,
     NonFiniteTableHistory, OnDamage, Prefetcher, Prefetches, Rows, ScrubResult, ShardError, ShardMetadata,
     ShardMetadataError, Side, SkipReason,
 };
-pub(crate) use recent_keys::RecentKeys;
-pub(crate) use split_source::{Round, SplitSource};
+
+#[cfg(test)]
+evershard_formats::count_allocations!();

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use evershard_model::{Admission, PushOutcome, StepProgress};
 use evershard_proto::push_body::PushBody;
 use evershard_raft::state_machine::{
     CommittedEntry, EntryContent, Halt, LogPosition, SnapshotError, SnapshotMark, StateMachine,
@@ -27,10 +28,9 @@ use super::snapshot;
 use super::warm_up::{self, WarmUp};
 use super::warm_up_pacer::{ApplyCounts, WarmUpPacer};
 use super::work::Work;
-use crate::model::{Admission, PushOutcome, StepProgress};
-use crate::shard::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
-use crate::shard::read::{Marks, ReadError, Reader};
-use crate::shard::state::{
+use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
+use crate::read::{Marks, ReadError, Reader};
+use crate::state::{
     AppliedState, AwaitedCuts, NonFiniteJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError,
     scan_begin, scan_run,
 };
@@ -296,11 +296,11 @@ impl ShardMachine {
     }
 
     /// Between two entries, until the guard goes.
-    pub(crate) fn lock_applier(&self) -> MutexGuard<'_, Applier> {
+    pub fn lock_applier(&self) -> MutexGuard<'_, Applier> {
         self.applier.lock()
     }
 
-    pub(crate) fn lock_state(&self) -> MutexGuard<'_, AppliedState> {
+    pub fn lock_state(&self) -> MutexGuard<'_, AppliedState> {
         self.state.lock()
     }
 
@@ -367,7 +367,7 @@ impl ShardMachine {
 
     /// Whether memory is full, and waiting for a flush of this replica was in vain. Until one succeeds, a leader must take no pushes and a
     /// follower no entries, or memory would grow without end.
-    pub(crate) fn lacks_room(&self) -> bool {
+    pub fn lacks_room(&self) -> bool {
         self.waits_in_vain.load(Ordering::Relaxed)
             && self.rows.budget().is_exhausted()
             && self.is_mostly_dirty()

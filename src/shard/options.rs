@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use evershard_model::KeyRange;
+
 use super::scrubber::ScrubWaker;
-use crate::model::KeyRange;
-use crate::shard::memory::MemoryBudget;
-use crate::shard::state::{OnDamage, Prefetches};
+use crate::memory::MemoryBudget;
+use crate::state::{OnDamage, Prefetches};
 
 /// What a machine needs to know about itself.
 #[derive(Clone)]

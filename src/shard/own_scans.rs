@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::machine::ShardMachine;
-use crate::shard::read::Digest;
-use crate::shard::state::{CutTable, ScanId, ScrubResult, SkipReason, scan_begin, scan_run, tables_of};
+use crate::read::Digest;
+use crate::state::{CutTable, ScanId, ScrubResult, SkipReason, scan_begin, scan_run, tables_of};
 
 /// The digest of the whole replica as of its applied index, taken beside everything else on this thread. `None` while
 /// the replica is not ready, or when too many scans run.
@@ -43,7 +43,7 @@ pub fn digest(machine: &ShardMachine) -> Option<(u64, Digest)> {
 ///
 /// # Errors
 /// [`SkipReason`] when this replica cannot tell.
-pub(crate) fn table_digests(
+pub fn table_digests(
     machine: &ShardMachine,
     go_on: &mut dyn FnMut() -> bool,
 ) -> Result<Vec<CutTable>, SkipReason> {

@@ -6,11 +6,11 @@
 use std::ops::{ControlFlow, RangeInclusive};
 use std::thread::Builder;
 
+use evershard_model::KeyRange;
 use evershard_storage::table::{RowHeader, Table};
 
 use super::{ShardError, ShardMachine};
-use crate::model::KeyRange;
-use crate::shard::state::Fetched;
+use crate::state::Fetched;
 
 /// A sequential read of a row is at least this much cheaper than a random one.
 const SCAN_ADVANTAGE: u64 = 8;
@@ -29,7 +29,7 @@ const BATCH_BYTES: usize = if cfg!(test) { 64 } else { 128 << 10 };
 ///
 /// # Errors
 /// The store cannot be read.
-pub(crate) fn preload(
+pub fn preload(
     machine: &ShardMachine,
     replay_bytes: u64,
     is_wanted: &(dyn Fn() -> bool + Sync),

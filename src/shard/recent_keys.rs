@@ -7,22 +7,22 @@ use evershard_storage::table::RowHeader;
 
 use super::cut;
 use super::machine::ShardMachine;
-use crate::shard::state::{ChangedKeys, CutSink};
+use crate::state::{ChangedKeys, CutSink};
 
 /// They are marked while the shard is frozen. With more, each half writes a base.
 const KEYS_MAX: usize = 1 << 18;
 
 #[derive(Debug, Default)]
-pub(crate) struct RecentKeys {
+pub struct RecentKeys {
     /// The cut since which they changed.
-    pub(crate) since: u64,
-    pub(crate) keys: ChangedKeys,
+    pub since: u64,
+    pub keys: ChangedKeys,
     count: usize,
 }
 
 impl RecentKeys {
     /// Scans the replica, and blocks on the disk. `None` if it was never cut, or if keys cannot tell its changes.
-    pub(crate) fn find(machine: &ShardMachine, scan: u64, go_on: &mut dyn FnMut() -> bool) -> Option<Self> {
+    pub fn find(machine: &ShardMachine, scan: u64, go_on: &mut dyn FnMut() -> bool) -> Option<Self> {
         let since = machine.remembered_above()?;
         let (ticket, begun) = cut::cut_here(machine, scan, Some(since)).ok()?;
         let mut recent = RecentKeys::default();
@@ -33,7 +33,7 @@ impl RecentKeys {
     }
 
     /// Adds keys that changed after the scan began.
-    pub(crate) fn with(mut self, more: &ChangedKeys) -> Option<Self> {
+    pub fn with(mut self, more: &ChangedKeys) -> Option<Self> {
         let mut more = more.iter().flat_map(|(table, keys)| keys.iter().map(|key| (*table, *key)));
         let all_fit = more.try_for_each(|(table, key)| self.add(table, key)).is_continue();
         (all_fit || Mutant::KeyOverflowIgnored.is_on()).then_some(self)

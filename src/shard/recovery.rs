@@ -13,7 +13,7 @@ use evershard_raft::state_machine::LogPosition;
 use evershard_storage::rocks::{FlushedState, Position, ReplicaIdentity};
 use evershard_storage::table::Table;
 
-use crate::shard::state::{AppliedState, ShardError, ShardMetadata};
+use crate::state::{AppliedState, ShardError, ShardMetadata};
 
 /// What a store holds.
 #[derive(Debug)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use evershard_model::KeyRange;
 use evershard_proto::load_body::{LoadBodyBuilder, LoadShape};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::SplitRows;
@@ -11,8 +12,7 @@ use evershard_storage::table::{RowHeader, RowShape};
 
 use super::machine::ShardMachine;
 use super::{ShardStatus, cut};
-use crate::model::KeyRange;
-use crate::shard::state::{
+use crate::state::{
     ChangeTracker, ChangedKeys, CopyRound, CutSink, ShardError, ShardMetadata, SkipReason, rows_a_lock,
 };
 
@@ -24,7 +24,7 @@ const READ_AT_ONCE: usize = 512;
 
 /// The replica could not be copied.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SourceError {
+pub enum SourceError {
     #[error("the replica {0}")]
     Skipped(SkipReason),
     #[error(transparent)]
@@ -34,23 +34,23 @@ pub(crate) enum SourceError {
 }
 
 /// Tracks changes for as long as it lives. One per replica at a time.
-pub(crate) struct SplitSource {
+pub struct SplitSource {
     machine: Arc<ShardMachine>,
 }
 
 /// What one round copies.
-pub(crate) struct Round {
+pub struct Round {
     machine: Arc<ShardMachine>,
     /// `None` for all rows.
     keys: Option<ChangedKeys>,
     /// It has the tables of all these rows.
-    pub(crate) state: ShardMetadata,
+    pub state: ShardMetadata,
     /// See [`CopyRound::brakes`].
-    pub(crate) brakes: bool,
+    pub brakes: bool,
 }
 
 impl SplitSource {
-    pub(crate) fn begin(machine: &Arc<ShardMachine>) -> (Self, Round) {
+    pub fn begin(machine: &Arc<ShardMachine>) -> (Self, Round) {
         machine.rows().changes.set(true);
         let source = SplitSource { machine: Arc::clone(machine) };
         let round = source.round(None);
@@ -58,7 +58,7 @@ impl SplitSource {
     }
 
     /// The rows that changed since the last round.
-    pub(crate) fn next_round(&self) -> Result<Round, SourceError> {
+    pub fn next_round(&self) -> Result<Round, SourceError> {
         Ok(self.round(Some(self.machine.rows().changes.take().ok_or(SourceError::Overtaken)?)))
     }
 
@@ -76,11 +76,11 @@ impl Drop for SplitSource {
 
 impl Round {
     /// `None` for all rows.
-    pub(crate) fn keys(&self) -> Option<&ChangedKeys> {
+    pub fn keys(&self) -> Option<&ChangedKeys> {
         self.keys.as_ref()
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         let rows: Vec<(u32, u64)> = match &self.keys {
             Some(keys) => keys.iter().map(|(table, keys)| (*table, keys.len() as u64)).collect(),
             None => {
@@ -92,7 +92,7 @@ impl Round {
     }
 
     /// Passes batches to `send` with the position of their keys in `halves`. It returns false to stop. Blocks on the disk.
-    pub(crate) fn read(
+    pub fn read(
         self,
         (scan, halves): (u64, Vec<KeyRange>),
         send: impl FnMut(usize, SplitRows) -> bool,

@@ -1,7 +1,7 @@
 //! What an operator sees of a replica.
 
 use super::machine::ShardMachine;
-use crate::shard::state::Rows;
+use crate::state::Rows;
 
 /// A replica's figures, as of one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]

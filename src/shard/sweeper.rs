@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::{Rows, ShardMachine};
-use crate::shard::memory::{Account, MemoryBudget};
-use crate::shard::state::{Demand, sweep};
+use crate::memory::{Account, MemoryBudget};
+use crate::state::{Demand, sweep};
 
 /// How often it looks.
 const TURN: Duration = Duration::from_millis(100);

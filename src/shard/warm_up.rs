@@ -13,8 +13,8 @@ use evershard_storage::table::Table;
 use parking_lot::Mutex;
 
 use super::machine::ShardMachine;
-use crate::shard::read::Digest;
-use crate::shard::state::{ScanId, hot_rows, scan_begin};
+use crate::read::Digest;
+use crate::state::{ScanId, hot_rows, scan_begin};
 
 /// A snapshot of which nothing has come for so long does not arrive any more.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -86,7 +86,7 @@ impl WarmUp {
 }
 
 /// Whether a snapshot is arriving that will replace this replica's state.
-pub(crate) fn receives_snapshot(machine: &ShardMachine) -> bool {
+pub fn receives_snapshot(machine: &ShardMachine) -> bool {
     !machine.warming.is_worth_it(Instant::now())
 }
 

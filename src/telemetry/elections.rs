@@ -7,14 +7,14 @@ use parking_lot::Mutex;
 
 use super::metric_definitions as metric;
 
-pub(crate) const ELECTIONS_KEPT: usize = 256;
+pub const ELECTIONS_KEPT: usize = 256;
 
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Elections(Mutex<VecDeque<Election>>);
 
 impl Elections {
-    pub(crate) fn record(&self, election: Election) {
+    pub fn record(&self, election: Election) {
         let cause = if election.failover { "failover" } else { "other" };
         metrics::counter!(metric::ELECTIONS_TOTAL, "cause" => cause).increment(1);
         let mut kept = self.0.lock();
@@ -26,7 +26,7 @@ impl Elections {
         kept.push_back(election);
     }
 
-    pub(crate) fn latest(&self) -> Vec<Election> {
+    pub fn latest(&self) -> Vec<Election> {
         self.0.lock().iter().copied().collect()
     }
 }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_process::stderr;
+use evershard_process::ticker::sleep_unless;
 use metrics_exporter_prometheus::{
     BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
@@ -10,8 +12,6 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::metric_definitions;
-use crate::process::stderr;
-use crate::process::ticker::sleep_unless;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// A scrape waits this long for fresh gauges. Sampling can block on a stalled disk; the previous values are served then.
@@ -29,7 +29,7 @@ pub fn build_recorder() -> Result<PrometheusRecorder, BuildError> {
 }
 
 /// Installs the process's metrics recorder.
-pub(crate) fn install_recorder() -> Result<PrometheusHandle, BuildError> {
+pub fn install_recorder() -> Result<PrometheusHandle, BuildError> {
     let recorder = build_recorder()?;
     let handle = recorder.handle();
     metrics::set_global_recorder(recorder)?;
@@ -38,14 +38,14 @@ pub(crate) fn install_recorder() -> Result<PrometheusHandle, BuildError> {
 }
 
 /// Renders what `record` records, without keeping it. For series that must disappear with their subject.
-pub(crate) fn render_once(record: impl FnOnce()) -> String {
+pub fn render_once(record: impl FnOnce()) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, record);
     recorder.handle().render()
 }
 
 #[derive(Clone)]
-pub(crate) struct Exporter {
+pub struct Exporter {
     handle: PrometheusHandle,
     sampler: Arc<Mutex<dyn FnMut() -> String + Send>>,
 }
@@ -53,11 +53,11 @@ pub(crate) struct Exporter {
 impl Exporter {
     /// `sample` runs on a blocking thread before each scrape. It updates the gauges that are too costly to keep
     /// current, and returns further series.
-    pub(crate) fn new(handle: PrometheusHandle, sample: impl FnMut() -> String + Send + 'static) -> Self {
+    pub fn new(handle: PrometheusHandle, sample: impl FnMut() -> String + Send + 'static) -> Self {
         Exporter { handle, sampler: Arc::new(Mutex::new(sample)) }
     }
 
-    pub(crate) async fn scrape(&self) -> String {
+    pub async fn scrape(&self) -> String {
         let sampled = async {
             let mut sample = self.sampler.clone().lock_owned().await;
             tokio::task::spawn_blocking(move || (*sample)()).await.ok()
@@ -68,7 +68,7 @@ impl Exporter {
     }
 
     /// The recorder buffers every histogram sample until its upkeep runs, whether or not metrics are scraped.
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    pub async fn run(self, stop: CancellationToken) {
         while sleep_unless(&stop, UPKEEP_INTERVAL).await {
             self.handle.run_upkeep();
         }

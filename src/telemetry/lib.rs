@@ -1,19 +1,24 @@
-//! Seeing a node: its log lines, its metrics, its health, where its start leaves its time.
+//! A node's logs, metrics and readiness.
 //!
-//! Not here: what is measured where (each room counts its own, by the names in `metric_definitions.rs`).
+//! `metric_definitions` names every metric. The component that does the work records it.
+//!
+//! It may use `evershard_process`, and the definitions of `proto`, `storage` and `health`.
+
+#![allow(missing_docs, reason = "only the server uses this crate, and many items are plain handles")]
 
 mod elections;
 mod exporter;
+mod log_names;
 mod logging;
-pub(crate) mod metric_definitions;
+pub mod metric_definitions;
 mod readiness;
 mod stopwatch;
 
-pub(crate) use elections::ELECTIONS_KEPT;
+pub use elections::ELECTIONS_KEPT;
 pub use elections::Elections;
 pub use exporter::build_recorder;
-pub(crate) use exporter::{Exporter, install_recorder, render_once};
+pub use exporter::{Exporter, install_recorder, render_once};
 pub use logging::init_logging;
-pub(crate) use readiness::Expiry;
+pub use readiness::Expiry;
 pub use readiness::Readiness;
 pub use stopwatch::Stopwatch;

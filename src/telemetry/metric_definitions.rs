@@ -5,8 +5,8 @@ use metrics::{Unit, describe_counter as counter, describe_gauge as gauge, descri
 /// Declares a constant for each name, and a function that registers the types, units and help texts.
 macro_rules! define {
     ($describe:ident: $($(#[$doc:meta])* $id:ident = $kind:ident($name:literal $(, $unit:ident)?), $help:literal;)*) => {
-        $($(#[$doc])* pub(crate) const $id: &str = $name;)*
-        pub(crate) fn $describe() {
+        $($(#[$doc])* pub const $id: &str = $name;)*
+        pub fn $describe() {
             $($kind!($id, $(Unit::$unit,)? $help);)*
         }
     };

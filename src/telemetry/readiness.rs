@@ -24,9 +24,9 @@ struct Reasons {
 
 /// When the node's certificate and its CA expire, in Unix seconds; 0 without TLS.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Expiry {
-    pub(crate) certificate: u64,
-    pub(crate) authority: u64,
+pub struct Expiry {
+    pub certificate: u64,
+    pub authority: u64,
 }
 
 impl Readiness {
@@ -50,17 +50,17 @@ impl Readiness {
         self.measure();
     }
 
-    pub(crate) fn set_expiry(&self, expiry: Expiry) {
+    pub fn set_expiry(&self, expiry: Expiry) {
         self.0.expiry.store(Arc::new(expiry));
         self.measure();
     }
 
-    pub(crate) fn expiry(&self) -> Expiry {
+    pub fn expiry(&self) -> Expiry {
         **self.0.expiry.load()
     }
 
     /// Whether the node's certificate has expired, so that no client can connect.
-    pub(crate) fn has_expired(&self) -> bool {
+    pub fn has_expired(&self) -> bool {
         evershard_health::has_expired(self.expiry().certificate, SystemTime::now())
     }
 

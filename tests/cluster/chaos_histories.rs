@@ -7,13 +7,15 @@ use tokio::process::Command;
 
 use crate::chaos_tool::report;
 use crate::dev_cluster::BLESS;
-use crate::support::binaries::{chaos_binary, ctl_binary};
+use crate::support::binaries::{chaos_binary, ctl_binary, server_binary};
 
 fn explore(out: &Path) -> Command {
     assert!(ctl_binary().exists());
     let mut command = Command::new(chaos_binary());
     command
-        .args(["explore", "--evershard", env!("CARGO_BIN_EXE_evershard"), "--output", "json", "--out"])
+        .args(["explore", "--evershard"])
+        .arg(server_binary())
+        .args(["--output", "json", "--out"])
         .arg(out)
         .args(["--heal-seconds", "180"])
         .env_remove(BLESS)

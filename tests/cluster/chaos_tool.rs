@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use crate::dev_cluster::{BLESS, Dev};
-use crate::support::binaries::{chaos_binary, ctl_binary};
+use crate::support::binaries::{chaos_binary, ctl_binary, server_binary};
 use crate::support::eventually;
 use crate::support::trainer::Trainer;
 
@@ -23,7 +23,9 @@ pub(crate) const ELECTIONS: [&str; 7] =
 pub(crate) fn chaos(out: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(chaos_binary());
     command
-        .args(["run", "--evershard", env!("CARGO_BIN_EXE_evershard"), "--output", "json", "--out"])
+        .args(["run", "--evershard"])
+        .arg(server_binary())
+        .args(["--output", "json", "--out"])
         .arg(out)
         .args(["--converge-seconds", "120", "--leader-seconds", "60", "--push-seconds", "60"])
         .args(words)

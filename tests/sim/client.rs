@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use evershard_model::PushOutcome;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_raft::{Group, Runtime};
-use evershard_server::model::PushOutcome;
 use evershard_test_runtime::SimRuntime;
 use parking_lot::Mutex;
 

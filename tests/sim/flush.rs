@@ -11,8 +11,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Once};
 use std::thread::JoinHandle;
 
-use evershard_server::shard::flush::{DurableIndex, FlushReport, flush_replica};
-use evershard_server::shard::{ShardError, ShardMachine};
+use evershard_shard::flush::{DurableIndex, FlushReport, flush_replica};
+use evershard_shard::{ShardError, ShardMachine};
 use evershard_storage::log::GroupLog;
 
 /// Crash points of the store's commit; only there with the feature `failpoints`.

@@ -9,13 +9,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use evershard_model::{CommandOutcome, PushOutcome};
 use evershard_proto::limits::PUSHES_IN_FLIGHT_MAX;
 use evershard_proto::push_body::{KIND_PUSH, Operation, PushBody, Section};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::optimizer::Kind;
 use evershard_proto::v1::{Optimizer, Sgd, TableDefinition, TableDescription};
 use evershard_raft::{CommittedEntry, EntryContent, LogPosition};
-use evershard_server::model::{CommandOutcome, PushOutcome};
 
 /// Integer gradients; every session pushes to every row.
 pub const SUMS: u32 = 1;

@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::PushBody;
 use evershard_raft::group::Answer;
 use evershard_raft::{CommittedEntry, Group, Halt, Runtime, SnapshotError, SnapshotMark, StateMachine};
-use evershard_server::model::KeyRange;
-use evershard_server::shard::flush::FlushReport;
-use evershard_server::shard::ingest::SequenceCheck;
-use evershard_server::shard::{ScrubResult, ShardError, ShardMachine, ShardOptions, own_scans, warm_up};
+use evershard_shard::flush::FlushReport;
+use evershard_shard::ingest::SequenceCheck;
+use evershard_shard::{ScrubResult, ShardError, ShardMachine, ShardOptions, own_scans, warm_up};
 use evershard_storage::log::GroupLog;
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore, RocksOptions, RocksShared, StoreError};
 use evershard_test_runtime::SimRuntime;

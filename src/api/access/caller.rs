@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use evershard_proto::namespace::Scope;
 use evershard_security::{DENIED, Grant};
+use evershard_telemetry::metric_definitions as metric;
 use tonic::Status;
 
 use super::policy::Need;
-use crate::telemetry::metric_definitions as metric;
 
 /// The holder of a token. Requests of nodes, and of clusters without TLS, have none.
 #[derive(Debug, Clone)]

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware;
+use evershard_node::error::RequestError;
 use evershard_proto::limits::REQUEST_ELEMENTS_MAX;
 use evershard_proto::v1::{ErrorKind, FILE_DESCRIPTORS};
 use futures_util::StreamExt;
@@ -18,8 +19,6 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FileDescriptorSet};
 use tonic::Status;
 use tonic::service::Routes;
-
-use crate::error::RequestError;
 
 /// The decoder refuses deeper nesting.
 const DEPTH_MAX: usize = 128;

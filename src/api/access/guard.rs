@@ -21,7 +21,7 @@ use super::policy::{self, Need};
 use super::tenant::scope_in;
 
 /// Guards the routes that `router` has now, and its fallback. Serve it from a [`super::Listener`].
-pub(crate) fn guarded(router: Router, keyring: Option<Arc<Keyring>>, protocol: Protocol) -> Router {
+pub fn guarded(router: Router, keyring: Option<Arc<Keyring>>, protocol: Protocol) -> Router {
     match keyring {
         Some(keyring) => router.layer(middleware::from_fn_with_state((keyring, protocol), guard)),
         None => router,

@@ -5,19 +5,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_config::ServerConfig;
+use evershard_process::ticker::sleep_unless;
 use evershard_security::{AccessList, Connector, NodeFiles, NodeTls, SecurityError, hash_token};
+use evershard_telemetry::{Expiry, Readiness, metric_definitions as metric};
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use super::caller::Caller;
-use crate::config::ServerConfig;
-use crate::process::ticker::sleep_unless;
-use crate::telemetry::{Expiry, Readiness, metric_definitions as metric};
 
 const RELOAD_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) struct Keyring {
+pub struct Keyring {
     pub(super) tls: Arc<NodeTls>,
     pub(super) allow_plaintext: bool,
     access_file: PathBuf,
@@ -27,7 +27,7 @@ pub(crate) struct Keyring {
 
 impl Keyring {
     /// `None` if TLS is off. Blocks on the disk.
-    pub(crate) fn load(config: &ServerConfig) -> Result<Option<Arc<Self>>, SecurityError> {
+    pub fn load(config: &ServerConfig) -> Result<Option<Arc<Self>>, SecurityError> {
         if !config.has_tls() {
             return Ok(None);
         }
@@ -51,7 +51,7 @@ impl Keyring {
     }
 
     /// For calls to other nodes.
-    pub(crate) fn connector(&self) -> Connector {
+    pub fn connector(&self) -> Connector {
         Connector::for_node(self.tls.clone(), self.allow_plaintext)
     }
 
@@ -60,7 +60,7 @@ impl Keyring {
     }
 
     /// Reloads until `stop`. While a file is invalid, what was loaded before stays in use.
-    pub(crate) async fn run(self: Arc<Self>, readiness: Readiness, stop: CancellationToken) {
+    pub async fn run(self: Arc<Self>, readiness: Readiness, stop: CancellationToken) {
         for reason in ["unauthenticated", "forbidden"] {
             metrics::counter!(metric::ACCESS_DENIED_TOTAL, "reason" => reason).increment(0);
         }

@@ -41,7 +41,7 @@ pub(super) enum Transport {
 
 /// Where a request comes from.
 #[derive(Debug, Clone)]
-pub(crate) struct Origin {
+pub struct Origin {
     pub(super) address: SocketAddr,
     pub(super) transport: Transport,
     is_closed: Arc<AtomicBool>,
@@ -67,7 +67,7 @@ impl Origin {
     }
 }
 
-pub(crate) struct Listener {
+pub struct Listener {
     tcp: TcpListener,
     tls: Option<Arc<NodeTls>>,
     protocol: Protocol,
@@ -76,13 +76,13 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    pub(crate) fn new(tcp: TcpListener, keyring: Option<&Keyring>, protocol: Protocol) -> Self {
+    pub fn new(tcp: TcpListener, keyring: Option<&Keyring>, protocol: Protocol) -> Self {
         let tls = keyring.map(|keyring| keyring.tls.clone());
         Listener { tcp, tls, protocol, handshakes: JoinSet::new(), warned_at: None }
     }
 
     /// For tonic.
-    pub(crate) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> {
+    pub fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> {
         futures_util::stream::unfold(self, |mut listener| async {
             Some((Ok(listener.next().await), listener))
         })
@@ -162,7 +162,7 @@ trait Io: AsyncRead + AsyncWrite + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync> Io for T {}
 
-pub(crate) struct Connection {
+pub struct Connection {
     io: Pin<Box<dyn Io>>,
     origin: Origin,
 }

@@ -14,10 +14,10 @@ use tonic::Status;
 use super::listener::Origin;
 
 /// Whether `host:port` is the address of another node of the cluster, and not this node's.
-pub(crate) type IsElsewhere = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+pub type IsElsewhere = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// Serve `router` from a [`super::Listener`].
-pub(crate) fn refuse_misdirected(router: Router, is_elsewhere: IsElsewhere) -> Router {
+pub fn refuse_misdirected(router: Router, is_elsewhere: IsElsewhere) -> Router {
     router.layer(middleware::from_fn_with_state(is_elsewhere, check))
 }
 

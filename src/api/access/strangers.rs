@@ -8,6 +8,9 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use evershard_node::error::RequestError;
+use evershard_node::incarnation::Incarnations;
+use evershard_node::replica::MetaView;
 use evershard_proto::ancestry::Relation;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::stream::{EXCHANGE_PATH, LANE_PATH};
@@ -17,10 +20,6 @@ use evershard_storage::mutants::Mutant;
 use futures_util::StreamExt;
 use tonic::Status;
 use tonic::service::Routes;
-
-use crate::error::RequestError;
-use crate::node::incarnation::Incarnations;
-use crate::node::replica::MetaView;
 
 /// For this node's meta state to reach the client's.
 const CATCH_UP_WITHIN: Duration = Duration::from_millis(200);

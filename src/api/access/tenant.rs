@@ -10,6 +10,8 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use evershard_node::error::RequestError;
+use evershard_node::group::as_attempt;
 use evershard_proto::ATTEMPT_METADATA;
 use evershard_proto::namespace::{DEFAULT, DIRECTORY, METADATA, Scope};
 use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
@@ -22,8 +24,6 @@ use super::audit::Audit;
 use super::caller::Call;
 use super::fairness::{Fairness, Turn};
 use super::policy::Need;
-use crate::error::RequestError;
-use crate::node::group::as_attempt;
 
 /// The meta group's state, as far as this node knows.
 pub(crate) type KnownCluster = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;

@@ -3,23 +3,22 @@
 use std::time::{Duration, SystemTime};
 
 use evershard_health::{Absence, MetaEvidence, Survey};
+use evershard_meta::moves::move_of;
+use evershard_meta::state::{META_GROUP, find_group};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::MetaView;
+use evershard_node::routing::{Leaders, routing_table};
 use evershard_proto::v1::{
     GetNodeStatusRequest, MetaState, NodeAddress, NodeStatus, Placement, ReplicaDescription,
 };
 use futures_util::future::join_all;
-
-use crate::meta::moves::move_of;
-use crate::meta::state::{META_GROUP, find_group};
-use crate::node::peer::PeerClients;
-use crate::node::replica::MetaView;
-use crate::node::routing::{Leaders, routing_table};
 
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_millis(1500);
 /// For a node that already misses its pings: long enough to learn why.
 const FAIL_WITHIN: Duration = Duration::from_millis(150);
 
 /// The placement comes from `state`, because the meta leader's answer is late while a node hangs.
-pub(crate) async fn survey_nodes(peers: &PeerClients, view: &MetaView, state: &MetaState) -> Survey {
+pub async fn survey_nodes(peers: &PeerClients, view: &MetaView, state: &MetaState) -> Survey {
     let replies = join_all(state.nodes.iter().map(|node| ask(peers, view, node))).await;
     let mut survey = Survey::new(routing_table(state, &Leaders::new(), |_| true), SystemTime::now());
     for (node, reply) in state.nodes.iter().zip(replies) {

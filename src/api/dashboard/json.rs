@@ -5,16 +5,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use evershard_health::{Report, Survey, display_name, usage};
+use evershard_meta::moves::{is_draining, move_of};
+use evershard_meta::state::{META_GROUP, find_group, serving};
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{
     GroupPlacement, JobDescription, MetaState, NamespaceUsage, NodeActivity, NodeAddress, Placement,
     ReplicaMove, ReplicaStatus, TableCount, WorkerDescription,
 };
+use evershard_telemetry::ELECTIONS_KEPT;
 use serde_json::{Map, Value, json};
-
-use crate::meta::moves::{is_draining, move_of};
-use crate::meta::state::{META_GROUP, find_group, serving};
-use crate::telemetry::ELECTIONS_KEPT;
 
 pub(super) struct Snapshot {
     pub(super) time_ms: u64,

@@ -8,10 +8,9 @@ use axum::Router;
 use axum::http::HeaderName;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::routing::get;
-
-use crate::node::NodeParts;
-use crate::process::wiring::shared;
-pub(crate) use health::survey_nodes;
+use evershard_node::NodeParts;
+use evershard_process::wiring::shared;
+pub use health::survey_nodes;
 use survey::Dashboard;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -37,7 +36,7 @@ const ASSETS: [(&str, &str, &str); 10] = [
     asset!("vendor/uPlot.min.css", STYLE),
 ];
 
-pub(crate) fn routes(node: &NodeParts) -> Router {
+pub fn routes(node: &NodeParts) -> Router {
     let dashboard = shared!(Dashboard(node.config, node.peers, node.liveness, node.view));
     let cluster = move || async move { (headers("application/json"), dashboard.cluster().await) };
     ASSETS.into_iter().fold(

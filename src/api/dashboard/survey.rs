@@ -5,6 +5,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::META_GROUP;
+use evershard_node::error::RequestError;
+use evershard_node::group::call_leader;
+use evershard_node::peer::{Liveness, PeerClients};
+use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{
     GetActivityRequest, GetPlacementRequest, JobDescription, ListJobsRequest, NodeActivity, NodeAddress,
@@ -15,13 +21,7 @@ use tonic::{Response, Status};
 
 use super::health::{ANSWER_WITHIN, survey_nodes};
 use super::json::Snapshot;
-use crate::api::access::in_scope;
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::META_GROUP;
-use crate::node::group::call_leader;
-use crate::node::peer::{Liveness, PeerClients};
-use crate::node::replica::MetaView;
+use crate::access::in_scope;
 
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Viewers share one answer for this long, so their number does not add load.

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use evershard_model::{KeyRange, TableSchema};
+use evershard_node::error::RequestError;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::{MESSAGE_BYTES_MAX, PUSH_BODY_BYTES_HARD_MAX};
 use evershard_proto::push_body::{Encoding, Operation, PushBody, PushBodyBuilder};
 use evershard_proto::v1::table_push_request::Operation as Plain;
 use evershard_proto::v1::{ErrorKind, ShardDescription, TablePushRequest};
-
-use crate::error::RequestError;
-use crate::model::{KeyRange, TableSchema};
-use crate::shard::apply::{ShardScope, validate_push};
+use evershard_shard::apply::{ShardScope, validate_push};
 
 /// The rows that a request names.
 pub(super) struct Rows {

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_meta::handover;
+use evershard_meta::state::{META_GROUP, find_group, group_name};
+use evershard_model::TableSchema;
+use evershard_node::error::RequestError;
+use evershard_node::group::{call_leader, expect_short_name};
+use evershard_node::peer::{Liveness, PeerClients};
+use evershard_node::replica::MetaView;
+use evershard_node::routing::routing_table;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, GetRoutingRequest, Routing, ShardDescription};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use crate::api::access::in_scope;
-use crate::error::RequestError;
-use crate::meta::handover;
-use crate::meta::state::{META_GROUP, find_group, group_name};
-use crate::model::TableSchema;
-use crate::node::group::{call_leader, expect_short_name};
-use crate::node::peer::{Liveness, PeerClients};
-use crate::node::replica::MetaView;
-use crate::node::routing::routing_table;
+use crate::access::in_scope;
 
 /// Long enough for a failover.
 const RETRY_FOR: Duration = Duration::from_secs(15);

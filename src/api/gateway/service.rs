@@ -5,6 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evershard_meta::state::META_GROUP;
+use evershard_model::TableSchema;
+use evershard_node::Usage;
+use evershard_node::error::RequestError;
+use evershard_node::peer::{Liveness, PeerClients};
+use evershard_node::replica::MetaView;
 use evershard_proto::limits::{MESSAGE_BYTES_MAX, PULL_PART_BYTES};
 use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::{PushBodyBuilder, under_session};
@@ -25,13 +31,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 use super::request::{Rows, push_bodies};
 use super::router::Router;
 use super::sessions::{Pool, Session};
-use crate::api::access::{Tenant, in_scope, set_subject};
-use crate::error::RequestError;
-use crate::meta::state::META_GROUP;
-use crate::model::TableSchema;
-use crate::node::Usage;
-use crate::node::peer::{Liveness, PeerClients};
-use crate::node::replica::MetaView;
+use crate::access::{Tenant, in_scope, set_subject};
+use crate::service_macro::service;
 
 /// Calls in progress on one node. More are refused.
 const CALLS_MAX: usize = 128;
@@ -306,46 +307,47 @@ impl Gateway {
     }
 }
 
-#[tonic::async_trait]
-impl TableService for Gateway {
-    async fn create_table(
-        &self,
-        request: Request<CreateTableRequest>,
-    ) -> Result<Response<TableDescription>, Status> {
-        set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
-        let (scope, request) = (&Tenant::of(&request).scope, request.get_ref());
-        self.serve(self.router.call(META_GROUP, |to| async move {
-            self.peers.admin(&to)?.create_table(in_scope(scope, request.clone())).await
-        }))
-        .await
-    }
+service!(
+    impl TableService for Gateway {
+        async fn create_table(
+            &self,
+            request: Request<CreateTableRequest>,
+        ) -> Result<Response<TableDescription>, Status> {
+            set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
+            let (scope, request) = (&Tenant::of(&request).scope, request.get_ref());
+            self.serve(self.router.call(META_GROUP, |to| async move {
+                self.peers.admin(&to)?.create_table(in_scope(scope, request.clone())).await
+            }))
+            .await
+        }
 
-    async fn open_session(
-        &self,
-        request: Request<OpenSessionRequest>,
-    ) -> Result<Response<OpenSessionReply>, Status> {
-        let tenant = Tenant::of(&request);
-        tenant.check_worker(request.get_ref().worker).map_err(standard_status)?;
-        self.serve(self.open(&tenant.scope, request.into_inner())).await
-    }
+        async fn open_session(
+            &self,
+            request: Request<OpenSessionRequest>,
+        ) -> Result<Response<OpenSessionReply>, Status> {
+            let tenant = Tenant::of(&request);
+            tenant.check_worker(request.get_ref().worker).map_err(standard_status)?;
+            self.serve(self.open(&tenant.scope, request.into_inner())).await
+        }
 
-    async fn renew_session(
-        &self,
-        request: Request<RenewSessionRequest>,
-    ) -> Result<Response<RenewSessionReply>, Status> {
-        Tenant::of(&request).check_session(request.get_ref().session).map_err(standard_status)?;
-        self.serve(self.renew(request.into_inner())).await
-    }
+        async fn renew_session(
+            &self,
+            request: Request<RenewSessionRequest>,
+        ) -> Result<Response<RenewSessionReply>, Status> {
+            Tenant::of(&request).check_session(request.get_ref().session).map_err(standard_status)?;
+            self.serve(self.renew(request.into_inner())).await
+        }
 
-    async fn pull(&self, request: Request<TablePullRequest>) -> Result<Response<TablePullReply>, Status> {
-        self.serve(self.pull_rows(Tenant::of(&request), request.into_inner())).await
-    }
+        async fn pull(&self, request: Request<TablePullRequest>) -> Result<Response<TablePullReply>, Status> {
+            self.serve(self.pull_rows(Tenant::of(&request), request.into_inner())).await
+        }
 
-    async fn top_k(&self, request: Request<TableTopKRequest>) -> Result<Response<TopKReply>, Status> {
-        self.serve(self.search(Tenant::of(&request), request.into_inner())).await
-    }
+        async fn top_k(&self, request: Request<TableTopKRequest>) -> Result<Response<TopKReply>, Status> {
+            self.serve(self.search(Tenant::of(&request), request.into_inner())).await
+        }
 
-    async fn push(&self, request: Request<TablePushRequest>) -> Result<Response<TablePushReply>, Status> {
-        self.serve(self.push_rows(Tenant::of(&request), request.into_inner())).await
+        async fn push(&self, request: Request<TablePushRequest>) -> Result<Response<TablePushReply>, Status> {
+            self.serve(self.push_rows(Tenant::of(&request), request.into_inner())).await
+        }
     }
-}
+);

@@ -6,6 +6,11 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX};
+use evershard_control::backup::Backups;
+use evershard_meta::jobs;
+use evershard_node::group::{Proposer, in_attempt, with_attempt};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::checkpoint_service_server::CheckpointService;
 use evershard_proto::v1::{
@@ -20,13 +25,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
-use crate::api::access::policy::Need;
-use crate::api::access::{Audit, Tenant, in_scope, set_subject};
-use crate::control::backup::Backups;
-use crate::meta::jobs;
-use crate::node::group::{Proposer, in_attempt, with_attempt};
-use crate::node::peer::PeerClients;
-use crate::node::replica::MetaView;
+use crate::access::policy::Need;
+use crate::access::{Audit, Tenant, in_scope, set_subject};
+use crate::service_macro::service;
 
 /// Events that wait for the caller.
 const EVENTS_WAITING: usize = 16;
@@ -100,156 +101,153 @@ pub(super) struct CheckpointHandler {
     backups: Arc<Backups>,
 }
 
-#[tonic::async_trait]
-impl CheckpointService for CheckpointHandler {
-    type CreateCheckpointStream = Events<CreateCheckpointEvent>;
+service!(
+    impl CheckpointService for CheckpointHandler {
+        type CreateCheckpointStream = Events<CreateCheckpointEvent>;
+        type RestoreCheckpointStream = Events<RestoreCheckpointEvent>;
+        type RestoreJobStream = Events<RestoreCheckpointEvent>;
+        type GetReachStream = Events<Reach>;
+        type ReplayCheckpointStream = Events<ReplayCheckpointEvent>;
 
-    async fn create_checkpoint(
-        &self,
-        request: Request<CreateCheckpointRequest>,
-    ) -> Result<Response<Self::CreateCheckpointStream>, Status> {
-        set_subject(&request, |asked| asked.name.clone());
-        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-        Tenant::check_url(&request.get_ref().url)?;
-        self.view.require_cluster()?;
-        let mut request = request.into_inner();
-        check_metadata(&request)?;
-        let is_done =
-            |it: &CreateCheckpointEvent| matches!(it.event, Some(create_checkpoint_event::Event::Done(_)));
-        if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
-            request.forwarded = true;
-            let request = with_attempt(in_scope(&tenant.scope, request));
-            let asked = self.peers.checkpoints(&leader)?.create_checkpoint(request).await?;
-            return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
-        }
-        // Before the stream opens: until then, clients try another node.
-        self.view.leading_meta()?;
-        self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await?;
-        let checkpointer = self.backups.checkpointer.clone();
-        let events = events_of(|events| async move {
-            checkpointer.create_checkpoint_here(&tenant.scope, request, None, &events).await
-        });
-        Ok(audited(audit, events, is_done))
-    }
-
-    type RestoreCheckpointStream = Events<RestoreCheckpointEvent>;
-
-    async fn restore_checkpoint(
-        &self,
-        request: Request<RestoreCheckpointRequest>,
-    ) -> Result<Response<Self::RestoreCheckpointStream>, Status> {
-        set_subject(&request, |asked| {
-            format!("{}{}", asked.name, if asked.dry_run { " (dry run)" } else { "" })
-        });
-        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-        Tenant::check_url(&request.get_ref().url)?;
-        self.view.require_cluster()?;
-        let mut request = request.into_inner();
-        let source = match request.from_namespace.as_str() {
-            "" => tenant.scope.clone(),
-            name => {
-                name.parse().map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?
+        async fn create_checkpoint(
+            &self,
+            request: Request<CreateCheckpointRequest>,
+        ) -> Result<Response<Events<CreateCheckpointEvent>>, Status> {
+            set_subject(&request, |asked| asked.name.clone());
+            let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+            Tenant::check_url(&request.get_ref().url)?;
+            self.view.require_cluster()?;
+            let mut request = request.into_inner();
+            check_metadata(&request)?;
+            let is_done =
+                |it: &CreateCheckpointEvent| matches!(it.event, Some(create_checkpoint_event::Event::Done(_)));
+            if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
+                request.forwarded = true;
+                let request = with_attempt(in_scope(&tenant.scope, request));
+                let asked = self.peers.checkpoints(&leader)?.create_checkpoint(request).await?;
+                return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
             }
-        };
-        tenant.authorize(Need::Token(Role::Read), &source)?;
-        if request.shards > 0 || request.replicas > 0 || request.force {
-            tenant.authorize(Need::Token(Role::Admin), &Scope::all())?;
+            // Before the stream opens: until then, clients try another node.
+            self.view.leading_meta()?;
+            self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await?;
+            let checkpointer = self.backups.checkpointer.clone();
+            let events = events_of(|events| async move {
+                checkpointer.create_checkpoint_here(&tenant.scope, request, None, &events).await
+            });
+            Ok(audited(audit, events, is_done))
         }
-        let is_dry_run = request.dry_run;
-        let is_done = move |it: &RestoreCheckpointEvent| {
-            use restore_checkpoint_event::Event::{Committed, Done};
-            is_dry_run || matches!(it.event, Some(Committed(_) | Done(_)))
-        };
-        if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
-            request.forwarded = true;
-            let request = with_attempt(in_scope(&tenant.scope, request));
-            let asked = self.peers.checkpoints(&leader)?.restore_checkpoint(request).await?;
-            return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
-        }
-        self.view.leading_meta()?;
-        if !is_dry_run && let Err(error) = self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await {
-            if error.kind() != ErrorKind::Conflict {
-                return Err(error.into());
+
+        async fn restore_checkpoint(
+            &self,
+            request: Request<RestoreCheckpointRequest>,
+        ) -> Result<Response<Events<RestoreCheckpointEvent>>, Status> {
+            set_subject(&request, |asked| {
+                format!("{}{}", asked.name, if asked.dry_run { " (dry run)" } else { "" })
+            });
+            let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+            Tenant::check_url(&request.get_ref().url)?;
+            self.view.require_cluster()?;
+            let mut request = request.into_inner();
+            let source = match request.from_namespace.as_str() {
+                "" => tenant.scope.clone(),
+                name => {
+                    name.parse().map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?
+                }
+            };
+            tenant.authorize(Need::Token(Role::Read), &source)?;
+            if request.shards > 0 || request.replicas > 0 || request.force {
+                tenant.authorize(Need::Token(Role::Admin), &Scope::all())?;
             }
-            return Ok(audited(audit, committed_earlier(&error), is_done));
+            let is_dry_run = request.dry_run;
+            let is_done = move |it: &RestoreCheckpointEvent| {
+                use restore_checkpoint_event::Event::{Committed, Done};
+                is_dry_run || matches!(it.event, Some(Committed(_) | Done(_)))
+            };
+            if let Some(leader) = self.view.meta_leader_elsewhere().filter(|_| !request.forwarded) {
+                request.forwarded = true;
+                let request = with_attempt(in_scope(&tenant.scope, request));
+                let asked = self.peers.checkpoints(&leader)?.restore_checkpoint(request).await?;
+                return Ok(audited(audit, Box::pin(asked.into_inner()), is_done));
+            }
+            self.view.leading_meta()?;
+            if !is_dry_run && let Err(error) = self.proposer.admit_attempt(Instant::now() + ADMIT_WITHIN).await {
+                if error.kind() != ErrorKind::Conflict {
+                    return Err(error.into());
+                }
+                return Ok(audited(audit, committed_earlier(&error), is_done));
+            }
+            let restorer = self.backups.restorer.clone();
+            let events = events_of(|events| {
+                in_attempt(async move {
+                    restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await
+                })
+            });
+            Ok(audited(audit, events, is_done))
         }
-        let restorer = self.backups.restorer.clone();
-        let events = events_of(|events| {
-            in_attempt(async move {
-                restorer.restore_checkpoint_here((&source, &tenant.scope), request, &events).await
-            })
-        });
-        Ok(audited(audit, events, is_done))
-    }
 
-    type RestoreJobStream = Events<RestoreCheckpointEvent>;
-
-    async fn restore_job(
-        &self,
-        request: Request<RestoreJobRequest>,
-    ) -> Result<Response<Self::RestoreJobStream>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        let worker = RequestError::need_worker(request.get_ref().worker)?;
-        self.view.expect_current().await?;
-        let state = self.view.meta_state();
-        let job = jobs::live_worker(&state, &worker)
-            .map_err(|(kind, what)| RequestError::new(kind, what))?
-            .0
-            .clone();
-        set_subject(&request, |_| evershard_health::display_name(jobs::name_of(&job)));
-        let (audit, backups) = (Audit::of_stream(&request), self.backups.clone());
-        let tables = request.into_inner().tables;
-        let events = events_of(|events| async move {
-            let found = backups.schedules.last_complete(&job).await?;
-            backups.restorer.restore_job(&job, RestoreCheckpointRequest { tables, ..found }, &events).await
-        });
-        let is_done =
-            |it: &RestoreCheckpointEvent| matches!(it.event, Some(restore_checkpoint_event::Event::Done(_)));
-        Ok(audited(audit, events, is_done))
-    }
-
-    async fn cluster_schedule(
-        &self,
-        request: Request<ClusterScheduleRequest>,
-    ) -> Result<Response<JobDescription>, Status> {
-        if let Some(new) = &request.get_ref().schedule {
-            set_subject(&request, |_| format!("every_ms={}, keep_last={}", new.every_ms, new.keep_last));
-            Tenant::check_url(&new.url)?;
+        async fn restore_job(
+            &self,
+            request: Request<RestoreJobRequest>,
+        ) -> Result<Response<Events<RestoreCheckpointEvent>>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            let worker = RequestError::need_worker(request.get_ref().worker)?;
+            self.view.expect_current().await?;
+            let state = self.view.meta_state();
+            let job = jobs::live_worker(&state, &worker)
+                .map_err(|(kind, what)| RequestError::new(kind, what))?
+                .0
+                .clone();
+            set_subject(&request, |_| evershard_health::display_name(jobs::name_of(&job)));
+            let (audit, backups) = (Audit::of_stream(&request), self.backups.clone());
+            let tables = request.into_inner().tables;
+            let events = events_of(|events| async move {
+                let found = backups.schedules.last_complete(&job).await?;
+                backups.restorer.restore_job(&job, RestoreCheckpointRequest { tables, ..found }, &events).await
+            });
+            let is_done =
+                |it: &RestoreCheckpointEvent| matches!(it.event, Some(restore_checkpoint_event::Event::Done(_)));
+            Ok(audited(audit, events, is_done))
         }
-        Ok(Response::new(self.backups.schedules.of_cluster(request.into_inner().schedule).await?))
+
+        async fn cluster_schedule(
+            &self,
+            request: Request<ClusterScheduleRequest>,
+        ) -> Result<Response<JobDescription>, Status> {
+            if let Some(new) = &request.get_ref().schedule {
+                set_subject(&request, |_| format!("every_ms={}, keep_last={}", new.every_ms, new.keep_last));
+                Tenant::check_url(&new.url)?;
+            }
+            Ok(Response::new(self.backups.schedules.of_cluster(request.into_inner().schedule).await?))
+        }
+
+        async fn get_reach(
+            &self,
+            request: Request<ReplayCheckpointRequest>,
+        ) -> Result<Response<Events<Reach>>, Status> {
+            set_subject(&request, |asked| asked.name.clone());
+            let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+            Tenant::check_url(&request.get_ref().url)?;
+            let replayer = self.backups.replayer.clone();
+            let reach = async move { Ok(replayer.reach(&tenant.scope, request.into_inner()).await?) };
+            Ok(audited(audit, Box::pin(reach.into_stream()), |_| true))
+        }
+
+        async fn replay_checkpoint(
+            &self,
+            request: Request<ReplayCheckpointRequest>,
+        ) -> Result<Response<Events<ReplayCheckpointEvent>>, Status> {
+            set_subject(&request, |asked| asked.name.clone());
+            let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+            Tenant::check_url(&request.get_ref().url)?;
+            let is_done =
+                |it: &ReplayCheckpointEvent| matches!(it.event, Some(replay_checkpoint_event::Event::Done(_)));
+            // Whoever is asked does it: the cluster stays as it is.
+            self.view.require_cluster()?;
+            let (replayer, request) = (self.backups.replayer.clone(), request.into_inner());
+            let events = events_of(|events| async move {
+                replayer.replay_checkpoint_here(&tenant.scope, request, &events).await
+            });
+            Ok(audited(audit, events, is_done))
+        }
     }
-
-    type GetReachStream = Events<Reach>;
-
-    async fn get_reach(
-        &self,
-        request: Request<ReplayCheckpointRequest>,
-    ) -> Result<Response<Events<Reach>>, Status> {
-        set_subject(&request, |asked| asked.name.clone());
-        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-        Tenant::check_url(&request.get_ref().url)?;
-        let replayer = self.backups.replayer.clone();
-        let reach = async move { Ok(replayer.reach(&tenant.scope, request.into_inner()).await?) };
-        Ok(audited(audit, Box::pin(reach.into_stream()), |_| true))
-    }
-
-    type ReplayCheckpointStream = Events<ReplayCheckpointEvent>;
-
-    async fn replay_checkpoint(
-        &self,
-        request: Request<ReplayCheckpointRequest>,
-    ) -> Result<Response<Self::ReplayCheckpointStream>, Status> {
-        set_subject(&request, |asked| asked.name.clone());
-        let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-        Tenant::check_url(&request.get_ref().url)?;
-        let is_done =
-            |it: &ReplayCheckpointEvent| matches!(it.event, Some(replay_checkpoint_event::Event::Done(_)));
-        // Whoever is asked does it: the cluster stays as it is.
-        self.view.require_cluster()?;
-        let (replayer, request) = (self.backups.replayer.clone(), request.into_inner());
-        let events = events_of(|events| async move {
-            replayer.replay_checkpoint_here(&tenant.scope, request, &events).await
-        });
-        Ok(audited(audit, events, is_done))
-    }
-}
+);

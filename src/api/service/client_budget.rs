@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::RequestError;
-use crate::api::access::{Tenant, Turn};
+use crate::access::{Tenant, Turn};
 
 /// For room, by a call that is not on a stream.
 const CALL_WAITS: Duration = Duration::from_secs(5);

@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use evershard_shard::read::{ColdPull, ReadError};
+use evershard_shard::state::Fetched;
 use futures_util::future::try_join_all;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::read_pool::{ReadPool, ReadPoolError};
-use crate::shard::read::{ColdPull, ReadError};
-use crate::shard::state::Fetched;
 
 /// Fewer keys are not worth another thread.
 const PART_KEYS_MIN: usize = 32;

@@ -12,19 +12,19 @@
 //! A pause of the process anywhere in between, however long, is found by the check that comes after. One behind that cannot
 //! hurt: what was acknowledged `max_staleness_ms` before the *call* is in the rows, whenever they arrive.
 //!
-//! Not here: how freshness is known (`crate::node::group::read_index`).
+//! Not here: how freshness is known (`evershard_node::group::read_index`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_node::group::Freshness;
+use evershard_node::replica::ShardReplica;
 use evershard_proto::v1::{Consistency, ErrorKind};
 use evershard_storage::mutants::Mutant;
 
 use super::RequestError;
-use crate::api::access::{KnownCluster, Tenant};
-use crate::node::group::Freshness;
-use crate::node::replica::ShardReplica;
+use crate::access::{KnownCluster, Tenant};
 
 /// A replica that is not fresh enough has this long to become it; then the client asks another one.
 const FRESH_WITHIN: Duration = Duration::from_millis(200);

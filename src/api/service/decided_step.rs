@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_meta::decisions::sum_for;
+use evershard_model::{KeyRange, StepAttempt};
+use evershard_node::replica::ShardReplica;
 use evershard_proto::push_body::{PushBody, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::prepared_entry::Action;
 use evershard_proto::v1::{
     ErrorKind, PrepareStep, PreparedEntry, PreparedPart, ShardSum, StepDecision, StepPublication,
 };
+use evershard_shard::ingest::StepPart;
 
 use super::RequestError;
 use super::step::StepHandler;
 use super::summed::{LOOK_EVERY, PARTS_AT_ONCE, Summed, attempt, propose_all};
 use super::write_access::leading;
-use crate::meta::decisions::sum_for;
-use crate::model::{KeyRange, StepAttempt};
-use crate::node::replica::ShardReplica;
-use crate::shard::ingest::StepPart;
 
 /// Well within the deadline of a call between nodes.
 const WAIT_MAX: Duration = Duration::from_secs(2);

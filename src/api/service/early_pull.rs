@@ -13,12 +13,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_meta::decisions::certain_contributors;
+use evershard_meta::steps::publication_of;
+use evershard_node::replica::ShardReplica;
 use evershard_proto::limits::SHARDS_MAX;
 use evershard_proto::v1::{
     AnnounceStepRequest, AnnouncedParts, Consistency, ContributeReply, ErrorKind, PullAfterStepRequest,
     PullManyReply, ShardPull, ShardRows, StepPublication, WorkerIdentity,
 };
+use evershard_shard::apply::StepParts;
+use evershard_shard::ingest::AnnouncedStep;
 use evershard_storage::mutants::Mutant;
+use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
@@ -29,12 +35,6 @@ use super::step::StepHandler;
 use super::summed::{LOOK_EVERY, sum_of};
 use super::write_access::leading;
 use super::{ParameterHandler, RequestError, early_rows};
-use crate::meta::decisions::certain_contributors;
-use crate::meta::steps::publication_of;
-use crate::node::replica::ShardReplica;
-use crate::shard::apply::StepParts;
-use crate::shard::ingest::AnnouncedStep;
-use crate::telemetry::metric_definitions as metric;
 
 /// The client asks again after this long.
 const WAIT_MAX: Duration = Duration::from_secs(1);

@@ -2,9 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use evershard_proto::v1::{ShardPull, ShardRows, StepPublication};
-
-use crate::shard::ShardMachine;
-use crate::shard::apply::{Preview, StepParts};
+use evershard_shard::ShardMachine;
+use evershard_shard::apply::{Preview, StepParts};
 
 /// Replaces the rows of `before`, a reply to `pull`, that the step changes, and adds those that it lacks. Returns `None` if the
 /// step has begun to apply, or the rows cannot be read now.

@@ -13,11 +13,14 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use derive_new::new;
+use evershard_control::job::StepDriver;
+use evershard_node::peer::RecoveryEpoch;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::stream::BATCH_BYTES;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{ErrorKind, ExchangeReply, ExchangeRequest, PullAfterStepRequest};
+use evershard_telemetry::metric_definitions as metric;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -33,10 +36,7 @@ use super::push_order::PushOrder;
 use super::replies::{Held, Permits, Replies, replies};
 use super::step::StepHandler;
 use super::{RequestError, scan};
-use crate::api::access::Turn;
-use crate::control::job::StepDriver;
-use crate::node::peer::RecoveryEpoch;
-use crate::telemetry::metric_definitions as metric;
+use crate::access::Turn;
 
 /// Larger pulls of one stream are read in parallel.
 const SMALL_PULL_BYTES: usize = 16 << 10;

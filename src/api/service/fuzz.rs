@@ -1,8 +1,8 @@
 //! Requests as they may come off a wire, up to where a door asks a replica: whatever a client says, it is refused by name or it is
 //! within what the rooms behind the door rely on.
 //!
-//! Not here: that messages decode (`evershard-proto`), push bodies (`crate::shard`, its tests), what the meta group is told
-//! (`crate::meta`).
+//! Not here: that messages decode (`evershard-proto`), push bodies (`evershard_shard`, its tests), what the meta group is told
+//! (`evershard_meta`).
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use evershard_proto::v1::{
     Consistency, MetaCommand, NonFiniteReport, NonFiniteRows, RecordStepDone, ScanRequest, ShardPull,
     StepContributor, StepPublication, StepRequest, WorkerIdentity, meta_command::Command,
 };
+use evershard_shard::ingest::{StepBuffer, StepPart};
 use proptest::prelude::*;
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -26,7 +27,6 @@ use super::node::check_command;
 use super::non_finite::checked_rows;
 use super::pull_reply::check_sections;
 use super::step::is_of;
-use crate::shard::ingest::{StepBuffer, StepPart};
 
 const WORKER: WorkerIdentity = WorkerIdentity { job: 1, rank: 1, epoch: 2 };
 const DIM: u32 = 4;

@@ -8,6 +8,8 @@
 use std::sync::Arc;
 
 use derive_new::new;
+use evershard_control::backup::Backups;
+use evershard_control::job::Jobs;
 use evershard_proto::v1::job_service_server::JobService;
 use evershard_proto::v1::{
     ArriveAtStepReply, ArriveAtStepRequest, CheckpointSchedule, CompleteStepReply, CompleteStepRequest,
@@ -18,9 +20,8 @@ use evershard_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
-use crate::api::access::{Audit, Tenant, set_subject};
-use crate::control::backup::Backups;
-use crate::control::job::Jobs;
+use crate::access::{Audit, Tenant, set_subject};
+use crate::service_macro::service;
 
 /// The job service.
 #[derive(Clone, new)]
@@ -29,126 +30,127 @@ pub(super) struct JobHandler {
     backups: Arc<Backups>,
 }
 
-#[tonic::async_trait]
-impl JobService for JobHandler {
-    async fn create_job(
-        &self,
-        request: Request<CreateJobRequest>,
-    ) -> Result<Response<JobDescription>, Status> {
-        let CreateJobRequest { definition, resize } = request.get_ref().clone();
-        let definition = definition
-            .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_job needs a definition"))?;
-        let mut stored = definition.clone();
-        Tenant::of(&request).qualify(&mut stored.name)?;
-        match self.backups.scheduler.changed_schedule(&stored) {
-            None => Audit::skip(&request),
-            Some(schedule) if schedule.url.is_empty() => {
-                set_subject(&request, |_| format!("{} (schedule off)", definition.name))
+service!(
+    impl JobService for JobHandler {
+        async fn create_job(
+            &self,
+            request: Request<CreateJobRequest>,
+        ) -> Result<Response<JobDescription>, Status> {
+            let CreateJobRequest { definition, resize } = request.get_ref().clone();
+            let definition = definition
+                .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_job needs a definition"))?;
+            let mut stored = definition.clone();
+            Tenant::of(&request).qualify(&mut stored.name)?;
+            match self.backups.scheduler.changed_schedule(&stored) {
+                None => Audit::skip(&request),
+                Some(schedule) if schedule.url.is_empty() => {
+                    set_subject(&request, |_| format!("{} (schedule off)", definition.name))
+                }
+                Some(CheckpointSchedule { url, every_ms, every_steps, keep_last }) => {
+                    set_subject(&request, |_| {
+                        format!(
+                            "{} (schedule: every_ms={every_ms}, every_steps={every_steps}, keep_last={keep_last})",
+                            definition.name
+                        )
+                    });
+                    Tenant::check_url(url)?;
+                }
             }
-            Some(CheckpointSchedule { url, every_ms, every_steps, keep_last }) => {
-                set_subject(&request, |_| {
-                    format!(
-                        "{} (schedule: every_ms={every_ms}, every_steps={every_steps}, keep_last={keep_last})",
-                        definition.name
-                    )
-                });
-                Tenant::check_url(url)?;
+            self.jobs
+                .coordinator
+                .create_job(stored.clone(), resize, self.backups.scheduler.check_new_schedule(&stored))
+                .await?;
+            Ok(Response::new(JobDescription { definition: Some(definition), ..Default::default() }))
+        }
+
+        async fn join_job(&self, request: Request<JoinJobRequest>) -> Result<Response<JoinJobReply>, Status> {
+            let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
+            let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
+            tenant.qualify(&mut request.job)?;
+            let mut reply = self.jobs.coordinator.join_job_here(request, follows_splits).await?;
+            reply.definition.as_mut().map(|definition| tenant.localize(&mut definition.name));
+            Ok(Response::new(reply))
+        }
+
+        async fn tick(&self, request: Request<TickRequest>) -> Result<Response<TickReply>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            self.jobs.driver.settle(request.get_ref().worker).await?;
+            Ok(Response::new(self.jobs.coordinator.tick_here(request.into_inner()).await?))
+        }
+
+        async fn arrive_at_step(
+            &self,
+            request: Request<ArriveAtStepRequest>,
+        ) -> Result<Response<ArriveAtStepReply>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            self.jobs.driver.settle(request.get_ref().worker).await?;
+            Ok(Response::new(self.jobs.steps.arrive_here(request.into_inner()).await?))
+        }
+
+        async fn complete_step(
+            &self,
+            request: Request<CompleteStepRequest>,
+        ) -> Result<Response<CompleteStepReply>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            self.jobs.steps.complete_step_here(request.into_inner()).await?;
+            Ok(Response::new(CompleteStepReply {}))
+        }
+
+        async fn lease_partition(
+            &self,
+            request: Request<LeasePartitionRequest>,
+        ) -> Result<Response<LeasePartitionReply>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            self.jobs.driver.settle(request.get_ref().worker).await?;
+            Ok(Response::new(self.jobs.coordinator.lease_partition(request.into_inner()).await?))
+        }
+
+        async fn renew_worker(
+            &self,
+            request: Request<RenewWorkerRequest>,
+        ) -> Result<Response<RenewWorkerReply>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            self.jobs.coordinator.renew_worker_here(&RequestError::need_worker(request.into_inner().worker)?)?;
+            Ok(Response::new(RenewWorkerReply {}))
+        }
+
+        async fn leave_job(&self, request: Request<LeaveJobRequest>) -> Result<Response<LeaveJobReply>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            self.jobs.driver.settle(request.get_ref().worker).await?;
+            self.jobs.coordinator.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
+            Ok(Response::new(LeaveJobReply {}))
+        }
+
+        async fn list_jobs(&self, request: Request<ListJobsRequest>) -> Result<Response<ListJobsReply>, Status> {
+            let tenant = Tenant::of(&request);
+            let ListJobsRequest { mut name, with_cursors } = request.into_inner();
+            if !name.is_empty() {
+                tenant.qualify(&mut name)?;
             }
+            self.jobs.driver.settle_all().await;
+            let mut jobs = self.jobs.coordinator.jobs_here(&tenant.scope, &name, with_cursors).await?;
+            jobs.retain_mut(|job| job.definition.as_mut().is_some_and(|it| tenant.localize(&mut it.name)));
+            for job in &mut jobs {
+                self.backups.scheduler.annotate(job);
+                self.jobs.streams.annotate(job);
+                self.jobs.stalls.annotate(job);
+            }
+            Ok(Response::new(ListJobsReply { jobs }))
         }
-        self.jobs
-            .coordinator
-            .create_job(stored.clone(), resize, self.backups.scheduler.check_new_schedule(&stored))
-            .await?;
-        Ok(Response::new(JobDescription { definition: Some(definition), ..Default::default() }))
-    }
 
-    async fn join_job(&self, request: Request<JoinJobRequest>) -> Result<Response<JoinJobReply>, Status> {
-        let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
-        let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
-        tenant.qualify(&mut request.job)?;
-        let mut reply = self.jobs.coordinator.join_job_here(request, follows_splits).await?;
-        reply.definition.as_mut().map(|definition| tenant.localize(&mut definition.name));
-        Ok(Response::new(reply))
-    }
-
-    async fn tick(&self, request: Request<TickRequest>) -> Result<Response<TickReply>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.driver.settle(request.get_ref().worker).await?;
-        Ok(Response::new(self.jobs.coordinator.tick_here(request.into_inner()).await?))
-    }
-
-    async fn arrive_at_step(
-        &self,
-        request: Request<ArriveAtStepRequest>,
-    ) -> Result<Response<ArriveAtStepReply>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.driver.settle(request.get_ref().worker).await?;
-        Ok(Response::new(self.jobs.steps.arrive_here(request.into_inner()).await?))
-    }
-
-    async fn complete_step(
-        &self,
-        request: Request<CompleteStepRequest>,
-    ) -> Result<Response<CompleteStepReply>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.steps.complete_step_here(request.into_inner()).await?;
-        Ok(Response::new(CompleteStepReply {}))
-    }
-
-    async fn lease_partition(
-        &self,
-        request: Request<LeasePartitionRequest>,
-    ) -> Result<Response<LeasePartitionReply>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.driver.settle(request.get_ref().worker).await?;
-        Ok(Response::new(self.jobs.coordinator.lease_partition(request.into_inner()).await?))
-    }
-
-    async fn renew_worker(
-        &self,
-        request: Request<RenewWorkerRequest>,
-    ) -> Result<Response<RenewWorkerReply>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.coordinator.renew_worker_here(&RequestError::need_worker(request.into_inner().worker)?)?;
-        Ok(Response::new(RenewWorkerReply {}))
-    }
-
-    async fn leave_job(&self, request: Request<LeaveJobRequest>) -> Result<Response<LeaveJobReply>, Status> {
-        Tenant::of(&request).check_worker(request.get_ref().worker)?;
-        self.jobs.driver.settle(request.get_ref().worker).await?;
-        self.jobs.coordinator.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
-        Ok(Response::new(LeaveJobReply {}))
-    }
-
-    async fn list_jobs(&self, request: Request<ListJobsRequest>) -> Result<Response<ListJobsReply>, Status> {
-        let tenant = Tenant::of(&request);
-        let ListJobsRequest { mut name, with_cursors } = request.into_inner();
-        if !name.is_empty() {
-            tenant.qualify(&mut name)?;
+        async fn remove_job(
+            &self,
+            request: Request<RemoveJobRequest>,
+        ) -> Result<Response<RemoveJobReply>, Status> {
+            set_subject(&request, |asked| asked.name.clone());
+            let number = request.metadata().get(evershard_proto::JOB_NUMBER_METADATA).map(|number| {
+                let number = number.to_str().ok().and_then(|number| number.parse().ok());
+                number.ok_or_else(|| Status::invalid_argument("the job number is not a number"))
+            });
+            let mut name = request.get_ref().name.clone();
+            Tenant::of(&request).qualify(&mut name)?;
+            self.jobs.coordinator.remove_job(name, number.transpose()?).await?;
+            Ok(Response::new(RemoveJobReply {}))
         }
-        self.jobs.driver.settle_all().await;
-        let mut jobs = self.jobs.coordinator.jobs_here(&tenant.scope, &name, with_cursors).await?;
-        jobs.retain_mut(|job| job.definition.as_mut().is_some_and(|it| tenant.localize(&mut it.name)));
-        for job in &mut jobs {
-            self.backups.scheduler.annotate(job);
-            self.jobs.streams.annotate(job);
-            self.jobs.stalls.annotate(job);
-        }
-        Ok(Response::new(ListJobsReply { jobs }))
     }
-
-    async fn remove_job(
-        &self,
-        request: Request<RemoveJobRequest>,
-    ) -> Result<Response<RemoveJobReply>, Status> {
-        set_subject(&request, |asked| asked.name.clone());
-        let number = request.metadata().get(evershard_proto::JOB_NUMBER_METADATA).map(|number| {
-            let number = number.to_str().ok().and_then(|number| number.parse().ok());
-            number.ok_or_else(|| Status::invalid_argument("the job number is not a number"))
-        });
-        let mut name = request.get_ref().name.clone();
-        Tenant::of(&request).qualify(&mut name)?;
-        self.jobs.coordinator.remove_job(name, number.transpose()?).await?;
-        Ok(Response::new(RemoveJobReply {}))
-    }
-}
+);

@@ -38,13 +38,15 @@ mod status;
 mod step;
 mod stream;
 mod summed;
+#[cfg(test)]
+mod unapplied;
 mod write_access;
 
-use crate::error::RequestError;
 pub(crate) use client_budget::{ClientBounds, ClientBudget};
 pub(crate) use consistency::ReadConsistency;
+use evershard_node::error::RequestError;
 pub(crate) use parameter::ParameterHandler;
 pub(crate) use pull::Puller;
 pub(crate) use read_pool::{ReadPool, ReadPoolError};
-pub(crate) use routes::routes;
+pub use routes::routes;
 pub(crate) use write_access::WriteAccess;

@@ -8,17 +8,17 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use evershard_model::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
+use evershard_node::replica::{Replicas, ShardReplica};
 use evershard_proto::limits::{NON_FINITE_REPORT_COUNT_MAX, NON_FINITE_REPORT_ROWS_MAX};
 use evershard_proto::v1::{
     ErrorKind, NonFiniteAction, NonFiniteCounts, NonFiniteLedger, NonFiniteOffence, NonFiniteReport,
     NonFiniteReportReply, NonFiniteRows, NonFiniteSource, ReplicaNonFinite, StepContributor, WorkerIdentity,
 };
+use evershard_shard::apply::{NonFiniteStepEvent, PushRefusal};
+use evershard_shard::{NonFiniteHistory, Side};
 
 use super::RequestError;
-use crate::model::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
-use crate::node::replica::{Replicas, ShardReplica};
-use crate::shard::apply::{NonFiniteStepEvent, PushRefusal};
-use crate::shard::{NonFiniteHistory, Side};
 
 fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

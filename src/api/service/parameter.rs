@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_model::PushOutcome;
+use evershard_node::replica::{Replicas, ShardReplica};
 use evershard_proto::push_body::{
     CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
     checksum_with_header,
@@ -25,7 +27,10 @@ use evershard_proto::v1::{
     PullRequest, PushPullReply, PushPullRequest, PushReply, PushRequest,
 };
 use evershard_raft::Answer;
+use evershard_shard::apply::{PushRefusal, validate_push_except};
+use evershard_shard::ingest::OutOfOrder;
 use evershard_storage::mutants::Mutant;
+use evershard_telemetry::metric_definitions as metric;
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
@@ -35,12 +40,8 @@ use super::push_order::Place;
 use super::replies::Replies;
 use super::write_access::{self, leading};
 use super::{ClientBudget, Puller, ReadConsistency, ReadPool, RequestError, WriteAccess};
-use crate::api::access::{Audit, Tenant};
-use crate::model::PushOutcome;
-use crate::node::replica::{Replicas, ShardReplica};
-use crate::shard::apply::{PushRefusal, validate_push_except};
-use crate::shard::ingest::OutOfOrder;
-use crate::telemetry::metric_definitions as metric;
+use crate::access::{Audit, Tenant};
+use crate::service_macro::service;
 
 /// For room on a busy shard. Shorter than a client's default attempt, after which the push would be sent again.
 const ROOM_WITHIN: Duration = Duration::from_secs(2);
@@ -293,46 +294,47 @@ fn out_of_order(group: u64, refused: OutOfOrder) -> RequestError {
     error
 }
 
-#[tonic::async_trait]
-impl ParameterService for ParameterHandler {
-    type ExchangeStream = Replies;
+service!(
+    impl ParameterService for ParameterHandler {
+        type ExchangeStream = Replies;
 
-    async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullReply>, Status> {
-        let request = request.into_inner();
-        let cost = request.encoded_len() + self.puller.reply_bytes(&request);
-        let _admitted = self.budget.admit_call(&self.tenant, cost).await?;
-        Ok(Response::new(self.puller.pull(&self.tenant, request).await?))
-    }
+        async fn pull(&self, request: Request<PullRequest>) -> Result<Response<PullReply>, Status> {
+            let request = request.into_inner();
+            let cost = request.encoded_len() + self.puller.reply_bytes(&request);
+            let _admitted = self.budget.admit_call(&self.tenant, cost).await?;
+            Ok(Response::new(self.puller.pull(&self.tenant, request).await?))
+        }
 
-    async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushReply>, Status> {
-        let request = request.into_inner();
-        let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len()).await?;
-        Ok(Response::new(self.push_in_order(request, Place::default()).await?))
-    }
+        async fn push(&self, request: Request<PushRequest>) -> Result<Response<PushReply>, Status> {
+            let request = request.into_inner();
+            let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len()).await?;
+            Ok(Response::new(self.push_in_order(request, Place::default()).await?))
+        }
 
-    async fn push_pull(&self, request: Request<PushPullRequest>) -> Result<Response<PushPullReply>, Status> {
-        let request = request.into_inner();
-        let reply_bytes = request.pull.as_ref().map_or(0, |pull| self.puller.reply_bytes(pull));
-        let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len() + reply_bytes).await?;
-        Ok(Response::new(self.push_pull_in_order(request, Place::default()).await?))
-    }
+        async fn push_pull(&self, request: Request<PushPullRequest>) -> Result<Response<PushPullReply>, Status> {
+            let request = request.into_inner();
+            let reply_bytes = request.pull.as_ref().map_or(0, |pull| self.puller.reply_bytes(pull));
+            let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len() + reply_bytes).await?;
+            Ok(Response::new(self.push_pull_in_order(request, Place::default()).await?))
+        }
 
-    async fn report_non_finite(
-        &self,
-        request: Request<NonFiniteReport>,
-    ) -> Result<Response<NonFiniteReportReply>, Status> {
-        let request = request.into_inner();
-        self.tenant.check_worker(request.worker).and(self.tenant.check_session(request.session))?;
-        request.rows.iter().try_for_each(|rows| self.tenant.check_table(rows.table))?;
-        let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len()).await?;
-        Ok(Response::new(non_finite::note_report(&self.replicas, &request)?))
-    }
+        async fn report_non_finite(
+            &self,
+            request: Request<NonFiniteReport>,
+        ) -> Result<Response<NonFiniteReportReply>, Status> {
+            let request = request.into_inner();
+            self.tenant.check_worker(request.worker).and(self.tenant.check_session(request.session))?;
+            request.rows.iter().try_for_each(|rows| self.tenant.check_table(rows.table))?;
+            let _admitted = self.budget.admit_call(&self.tenant, request.encoded_len()).await?;
+            Ok(Response::new(non_finite::note_report(&self.replicas, &request)?))
+        }
 
-    /// Required by the generated trait. `ParameterRoutes` serves this path before tonic sees it.
-    async fn exchange(
-        &self,
-        _: Request<Streaming<ExchangeRequest>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
-        Err(Status::internal("an Exchange stream was routed to the handler of unary calls"))
+        /// Required by the generated trait. `ParameterRoutes` serves this path before tonic sees it.
+        async fn exchange(
+            &self,
+            _: Request<Streaming<ExchangeRequest>>,
+        ) -> Result<Response<Replies>, Status> {
+            Err(Status::internal("an Exchange stream was routed to the handler of unary calls"))
+        }
     }
-}
+);

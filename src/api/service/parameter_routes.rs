@@ -15,7 +15,7 @@ use tonic::server::NamedService;
 
 use super::ParameterHandler;
 use super::exchange::{self, Streams};
-use crate::api::access::{Tenant, policy};
+use crate::access::{Tenant, policy};
 
 #[derive(Clone, new)]
 pub(super) struct ParameterRoutes {

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use evershard_node::replica::Replicas;
 use evershard_proto::limits::{PULL_REPLY_BYTES_MAX, PULL_SECTIONS_MAX, PULL_SHARDS_MAX};
 use evershard_proto::v1::{ErrorKind, PullManyReply, PullReply, PullRequest, ShardPull, ShardRows};
+use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::join_all;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::consistency::ReadTerms;
 use super::pull_reply::{ResidentRead, check_sections, read_error};
 use super::{ClientBudget, ReadConsistency, ReadPool, ReadPoolError, RequestError, cold_reads};
-use crate::api::access::Tenant;
-use crate::node::replica::Replicas;
-use crate::telemetry::metric_definitions as metric;
+use crate::access::Tenant;
 
 /// A shard's pull whose reply is at most this long is read on the runtime's own thread.
 pub(super) const INLINE_BYTES_MAX: usize = 256 << 10;

@@ -4,11 +4,11 @@ use bytes::BytesMut;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::precision::Precision;
 use evershard_proto::v1::{ErrorKind, ShardPull, ShardRows};
+use evershard_shard::read::{ColdPull, Marks, PullInfo, ReadError, Reader};
+use evershard_shard::state::Fetched;
 use evershard_storage::mutants::Mutant;
 
 use super::RequestError;
-use crate::shard::read::{ColdPull, Marks, PullInfo, ReadError, Reader};
-use crate::shard::state::Fetched;
 
 /// Refuses sections that do not fit together. Stray bytes after the last key are left to the reader, which names the table.
 pub(super) fn check_sections(pull: &ShardPull) -> Result<(), RequestError> {

@@ -9,10 +9,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Sender, TrySendError, bounded};
+use evershard_node::error::RequestError;
 use evershard_proto::v1::ErrorKind;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-
-use crate::error::RequestError;
 
 type Work = Box<dyn FnOnce() + Send>;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_node::error::RequestError;
 use evershard_proto::limits::{SHARDS_MAX, WORKERS_MAX};
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::relay_step_request::Action;
@@ -15,8 +16,7 @@ use prost::Message;
 
 use super::decided_step::{DecidedSteps, lacks_parts};
 use super::step::StepHandler;
-use crate::api::access::{Fairness, Tenant};
-use crate::error::RequestError;
+use crate::access::{Fairness, Tenant};
 
 /// How long one call waits for a step to be applied.
 const WAIT_MS: u32 = 500;

@@ -26,7 +26,7 @@ const REPLIES_MAX: usize = 256;
 const LOOKS: u32 = 8;
 
 /// A request's part of its stream's bound and of the node's.
-pub(super) type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit, crate::api::access::Turn);
+pub(super) type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit, crate::access::Turn);
 
 /// A reply, and what it holds until it is taken.
 pub(super) type Held = (ExchangeReply, Permits);

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_config::ServerConfig;
+use evershard_control::Control;
+use evershard_node::NodeParts;
+use evershard_process::wiring::{shared, wire};
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::admin_service_server::AdminServiceServer;
 use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
@@ -18,6 +22,7 @@ use evershard_proto::v1::search_service_server::SearchServiceServer;
 use evershard_proto::v1::stream_service_server::StreamServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
 use evershard_raft::CallHandler;
+use evershard_telemetry::Exporter;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -43,16 +48,11 @@ use super::status::StatusHandler;
 use super::step::StepHandler;
 use super::stream::StreamHandler;
 use super::{ClientBounds, ClientBudget, ParameterHandler, Puller, ReadConsistency, ReadPool, WriteAccess};
-use crate::api::access::{Fairness, KnownCluster, refuse_strangers, with_element_limit, with_tenants};
-use crate::api::gateway::Gateway;
-use crate::config::ServerConfig;
-use crate::control::Control;
-use crate::node::NodeParts;
-use crate::process::wiring::{shared, wire};
-use crate::telemetry::Exporter;
+use crate::access::{Fairness, KnownCluster, refuse_strangers, with_element_limit, with_tenants};
+use crate::gateway::Gateway;
 
 /// Also returns the handler of relayed steps, which serves until it is dropped.
-pub(crate) fn routes(
+pub fn routes(
     node: &NodeParts,
     control: &Control,
     exporter: &Exporter,

@@ -1,6 +1,6 @@
 //! Tables as a whole: scans in pieces, and sizes.
 //!
-//! Not here: what a piece is (`crate::shard::read`), consistency (`consistency`).
+//! Not here: what a piece is (`evershard_shard::read`), consistency (`consistency`).
 
 use std::sync::Arc;
 

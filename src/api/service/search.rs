@@ -3,9 +3,11 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use evershard_node::replica::Replicas;
 use evershard_proto::top_k::{HEARTBEAT, seal, unseal};
 use evershard_proto::v1::search_service_server::SearchService;
 use evershard_proto::v1::{ErrorKind, SearchShardEvent, SearchShardRequest, TopKQuery};
+use evershard_shard::read::{ReadError, Search};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -15,9 +17,8 @@ use tonic::{Request, Response, Status};
 use super::consistency::ReadTerms;
 use super::pull_reply::read_error;
 use super::{ReadConsistency, ReadPool, ReadPoolError, RequestError};
-use crate::api::access::Tenant;
-use crate::node::replica::Replicas;
-use crate::shard::read::{ReadError, Search};
+use crate::access::Tenant;
+use crate::service_macro::service;
 
 /// Scans that take turns on a node. One with the largest request holds about 30 MB.
 const RUNNING_MAX: usize = 16;
@@ -106,25 +107,26 @@ impl SearchHandler {
     }
 }
 
-#[tonic::async_trait]
-impl SearchService for SearchHandler {
-    type SearchShardStream = BoxStream<'static, Result<SearchShardEvent, Status>>;
+service!(
+    impl SearchService for SearchHandler {
+        type SearchShardStream = BoxStream<'static, Result<SearchShardEvent, Status>>;
 
-    async fn search_shard(
-        &self,
-        request: Request<SearchShardRequest>,
-    ) -> Result<Response<Self::SearchShardStream>, Status> {
-        // A task, because a client that stops reading would otherwise keep its turn forever.
-        let search = self.tasks.spawn(self.clone().search(Tenant::of(&request), request.into_inner()));
-        let events =
-            stream::unfold(Some(tokio_util::task::AbortOnDropHandle::new(search)), |search| async move {
-                let mut search = search?;
-                Some(match tokio::time::timeout(HEARTBEAT, &mut search).await {
-                    Ok(Ok(result)) => (result.map_err(Status::from), None),
-                    Ok(Err(error)) => (Err(Status::internal(error.to_string())), None),
-                    Err(_) => (Ok(SearchShardEvent::default()), Some(search)),
-                })
-            });
-        Ok(Response::new(events.boxed()))
+        async fn search_shard(
+            &self,
+            request: Request<SearchShardRequest>,
+        ) -> Result<Response<BoxStream<'static, Result<SearchShardEvent, Status>>>, Status> {
+            // A task, because a client that stops reading would otherwise keep its turn forever.
+            let search = self.tasks.spawn(self.clone().search(Tenant::of(&request), request.into_inner()));
+            let events =
+                stream::unfold(Some(tokio_util::task::AbortOnDropHandle::new(search)), |search| async move {
+                    let mut search = search?;
+                    Some(match tokio::time::timeout(HEARTBEAT, &mut search).await {
+                        Ok(Ok(result)) => (result.map_err(Status::from), None),
+                        Ok(Err(error)) => (Err(Status::internal(error.to_string())), None),
+                        Err(_) => (Ok(SearchShardEvent::default()), Some(search)),
+                    })
+                });
+            Ok(Response::new(events.boxed()))
+        }
     }
-}
+);

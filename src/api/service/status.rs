@@ -4,6 +4,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use derive_new::new;
+use evershard_control::backup::Backups;
+use evershard_control::catalog::TableRepair;
+use evershard_control::job::Stalls;
+use evershard_node::Usage;
+use evershard_node::incarnation::Incarnations;
+use evershard_node::peer::{BRIEF_METADATA, Links, Liveness, RecoveryEpoch};
+use evershard_node::replica::{MetaView, Replicas, StatusReporter};
+use evershard_node::routing::routing_table;
 use evershard_proto::namespace::split;
 use evershard_proto::v1::{
     GetNodeStatusRequest, GetNonFiniteReply, GetNonFiniteRequest, GetRoutingRequest, NodeStatus, Routing,
@@ -12,15 +20,7 @@ use evershard_proto::v1::{
 use tonic::{Request, Response, Status};
 
 use super::non_finite::of_replica;
-use crate::api::access::Tenant;
-use crate::control::backup::Backups;
-use crate::control::catalog::TableRepair;
-use crate::control::job::Stalls;
-use crate::node::Usage;
-use crate::node::incarnation::Incarnations;
-use crate::node::peer::{BRIEF_METADATA, Links, Liveness, RecoveryEpoch};
-use crate::node::replica::{MetaView, Replicas, StatusReporter};
-use crate::node::routing::routing_table;
+use crate::access::Tenant;
 
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
@@ -113,7 +113,7 @@ impl StatusHandler {
             status.relayed = self.links.relayed();
         } else {
             let own: Vec<u32> =
-                crate::meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();
+                evershard_meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();
             status
                 .replicas
                 .iter_mut()

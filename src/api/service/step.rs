@@ -19,6 +19,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use evershard_meta::splits::is_half;
+use evershard_meta::state::find_group;
+use evershard_meta::steps::undecided_publication;
+use evershard_node::NodeParts;
+use evershard_node::peer::RecoveryEpoch;
+use evershard_node::replica::{Replicas, ShardReplica};
 use evershard_proto::limits::WORKERS_MAX;
 use evershard_proto::push_body::{Operation, checksum_of};
 use evershard_proto::shard_command::ShardCommand;
@@ -26,6 +32,8 @@ use evershard_proto::v1::{
     ContributeReply, ContributeRequest, ErrorKind, GroupStanding, StepPublication, StepReply, StepRequest,
     WorkerIdentity,
 };
+use evershard_shard::ingest::{Spill, StepPart, StepRefusal};
+use evershard_telemetry::metric_definitions as metric;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -35,15 +43,7 @@ use super::parameter::checked;
 use super::summed::{LOOK_EVERY, PROPOSE_WITHIN, Summed, attempt};
 use super::write_access::leading;
 use super::{ReadPool, RequestError, WriteAccess};
-use crate::api::access::Tenant;
-use crate::meta::splits::is_half;
-use crate::meta::state::find_group;
-use crate::meta::steps::undecided_publication;
-use crate::node::NodeParts;
-use crate::node::peer::RecoveryEpoch;
-use crate::node::replica::{Replicas, ShardReplica};
-use crate::shard::ingest::{Spill, StepPart, StepRefusal};
-use crate::telemetry::metric_definitions as metric;
+use crate::access::Tenant;
 
 /// A call waits no longer than this for its step.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -327,8 +327,9 @@ pub(super) fn is_of(publication: &StepPublication, worker: &WorkerIdentity, step
 
 #[cfg(test)]
 mod tests {
+    use evershard_shard::ingest::StepBuffer;
+
     use super::*;
-    use crate::shard::ingest::StepBuffer;
 
     #[test]
     fn a_call_that_its_steps_end_overtakes_is_told_no_error() {

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use evershard_model::CommandOutcome;
+use evershard_node::replica::ShardReplica;
+use evershard_process::failpoints::scaled;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{Aggregation, ErrorKind, StepPublication};
 use evershard_raft::{Answer, ProposeError};
+use evershard_shard::apply::{Division, EqualRanges, StepParts, StepSum};
+use evershard_shard::ingest::StepPart;
+use evershard_shard::state::Schemas;
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::non_finite::note_step;
 use super::{ReadPool, ReadPoolError, RequestError};
-use crate::model::CommandOutcome;
-use crate::node::replica::ShardReplica;
-use crate::process::failpoints::scaled;
-use crate::shard::apply::{Division, EqualRanges, StepParts, StepSum};
-use crate::shard::ingest::StepPart;
-use crate::shard::state::Schemas;
 
 /// A waiting call checks this often whether its node still leads.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(50);

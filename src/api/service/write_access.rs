@@ -3,18 +3,18 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use evershard_meta::namespace_restore::has_replaced;
+use evershard_meta::state::find_group;
+use evershard_node::Usage;
+use evershard_node::disk::PushGate;
+use evershard_node::replica::{Replicas, ShardReplica};
 use evershard_proto::push_body::{Operation, PushBody};
 use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 
 use super::RequestError;
-use crate::api::access::{Audit, KnownCluster, Tenant};
-use crate::meta::namespace_restore::has_replaced;
-use crate::meta::state::find_group;
-use crate::node::Usage;
-use crate::node::disk::PushGate;
-use crate::node::replica::{Replicas, ShardReplica};
+use crate::access::{Audit, KnownCluster, Tenant};
 
 type Pair = (u64, u64);
 

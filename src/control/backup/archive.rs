@@ -19,29 +19,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_checkpoint::archive::GroupArchive;
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_config::ServerConfig;
+use evershard_meta::state::{META_GROUP, is_gone};
+use evershard_node::group::Proposer;
+use evershard_node::peer::{Liveness, RecoveryEpoch};
+use evershard_node::replica::{IdentityStore, MetaView, Replicas};
+use evershard_process::random_id;
 use evershard_proto::v1::backup_problem::Kind;
+use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{ArchiveCheck, BackupProblem, ForkArchive, NodeStatus};
 use evershard_proto::v1::{ArchivedGroup, MetaState};
+use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::join;
 use futures_util::{StreamExt, stream};
+use leaving::{ArchiveRetention, Leaving};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+use turn::{GroupTurns, Led, Pace};
 
 use self::history::{Checked, End};
 use super::lineage::log_of;
 use super::target::{open, stalled};
-use crate::config::ServerConfig;
-use crate::meta::state::{META_GROUP, is_gone};
-use crate::node::group::Proposer;
-use crate::node::peer::{Liveness, RecoveryEpoch};
-use crate::node::replica::{IdentityStore, MetaView, Replicas};
-use crate::process::random_id;
-use crate::telemetry::metric_definitions as metric;
-use evershard_checkpoint::archive::GroupArchive;
-use evershard_proto::v1::meta_command::Command;
-use leaving::{ArchiveRetention, Leaving};
-use turn::{GroupTurns, Led, Pace};
 
 mod history;
 pub(super) mod leaving;
@@ -55,7 +55,7 @@ const FORK_WITHIN: Duration = Duration::from_secs(5);
 
 /// Where this node archives to, and how far the groups are.
 #[derive(Debug, Default)]
-pub(crate) struct Archive {
+pub struct Archive {
     is_on: bool,
     /// During a round of turns: the target, and when the round last made progress.
     running: Mutex<Option<(Target, Instant)>>,
@@ -82,7 +82,7 @@ impl Archive {
         }
     }
 
-    pub(crate) fn problem(&self) -> Option<BackupProblem> {
+    pub fn problem(&self) -> Option<BackupProblem> {
         let failure = self.failures.lock().iter().find_map(std::sync::Weak::upgrade);
         let detail = failure.map(|failure| failure.to_string()).or_else(|| {
             let (target, since) = self.running.lock().clone()?;
@@ -154,7 +154,7 @@ impl Archive {
     }
 
     /// Which groups are checked, and how far they are, for other nodes.
-    pub(crate) fn report(&self) -> (ArchiveCheck, Vec<ArchivedGroup>) {
+    pub fn report(&self) -> (ArchiveCheck, Vec<ArchivedGroup>) {
         let checked = self.checked.lock();
         (checked.report(), self.marks())
     }
@@ -187,7 +187,7 @@ impl Archive {
 /// Archives the logs of the groups that this node leads.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(crate) struct Archiver {
+pub struct Archiver {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     archive: Arc<Archive>,
@@ -338,7 +338,7 @@ impl Archiver {
     }
 
     /// Takes in how far the archive is, as another node of the cluster knows it.
-    pub(crate) fn hear_archived(&self, status: &NodeStatus) {
+    pub fn hear_archived(&self, status: &NodeStatus) {
         let (mut checked, other) =
             (self.archive.checked.lock(), status.archive_check.clone().unwrap_or_default());
         if self.archive.is_on && other.fork == checked.under.0 {

@@ -9,15 +9,24 @@
 //! - the manifest is written last: whatever fails before it, there is no checkpoint, and the one before stays the latest;
 //! - the mark is there before anybody looks at what the target has, and until the manifest is: no prune takes away what is built upon.
 //!
-//! Not here: parts (`part_writer`, `crate::shard::checkpoint`), what a manifest is (`evershard-checkpoint`).
+//! Not here: parts (`part_writer`, `evershard_shard::checkpoint`), what a manifest is (`evershard-checkpoint`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use cutting::{Cutter, Moment, shard_cuts};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_config::ServerConfig;
+use evershard_meta::namespaces;
+use evershard_meta::state::find_group;
+use evershard_node::error::RequestError;
+use evershard_node::group::VersionGate;
+use evershard_node::peer::RecoveryEpoch;
+use evershard_node::replica::MetaView;
+use evershard_process::turns::Turns;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
 use evershard_proto::v1::create_checkpoint_event::Event;
@@ -26,25 +35,16 @@ use evershard_proto::v1::{
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ReplicaPlacement,
 };
 use evershard_storage::mutants::Mutant;
+use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::try_join_all;
+use parent::Parents;
 use tokio::sync::{Semaphore, mpsc};
+use turn::Turn;
+use writer::Writer;
 
 use super::Archive;
 use super::lineage::split_of;
 use super::target::{Markers, create_target, target_error};
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::namespaces;
-use crate::meta::state::find_group;
-use crate::node::group::VersionGate;
-use crate::node::peer::RecoveryEpoch;
-use crate::node::replica::MetaView;
-use crate::process::turns::Turns;
-use crate::telemetry::metric_definitions as metric;
-use cutting::{Cutter, Moment, shard_cuts};
-use parent::Parents;
-use turn::Turn;
-use writer::Writer;
 
 mod chains;
 pub(super) mod content;
@@ -78,7 +78,7 @@ fn disconnected() -> RequestError {
 
 /// Coordinates checkpoints.
 #[derive(new)]
-pub(crate) struct Checkpointer {
+pub struct Checkpointer {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     versions: Arc<VersionGate>,
@@ -106,7 +106,7 @@ impl Checkpointer {
     /// # Errors
     /// NOT_LEADER elsewhere; INVALID for a name or a target; CONFLICT when there is one of this name; UNAVAILABLE when workers, shards
     /// or the target do not answer. There is no checkpoint then.
-    pub(crate) async fn create_checkpoint_here(
+    pub async fn create_checkpoint_here(
         &self,
         scope: &Scope,
         request: CreateCheckpointRequest,

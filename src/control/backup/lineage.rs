@@ -1,9 +1,8 @@
 //! What became of a group. A split continues its history in two new groups, and a full restore ends it.
 
 use evershard_checkpoint::manifest::{Content, ShardEntry, log_name};
+use evershard_meta::state::{is_gone, serving};
 use evershard_proto::v1::{FinishedSplit, GroupPlacement, GroupStanding, MetaState};
-
-use crate::meta::state::{is_gone, serving};
 
 /// The name of the archived log that the cluster writes.
 pub(super) fn log_of(state: &MetaState) -> String {

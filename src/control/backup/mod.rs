@@ -14,18 +14,14 @@ mod target;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use self::schedule::leases::Leases;
-use self::schedule::requests::ScheduleRequests;
-use crate::control::catalog::Catalog;
-use crate::control::job::Jobs;
-use crate::node::NodeParts;
-use crate::node::replica::NodeError;
-use crate::process::wiring::{Tasks, shared};
 pub(crate) use archive::leaving::ArchiveRetention;
 use archive::{Archive, Archiver};
 use create::Checkpointer;
 use create::cutting::Cutter;
 use evershard_checkpoint::target::Rate;
+use evershard_node::NodeParts;
+use evershard_node::replica::NodeError;
+use evershard_process::wiring::{Tasks, shared};
 use part_loader::PartLoader;
 use part_replayer::PartReplayer;
 use part_writer::PartWriter;
@@ -38,20 +34,25 @@ use restore::row_mover::RowMover;
 use schedule::CheckpointScheduler;
 use target::Markers;
 
-pub(crate) struct Backups {
-    pub(crate) checkpointer: Arc<Checkpointer>,
-    pub(crate) schedules: Arc<ScheduleRequests>,
-    pub(crate) scheduler: Arc<CheckpointScheduler>,
-    pub(crate) restorer: Arc<Restorer>,
-    pub(crate) replayer: Arc<Replayer>,
-    pub(crate) part_writer: Arc<PartWriter>,
-    pub(crate) part_loader: Arc<PartLoader>,
-    pub(crate) row_mover: Arc<RowMover>,
-    pub(crate) part_replayer: Arc<PartReplayer>,
-    pub(crate) archive: Arc<Archive>,
-    pub(crate) archiver: Arc<Archiver>,
+use self::schedule::leases::Leases;
+use self::schedule::requests::ScheduleRequests;
+use crate::catalog::Catalog;
+use crate::job::Jobs;
+
+pub struct Backups {
+    pub checkpointer: Arc<Checkpointer>,
+    pub schedules: Arc<ScheduleRequests>,
+    pub scheduler: Arc<CheckpointScheduler>,
+    pub restorer: Arc<Restorer>,
+    pub replayer: Arc<Replayer>,
+    pub part_writer: Arc<PartWriter>,
+    pub part_loader: Arc<PartLoader>,
+    pub row_mover: Arc<RowMover>,
+    pub part_replayer: Arc<PartReplayer>,
+    pub archive: Arc<Archive>,
+    pub archiver: Arc<Archiver>,
     pub(crate) retention: Arc<ArchiveRetention>,
-    pub(crate) markers: Arc<Markers>,
+    pub markers: Arc<Markers>,
 }
 
 impl Backups {

@@ -22,20 +22,20 @@ use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::reader::{Batch, Selection, TableRows};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_config::ServerConfig;
+use evershard_model::CommandOutcome;
+use evershard_node::error::RequestError;
+use evershard_node::replica::{Replicas, ShardReplica};
 use evershard_proto::limits::PUSH_BODY_BYTES_MAX;
 use evershard_proto::load_body::{LoadBodyBuilder, LoadShape};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::load_part_event::Event;
 use evershard_proto::v1::{ErrorKind, LoadDone, LoadPartEvent, LoadPartRequest, PartProgress, PartTable};
 use evershard_raft::{Answer, ProposeError};
+use evershard_shard::own_scans;
 use tokio::sync::mpsc;
 
 use super::target::{open_target, target_error};
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::model::CommandOutcome;
-use crate::node::replica::{Replicas, ShardReplica};
-use crate::shard::own_scans;
 
 /// Entries whose answers are still to come.
 const IN_FLIGHT: usize = 16;
@@ -59,7 +59,7 @@ struct Loader {
 
 /// Loads one shard from a checkpoint.
 #[derive(new)]
-pub(crate) struct PartLoader {
+pub struct PartLoader {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
 }
@@ -69,7 +69,7 @@ impl PartLoader {
     ///
     /// # Errors
     /// UNKNOWN_GROUP, NOT_LEADER; INVALID or CORRUPT for what is at the target; UNAVAILABLE when the group or the target cannot.
-    pub(crate) async fn load_part_here(
+    pub async fn load_part_here(
         &self,
         request: LoadPartRequest,
         events: &LoadEvents,
@@ -99,7 +99,7 @@ impl PartLoader {
             let what = format!("group {group}: the replica {reason}");
             RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon()
         })?;
-        let table = |table: &crate::shard::CutTable| PartTable {
+        let table = |table: &evershard_shard::CutTable| PartTable {
             table: table.table,
             rows: table.rows,
             digest: table.digest.to_u128().to_le_bytes().to_vec().into(),

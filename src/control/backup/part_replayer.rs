@@ -4,7 +4,7 @@
 //! - one replay at a time: it has a store of its own, as large as the shard, and a bounded part of the memory;
 //! - its folder goes with it, and a node that ends waits for that. After a crash it goes at the next start.
 //!
-//! Not here: replaying itself (`crate::shard::checkpoint::replay`), who is asked, and for which point (`replays`).
+//! Not here: replaying itself (`evershard_shard::checkpoint::replay`), who is asked, and for which point (`replays`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,26 +15,26 @@ use evershard_checkpoint::archive::{ArchiveError, GroupArchive};
 use evershard_checkpoint::manifest::{Content, LinkKind, ShardEntry};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_config::ServerConfig;
+use evershard_model::KeyRange;
+use evershard_node::disk::DiskWatch;
+use evershard_node::error::RequestError;
+use evershard_node::replica::{REPLAYS_FOLDER, Storage};
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::replay_part_event::Event;
 use evershard_proto::v1::{ErrorKind, ReplayPartDone, ReplayPartEvent, ReplayPartRequest, ReplayedTable};
+use evershard_shard::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
+use evershard_shard::checkpoint::{LINKS_MAX, Part, PartError, Written, write_part};
+use evershard_shard::flush::DurableIndex;
+use evershard_shard::memory::MemoryBudget;
+use evershard_shard::{ShardMachine, ShardOptions, cut};
 use tokio::sync::{OwnedMutexGuard, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::target::{open_archive, open_target, target_error};
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::model::KeyRange;
-use crate::node::disk::DiskWatch;
-use crate::node::replica::{REPLAYS_FOLDER, Storage};
-use crate::shard::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
-use crate::shard::checkpoint::{LINKS_MAX, Part, PartError, Written, write_part};
-use crate::shard::flush::DurableIndex;
-use crate::shard::memory::MemoryBudget;
-use crate::shard::{ShardMachine, ShardOptions, cut};
 
 /// Rows of a replay in memory, beside the node's own.
 const MEMORY_BYTES: u64 = 512 << 20;
@@ -61,7 +61,7 @@ impl DurableIndex for Archived {
 
 /// What this node replays. It owns a replay until nothing is left of it.
 #[derive(Debug, Default)]
-pub(crate) struct Replaying {
+pub struct Replaying {
     one_at_a_time: Arc<tokio::sync::Mutex<()>>,
     left: TaskTracker,
     ends: CancellationToken,
@@ -69,7 +69,7 @@ pub(crate) struct Replaying {
 
 impl Replaying {
     /// Gives up what is being replayed, and waits until its folder is gone. None begins any more.
-    pub(crate) async fn end(&self) {
+    pub async fn end(&self) {
         self.ends.cancel();
         self.left.close();
         if tokio::time::timeout(ENDS_WITHIN, self.left.wait()).await.is_err() {
@@ -131,12 +131,12 @@ pub(super) fn replay_error(error: ReplayError) -> RequestError {
 
 /// Replays one shard from the archive.
 #[derive(new)]
-pub(crate) struct PartReplayer {
+pub struct PartReplayer {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     disk: Arc<DiskWatch>,
     #[new(default)]
-    pub(crate) replaying: Arc<Replaying>,
+    pub replaying: Arc<Replaying>,
 }
 
 impl PartReplayer {
@@ -145,7 +145,7 @@ impl PartReplayer {
     /// # Errors
     /// INVALID when the point is not within what checkpoint and archive have; CORRUPT when something of it is missing or damaged; UNAVAILABLE
     /// when this node or the target cannot.
-    pub(crate) async fn replay_part_here(
+    pub async fn replay_part_here(
         self: &Arc<Self>,
         request: ReplayPartRequest,
         events: &ReplayPartEvents,
@@ -337,7 +337,7 @@ fn done(
             )
         })
     };
-    let table = |table: &crate::shard::CutTable| ReplayedTable {
+    let table = |table: &evershard_shard::CutTable| ReplayedTable {
         table: table.table,
         rows: table.rows,
         digest: table.digest.to_u128().to_le_bytes().to_vec().into(),

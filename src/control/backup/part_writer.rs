@@ -6,7 +6,7 @@
 //! - files are put under the marker of the coordinator, which holds it for as long as it listens (`checkpoints`): no prune takes them
 //!   meanwhile. A part whose asker is gone is given up.
 //!
-//! Not here: the part itself (`crate::shard::checkpoint`), who is asked (`checkpoints`).
+//! Not here: the part itself (`evershard_shard::checkpoint`), who is asked (`checkpoints`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,22 +15,22 @@ use derive_new::new;
 use evershard_checkpoint::manifest::{Link, LinkKind};
 use evershard_checkpoint::merge::merge;
 use evershard_checkpoint::target::{Rate, Target, TargetError};
+use evershard_config::ServerConfig;
+use evershard_node::error::RequestError;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{IdentityStore, Replicas, ShardReplica};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::write_part_event::Event;
 use evershard_proto::v1::{
     Ancestry, ErrorKind, PartBegun, PartDone, PartProgress, PartReady, PartTable, ReadPointsRequest,
     WritePartEvent, WritePartRequest,
 };
+use evershard_shard::checkpoint::{Part, PartError, Written, write_part};
+use evershard_shard::{ShardMetadata, SkipReason, cut, warm_up};
 use evershard_storage::mutants::Mutant;
 use tokio::sync::mpsc;
 
 use super::target::{create_target, target_error};
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, Replicas, ShardReplica};
-use crate::shard::checkpoint::{Part, PartError, Written, write_part};
-use crate::shard::{ShardMetadata, SkipReason, cut, warm_up};
 
 /// From the time that the replica is ready until it has applied the cut: workers are waited for meanwhile, for a day if somebody says so.
 /// Whoever asked is gone before, if anything is wrong.
@@ -51,7 +51,7 @@ async fn tell(events: &PartEvents, event: Event) -> Result<(), RequestError> {
 
 /// Writes one shard's part of a checkpoint.
 #[derive(new)]
-pub(crate) struct PartWriter {
+pub struct PartWriter {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -64,7 +64,7 @@ impl PartWriter {
     ///
     /// # Errors
     /// UNKNOWN_GROUP, INVALID for the target, UNAVAILABLE when the replica or the target cannot.
-    pub(crate) async fn write_part_here(
+    pub async fn write_part_here(
         &self,
         request: WritePartRequest,
         events: &PartEvents,
@@ -207,7 +207,7 @@ fn done(part: Part, merged: Option<Link>, ancestry: Ancestry) -> Result<PartDone
             )
         })
     };
-    let table = |table: &crate::shard::CutTable| PartTable {
+    let table = |table: &evershard_shard::CutTable| PartTable {
         table: table.table,
         rows: table.rows,
         digest: table.digest.to_u128().to_le_bytes().to_vec().into(),

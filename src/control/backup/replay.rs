@@ -22,26 +22,26 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::newest::Newest;
 use evershard_checkpoint::target::Target;
 use evershard_checkpoint::when::when;
+use evershard_config::ServerConfig;
+use evershard_meta::namespaces;
+use evershard_meta::state::META_GROUP;
+use evershard_meta::steps::sums_steps;
+use evershard_node::error::RequestError;
+use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::replay_checkpoint_event::Event;
 use evershard_proto::v1::{
     ErrorKind, JobSteps, MetaState, Reach, ReplayCheckpointEvent, ReplayCheckpointRequest, ReplayDone,
     ReplayStop, ReplayedJob, ShardIndex,
 };
+use parts::ReplayDispatcher;
+use point::{Point, job_of};
 use tokio::sync::mpsc;
+use wanted::Wanted;
 
 use super::lineage::log_of;
 use super::part_replayer::replay_error;
 use super::target::{Markers, open_archive, open_target, target_error};
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::namespaces;
-use crate::meta::state::META_GROUP;
-use crate::meta::steps::sums_steps;
-use crate::node::replica::MetaView;
-use parts::ReplayDispatcher;
-use point::{Point, job_of};
-use wanted::Wanted;
 
 mod outcome;
 pub(super) mod parts;
@@ -80,7 +80,7 @@ async fn tell(events: &ReplayEvents, event: Event) -> Result<(), RequestError> {
 
 /// Coordinates point-in-time replays.
 #[derive(new)]
-pub(crate) struct Replayer {
+pub struct Replayer {
     config: Arc<ServerConfig>,
 
     view: Arc<MetaView>,
@@ -94,7 +94,7 @@ impl Replayer {
     /// # Errors
     /// INVALID when checkpoint and archive do not have the point; CONFLICT when there is a checkpoint of this name; CORRUPT when something is missing
     /// or damaged; UNAVAILABLE when nodes or the target do not answer. There is no new checkpoint then.
-    pub(crate) async fn replay_checkpoint_here(
+    pub async fn replay_checkpoint_here(
         &self,
         scope: &Scope,
         request: ReplayCheckpointRequest,
@@ -132,7 +132,7 @@ impl Replayer {
     }
 
     /// The steps and times to which a checkpoint can be replayed.
-    pub(crate) async fn reach(
+    pub async fn reach(
         &self,
         scope: &Scope,
         mut request: ReplayCheckpointRequest,
@@ -331,7 +331,7 @@ impl Replay {
         let known = self.content.jobs.iter().find(|job| job.name == name).map(|job| job.number);
         let since = || {
             let is_own = log_of(now) == self.content.log_name();
-            crate::meta::jobs::find_job(now, name).filter(|_| is_own).map(|job| job.number)
+            evershard_meta::jobs::find_job(now, name).filter(|_| is_own).map(|job| job.number)
         };
         known.or_else(since).ok_or_else(|| {
             let what = format!("checkpoint {} has no job {name:?}, nor has the cluster", self.content.name);

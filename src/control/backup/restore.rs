@@ -5,8 +5,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use context::{Context, Order};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
+use evershard_config::ServerConfig;
+use evershard_meta::{bookkeeping, jobs, namespaces, staging, table_restore};
+use evershard_model::needed_cluster_version;
+use evershard_node::error::RequestError;
+use evershard_node::group::VersionGate;
+use evershard_node::peer::Liveness;
+use evershard_node::replica::MetaView;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY,
@@ -17,22 +26,13 @@ use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
     ErrorKind, MetaJob, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan,
 };
-use tokio::sync::{Mutex, MutexGuard};
-use tokio_util::sync::CancellationToken;
-
-use super::target::open_target;
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::{bookkeeping, jobs, namespaces, staging, table_restore};
-use crate::model::needed_cluster_version;
-use crate::node::group::VersionGate;
-use crate::node::peer::Liveness;
-use crate::node::replica::MetaView;
-use crate::process::ticker::sleep_unless;
-use context::{Context, Order};
 use filling::RestoreEvents;
 use plan::Plan;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio_util::sync::CancellationToken;
 use wanted::Wanted;
+
+use super::target::open_target;
 
 mod ages;
 mod cluster;
@@ -75,7 +75,7 @@ fn state_for(view: &MetaView, request: &RestoreCheckpointRequest) -> Arc<MetaSta
 
 /// Coordinates restores.
 #[derive(new)]
-pub(crate) struct Restorer {
+pub struct Restorer {
     config: Arc<ServerConfig>,
     liveness: Arc<Liveness>,
     view: Arc<MetaView>,
@@ -117,7 +117,7 @@ impl Restorer {
     /// INVALID for a name, a target or numbers; CORRUPT when the checkpoint is not what its manifest says; CONFLICT
     /// when something is in the cluster that the checkpoint has nothing for; UNAVAILABLE when groups or the target do not answer. Unless
     /// the stream has said that it is committed, nothing has changed.
-    pub(crate) async fn restore_checkpoint_here(
+    pub async fn restore_checkpoint_here(
         &self,
         scopes: (&Scope, &Scope),
         request: RestoreCheckpointRequest,
@@ -188,7 +188,7 @@ impl Restorer {
     }
 
     /// Restores one job with its local state and `request.tables`. `request.url` is the location of its namespace.
-    pub(crate) async fn restore_job(
+    pub async fn restore_job(
         &self,
         job: &MetaJob,
         mut request: RestoreCheckpointRequest,

@@ -21,7 +21,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
+use evershard_checkpoint::prune;
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_config::ServerConfig;
+use evershard_meta::{cluster_schedule, jobs, local_state, steps};
+use evershard_node::error::RequestError;
+use evershard_node::group::expect_short;
+use evershard_node::replica::{IdentityStore, MetaView};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::URL_BYTES_MAX;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::backup_problem::Kind;
@@ -29,7 +36,13 @@ use evershard_proto::v1::{
     BackupProblem, CheckpointSchedule, CreateCheckpointRequest, ErrorKind, JobDefinition, JobDescription,
     MetaJob, MetaState,
 };
+use evershard_telemetry::metric_definitions as metric;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use names::{numbered, slug};
+use outcomes::Outcomes;
+use retention::Owner;
+pub(super) use retention::SCHEDULED_BY;
+use retry::{Retry, with_time_held};
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
@@ -37,20 +50,7 @@ use tokio_util::sync::CancellationToken;
 use self::leases::{Leases, Obstacle};
 use super::create::Checkpointer;
 use super::target::{Markers, create_target, target_error};
-use crate::config::ServerConfig;
-use crate::control::job::Holds;
-use crate::error::RequestError;
-use crate::meta::{cluster_schedule, jobs, local_state, steps};
-use crate::node::group::expect_short;
-use crate::node::replica::{IdentityStore, MetaView};
-use crate::process::ticker::sleep_unless;
-use crate::telemetry::metric_definitions as metric;
-use evershard_checkpoint::prune;
-use names::{numbered, slug};
-use outcomes::Outcomes;
-use retention::Owner;
-pub(super) use retention::SCHEDULED_BY;
-use retry::{Retry, with_time_held};
+use crate::job::Holds;
 
 pub(super) mod leases;
 mod names;
@@ -157,7 +157,7 @@ async fn newest_scheduled(
 
 /// Runs the checkpoint schedules of jobs.
 #[derive(new)]
-pub(crate) struct CheckpointScheduler {
+pub struct CheckpointScheduler {
     config: Arc<ServerConfig>,
     holds: Holds,
     identity: Arc<IdentityStore>,
@@ -249,7 +249,7 @@ impl CheckpointScheduler {
     }
 
     /// The schedules whose checkpoints or prunes fail, and the checkpoints that wait for a worker.
-    pub(crate) fn problems(&self) -> Vec<BackupProblem> {
+    pub fn problems(&self) -> Vec<BackupProblem> {
         let mut problems = self.holds.stalled();
         for (job, schedule) in scheduled(&self.view.meta_state()) {
             let (namespace, name) = (lane_of(job, schedule).0, name_of(job));
@@ -271,10 +271,7 @@ impl CheckpointScheduler {
     }
 
     /// The definition's schedule, unless the job has it already. Every worker that starts repeats it.
-    pub(crate) fn changed_schedule<'a>(
-        &self,
-        definition: &'a JobDefinition,
-    ) -> Option<&'a CheckpointSchedule> {
+    pub fn changed_schedule<'a>(&self, definition: &'a JobDefinition) -> Option<&'a CheckpointSchedule> {
         let state = self.view.meta_state();
         let known = jobs::find_job(&state, &definition.name)
             .and_then(|job| job.definition.as_ref()?.checkpoints.as_ref());
@@ -285,7 +282,7 @@ impl CheckpointScheduler {
     ///
     /// # Errors
     /// INVALID with the reason; UNAVAILABLE when the target does not answer in time.
-    pub(crate) async fn check_new_schedule(&self, definition: &JobDefinition) -> Result<(), RequestError> {
+    pub async fn check_new_schedule(&self, definition: &JobDefinition) -> Result<(), RequestError> {
         let schedule = self.changed_schedule(definition).filter(|schedule| !schedule.url.is_empty());
         let Some(schedule) = schedule else { return Ok(()) };
         self.check_target(&format!("job {:?}", definition.name), &Scope::of(&definition.name), schedule).await
@@ -459,7 +456,7 @@ impl CheckpointScheduler {
     }
 
     /// Adds the outcome of a job's schedule to its description.
-    pub(crate) fn annotate(&self, job: &mut JobDescription) {
+    pub fn annotate(&self, job: &mut JobDescription) {
         let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
         job.scheduled = schedule.and_then(|schedule| self.outcomes.describe(job.number, &schedule.url));
         let state = self.view.meta_state();

@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_config::ServerConfig;
+use evershard_node::error::RequestError;
 use evershard_proto::v1::ErrorKind;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::config::ServerConfig;
-use crate::error::RequestError;
 
 /// Health reports a schedule, a prune or the archive that has made no progress for this long. Its requests are still retried.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(30);
@@ -19,7 +18,7 @@ const MARKERS_REMOVED_WITHIN: Duration = Duration::from_secs(5);
 
 /// Ends the work that has markers at targets when the node stops, and waits until they are removed.
 #[derive(new)]
-pub(crate) struct Markers {
+pub struct Markers {
     pub(super) stop: CancellationToken,
     #[new(default)]
     pub(super) tasks: TaskTracker,
@@ -35,7 +34,7 @@ impl Markers {
         self.stop.run_until_cancelled(work).await.unwrap_or_else(|| Err(stopping()))
     }
 
-    pub(crate) async fn await_removed(self: Arc<Self>) {
+    pub async fn await_removed(self: Arc<Self>) {
         self.tasks.close();
         if tokio::time::timeout(MARKERS_REMOVED_WITHIN, self.tasks.wait()).await.is_err() {
             tracing::warn!("a checkpoint target does not answer: a marker file may stay until it expires");

@@ -5,28 +5,27 @@
 //! - no eviction is proposed once other rules are applied, and a change of rules waits for those proposed before (`tables`);
 //! - a shard that nobody pushes to has a clock all the same: where rows expire, a look begins with an entry that moves it on.
 //!
-//! Not here: looking (`crate::shard::eviction`).
+//! Not here: looking (`evershard_shard::eviction`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::serving;
+use evershard_model::{CommandOutcome, TableSchema};
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::replica::{MetaView, Replicas, ShardReplica};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::EVICTED_ROWS_MAX;
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, ShardCommand};
 use evershard_proto::v1::ErrorKind;
+use evershard_shard::eviction::{CutOff, Found, look};
 use evershard_storage::mutants::Mutant;
+use evershard_telemetry::metric_definitions as metric;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::model::{CommandOutcome, TableSchema};
-use crate::node::group::Proposer;
-use crate::node::replica::{MetaView, Replicas, ShardReplica};
-use crate::process::ticker::sleep_unless;
-use crate::shard::eviction::{CutOff, Found, look};
-use crate::telemetry::metric_definitions as metric;
 
 /// Evicts rows from the shards that this node leads.
 #[derive(new)]

@@ -6,11 +6,11 @@ mod tables;
 
 use std::sync::Arc;
 
-use crate::node::NodeParts;
-use crate::process::wiring::{Tasks, shared};
+use evershard_node::NodeParts;
+use evershard_process::wiring::{Tasks, shared};
 use evictions::Evictor;
-pub(crate) use repair::TableRepair;
-pub(crate) use tables::Catalog;
+pub use repair::TableRepair;
+pub use tables::Catalog;
 
 pub(super) fn build(node: &NodeParts, tasks: &mut Tasks) -> (Arc<Catalog>, Arc<TableRepair>) {
     let NodeParts { config, replicas, view, proposer, versions, .. } = node;

@@ -9,25 +9,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::cluster_version::definition_entries;
+use evershard_meta::state::{description, find_table, serving};
+use evershard_meta::table_restore::name_of;
+use evershard_model::optimizer::Arithmetic;
+use evershard_node::group::Proposer;
+use evershard_node::peer::RecoveryEpoch;
+use evershard_node::replica::{MetaView, Replicas, ShardReplica};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
 use evershard_proto::v1::{MetaState, MetaTable, MissingTable};
 use evershard_storage::mutants::Mutant;
 use tokio_util::sync::CancellationToken;
 
-use crate::meta::cluster_version::definition_entries;
-use crate::meta::state::{description, find_table, serving};
-use crate::meta::table_restore::name_of;
-use crate::node::group::Proposer;
-use crate::node::peer::RecoveryEpoch;
-use crate::node::replica::{MetaView, Replicas, ShardReplica};
-use crate::optimizer::Arithmetic;
-use crate::process::ticker::sleep_unless;
-
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(new)]
-pub(crate) struct TableRepair {
+pub struct TableRepair {
     replicas: Arc<Replicas>,
     recovery: RecoveryEpoch,
     view: Arc<MetaView>,
@@ -78,7 +77,7 @@ impl TableRepair {
     }
 
     /// The listed tables that a shard led here cannot serve.
-    pub(crate) fn missing(&self, state: &MetaState) -> Vec<MissingTable> {
+    pub fn missing(&self, state: &MetaState) -> Vec<MissingTable> {
         let of_replica = |replica: Arc<ShardReplica>| {
             let schemas = replica.machine.rows().schemas();
             let is_served = move |number| schemas.get(&number).is_some_and(|schema| !schema.is_loading());

@@ -11,6 +11,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::cluster_version::definition_entries;
+use evershard_meta::state::{apply_create_table, description, find_table, serving};
+use evershard_meta::table_restore::name_of;
+use evershard_meta::{capacity, handover};
+use evershard_model::{TableSchema, needed_cluster_version};
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate, accepted, expect_short_name};
+use evershard_node::replica::MetaView;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::shard_command::ShardCommand;
@@ -19,20 +29,9 @@ use evershard_proto::v1::{
     ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
     SetRulesRequest, SetTableOptimizer, TableDefinition, TableDescription, TableKind,
 };
+use evershard_shard::memory::TABLE_BYTES;
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::cluster_version::definition_entries;
-use crate::meta::state::{apply_create_table, description, find_table, serving};
-use crate::meta::table_restore::name_of;
-use crate::meta::{capacity, handover};
-use crate::model::{TableSchema, needed_cluster_version};
-use crate::node::group::{Proposer, VersionGate, accepted, expect_short_name};
-use crate::node::replica::MetaView;
-use crate::process::ticker::sleep_unless;
-use crate::shard::memory::TABLE_BYTES;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 /// A table that is incomplete for this long is finished by the meta leader: whoever created it is gone.
@@ -41,7 +40,7 @@ const DROPS_AT_ONCE: usize = 32;
 
 /// Creates, changes and drops tables.
 #[derive(new)]
-pub(crate) struct Catalog {
+pub struct Catalog {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -67,10 +66,7 @@ impl Catalog {
     ///
     /// # Errors
     /// INVALID for a definition that makes no sense or that a node's build does not know, CONFLICT for another one under the same name.
-    pub(crate) async fn create_table(
-        &self,
-        definition: TableDefinition,
-    ) -> Result<TableDescription, RequestError> {
+    pub async fn create_table(&self, definition: TableDefinition) -> Result<TableDescription, RequestError> {
         let deadline = Instant::now() + DEADLINE;
         let is_tensor = self.validate(&definition)?.tensor().is_some();
         self.versions.require_cluster_version(needed_cluster_version(&definition), deadline).await?;
@@ -89,7 +85,7 @@ impl Catalog {
     }
 
     /// Fails as [`Catalog::create_table`] would for a new table, but on a copy of the meta state.
-    pub(crate) fn try_create(&self, definition: &TableDefinition) -> Result<TableSchema, RequestError> {
+    pub fn try_create(&self, definition: &TableDefinition) -> Result<TableSchema, RequestError> {
         let (schema, mut state) = (self.validate(definition)?, MetaState::clone(&self.view.meta_state()));
         if find_table(&state, &definition.name).is_none() {
             state.cluster_version = state.cluster_version.max(needed_cluster_version(definition));
@@ -140,7 +136,7 @@ impl Catalog {
     /// # Errors
     /// CONFLICT for another kind of optimizer or an expected version that is not the table's, INVALID for numbers that make no
     /// sense, UNKNOWN_TABLE; passing ones: it may or may not be changed.
-    pub(crate) async fn set_optimizer(
+    pub async fn set_optimizer(
         &self,
         request: SetOptimizerRequest,
     ) -> Result<TableDescription, RequestError> {
@@ -150,7 +146,7 @@ impl Catalog {
     }
 
     /// The same for admission and eviction.
-    pub(crate) async fn set_rules(&self, request: SetRulesRequest) -> Result<TableDescription, RequestError> {
+    pub async fn set_rules(&self, request: SetRulesRequest) -> Result<TableDescription, RequestError> {
         self.view.require_cluster()?;
         self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, Instant::now() + DEADLINE).await?;
         self.redefine(&request.name.clone(), request.number, Command::SetRules(request)).await
@@ -191,7 +187,7 @@ impl Catalog {
     ///
     /// # Errors
     /// UNKNOWN_TABLE; INVALID for what is no table's name.
-    pub(crate) async fn find_table_to_drop(&self, name: &str) -> Result<u32, RequestError> {
+    pub async fn find_table_to_drop(&self, name: &str) -> Result<u32, RequestError> {
         self.view.require_cluster()?;
         expect_short_name(name)?;
         let find = Command::RemoveTable(RemoveTable { name: name.into(), number: 0 });
@@ -211,7 +207,7 @@ impl Catalog {
     ///
     /// # Errors
     /// Passing ones: it may or may not be dropped.
-    pub(crate) async fn drop_table(&self, name: &str, number: u32) -> Result<(), RequestError> {
+    pub async fn drop_table(&self, name: &str, number: u32) -> Result<(), RequestError> {
         self.view.require_cluster()?;
         expect_short_name(name)?;
         let deadline = Instant::now() + DEADLINE;

@@ -16,6 +16,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::capacity::WORKER_BYTES;
+use evershard_meta::{jobs, steps, streams};
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
+use evershard_node::replica::{MetaView, Replicas};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_PLACEMENT};
@@ -29,12 +35,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::holds::Holds;
 use super::sessions::{HEARD_WITHIN, Sessions};
-use crate::error::RequestError;
-use crate::meta::capacity::WORKER_BYTES;
-use crate::meta::{jobs, steps, streams};
-use crate::node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
-use crate::node::replica::{MetaView, Replicas};
-use crate::process::ticker::sleep_unless;
 
 const LEASES_PAUSE: Duration = Duration::from_millis(200);
 const SESSIONS_PAUSE: Duration = Duration::from_secs(5);
@@ -112,7 +112,7 @@ impl Heard {
 
 /// Serves jobs and their workers.
 #[derive(new)]
-pub(crate) struct JobCoordinator {
+pub struct JobCoordinator {
     replicas: Arc<Replicas>,
     worker_leases: Arc<WorkerLeases>,
     holds: Holds,
@@ -144,7 +144,7 @@ impl JobCoordinator {
     /// # Errors
     /// INVALID, also when a node's build does not know what is asked for, or when this node cannot write to the target of a new schedule;
     /// CONFLICT, UNAVAILABLE.
-    pub(crate) async fn create_job(
+    pub async fn create_job(
         &self,
         definition: JobDefinition,
         resize: bool,
@@ -173,7 +173,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// UNKNOWN_JOB, UNAVAILABLE; INVALID for what is no job's name.
-    pub(crate) async fn remove_job(&self, name: String, number: Option<u64>) -> Result<(), RequestError> {
+    pub async fn remove_job(&self, name: String, number: Option<u64>) -> Result<(), RequestError> {
         self.view.require_cluster()?;
         expect_short_name(&name)?;
         let state = self.view.meta_state();
@@ -196,7 +196,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere.
-    pub(crate) async fn jobs_here(
+    pub async fn jobs_here(
         &self,
         scope: &Scope,
         name: &str,
@@ -216,7 +216,7 @@ impl JobCoordinator {
     /// # Errors
     /// NOT_LEADER elsewhere; UNKNOWN_JOB, JOB_ABORTED, INVALID; UNAVAILABLE: the rank is taken or not, and the same call may
     /// be made again.
-    pub(crate) async fn join_job_here(
+    pub async fn join_job_here(
         &self,
         request: JoinJobRequest,
         follows_splits: bool,
@@ -274,7 +274,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; FENCED, JOB_ABORTED, UNKNOWN_JOB, INVALID; UNAVAILABLE.
-    pub(crate) async fn tick_here(&self, request: TickRequest) -> Result<TickReply, RequestError> {
+    pub async fn tick_here(&self, request: TickRequest) -> Result<TickReply, RequestError> {
         let term = self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let (is_new, came_to) = {
@@ -368,7 +368,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// As [`Self::tick_here`]; CONFLICT if the job is in the middle of another pass.
-    pub(crate) async fn lease_partition(
+    pub async fn lease_partition(
         &self,
         request: v1::LeasePartitionRequest,
     ) -> Result<v1::LeasePartitionReply, RequestError> {
@@ -415,7 +415,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// As [`Self::tick_here`].
-    pub(crate) fn renew_worker_here(&self, worker: &WorkerIdentity) -> Result<(), RequestError> {
+    pub fn renew_worker_here(&self, worker: &WorkerIdentity) -> Result<(), RequestError> {
         let term = self.view.leading_meta()?;
         live(&self.view.meta_state(), worker)?;
         self.worker_leases.renew(term, worker);
@@ -426,7 +426,7 @@ impl JobCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; FENCED when another has its rank, UNAVAILABLE.
-    pub(crate) async fn leave_job_here(&self, worker: WorkerIdentity) -> Result<(), RequestError> {
+    pub async fn leave_job_here(&self, worker: WorkerIdentity) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         let state = self.view.meta_state();
         let job = state.jobs.numbered(worker.job);

@@ -5,6 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::decisions::is_abandoned;
+use evershard_meta::state::serving;
+use evershard_meta::steps::publication_of;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::replica::MetaView;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::relay_step_request::Action;
 use evershard_proto::v1::{
@@ -16,12 +22,6 @@ use prost::Message;
 
 use super::StepRelay;
 use super::coordinator::RECORD_WITHIN;
-use crate::error::RequestError;
-use crate::meta::decisions::is_abandoned;
-use crate::meta::state::serving;
-use crate::meta::steps::publication_of;
-use crate::node::group::Proposer;
-use crate::node::replica::MetaView;
 
 /// Bytes of sums in one decision, divided evenly among the shards. A sum within its share saves its shard a log entry.
 const INLINE_BYTES_MAX: u32 = 512 << 10;

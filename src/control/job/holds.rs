@@ -25,6 +25,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use evershard_meta::{jobs, local_state, namespaces, steps};
+use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::backup_problem::Kind;
@@ -32,9 +34,6 @@ use evershard_proto::v1::{BackupProblem, MetaState, WorkerIdentity, WorkerState}
 use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::meta::{jobs, local_state, namespaces, steps};
-use crate::node::replica::MetaView;
 
 /// Between two looks at whether all are held: jobs change a few times a second, and ticks come without a change.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
@@ -46,7 +45,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// Who is held.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Holds {
+pub struct Holds {
     state: Arc<Mutex<State>>,
     /// Told when a hold begins or is over, or somebody is held no more.
     over: Arc<Notify>,
@@ -144,7 +143,7 @@ impl Holds {
         Some(Held { holds: self.clone(), scope: scope.clone() })
     }
 
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.state.lock().holds.len()
     }
 

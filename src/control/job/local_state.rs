@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::{jobs, local_state};
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate, expect_job_room, expect_short_name};
+use evershard_node::replica::MetaView;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
@@ -17,16 +21,12 @@ use prost::Message;
 
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX};
 use super::holds::Holds;
-use crate::error::RequestError;
-use crate::meta::{jobs, local_state};
-use crate::node::group::{Proposer, VersionGate, expect_job_room, expect_short_name};
-use crate::node::replica::MetaView;
 
 /// A reader that still waits repeats its request within this time.
 const REQUEST_LASTS: Duration = Duration::from_secs(5);
 
 #[derive(new)]
-pub(crate) struct LocalStates {
+pub struct LocalStates {
     holds: Holds,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -39,10 +39,7 @@ pub(crate) struct LocalStates {
 
 impl LocalStates {
     /// Returns a rank's record when a checkpoint or reader waits for its state, or after the time that the worker asked for.
-    pub(crate) async fn watch(
-        &self,
-        request: WatchLocalStateRequest,
-    ) -> Result<WatchLocalStateReply, RequestError> {
+    pub async fn watch(&self, request: WatchLocalStateRequest) -> Result<WatchLocalStateReply, RequestError> {
         let (worker, rank) = (RequestError::need_worker(request.worker)?, request.rank);
         self.view.expect_current().await?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
@@ -62,7 +59,7 @@ impl LocalStates {
     }
 
     /// The record of rank 0. Unless `wanted` is 0, the workers are asked for the state of that clock or a later one.
-    pub(crate) async fn read(&self, name: &str, wanted: u64) -> Result<ReadLocalStateReply, RequestError> {
+    pub async fn read(&self, name: &str, wanted: u64) -> Result<ReadLocalStateReply, RequestError> {
         expect_short_name(name)?;
         self.view.expect_current().await?;
         self.view.await_handover(&Scope::of(name)).await?;
@@ -89,7 +86,7 @@ impl LocalStates {
         asked.elapsed() < REQUEST_LASTS && !stored.any(|clock| usable.contains(clock))
     }
 
-    pub(crate) async fn set(&self, request: SetLocalStateRequest) -> Result<(), RequestError> {
+    pub async fn set(&self, request: SetLocalStateRequest) -> Result<(), RequestError> {
         let worker = RequestError::need_worker(request.worker)?;
         let (new, state) = (request.state.clone().unwrap_or_default(), self.view.meta_state());
         if !request.after_fencing || local_state::handed_over(&state, &worker, new.rank).is_none() {

@@ -15,29 +15,30 @@ mod streams;
 
 use std::sync::Arc;
 
-use crate::node::NodeParts;
-use crate::process::wiring::{Tasks, shared};
 use coordinator::{JobCoordinator, WorkerLeases};
 use decider::StepDecider;
-pub(crate) use holds::{Holds, places};
+use evershard_node::NodeParts;
+use evershard_process::wiring::{Tasks, shared};
+pub use holds::Holds;
+pub(crate) use holds::places;
 use local_state::LocalStates;
 use relay::StepRelay;
 use sessions::Sessions;
-pub(crate) use stalls::Stalls;
-pub(crate) use step_driver::StepDriver;
+pub use stalls::Stalls;
+pub use step_driver::StepDriver;
 use step_round::Rounds;
 use steps::StepCoordinator;
-pub(crate) use streams::Streams;
+pub use streams::Streams;
 
-pub(crate) struct Jobs {
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) coordinator: Arc<JobCoordinator>,
-    pub(crate) steps: Arc<StepCoordinator>,
-    pub(crate) driver: Arc<StepDriver>,
-    pub(crate) local_states: Arc<LocalStates>,
-    pub(crate) streams: Arc<Streams>,
-    pub(crate) stalls: Arc<Stalls>,
-    pub(crate) holds: Holds,
+pub struct Jobs {
+    pub sessions: Arc<Sessions>,
+    pub coordinator: Arc<JobCoordinator>,
+    pub steps: Arc<StepCoordinator>,
+    pub driver: Arc<StepDriver>,
+    pub local_states: Arc<LocalStates>,
+    pub streams: Arc<Streams>,
+    pub stalls: Arc<Stalls>,
+    pub holds: Holds,
 }
 
 impl Jobs {

@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_meta::decisions::sum_for;
+use evershard_meta::state::serving;
+use evershard_node::error::RequestError;
+use evershard_node::replica::{MetaView, RaftHost};
 use evershard_proto::v1::relay_step_request::Action;
 use evershard_proto::v1::{
     ErrorKind, MetaState, RelayStepReply, RelayStepRequest, StepDecision, WorkerManifest,
@@ -12,11 +16,6 @@ use evershard_proto::v1::{
 use evershard_raft::Peer;
 use futures_util::future::try_join_all;
 use prost::Message;
-
-use crate::error::RequestError;
-use crate::meta::decisions::sum_for;
-use crate::meta::state::serving;
-use crate::node::replica::{MetaView, RaftHost};
 
 /// How often a slow call checks whether its shards have other leaders.
 const RECHECK: Duration = Duration::from_millis(50);

@@ -11,18 +11,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::serving;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{MetaView, Replicas};
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{CLUSTER_VERSION_NAMESPACES, CLUSTER_VERSION_PLACEMENT, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{ErrorKind, ExpireSessions, OpenMetaSession, RenewSessionRequest, WorkerIdentity};
 use parking_lot::Mutex;
-
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::node::group::Proposer;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{MetaView, Replicas};
 
 /// What was said to a process that stood still is heard within this, once it goes on.
 pub(super) const HEARD_WITHIN: Duration = Duration::from_millis(500);
@@ -68,7 +67,7 @@ impl Leases {
 
 /// Opens, renews and ends sessions.
 #[derive(new)]
-pub(crate) struct Sessions {
+pub struct Sessions {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     replicas: Arc<Replicas>,
@@ -83,7 +82,7 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     /// Renews or closes a session here, or on the meta leader.
-    pub(crate) async fn renew(&self, request: RenewSessionRequest) -> Result<(), RequestError> {
+    pub async fn renew(&self, request: RenewSessionRequest) -> Result<(), RequestError> {
         let error = match self.renew_session_here(request) {
             Ok(()) => return Ok(()),
             Err(error) => error,
@@ -103,7 +102,7 @@ impl Sessions {
     ///
     /// # Errors
     /// FENCED when the worker does not have its rank; UNAVAILABLE when the meta group took no command in time.
-    pub(crate) async fn open_session(
+    pub async fn open_session(
         &self,
         nonce: bytes::Bytes,
         worker: Option<WorkerIdentity>,

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::{bookkeeping, jobs, local_state};
+use evershard_node::replica::MetaView;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::job_state::JobState;
 use evershard_proto::v1::{JobDescription, JobProblem, MetaJob, WorkerState};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::streams::Streams;
-use crate::meta::{bookkeeping, jobs, local_state};
-use crate::node::replica::MetaView;
-use crate::process::ticker::sleep_unless;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A job is stalled after this long without a step, or after this many times its last step's duration if that is longer.
@@ -47,7 +47,7 @@ impl Progress {
 }
 
 #[derive(new)]
-pub(crate) struct Stalls {
+pub struct Stalls {
     view: Arc<MetaView>,
     streams: Arc<Streams>,
     /// By job, in milliseconds.
@@ -92,12 +92,12 @@ impl Stalls {
         self.stalled.lock().get(&job).copied().unwrap_or(0)
     }
 
-    pub(crate) fn annotate(&self, job: &mut JobDescription) {
+    pub fn annotate(&self, job: &mut JobDescription) {
         job.stalled_ms = self.stalled_ms(job.number);
     }
 
     /// The stalled and the dead jobs.
-    pub(crate) fn problems(&self) -> Vec<JobProblem> {
+    pub fn problems(&self) -> Vec<JobProblem> {
         let (state, leads) = (self.view.meta_state(), self.view.leads_meta());
         let problem = |job: &MetaJob| {
             let stalled_ms = self.stalled_ms(job.number);

@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::steps::job_sums_steps;
+use evershard_node::error::RequestError;
+use evershard_node::replica::MetaView;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::JOBS_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
@@ -19,10 +23,6 @@ use tokio_util::sync::CancellationToken;
 use super::coordinator::{LOOK_EVERY, WAIT_MAX, live};
 use super::step_round::{Inbox, Key, Outcome, Rounds};
 use super::{JobCoordinator, StepDecider};
-use crate::error::RequestError;
-use crate::meta::steps::job_sums_steps;
-use crate::node::replica::MetaView;
-use crate::process::ticker::sleep_unless;
 
 /// Paces the retries while a step cannot be completed, such as until a dead worker's lease ends.
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
@@ -33,7 +33,7 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Ends BSP steps on behalf of their workers.
 #[derive(new)]
-pub(crate) struct StepDriver {
+pub struct StepDriver {
     view: Arc<MetaView>,
     jobs: Arc<JobCoordinator>,
     decider: Arc<StepDecider>,
@@ -46,7 +46,7 @@ pub(crate) struct StepDriver {
 }
 
 impl StepDriver {
-    pub(crate) async fn finish(
+    pub async fn finish(
         self: &Arc<Self>,
         request: FinishStepRequest,
     ) -> Result<FinishStepReply, RequestError> {
@@ -90,7 +90,7 @@ impl StepDriver {
 
     /// Returns when the meta state shows the end of every step that the worker's job has been answered for. It must precede
     /// every call that depends on the job's clocks, cursors or offsets.
-    pub(crate) async fn settle(self: &Arc<Self>, worker: Option<WorkerIdentity>) -> Result<(), RequestError> {
+    pub async fn settle(self: &Arc<Self>, worker: Option<WorkerIdentity>) -> Result<(), RequestError> {
         let number = RequestError::need_worker(worker)?.job;
         if self.view.meta_state().jobs.numbered(number).is_some_and(|job| !job_sums_steps(job)) {
             return Ok(());
@@ -99,7 +99,7 @@ impl StepDriver {
     }
 
     /// The same for a listing, which must also work while a step cannot end. It then shows that step as in progress.
-    pub(crate) async fn settle_all(self: &Arc<Self>) {
+    pub async fn settle_all(self: &Arc<Self>) {
         let _ = self.settle_where(|_| true).await;
     }
 

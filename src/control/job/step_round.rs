@@ -34,6 +34,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::decisions::contributors;
+use evershard_meta::steps::{expected_arrivals, needs_decision};
+use evershard_node::error::RequestError;
+use evershard_node::replica::{MetaView, Replicas};
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::relay_step_request::Action;
@@ -47,11 +51,7 @@ use tokio::sync::{Notify, watch};
 use super::coordinator::{LOOK_EVERY, live};
 use super::holds::Recording;
 use super::{Holds, StepDecider, StepRelay};
-use crate::control::phases::{Next, Protocol, drive};
-use crate::error::RequestError;
-use crate::meta::decisions::contributors;
-use crate::meta::steps::{expected_arrivals, needs_decision};
-use crate::node::replica::{MetaView, Replicas};
+use crate::phases::{Next, Protocol, drive};
 
 /// Arrivals are logged after this long even if others are missing, so that job status shows the stragglers.
 const LINGER: Duration = Duration::from_millis(100);

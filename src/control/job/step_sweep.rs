@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_meta::decisions::is_abandoned;
+use evershard_model::{StepAttempt, StepTable};
+use evershard_node::replica::{MetaView, Replicas, ShardReplica};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
 use tokio_util::sync::CancellationToken;
-
-use crate::meta::decisions::is_abandoned;
-use crate::model::{StepAttempt, StepTable};
-use crate::node::replica::{MetaView, Replicas, ShardReplica};
-use crate::process::ticker::sleep_unless;
 
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 /// A job that has been silent for this long has no worker waiting for a step.

@@ -11,6 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::{jobs, steps};
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::replica::MetaView;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, MetaJob, RecordArrival, RecordStepDone,
@@ -20,10 +24,6 @@ use evershard_proto::v1::{
 use super::StepDriver;
 use super::coordinator::{JobCoordinator, LOOK_EVERY, RECORD_WITHIN, WAIT_MAX, WorkerLeases, live};
 use super::holds::{Holds, Recording};
-use crate::error::RequestError;
-use crate::meta::{jobs, steps};
-use crate::node::group::Proposer;
-use crate::node::replica::MetaView;
 
 /// Whether the call of a worker that comes to the end of `step` is recorded, given whether one before was.
 fn is_to_record(job: &MetaJob, step: u64, has_arrived: bool, is_stuck: bool) -> bool {
@@ -50,7 +50,7 @@ fn reply(job: &MetaJob, worker: &WorkerIdentity, step: u64) -> ArriveAtStepReply
 
 /// Publishes and completes BSP steps.
 #[derive(new)]
-pub(crate) struct StepCoordinator {
+pub struct StepCoordinator {
     worker_leases: Arc<WorkerLeases>,
     holds: Holds,
     view: Arc<MetaView>,
@@ -65,10 +65,7 @@ impl StepCoordinator {
     ///
     /// # Errors
     /// NOT_LEADER elsewhere; FENCED, JOB_ABORTED, UNKNOWN_JOB, INVALID; UNAVAILABLE.
-    pub(crate) async fn arrive_here(
-        &self,
-        request: ArriveAtStepRequest,
-    ) -> Result<ArriveAtStepReply, RequestError> {
+    pub async fn arrive_here(&self, request: ArriveAtStepRequest) -> Result<ArriveAtStepReply, RequestError> {
         let term = self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let is_new = {
@@ -129,7 +126,7 @@ impl StepCoordinator {
     ///
     /// # Errors
     /// As [`Self::arrive_here`].
-    pub(crate) async fn complete_step_here(&self, request: CompleteStepRequest) -> Result<(), RequestError> {
+    pub async fn complete_step_here(&self, request: CompleteStepRequest) -> Result<(), RequestError> {
         let term = self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let is_first = {

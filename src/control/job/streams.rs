@@ -5,6 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::stream_changes::Sent;
+use evershard_meta::{steps, streams};
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate, expect_short, expect_short_name};
+use evershard_node::replica::MetaView;
 use evershard_proto::limits::PARTITION_NAME_BYTES_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
@@ -16,14 +21,9 @@ use parking_lot::Mutex;
 
 use super::coordinator::{JobCoordinator, RECORD_WITHIN, WAIT_MAX, live};
 use super::{Holds, StepDriver};
-use crate::error::RequestError;
-use crate::meta::stream_changes::Sent;
-use crate::meta::{steps, streams};
-use crate::node::group::{Proposer, VersionGate, expect_short, expect_short_name};
-use crate::node::replica::MetaView;
 
 #[derive(new)]
-pub(crate) struct Streams {
+pub struct Streams {
     holds: Holds,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -39,7 +39,7 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    pub(crate) async fn sync(&self, request: SyncStreamRequest) -> Result<SyncStreamReply, RequestError> {
+    pub async fn sync(&self, request: SyncStreamRequest) -> Result<SyncStreamReply, RequestError> {
         let (worker, incremental) = (RequestError::need_worker(request.worker)?, request.incremental);
         let term = self.view.leading_meta()?;
         let reply = self.record(worker, request).await?;
@@ -55,7 +55,7 @@ impl Streams {
         }
         let mut sent = known.unwrap_or_default();
         let reply =
-            sent.reply(live(&state, &worker)?.0, &worker, incremental.token, crate::process::random_id());
+            sent.reply(live(&state, &worker)?.0, &worker, incremental.token, evershard_process::random_id());
         self.sent.lock().insert((term, worker), sent);
         Ok(reply)
     }
@@ -104,7 +104,7 @@ impl Streams {
     }
 
     /// Adds what the live workers hold back.
-    pub(crate) fn annotate(&self, job: &mut JobDescription) {
+    pub fn annotate(&self, job: &mut JobDescription) {
         let reports = self.held_back.lock();
         for worker in job.workers.iter_mut().filter(|worker| worker.state() == WorkerState::Live) {
             let identity = WorkerIdentity { job: job.number, rank: worker.rank, epoch: worker.epoch };
@@ -113,7 +113,7 @@ impl Streams {
     }
 
     /// Waits until an idle worker has to end an empty step. Otherwise it ends none, because steps age rows and schedules.
-    pub(crate) async fn await_demand(&self, request: AwaitDemandRequest) -> Result<bool, RequestError> {
+    pub async fn await_demand(&self, request: AwaitDemandRequest) -> Result<bool, RequestError> {
         let worker = RequestError::need_worker(request.worker)?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
         let look = |job: &MetaJob| {
@@ -139,7 +139,7 @@ impl Streams {
         }
     }
 
-    pub(crate) async fn seek(&self, request: SeekStreamRequest) -> Result<(), RequestError> {
+    pub async fn seek(&self, request: SeekStreamRequest) -> Result<(), RequestError> {
         self.view.require_cluster()?;
         expect_short_name(&request.job)?;
         expect_short("a partition's name", request.partition.len(), PARTITION_NAME_BYTES_MAX)?;

@@ -14,6 +14,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_node::error::RequestError;
+use evershard_node::group::{ADDRESS_BYTES_MAX, Proposer, expect_short};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{MetaView, RaftHost};
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
@@ -21,12 +26,6 @@ use evershard_proto::v1::{
 };
 use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
-
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::node::group::{ADDRESS_BYTES_MAX, Proposer, expect_short};
-use crate::node::peer::PeerClients;
-use crate::node::replica::{MetaView, RaftHost};
 
 const DEADLINE: Duration = Duration::from_secs(4);
 const ASK_WITHIN: Duration = Duration::from_secs(1);
@@ -43,7 +42,7 @@ pub(super) struct Moved {
 
 /// Admits other nodes.
 #[derive(new)]
-pub(crate) struct Admission {
+pub struct Admission {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     raft_host: Arc<RaftHost>,
@@ -60,7 +59,7 @@ impl Admission {
     ///
     /// # Errors
     /// UNAVAILABLE when the node cannot be called back or the meta group takes no command; WRONG_CLUSTER; INVALID.
-    pub(crate) async fn admit_node(&self, request: &JoinRequest) -> Result<(), RequestError> {
+    pub async fn admit_node(&self, request: &JoinRequest) -> Result<(), RequestError> {
         expect_short("an address", request.address.len(), ADDRESS_BYTES_MAX)?;
         let deadline = Instant::now() + DEADLINE;
         let state = self.view.meta_state();
@@ -157,7 +156,7 @@ impl Admission {
     }
 
     /// Tells the lanes where the nodes are: one may have moved since a leader began to replicate to it.
-    pub(crate) fn learn_addresses(&self) {
+    pub fn learn_addresses(&self) {
         let Ok(registry) = self.raft_host.registry() else { return };
         let state = self.view.meta_state();
         for removed in &state.removed_nodes {

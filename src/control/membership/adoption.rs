@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_meta::state::META_GROUP;
+use evershard_node::group::Proposer;
+use evershard_node::replica::{IdentityStore, MetaView};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{AdoptClone, MetaCommand, MetaState};
 use prost::Message;
 use tokio_util::sync::CancellationToken;
-
-use crate::meta::state::META_GROUP;
-use crate::node::group::Proposer;
-use crate::node::replica::{IdentityStore, MetaView};
-use crate::process::ticker::sleep_unless;
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 const LOGGED_WITHIN: Duration = Duration::from_secs(5);

@@ -11,6 +11,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::{META_GROUP, META_SHARD, plan_cluster, renumber_groups};
+use evershard_model::CLUSTER_VERSION_MAX;
+use evershard_node::error::RequestError;
+use evershard_node::group::{ADDRESS_BYTES_MAX, Proposer, VersionGate, expect_short};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas};
+use evershard_process::random_id;
 use evershard_proto::limits::{REPLICAS_MAX, SHARDS_MAX};
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::meta_command::Command;
@@ -22,15 +30,6 @@ use evershard_raft::Peer;
 use evershard_storage::mutants::Mutant;
 use futures_util::future::join_all;
 
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::{META_GROUP, META_SHARD, plan_cluster, renumber_groups};
-use crate::model::CLUSTER_VERSION_MAX;
-use crate::node::group::{ADDRESS_BYTES_MAX, Proposer, VersionGate, expect_short};
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas};
-use crate::process::random_id;
-
 const DEADLINE: Duration = Duration::from_secs(30);
 /// For another node's answer before anything is begun.
 const ASK_WITHIN: Duration = Duration::from_secs(3);
@@ -38,7 +37,7 @@ const ASK_WITHIN: Duration = Duration::from_secs(3);
 /// Creates a cluster.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(crate) struct Bootstrap {
+pub struct Bootstrap {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -55,10 +54,7 @@ impl Bootstrap {
     /// # Errors
     /// INVALID for a request that makes no sense, CONFLICT when there is a cluster already, UNAVAILABLE naming a node
     /// that does not answer (ask again once it does).
-    pub(crate) async fn init_cluster(
-        self: &Arc<Self>,
-        request: InitClusterRequest,
-    ) -> Result<String, RequestError> {
+    pub async fn init_cluster(self: &Arc<Self>, request: InitClusterRequest) -> Result<String, RequestError> {
         check(&request, self.config.node_id)?;
         let deadline = Instant::now() + DEADLINE;
         let existing = self.view.meta_state().cluster_id.clone();
@@ -183,10 +179,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// [`NodeError::WrongCluster`], [`NodeError::WrongNode`], [`NodeError::AlreadyHeld`].
-    pub(crate) async fn hold_replica(
-        self: &Arc<Self>,
-        request: CreateReplicaRequest,
-    ) -> Result<(), NodeError> {
+    pub async fn hold_replica(self: &Arc<Self>, request: CreateReplicaRequest) -> Result<(), NodeError> {
         if request.node != self.config.node_id {
             return Err(NodeError::WrongNode { own: self.config.node_id, asked: request.node });
         }

@@ -24,16 +24,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
-use evershard_proto::v1::{GetNodeStatusRequest, MetaState, NodeStatus};
-use evershard_raft::Group;
-
-use crate::config::ServerConfig;
-use crate::meta::MetaMachine;
-use crate::meta::state::META_GROUP;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{
+use evershard_config::ServerConfig;
+use evershard_meta::MetaMachine;
+use evershard_meta::state::META_GROUP;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{
     GIVEN_UP, IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Storage, blocking,
 };
+use evershard_proto::v1::{GetNodeStatusRequest, MetaState, NodeStatus};
+use evershard_raft::Group;
 
 /// For a peer that is asked before replicas start. One that is up answers in milliseconds.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
@@ -43,7 +42,7 @@ const END_WITHIN: Duration = Duration::from_secs(5);
 /// Stops the replicas that an unsafe recovery gave up.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(crate) struct Fencing {
+pub struct Fencing {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     peers: Arc<PeerClients>,
@@ -107,7 +106,7 @@ impl Fencing {
     }
 
     /// Takes in what another node has heard of recoveries.
-    pub(crate) async fn heed(self: &Arc<Self>, status: &NodeStatus) {
+    pub async fn heed(self: &Arc<Self>, status: &NodeStatus) {
         if status.given_up.is_empty() || status.cluster_id != self.identity.cluster_id() {
             return;
         }
@@ -121,7 +120,7 @@ impl Fencing {
 
     /// Asks the peers for recoveries, before any replica starts: this node may have been given up while it was away. One
     /// that does not answer cannot be waited for: perhaps the whole cluster is starting.
-    pub(crate) async fn ask_for_recoveries(self: &Arc<Self>, mut addresses: Vec<String>) {
+    pub async fn ask_for_recoveries(self: &Arc<Self>, mut addresses: Vec<String>) {
         self.identity.follow_recoveries();
         addresses.extend(self.config.peers.iter().cloned());
         addresses.retain(|address| *address != self.config.advertise);
@@ -143,7 +142,7 @@ impl Fencing {
     }
 
     /// The nodes as the meta group's replica here last wrote them down.
-    pub(crate) async fn remembered_addresses(self: &Arc<Self>) -> Vec<String> {
+    pub async fn remembered_addresses(self: &Arc<Self>) -> Vec<String> {
         let Some(listed) =
             self.identity.listed().into_iter().find(|r| r.group == META_GROUP && r.started && !r.damaged)
         else {

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::META_GROUP;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{IdentityStore, MetaView};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::v1::{InitClusterRequest, NodeAddress};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::Bootstrap;
-use crate::config::ServerConfig;
-use crate::meta::state::META_GROUP;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, MetaView};
-use crate::process::ticker::sleep_unless;
 
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);

@@ -15,6 +15,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_node::incarnation::{Incarnations, REFUSED_FILE, running};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{
+    IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Replicas, Storage,
+};
+use evershard_process::ticker::sleep_unless;
+use evershard_process::turns::Turns;
 use evershard_proto::v1::identity_problem::Kind;
 use evershard_proto::v1::{GreetReply, Greeting, IntactReplica};
 use evershard_storage::mutants::Mutant;
@@ -23,13 +31,6 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-
-use crate::config::ServerConfig;
-use crate::node::incarnation::{Incarnations, REFUSED_FILE, running};
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Replicas, Storage};
-use crate::process::ticker::sleep_unless;
-use crate::process::turns::Turns;
 
 const GREET_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -43,7 +44,7 @@ const REFUSED_AFTER: Duration = Duration::from_secs(4);
 
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(crate) struct Greeter {
+pub struct Greeter {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     replicas: Arc<Replicas>,
@@ -67,7 +68,7 @@ impl Greeter {
     ///
     /// # Errors
     /// This server is a copy, or its disk was rolled back and cannot be rebuilt.
-    pub(crate) async fn introduce(&self, mut addresses: Vec<String>) -> Result<(), NodeError> {
+    pub async fn introduce(&self, mut addresses: Vec<String>) -> Result<(), NodeError> {
         addresses.push(self.incarnations.former_address.clone());
         let (addresses, began) = (self.addresses(addresses), Instant::now());
         let (objections, answering) = loop {
@@ -162,7 +163,7 @@ impl Greeter {
     }
 
     /// Answers a greeting.
-    pub(crate) async fn answer(&self, other: &Greeting) -> GreetReply {
+    pub async fn answer(&self, other: &Greeting) -> GreetReply {
         let verdict = self.judge(other).await;
         GreetReply { greeting: Some(self.greeting()), ..verdict }
     }

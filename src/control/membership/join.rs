@@ -17,6 +17,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::{META_GROUP, find_group, gave_away};
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::peer::{Liveness, PeerClients, RecoveryEpoch};
+use evershard_node::replica::{IdentityStore, ListedReplica, MetaView, Replicas};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{ErrorKind, HeldReplica, JoinRequest, MetaState, NodeAddress, RegisterNode};
 use futures_util::StreamExt;
@@ -24,12 +30,6 @@ use futures_util::stream::FuturesUnordered;
 use prost::Message;
 
 use super::fencing::Fencing;
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::{META_GROUP, find_group, gave_away};
-use crate::node::group::Proposer;
-use crate::node::peer::{Liveness, PeerClients, RecoveryEpoch};
-use crate::node::replica::{IdentityStore, ListedReplica, MetaView, Replicas};
 
 /// Those that were asked to let this node in have said nothing for so long: another is asked as well.
 const ASK_ANOTHER_AFTER: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ const REGISTER_WITHIN: Duration = Duration::from_secs(2);
 /// Joins this node to its cluster.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(crate) struct Joiner {
+pub struct Joiner {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -56,7 +56,7 @@ pub(crate) struct Joiner {
 impl Joiner {
     /// A node asks to join while it has no cluster, has no copy of the meta state of its own, holds lost replicas, misses one
     /// that it once made, or moved to another address.
-    pub(crate) fn needs_join(&self) -> bool {
+    pub fn needs_join(&self) -> bool {
         if self.identity.cluster_id().is_empty() || self.view.is_mirrored() {
             return true;
         }
@@ -79,7 +79,7 @@ impl Joiner {
 
     /// Whether some replica here is led by nobody: its group may have no quorum, or may have gone on without it. Then the copy of the meta state
     /// here is as old, perhaps, and only another node knows what holds. The same if a peer reports a newer one.
-    pub(crate) fn is_left_alone(&self) -> bool {
+    pub fn is_left_alone(&self) -> bool {
         self.best_informed().is_some() || self.identity.listed().iter().any(|held| self.is_unled(held))
     }
 
@@ -109,7 +109,7 @@ impl Joiner {
     }
 
     /// Asks one peer after the other, until one has let this node in.
-    pub(crate) async fn join(self: &Arc<Self>) {
+    pub async fn join(self: &Arc<Self>) {
         if self.has_moved() && self.view.leads_meta() {
             // It may be the only node that there is.
             let node = NodeAddress { id: self.config.node_id, address: self.config.advertise.clone() };
@@ -227,10 +227,10 @@ async fn next_answer<F: Future>(
 mod tests {
     use std::future::{Ready, pending, ready};
 
+    use evershard_meta::state::plan_cluster;
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::meta::state::plan_cluster;
 
     const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -11,24 +11,25 @@ mod unsafe_recovery;
 
 use std::sync::Arc;
 
-use self::adoption::Adoption;
-use crate::node::NodeParts;
-use crate::process::wiring::{Tasks, shared, wire};
 use admission::Admission;
 use bootstrap::Bootstrap;
-pub(crate) use fencing::Fencing;
+use evershard_node::NodeParts;
+use evershard_process::wiring::{Tasks, shared, wire};
+pub use fencing::Fencing;
 use founder::Founder;
-pub(crate) use greeter::Greeter;
+pub use greeter::Greeter;
 pub(crate) use join::Joiner;
 use unsafe_recovery::UnsafeRecovery;
 
-pub(crate) struct Membership {
-    pub(crate) bootstrap: Arc<Bootstrap>,
-    pub(crate) fencing: Arc<Fencing>,
-    pub(crate) greeter: Arc<Greeter>,
-    pub(crate) joiner: Arc<Joiner>,
-    pub(crate) admission: Arc<Admission>,
-    pub(crate) unsafe_recovery: Arc<UnsafeRecovery>,
+use self::adoption::Adoption;
+
+pub struct Membership {
+    pub bootstrap: Arc<Bootstrap>,
+    pub fencing: Arc<Fencing>,
+    pub greeter: Arc<Greeter>,
+    pub joiner: Arc<Joiner>,
+    pub admission: Arc<Admission>,
+    pub unsafe_recovery: Arc<UnsafeRecovery>,
 }
 
 impl Membership {

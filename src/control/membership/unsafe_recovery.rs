@@ -25,6 +25,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::splits::ancestors;
+use evershard_meta::state::{META_GROUP, find_group, is_gone, serving};
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{
+    IdentityStore, ListedReplica, MetaView, RaftHost, ReplicaManager, Replicas, Storage, blocking,
+};
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::placement_command::Change;
@@ -39,15 +48,6 @@ use prost::Message;
 use tokio::task::JoinError;
 
 use super::fencing::Fencing;
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::splits::ancestors;
-use crate::meta::state::{META_GROUP, find_group, is_gone, serving};
-use crate::node::group::{Proposer, VersionGate};
-use crate::node::peer::PeerClients;
-use crate::node::replica::{
-    IdentityStore, ListedReplica, MetaView, RaftHost, ReplicaManager, Replicas, Storage, blocking,
-};
 
 /// For a node that is said to be lost.
 const ASK_WITHIN: Duration = Duration::from_secs(3);
@@ -113,7 +113,7 @@ fn others_of(state: &MetaState, group: u64, own: u64, members: &Members) -> BTre
 /// Recovers groups that lost their majority.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(crate) struct UnsafeRecovery {
+pub struct UnsafeRecovery {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     replicas: Arc<Replicas>,
@@ -136,7 +136,7 @@ impl UnsafeRecovery {
     /// # Errors
     /// WRONG_CLUSTER or INVALID when the request is not meant for this node or not true, UNAVAILABLE while replicas are still being opened;
     /// nothing was changed then. INVALID also names the shards that are left over when the others were recovered.
-    pub(crate) async fn unsafe_recover(
+    pub async fn unsafe_recover(
         self: &Arc<Self>,
         request: UnsafeRecoverRequest,
     ) -> Result<UnsafeRecoverReply, RequestError> {

@@ -7,6 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::moves::{check, is_changing};
+use evershard_meta::state::serving;
+use evershard_meta::{capacity, splits};
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::replica::MetaView;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::SHARDS_MAX;
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::placement_command::Change;
@@ -21,14 +29,6 @@ use super::leader_plan::transfers;
 use super::planner::{Plan, Planner};
 use super::survey::{Survey, Surveyor};
 use super::transfer::{LeaderMover, Origin};
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::moves::{check, is_changing};
-use crate::meta::state::serving;
-use crate::meta::{capacity, splits};
-use crate::node::group::Proposer;
-use crate::node::replica::MetaView;
-use crate::process::ticker::sleep_unless;
 
 /// A round starts within this after the meta state changes.
 const TICK: Duration = Duration::from_millis(250);

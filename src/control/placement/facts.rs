@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use evershard_meta::state::group_name;
 use evershard_proto::v1::{GroupPlacement, MetaState};
-
-use crate::meta::state::group_name;
 
 /// A store can take twice the size of its rows.
 pub(super) const SPACE_FACTOR: u64 = 2;

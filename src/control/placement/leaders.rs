@@ -30,17 +30,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_node::disk::{DiskView, DiskWatch, PushGate};
+use evershard_node::peer::{LinkMap, Links, Liveness};
+use evershard_node::replica::Replicas;
+use evershard_process::ticker::sleep_unless;
 use evershard_raft::{Group, Peer};
 use evershard_storage::log::LogRoom;
+use evershard_telemetry::Readiness;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::ServerConfig;
-use crate::node::disk::{DiskView, DiskWatch, PushGate};
-use crate::node::peer::{LinkMap, Links, Liveness};
-use crate::node::replica::Replicas;
-use crate::process::ticker::sleep_unless;
-use crate::telemetry::Readiness;
 
 const PAUSE: Duration = Duration::from_millis(50);
 /// For one leadership to move.

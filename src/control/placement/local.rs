@@ -12,20 +12,20 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::splits::ancestors;
+use evershard_meta::state::{META_GROUP, gave_away, is_gone, serving};
+use evershard_node::disk::DiskWatch;
+use evershard_node::group::Proposer;
+use evershard_node::replica::{
+    IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas, ShardReplica,
+};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{GroupPlacement, MarkReplicaCreated, MetaState, ReplicaPlacement};
 use parking_lot::Mutex;
 
-use crate::config::ServerConfig;
-use crate::control::backup::ArchiveRetention;
-use crate::control::membership::Joiner;
-use crate::meta::splits::ancestors;
-use crate::meta::state::{META_GROUP, gave_away, is_gone, serving};
-use crate::node::disk::DiskWatch;
-use crate::node::group::Proposer;
-use crate::node::replica::{
-    IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas, ShardReplica,
-};
+use crate::backup::ArchiveRetention;
+use crate::membership::Joiner;
 
 /// After a replica could not be opened, for a reason that may pass.
 const START_AGAIN_PAUSE: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const START_AGAIN_PAUSE: Duration = Duration::from_secs(2);
 /// Places and removes this node's replicas.
 #[derive(new)]
 #[allow(clippy::too_many_arguments)] // One per handle.
-pub(crate) struct LocalAgent {
+pub struct LocalAgent {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     identity: Arc<IdentityStore>,
@@ -51,7 +51,7 @@ pub(crate) struct LocalAgent {
 impl LocalAgent {
     /// Makes and starts the replicas that the meta group placed here, and deletes what it gave to others.
     /// Returns whether nothing is left to do.
-    pub(crate) async fn place_replicas(&self) -> bool {
+    pub async fn place_replicas(&self) -> bool {
         let state = self.view.meta_state();
         if state.cluster_id.is_empty() || state.cluster_id != self.identity.cluster_id() {
             self.open_known_meta().await;

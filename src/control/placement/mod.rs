@@ -14,25 +14,26 @@ mod voters;
 
 use std::sync::Arc;
 
-use crate::control::backup::ArchiveRetention;
-use crate::control::membership::Joiner;
-use crate::node::NodeParts;
-use crate::process::wiring::{Tasks, shared, wire};
 use balancer::Balancer;
+use evershard_node::NodeParts;
+use evershard_process::wiring::{Tasks, shared, wire};
 use leaders::DiskKeeper;
 use local::LocalAgent;
-pub(crate) use requests::PlacementRequests;
+pub use requests::PlacementRequests;
 use splitter::Splitter;
 use survey::Surveyor;
 use transfer::LeaderMover;
-pub(crate) use transfer::{FORWARDED_METADATA, Origin};
+pub use transfer::{FORWARDED_METADATA, Origin};
 use voters::VoterReconciler;
 
-pub(crate) struct Placement {
-    pub(crate) requests: Arc<PlacementRequests>,
-    pub(crate) mover: Arc<LeaderMover>,
-    pub(crate) agent: Arc<LocalAgent>,
-    pub(crate) voters: Arc<VoterReconciler>,
+use crate::backup::ArchiveRetention;
+use crate::membership::Joiner;
+
+pub struct Placement {
+    pub requests: Arc<PlacementRequests>,
+    pub mover: Arc<LeaderMover>,
+    pub agent: Arc<LocalAgent>,
+    pub voters: Arc<VoterReconciler>,
 }
 
 impl Placement {

@@ -7,11 +7,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
+use evershard_meta::moves::{META_REPLICAS_MAX, is_draining, is_irrevocable};
+use evershard_meta::state::{META_GROUP, group_name};
 use evershard_proto::v1::{GroupPlacement, GroupStanding, MetaState, MoveReason, ReplicaMove};
 
 use super::facts::{Facts, Health, SPACE_FACTOR};
-use crate::meta::moves::{META_REPLICAS_MAX, is_draining, is_irrevocable};
-use crate::meta::state::{META_GROUP, group_name};
 
 /// The meta group does not shrink below this because nodes are lost.
 const META_REPLICAS_MIN: usize = 3;

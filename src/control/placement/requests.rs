@@ -4,6 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::capacity;
+use evershard_meta::moves::{self, is_draining, move_of};
+use evershard_meta::splits::{free_shards, upper_shard};
+use evershard_meta::state::{find_group, serving};
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::replica::MetaView;
+use evershard_node::routing::routing_table;
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::change_placement_request::Change as Request;
 use evershard_proto::v1::placement_command::Change;
@@ -16,21 +25,12 @@ use super::facts::{Facts, Health};
 use super::planner::Planner;
 use super::survey::{Survey, Surveyor};
 use super::transfer::pin;
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::capacity;
-use crate::meta::moves::{self, is_draining, move_of};
-use crate::meta::splits::{free_shards, upper_shard};
-use crate::meta::state::{find_group, serving};
-use crate::node::group::{Proposer, VersionGate};
-use crate::node::replica::MetaView;
-use crate::node::routing::routing_table;
 
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
 /// Answers on the meta leader.
 #[derive(new)]
-pub(crate) struct PlacementRequests {
+pub struct PlacementRequests {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -40,7 +40,7 @@ pub(crate) struct PlacementRequests {
 
 impl PlacementRequests {
     /// What runs and what is planned.
-    pub(crate) async fn describe(&self) -> Result<Placement, RequestError> {
+    pub async fn describe(&self) -> Result<Placement, RequestError> {
         let (state, survey) = self.look().await?;
         let (copies, facts) = (survey.copies(), survey.facts);
         let plan = plan(Arc::clone(&state), facts.clone()).await;
@@ -69,7 +69,7 @@ impl PlacementRequests {
     }
 
     /// Records a change, or refuses it and changes nothing.
-    pub(crate) async fn change(&self, request: Request) -> Result<(), RequestError> {
+    pub async fn change(&self, request: Request) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         // A request that is already fulfilled, or is refused here, logs no change.
         self.proposer.admit_attempt(Instant::now() + RECORD_WITHIN).await?;

@@ -10,23 +10,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::moves::is_changing;
+use evershard_meta::splits::{has_failed, turns};
+use evershard_meta::state::find_group;
+use evershard_model::KeyRange;
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::replica::{MetaView, Replicas, ShardReplica};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::shard_command::CLUSTER_VERSION_EXACT_COPIES;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{ClaimSplit, MetaState};
-use tokio_util::sync::CancellationToken;
-
-use crate::error::RequestError;
-use crate::meta::moves::is_changing;
-use crate::meta::splits::{has_failed, turns};
-use crate::meta::state::find_group;
-use crate::model::KeyRange;
-use crate::node::group::{Proposer, VersionGate};
-use crate::node::replica::{MetaView, Replicas, ShardReplica};
-use crate::process::ticker::sleep_unless;
-use crate::shard::SplitSource;
-use crate::shard::state::LAST_ROUND;
+use evershard_shard::SplitSource;
+use evershard_shard::state::LAST_ROUND;
 use halves::{Halves, PROPOSE_WITHIN, failed, propose_once};
+use tokio_util::sync::CancellationToken;
 
 const TICK: Duration = Duration::from_millis(200);
 const REFILL_PAUSE: Duration = Duration::from_secs(1);

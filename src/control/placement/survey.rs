@@ -5,6 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::moves::{is_changing, is_draining};
+use evershard_meta::splits::is_pending;
+use evershard_meta::state::{description, serving};
+use evershard_model::TableSchema;
+use evershard_node::peer::{Liveness, PeerClients};
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{CopyProgress, MetaState, NodeStatus, ReplicaStatus};
 use futures_util::future::join_all;
@@ -12,12 +18,6 @@ use parking_lot::Mutex;
 
 use super::facts::{Facts, Health, NodeFacts};
 use super::leader_plan::Led;
-use crate::config::ServerConfig;
-use crate::meta::moves::{is_changing, is_draining};
-use crate::meta::splits::is_pending;
-use crate::meta::state::{description, serving};
-use crate::model::TableSchema;
-use crate::node::peer::{Liveness, PeerClients};
 
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 /// What a stored row takes beyond its floats.

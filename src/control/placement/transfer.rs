@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::serving;
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, with_attempt};
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{MetaView, Replicas};
 use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{ErrorKind, Pin, TransferLeaderRequest};
 
 use super::survey::now_unix_ms;
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::node::group::{Proposer, with_attempt};
-use crate::node::peer::PeerClients;
-use crate::node::replica::{MetaView, Replicas};
 
 /// Marks a `TransferLeader` call that comes from another node.
-pub(crate) const FORWARDED_METADATA: &str = "evershard-forwarded";
+pub const FORWARDED_METADATA: &str = "evershard-forwarded";
 const TRANSFER_WITHIN: Duration = Duration::from_secs(5);
 /// How long balancing leaves alone what an operator placed.
 const PIN_FOR: Duration = Duration::from_secs(600);
@@ -26,7 +26,7 @@ const PIN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Moves leaderships.
 #[derive(new)]
-pub(crate) struct LeaderMover {
+pub struct LeaderMover {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -36,11 +36,7 @@ pub(crate) struct LeaderMover {
 
 impl LeaderMover {
     /// Returns once the node leads the shard. An operator's transfer is pinned; a forwarded one goes no further.
-    pub(crate) async fn transfer(
-        &self,
-        request: TransferLeaderRequest,
-        origin: Origin,
-    ) -> Result<(), RequestError> {
+    pub async fn transfer(&self, request: TransferLeaderRequest, origin: Origin) -> Result<(), RequestError> {
         self.view.require_cluster()?;
         let (state, TransferLeaderRequest { shard, to_node }) = (self.view.meta_state(), request);
         let invalid = |what: String| RequestError::new(ErrorKind::Invalid, what);
@@ -80,7 +76,7 @@ impl LeaderMover {
 
 /// Who asks for a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub enum Origin {
     Operator,
     Balancer,
     Peer,

@@ -9,6 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::moves::is_changing;
+use evershard_node::group::Proposer;
+use evershard_node::peer::Liveness;
+use evershard_node::replica::{IdentityStore, MetaView, Replicas};
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
@@ -19,12 +24,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::control::backup::ArchiveRetention;
-use crate::meta::moves::is_changing;
-use crate::node::group::Proposer;
-use crate::node::peer::Liveness;
-use crate::node::replica::{IdentityStore, MetaView, Replicas};
-use crate::process::ticker::sleep_unless;
+use crate::backup::ArchiveRetention;
 
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
 /// Between checks once the placement has been unchanged for as long.
@@ -39,7 +39,7 @@ const TRANSFER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Keeps the members of led groups in line with the placement.
 #[derive(new)]
-pub(crate) struct VoterReconciler {
+pub struct VoterReconciler {
     replicas: Arc<Replicas>,
     started: Instant,
     view: Arc<MetaView>,
@@ -245,7 +245,7 @@ impl VoterReconciler {
 
     /// Makes the groups of a new cluster: each is initialised with its first replicas, by any of them. All propose the same
     /// first membership, so it does not matter who, or how many; nor that one of them was lost meanwhile.
-    pub(crate) async fn initialize_groups(&self) {
+    pub async fn initialize_groups(&self) {
         let state = self.view.meta_state();
         for placement in &state.groups {
             let Some(raft) = self.replicas.raft(placement.group) else { continue };

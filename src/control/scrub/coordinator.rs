@@ -12,23 +12,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::serving;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{MetaView, StatusReporter};
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
     ErrorKind, GetNodeStatusRequest, GroupPlacement, MetaState, NodeAddress, NodeStatus, ReplicaDigest,
     ScrubReply, ShardDigests,
 };
+use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::{join_all, try_join_all};
 
 use super::repair::Repairer;
 use super::schedule::outcome;
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::node::group::Proposer;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{MetaView, StatusReporter};
-use crate::telemetry::metric_definitions as metric;
 
 /// Between two looks at who has its digest: the first, growing to the last.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -57,7 +57,7 @@ fn wanted<'a>(state: &'a MetaState, shards: &[u32]) -> Result<Vec<&'a GroupPlace
 
 /// Compares the digests of replicas.
 #[derive(new)]
-pub(crate) struct ScrubCoordinator {
+pub struct ScrubCoordinator {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     view: Arc<MetaView>,
@@ -73,7 +73,7 @@ impl ScrubCoordinator {
     ///
     /// # Errors
     /// INVALID for a shard that there is not; UNAVAILABLE when one has no leader until the deadline.
-    pub(crate) async fn scrub(
+    pub async fn scrub(
         self: &Arc<Self>,
         shards: &[u32],
         repair: bool,
@@ -268,8 +268,9 @@ fn compare(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_proto::v1::{ReplicaPlacement, ReplicaStatus};
+
+    use super::*;
 
     fn answer(node: u64, digest: &str) -> (u64, Result<NodeStatus, RequestError>) {
         let digest = digest.to_owned();
@@ -296,7 +297,7 @@ mod tests {
 
     /// It has no digest, and says that it knows nothing of the scrub.
     fn ignorant(node: u64, applied: u64, last_index: u64) -> (u64, Result<NodeStatus, RequestError>) {
-        let quarantine_reason = crate::shard::SkipReason::Forgotten.to_string();
+        let quarantine_reason = evershard_shard::SkipReason::Forgotten.to_string();
         let replica = ReplicaStatus {
             group: 1,
             replica: node,
@@ -323,7 +324,7 @@ mod tests {
         assert!(!first_look(&[answer(1, "aa"), answer(2, "ab")]).equal);
         let (_, mut skipped) = answer(2, "skipped");
         if let Ok(status) = &mut skipped {
-            status.replicas[0].quarantine_reason = crate::shard::SkipReason::ReadFailed.to_string();
+            status.replicas[0].quarantine_reason = evershard_shard::SkipReason::ReadFailed.to_string();
         }
         let skipped = first_look(&[answer(1, "aa"), (2, skipped)]);
         assert!(!skipped.equal && skipped.problem.contains("could not read its rows"), "{}", skipped.problem);

@@ -6,14 +6,14 @@ mod schedule;
 
 use std::sync::Arc;
 
-use crate::node::NodeParts;
-use crate::process::wiring::{Tasks, shared};
 use coordinator::ScrubCoordinator;
+use evershard_node::NodeParts;
+use evershard_process::wiring::{Tasks, shared};
 use repair::Repairer;
 
-pub(crate) struct Scrubs {
-    pub(crate) coordinator: Arc<ScrubCoordinator>,
-    pub(crate) repairer: Arc<Repairer>,
+pub struct Scrubs {
+    pub coordinator: Arc<ScrubCoordinator>,
+    pub repairer: Arc<Repairer>,
 }
 
 impl Scrubs {

@@ -13,15 +13,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::serving;
+use evershard_node::error::RequestError;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{IdentityStore, MetaView, ReplicaManager};
 use evershard_proto::v1::{
     ErrorKind, GroupPlacement, MetaState, QuarantineReplicaRequest, ReplicaPlacement, ShardDigests,
 };
-
-use crate::config::ServerConfig;
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, MetaView, ReplicaManager};
 
 /// The replicas whose digest is not the one that most of the group have; none when there is no such digest, when a replica
 /// gave none, or when the group is being changed.
@@ -44,7 +43,7 @@ pub(super) fn minority<'a>(group: &'a GroupPlacement, shard: &ShardDigests) -> V
 
 /// Quarantines replicas that differ from their majority.
 #[derive(new)]
-pub(crate) struct Repairer {
+pub struct Repairer {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     identity: Arc<IdentityStore>,
@@ -114,17 +113,14 @@ impl Repairer {
     ///
     /// # Errors
     /// INVALID when it is not here, or its group has lost another replica already.
-    pub(crate) async fn quarantine_replica(
-        &self,
-        request: &QuarantineReplicaRequest,
-    ) -> Result<(), RequestError> {
+    pub async fn quarantine_replica(&self, request: &QuarantineReplicaRequest) -> Result<(), RequestError> {
         let invalid = |what: String| Err(RequestError::new(ErrorKind::Invalid, what).in_group(request.group));
         if request.node != self.config.node_id {
             return invalid(format!("this is node {}, not {}", self.config.node_id, request.node));
         }
         let state = self.view.meta_state();
         let is_changing =
-            |g: &&GroupPlacement| g.group == request.group && crate::meta::moves::is_changing(g);
+            |g: &&GroupPlacement| g.group == request.group && evershard_meta::moves::is_changing(g);
         if state.groups.iter().any(|g| is_changing(&g)) {
             return invalid(format!("group {} is replacing a replica already", request.group));
         }
@@ -140,8 +136,9 @@ impl Repairer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_proto::v1::ReplicaDigest;
+
+    use super::*;
 
     fn group(replicas: u64) -> GroupPlacement {
         let placed = |n| ReplicaPlacement { replica: n + 10, node: n, created: true, ..Default::default() };

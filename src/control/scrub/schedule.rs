@@ -16,14 +16,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use evershard_config::ServerConfig;
+use evershard_meta::state::serving;
+use evershard_node::replica::MetaView;
 use evershard_proto::v1::ShardDigests;
+use evershard_telemetry::metric_definitions as metric;
 use tokio_util::sync::CancellationToken;
 
 use super::coordinator::ScrubCoordinator;
-use crate::config::ServerConfig;
-use crate::meta::state::serving;
-use crate::node::replica::MetaView;
-use crate::telemetry::metric_definitions as metric;
 
 /// For one shard, both passes over it: a replica of many gigabytes is read from its disk beside everything else.
 const SHARD_WITHIN: Duration = Duration::from_secs(3600);
@@ -120,8 +120,9 @@ fn tell(found: &ShardDigests) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_proto::v1::ReplicaDigest;
+
+    use super::*;
 
     #[test]
     fn the_offset_is_within_the_interval_and_not_always_the_same() {

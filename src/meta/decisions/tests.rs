@@ -9,6 +9,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use evershard_model::{StepAdmission, StepAttempt, StepTable};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, DeadWorkerPolicy, MetaCommand, MetaJob, MetaOutcome, MetaState, StepContributor, WorkerIdentity,
@@ -18,9 +19,8 @@ use prost::Message;
 use stateright::{Checker, Model, Property};
 
 use super::{contributors, is_abandoned, sum_for};
-use crate::meta::state::apply;
-use crate::meta::steps::{lacks_contributors, needs_decision, undecided_publication};
-use crate::model::{StepAdmission, StepAttempt, StepTable};
+use crate::state::apply;
+use crate::steps::{lacks_contributors, needs_decision, undecided_publication};
 
 const JOB: u64 = 1;
 const PARTS: [u32; 2] = [2, 1];

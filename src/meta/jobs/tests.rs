@@ -4,7 +4,7 @@ use evershard_proto::v1::MetaCommand;
 use evershard_proto::v1::meta_command::Command;
 
 use super::*;
-use crate::meta::state::apply;
+use crate::state::apply;
 
 fn run(state: &mut MetaState, command: Command) -> MetaOutcome {
     apply(state, MetaCommand { command: Some(command) })

@@ -1,45 +1,9 @@
 //! Tests of moves in the meta state.
 
-use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{BeginMoves, FinishReplacement, MetaCommand, NodeAddress, RegisterNode};
+use evershard_proto::v1::BeginMoves;
 
 use super::*;
-use crate::meta::state::{self, plan_cluster};
-
-fn address(id: u64) -> NodeAddress {
-    NodeAddress { id, address: format!("http://n{id}:1") }
-}
-
-pub(crate) fn run(state: &mut MetaState, command: Command) -> String {
-    state::apply(state, MetaCommand { command: Some(command) }).error
-}
-
-pub(crate) fn change(state: &mut MetaState, change: Change) -> String {
-    run(state, Command::Placement(PlacementCommand { change: Some(change) }))
-}
-
-pub(crate) fn cluster(nodes: u64, shards: u32, replicas: u32) -> MetaState {
-    let mut state = MetaState { cluster_version: CLUSTER_VERSION_PLACEMENT, ..MetaState::default() };
-    let init = plan_cluster("c".into(), (1..=nodes).map(address).collect(), shards, replicas);
-    assert_eq!(run(&mut state, Command::Init(init)), "");
-    state
-}
-
-pub(crate) fn join(state: &mut MetaState, id: u64) {
-    assert_eq!(run(state, Command::RegisterNode(RegisterNode { node: Some(address(id)) })), "");
-}
-
-/// Does what the groups' leaders would.
-pub(crate) fn finish_all(state: &mut MetaState) {
-    let finish = |group, placed: &ReplicaPlacement| match placed.leaving {
-        true => FinishReplacement { group, old: placed.replica, new: 0 },
-        false => FinishReplacement { group, old: placed.replaces, new: placed.replica },
-    };
-    let placed = state.groups.iter().flat_map(|group| group.replicas.iter().map(|r| finish(group.group, r)));
-    for finish in placed.filter(|finish| finish.old != 0).collect::<Vec<_>>() {
-        assert_eq!(run(state, Command::FinishReplacement(finish)), "");
-    }
-}
+use crate::testing::{change, cluster, finish_all, join};
 
 fn start(state: &mut MetaState, group: u64, from_node: u64, to_node: u64) -> String {
     let moves = vec![ReplicaMove { group, from_node, to_node, ..Default::default() }];

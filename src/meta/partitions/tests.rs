@@ -7,7 +7,7 @@ use evershard_proto::v1::{self, MetaCommand, MetaState, PartitionProgress, Worke
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::meta::state::apply;
+use crate::state::apply;
 
 const PASS: v1::DataPass = v1::DataPass { number: 0, partitions: 7, fingerprint: 1 };
 const SAMPLES: u64 = 4;

@@ -6,8 +6,8 @@ use evershard_proto::v1::{
 };
 
 use super::*;
-use crate::meta::jobs::live_worker;
-use crate::meta::state::{apply, find_group, is_gone, plan_cluster, serving};
+use crate::jobs::live_worker;
+use crate::state::{apply, find_group, is_gone, plan_cluster, serving};
 
 fn run(state: &mut MetaState, command: Command) -> MetaOutcome {
     apply(state, MetaCommand { command: Some(command) })
@@ -147,7 +147,7 @@ fn a_replica_count_that_is_set_during_a_restore_stays() {
         run(&mut state, Command::BeginRestore(begin));
         if let Some(count) = set {
             let change = v1::placement_command::Change::Replicas(count);
-            assert_eq!(crate::meta::moves::make(&mut state, change), Ok(()));
+            assert_eq!(crate::moves::make(&mut state, change), Ok(()));
         }
         apply_commit(&mut state, &v1::CommitRestore { id: 77 });
         apply_finish(&mut state, &v1::FinishRestore { id: 77 });

@@ -5,7 +5,7 @@ use evershard_proto::v1::{
     self, DeadWorkerPolicy, ErrorKind, MetaCommand, MetaJob, MetaState, WorkerIdentity,
 };
 
-use crate::meta::state::apply;
+use crate::state::apply;
 
 fn does(state: &mut MetaState, command: Command) -> v1::MetaOutcome {
     apply(state, MetaCommand { command: Some(command) })
@@ -242,7 +242,7 @@ fn ticks_of_such_a_job_are_barriers_alone() {
     let late = v1::RecordTick { worker, clock: 0, barriers: 2, cursor: "x".into(), progress: vec![] };
     assert_eq!(does(&mut state, Command::Tick(late)).error, "");
     assert_eq!((job(&state).workers[0].barriers, job(&state).workers[0].clock), (2, 1));
-    let from = crate::meta::jobs::barriers_at_cursor(&job(&state).workers[0]);
+    let from = crate::jobs::barriers_at_cursor(&job(&state).workers[0]);
     assert_eq!(from, 1, "a replacement comes again to the barrier of the step that is not over");
     assert_eq!(cursors(&state), [b"one"]);
 }

@@ -11,9 +11,9 @@ use evershard_proto::v1::{
 use prost::Message;
 
 use super::*;
-use crate::meta::capacity::WORKER_BYTES;
-use crate::meta::state::apply;
-use crate::meta::stream_changes::Sent;
+use crate::capacity::WORKER_BYTES;
+use crate::state::apply;
+use crate::stream_changes::Sent;
 
 struct Job(MetaState);
 
@@ -259,7 +259,7 @@ fn a_stream_restarts_while_all_jobs_together_are_at_their_limit() {
         job.serve(listing(worker, &[&old])).unwrap();
         job.tick(worker, 0, 10, false);
         // As after a restore: leasing the partition takes bytes.
-        job.0.jobs[0].data = crate::meta::partitions::committed(&job.0.jobs[0]);
+        job.0.jobs[0].data = crate::partitions::committed(&job.0.jobs[0]);
         job.leave_bytes(0);
         let worker = job.join(0);
         assert_eq!(job.serve(listing(worker, &[&new])).unwrap(), std::slice::from_ref(&old));

@@ -38,7 +38,7 @@ mod tests;
 
 pub(crate) use adagrad::Adagrad;
 pub(crate) use adam::Adam;
-pub(crate) use arithmetic::Arithmetic;
+pub use arithmetic::Arithmetic;
 pub(crate) use clipping::Clipping;
 pub(crate) use ftrl::Ftrl;
 pub(crate) use initializer::{Distribution, Initializer};

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use evershard_proto::key::mix64;
 use serde::Deserialize;
 
 use super::*;
-use evershard_proto::key::mix64;
 
 #[derive(Deserialize)]
 struct Vectors {
@@ -90,7 +90,7 @@ impl Case {
 
 #[test]
 fn a_thousand_steps_as_pytorch_does_them() {
-    let vectors: Vectors = serde_json::from_str(include_str!("../../tests/optimizer_golden/vectors.json"))
+    let vectors: Vectors = serde_json::from_str(include_str!("../../../tests/optimizer_golden/vectors.json"))
         .expect("our own file");
     assert_eq!(vectors.cases.len(), 26);
     let mut worst_of_all = 0.0f64;

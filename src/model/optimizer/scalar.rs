@@ -3,8 +3,9 @@
 
 use std::hint::black_box as b;
 
-use super::*;
 use proptest::prelude::*;
+
+use super::*;
 
 fn power(base: f64, exponent: u32) -> f64 {
     let (mut result, mut square, mut rest) = (1.0, base, exponent);

@@ -18,7 +18,7 @@ const RETRY_AFTER_MS: u32 = 250;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct PushGate {
+pub struct PushGate {
     is_any_shut: AtomicBool,
     shut: ArcSwap<HashMap<u64, String>>,
 }
@@ -28,7 +28,7 @@ impl PushGate {
     ///
     /// # Errors
     /// EXHAUSTED, naming what is full, with a pause to make before the next try.
-    pub(crate) fn check(&self, group: u64) -> Result<(), RequestError> {
+    pub fn check(&self, group: u64) -> Result<(), RequestError> {
         if !self.is_any_shut.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -41,7 +41,7 @@ impl PushGate {
     }
 
     /// From now on these take none, with the reason.
-    pub(crate) fn set(&self, shut: HashMap<u64, String>) {
+    pub fn set(&self, shut: HashMap<u64, String>) {
         if shut.is_empty() && !self.is_any_shut.load(Ordering::Relaxed) {
             return;
         }

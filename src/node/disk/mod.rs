@@ -4,5 +4,5 @@ mod backpressure;
 mod monitor;
 mod probe;
 
-pub(crate) use backpressure::PushGate;
-pub(crate) use monitor::{DiskView, DiskWatch};
+pub use backpressure::PushGate;
+pub use monitor::{DiskView, DiskWatch};

@@ -15,9 +15,9 @@ use arc_swap::ArcSwap;
 use evershard_proto::v1::DiskStatus;
 use evershard_storage::disk::FreeSpace;
 use evershard_storage::log::{Log, LogRoom};
+use evershard_telemetry::metric_definitions as metric;
 
 use super::probe::DiskProbe;
-use crate::telemetry::metric_definitions as metric;
 
 /// Between two looks at the file system.
 const LOOK: Duration = Duration::from_millis(100);

@@ -126,8 +126,9 @@ fn create(path: &Path, block: &Block) -> io::Result<Files> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::ffi::CString;
+
+    use super::*;
 
     const PAUSE: Duration = Duration::from_millis(5);
 

@@ -12,16 +12,13 @@ tokio::task_local! {
 }
 
 /// Runs the handler of a call. `header` is its [`ATTEMPT_METADATA`].
-pub(crate) fn as_attempt<F: Future>(
-    header: Option<&str>,
-    handler: F,
-) -> impl Future<Output = F::Output> + use<F> {
+pub fn as_attempt<F: Future>(header: Option<&str>, handler: F) -> impl Future<Output = F::Output> + use<F> {
     let attempt = header.and_then(parse).filter(|_| !Mutant::AttemptUnnumbered.is_on());
     NEXT.scope(Cell::new(attempt), handler)
 }
 
 /// Makes work that outlives a handler a part of the attempt that this task serves.
-pub(crate) fn in_attempt<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
+pub fn in_attempt<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
     NEXT.scope(Cell::new(current_attempt()), work)
 }
 
@@ -39,7 +36,7 @@ pub(super) fn current_attempt() -> Option<CallAttempt> {
 }
 
 /// Makes a request to another node a part of the attempt that this task serves.
-pub(crate) fn with_attempt<T>(mut request: Request<T>) -> Request<T> {
+pub fn with_attempt<T>(mut request: Request<T>) -> Request<T> {
     let header = |CallAttempt { call, number }| format!("{call}:{}:{}", number >> 32, number as u32).parse();
     if let Some(Ok(header)) = current_attempt().map(header) {
         request.metadata_mut().insert(ATTEMPT_METADATA, header);

@@ -12,24 +12,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_model::CLUSTER_VERSION_MAX;
 use evershard_proto::shard_command::CLUSTER_VERSION_AFTER_LOSS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{ErrorKind, NodeAddress, RaiseClusterVersion};
 use futures_util::future::try_join_all;
 
 use super::proposer::Proposer;
-use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::model::CLUSTER_VERSION_MAX;
-use crate::node::peer::{PeerClients, RecoveryEpoch};
-use crate::node::replica::MetaView;
+use crate::peer::{PeerClients, RecoveryEpoch};
+use crate::replica::MetaView;
 
 const ASK_WITHIN: Duration = Duration::from_secs(2);
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Raises the cluster version.
 #[derive(new)]
-pub(crate) struct VersionGate {
+pub struct VersionGate {
     config: Arc<ServerConfig>,
     peers: Arc<PeerClients>,
     recovery: RecoveryEpoch,
@@ -42,7 +42,7 @@ impl VersionGate {
     ///
     /// # Errors
     /// NOT_INITIALIZED without a cluster; INVALID naming a node whose build is too old, UNAVAILABLE naming one that does not answer.
-    pub(crate) async fn raise_cluster_version(&self, version: Option<u32>) -> Result<u32, RequestError> {
+    pub async fn raise_cluster_version(&self, version: Option<u32>) -> Result<u32, RequestError> {
         self.view.require_cluster()?;
         let version = version.unwrap_or(CLUSTER_VERSION_MAX);
         let deadline = Instant::now() + DEADLINE;
@@ -55,16 +55,12 @@ impl VersionGate {
     ///
     /// # Errors
     /// INVALID naming a node whose build is too old; UNAVAILABLE naming one that does not answer: it may be.
-    pub(crate) async fn require_cluster_version(
-        &self,
-        version: u32,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
+    pub async fn require_cluster_version(&self, version: u32, deadline: Instant) -> Result<(), RequestError> {
         self.require_of(version, |_| true, deadline).await
     }
 
     /// The same, asking only some nodes. Another node halts when it returns with an older build.
-    pub(crate) async fn require_of(
+    pub async fn require_of(
         &self,
         version: u32,
         is_asked: impl Fn(u64) -> bool,
@@ -88,7 +84,7 @@ impl VersionGate {
     /// What the meta group goes on with when the end of its log is lost with `lost` nodes, so that no number is given away twice. `None`
     /// when the cluster is of a lower version, and another node's build does not know this one or does not say so. The lost ones are asked
     /// when they are let in again.
-    pub(crate) async fn raise_after_loss(&self, lost: &[u64]) -> Option<Command> {
+    pub async fn raise_after_loss(&self, lost: &[u64]) -> Option<Command> {
         let state = self.view.meta_state();
         let version = state.cluster_version.max(CLUSTER_VERSION_AFTER_LOSS);
         if state.cluster_version < version {
@@ -108,7 +104,7 @@ impl VersionGate {
     }
 
     /// Checks that the build of a node supports `version`.
-    pub(crate) async fn expect_to_know(&self, node: &NodeAddress, version: u32) -> Result<(), RequestError> {
+    pub async fn expect_to_know(&self, node: &NodeAddress, version: u32) -> Result<(), RequestError> {
         let known = if node.id == self.config.node_id {
             CLUSTER_VERSION_MAX
         } else {

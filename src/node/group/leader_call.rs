@@ -6,7 +6,7 @@ use crate::error::RequestError;
 
 /// Repeats an idempotent `call` after transient errors until `is_over`, and returns its last result. Each attempt goes to
 /// the leader that the previous one named, or else to the address from `guess`.
-pub(crate) async fn call_leader<T, F: Future<Output = Result<T, RequestError>>>(
+pub async fn call_leader<T, F: Future<Output = Result<T, RequestError>>>(
     group: u64,
     pause: Duration,
     mut guess: impl FnMut() -> Option<String>,

@@ -2,22 +2,22 @@
 //!
 //! Looked at where a request comes in, never where the log is applied: what an older build has let in is the same on every replica, and stays.
 //!
-//! Not here: what else names and definitions must be (`crate::model`, `crate::meta::jobs`).
+//! Not here: what else names and definitions must be (`evershard_model`, `evershard_meta::jobs`).
 
+use evershard_meta::capacity;
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
 use evershard_proto::v1::{ErrorKind, MetaState};
 
 use crate::error::RequestError;
-use crate::meta::capacity;
 
 /// Bytes of where a node is reached. The name of a host has up to 253.
-pub(crate) const ADDRESS_BYTES_MAX: usize = 512;
+pub const ADDRESS_BYTES_MAX: usize = 512;
 
 /// Refuses what has more than `most` bytes, without repeating it.
 ///
 /// # Errors
 /// INVALID.
-pub(crate) fn expect_short(what: &str, bytes: usize, most: usize) -> Result<(), RequestError> {
+pub fn expect_short(what: &str, bytes: usize, most: usize) -> Result<(), RequestError> {
     if bytes <= most {
         return Ok(());
     }
@@ -28,7 +28,7 @@ pub(crate) fn expect_short(what: &str, bytes: usize, most: usize) -> Result<(), 
 ///
 /// # Errors
 /// TOO_LARGE.
-pub(crate) fn expect_job_room(state: &MetaState, before: usize, after: usize) -> Result<(), RequestError> {
+pub fn expect_job_room(state: &MetaState, before: usize, after: usize) -> Result<(), RequestError> {
     capacity::check_job_state(state, before, after)
         .map_err(|what| RequestError::new(ErrorKind::TooLarge, what))
 }
@@ -37,7 +37,7 @@ pub(crate) fn expect_job_room(state: &MetaState, before: usize, after: usize) ->
 ///
 /// # Errors
 /// INVALID.
-pub(crate) fn expect_short_name(name: &str) -> Result<(), RequestError> {
+pub fn expect_short_name(name: &str) -> Result<(), RequestError> {
     expect_short("a name", evershard_proto::namespace::split(name).1.len(), TABLE_NAME_BYTES_MAX)
 }
 

@@ -11,6 +11,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::attempts::needs_attempt;
+use evershard_meta::identity;
+use evershard_meta::state::META_GROUP;
+use evershard_model::CommandOutcome;
+use evershard_process::random_id;
 use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
@@ -23,15 +29,9 @@ use prost::Message;
 
 use super::attempt::{current_attempt, next_attempt};
 use super::call_leader;
-use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::meta::attempts::needs_attempt;
-use crate::meta::identity;
-use crate::meta::state::META_GROUP;
-use crate::model::CommandOutcome;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, MetaView, Replicas};
-use crate::process::random_id;
+use crate::peer::PeerClients;
+use crate::replica::{IdentityStore, MetaView, Replicas};
 
 const PAUSE: Duration = Duration::from_millis(25);
 /// For the answer of a group that this node leads.
@@ -39,7 +39,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Proposes commands to any group, through its leader.
 #[derive(new)]
-pub(crate) struct Proposer {
+pub struct Proposer {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -55,7 +55,7 @@ impl Proposer {
     ///
     /// # Errors
     /// UNAVAILABLE when no leader took it in time, naming the last reason.
-    pub(crate) async fn propose(
+    pub async fn propose(
         &self,
         group: u64,
         command: Bytes,
@@ -104,12 +104,12 @@ impl Proposer {
     ///
     /// # Errors
     /// NOT_LEADER with a hint, or what the group said.
-    pub(crate) async fn propose_here(&self, group: u64, command: Bytes) -> Result<Bytes, RequestError> {
+    pub async fn propose_here(&self, group: u64, command: Bytes) -> Result<Bytes, RequestError> {
         self.submit_here(group, command)?.await
     }
 
     /// As [`Proposer::propose_here`], but the command is queued before this returns.
-    pub(crate) fn submit_here(
+    pub fn submit_here(
         &self,
         group: u64,
         command: Bytes,
@@ -136,7 +136,7 @@ impl Proposer {
     ///
     /// # Errors
     /// CONFLICT, INVALID or INTERNAL when the shard refused it, UNAVAILABLE when it took none in time.
-    pub(crate) async fn propose_to_shard(
+    pub async fn propose_to_shard(
         &self,
         group: u64,
         command: &ShardCommand,
@@ -182,11 +182,7 @@ impl Proposer {
     }
 
     /// Proposes a change of the placement.
-    pub(crate) async fn change_placement(
-        &self,
-        change: Change,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
+    pub async fn change_placement(&self, change: Change, deadline: Instant) -> Result<(), RequestError> {
         self.propose_meta(Command::Placement(PlacementCommand { change: Some(change) }), deadline)
             .await
             .map(drop)
@@ -197,7 +193,7 @@ impl Proposer {
     ///
     /// # Errors
     /// UNAVAILABLE if a later attempt came first, or at the deadline.
-    pub(crate) async fn admit_attempt(&self, deadline: Instant) -> Result<(), RequestError> {
+    pub async fn admit_attempt(&self, deadline: Instant) -> Result<(), RequestError> {
         if current_attempt().is_none() || !needs_attempt(None, self.view.meta_state().cluster_version) {
             return Ok(());
         }
@@ -208,7 +204,7 @@ impl Proposer {
     ///
     /// # Errors
     /// CONFLICT or INVALID when it was refused, UNAVAILABLE when the meta group took none in time.
-    pub(crate) async fn propose_meta(
+    pub async fn propose_meta(
         &self,
         command: Command,
         deadline: Instant,
@@ -217,7 +213,7 @@ impl Proposer {
     }
 
     /// Adds the random numbers that [`identity`] needs.
-    pub(crate) fn identify(&self, command: MetaCommand) -> Command {
+    pub fn identify(&self, command: MetaCommand) -> Command {
         let (history, random, command) = (self.history, random_id(), Some(Box::new(command)));
         Command::Identified(Box::new(IdentifiedCommand { history, random, command }))
     }
@@ -255,7 +251,7 @@ impl Proposer {
 }
 
 /// Turns a refusal of the meta group into an error.
-pub(crate) fn accepted(outcome: MetaOutcome) -> Result<MetaOutcome, RequestError> {
+pub fn accepted(outcome: MetaOutcome) -> Result<MetaOutcome, RequestError> {
     if outcome.error.is_empty() {
         return Ok(outcome);
     }

@@ -17,14 +17,16 @@
 //! - one call to a node is under way at a time, so one that hangs holds up no other;
 //! - nothing is asked for a group that nobody reads.
 //!
-//! Not here: who may answer what (`crate::api::service`), the quorum (the raft crate).
+//! Not here: who may answer what (`evershard_api::service`), the quorum (the raft crate).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
 use evershard_proto::v1::{ErrorKind, ReadPoint, ReadPointsReply, ReadPointsRequest};
+use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -32,11 +34,9 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::boot_clock::Moment;
-use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, Replicas};
-use crate::telemetry::metric_definitions as metric;
+use crate::peer::PeerClients;
+use crate::replica::{IdentityStore, Replicas};
 
 /// Points are asked for at this part of the bound that is read with.
 const INTERVALS_PER_BOUND: u32 = 4;
@@ -114,7 +114,7 @@ impl Known {
 
 /// See the [module](self). Shared by the doors and the task that asks.
 #[derive(Debug)]
-pub(crate) struct Freshness {
+pub struct Freshness {
     groups: Mutex<HashMap<u64, Known>>,
     wanted: Notify,
     /// Points taken in.
@@ -129,7 +129,7 @@ impl Default for Freshness {
 
 impl Freshness {
     /// Somebody reads `group` with this bound: points are asked for from now on, for a while.
-    pub(crate) fn want(&self, group: u64, bound: Duration) {
+    pub fn want(&self, group: u64, bound: Duration) {
         let interval = (bound / INTERVALS_PER_BOUND).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let now = Moment::now();
         let until = now.after(WANTED_FOR);
@@ -153,7 +153,7 @@ impl Freshness {
     }
 
     /// Somebody waits for the next point of `group`.
-    pub(crate) fn hurry(&self, group: u64) {
+    pub fn hurry(&self, group: u64) {
         if let Some(known) = self.groups.lock().get_mut(&group)
             && !known.urgent
         {
@@ -165,14 +165,14 @@ impl Freshness {
     /// How long ago everything was acknowledged that a replica of `group` may lack when it has applied `index`; `None` when
     /// that cannot be told. Measured now: rows read before are as old, at the most.
     #[must_use]
-    pub(crate) fn age(&self, group: u64, index: u64) -> Option<Duration> {
+    pub fn age(&self, group: u64, index: u64) -> Option<Duration> {
         let fresh_at = self.groups.lock().get_mut(&group)?.fresh_at(index)?;
         Some(Moment::now().since(fresh_at))
     }
 
     /// The lowest index that would make a replica of `group` as fresh as `bound`, as far as is known.
     #[must_use]
-    pub(crate) fn index_for(&self, group: u64, bound: Duration) -> Option<u64> {
+    pub fn index_for(&self, group: u64, bound: Duration) -> Option<u64> {
         let now = Moment::now();
         let groups = self.groups.lock();
         let fresh = |point: &&Point| now.since(point.asked_at) <= bound;
@@ -181,7 +181,7 @@ impl Freshness {
 
     /// Changes with each point that is taken in.
     #[must_use]
-    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
+    pub fn watch(&self) -> watch::Receiver<u64> {
         self.heard.subscribe()
     }
 
@@ -229,7 +229,7 @@ impl Freshness {
 
 /// Fetches and serves the read points of follower reads.
 #[derive(new)]
-pub(crate) struct ReadIndex {
+pub struct ReadIndex {
     config: Arc<ServerConfig>,
     replicas: Arc<Replicas>,
     peers: Arc<PeerClients>,
@@ -285,7 +285,7 @@ impl ReadIndex {
     }
 
     /// Read points of the groups that this node leads, of those whose quorum answers.
-    pub(crate) async fn read_points(&self, groups: &[u64]) -> Vec<ReadPoint> {
+    pub async fn read_points(&self, groups: &[u64]) -> Vec<ReadPoint> {
         let asked = groups.iter().map(|group| async move {
             let replica = self.replicas.shard(*group).ok()?;
             match replica.raft.read_point().await {

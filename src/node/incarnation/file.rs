@@ -33,11 +33,11 @@ pub(super) fn write(data: &Path, stored: &StoredIncarnations) -> Result<(), Dura
 #[cfg(test)]
 mod tests {
     use evershard_formats::bytes_or_damaged;
+    use evershard_formats::golden::server_golden;
     use evershard_proto::v1::{Greeting, Incarnation, IntactReplica};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::golden;
 
     fn example() -> StoredIncarnations {
         let greeting = |node, replicas| Greeting {
@@ -57,7 +57,7 @@ mod tests {
         write(data.path(), &example()).unwrap();
         assert_eq!(read(data.path()).unwrap(), example());
         let bytes = std::fs::read(data.path().join(INCARNATIONS_FILE)).unwrap();
-        golden("incarnations-1.bin", &bytes);
+        assert_eq!(server_golden("incarnations-1.bin", &bytes), bytes);
     }
 
     proptest! {

@@ -10,6 +10,8 @@ mod peers;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
+use evershard_config::ServerConfig;
+use evershard_process::random_id;
 use evershard_proto::CLUSTER_METADATA;
 use evershard_proto::v1::{ErrorKind, Greeting, Incarnation, StoredIncarnations};
 use evershard_security::IdentityCheck;
@@ -21,10 +23,8 @@ use tonic::codegen::http::HeaderMap;
 
 pub use self::file::{INCARNATIONS_FILE, REFUSED_FILE};
 use self::peers::Peers;
-pub(crate) use self::peers::running;
-use crate::config::ServerConfig;
+pub use self::peers::running;
 use crate::error::RequestError;
-use crate::process::random_id;
 
 /// Metadata of calls between nodes, and of their replies: `NODE:INCARNATION`.
 const METADATA: &str = "evershard-incarnation";
@@ -38,17 +38,17 @@ const SNAPSHOT_SKEW: u64 = 300;
 #[derive(Debug)]
 pub struct Incarnations {
     data: PathBuf,
-    pub(crate) node: u64,
-    pub(crate) id: u64,
+    pub node: u64,
+    pub id: u64,
     /// Where this disk last ran.
-    pub(crate) former_address: String,
-    pub(crate) cluster_id: OnceLock<String>,
+    pub former_address: String,
+    pub cluster_id: OnceLock<String>,
     /// As on the disk.
     stored: Mutex<StoredIncarnations>,
     saving: Mutex<()>,
-    pub(crate) peers: RwLock<Peers>,
+    pub peers: RwLock<Peers>,
     /// Notified when a call names an incarnation that is not remembered.
-    pub(crate) met_stranger: Notify,
+    pub met_stranger: Notify,
 }
 
 impl Incarnations {
@@ -80,17 +80,12 @@ impl Incarnations {
     }
 
     /// The latest starts on this disk.
-    pub(crate) fn own(&self) -> Vec<Incarnation> {
+    pub fn own(&self) -> Vec<Incarnation> {
         self.stored.lock().own.as_ref().map(|own| own.incarnations.clone()).unwrap_or_default()
     }
 
     /// Stores what has changed. Blocks on the disk.
-    pub(crate) fn save(
-        &self,
-        address: &str,
-        has_written: bool,
-        is_stopping: bool,
-    ) -> Result<(), DurableFileError> {
+    pub fn save(&self, address: &str, has_written: bool, is_stopping: bool) -> Result<(), DurableFileError> {
         let _saving = self.saving.lock();
         let mut own = Greeting {
             node: self.node,
@@ -115,20 +110,20 @@ impl Incarnations {
     }
 
     /// Names this incarnation in a call or a reply.
-    pub(crate) fn sign(&self, headers: &mut HeaderMap) {
+    pub fn sign(&self, headers: &mut HeaderMap) {
         if let Ok(value) = format!("{}:{}", self.node, self.id).try_into() {
             headers.insert(METADATA, value);
         }
     }
 
     /// The node and the incarnation that sent these headers. `None` for clients and older builds.
-    pub(crate) fn sender(headers: &HeaderMap) -> Option<(u64, u64)> {
+    pub fn sender(headers: &HeaderMap) -> Option<(u64, u64)> {
         let (node, id) = headers.get(METADATA)?.to_str().ok()?.split_once(':')?;
         Some((node.parse().ok()?, id.parse().ok()?))
     }
 
     /// Refuses an incarnation if another one of its node is remembered.
-    pub(crate) fn admit(&self, (node, id): (u64, u64)) -> Result<(), RequestError> {
+    pub fn admit(&self, (node, id): (u64, u64)) -> Result<(), RequestError> {
         let known = self.peers.read().known.get(&node).map(|peer| running(&peer.greeting).id);
         let known = if node == self.node { Some(self.id) } else { known };
         if known != Some(id) {

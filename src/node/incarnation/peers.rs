@@ -13,22 +13,22 @@ const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(60);
 const ROLLBACK_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
 /// The incarnation that sent a greeting.
-pub(crate) fn running(greeting: &Greeting) -> Incarnation {
+pub fn running(greeting: &Greeting) -> Incarnation {
     greeting.incarnations.last().copied().unwrap_or_default()
 }
 
 #[derive(Debug)]
-pub(crate) struct Peer {
+pub struct Peer {
     /// With only its latest incarnation.
-    pub(crate) greeting: Greeting,
-    pub(crate) greeted_at: Option<Instant>,
+    pub greeting: Greeting,
+    pub greeted_at: Option<Instant>,
     /// Its disk has come back in an earlier state.
     is_rolled_back: bool,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Peers {
-    pub(crate) known: BTreeMap<u64, Peer>,
+pub struct Peers {
+    pub known: BTreeMap<u64, Peer>,
     problems: BTreeMap<(u64, Kind), (IdentityProblem, Instant)>,
 }
 
@@ -41,7 +41,7 @@ impl Peers {
 
     /// Admits a server whose predecessor does not answer, unless its disk has gone back in time. `own` are this node's
     /// replicas, and `acknowledged` gives the last committed entry that a replica has confirmed to this node.
-    pub(crate) fn judge(
+    pub fn judge(
         &mut self,
         greeting: &Greeting,
         own: &[IntactReplica],
@@ -128,7 +128,7 @@ impl Peers {
         );
     }
 
-    pub(crate) fn report(&mut self, kind: Kind, greeting: &Greeting, sole_replicas: u32) {
+    pub fn report(&mut self, kind: Kind, greeting: &Greeting, sole_replicas: u32) {
         let (node, address) = (greeting.node, greeting.address.clone());
         let now = Instant::now();
         self.problems.retain(|_, (_, until)| now < *until);
@@ -140,7 +140,7 @@ impl Peers {
         self.problems.insert((node, kind), (problem, until));
     }
 
-    pub(crate) fn problems(&self) -> Vec<IdentityProblem> {
+    pub fn problems(&self) -> Vec<IdentityProblem> {
         let current = self.problems.values().filter(|(_, until)| Instant::now() < *until);
         current.map(|(problem, _)| problem.clone()).collect()
     }

@@ -33,7 +33,7 @@ use super::tcp_counters::TcpCounters;
 use crate::error::RequestError;
 
 /// Asks `GetNodeStatus` to leave out the state of the replicas. Older builds ignore it.
-pub(crate) const BRIEF_METADATA: &str = "evershard-brief";
+pub const BRIEF_METADATA: &str = "evershard-brief";
 /// How long one call to another node may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ type CheckpointClient = CheckpointServiceClient<InterceptedService<Channel, Reco
 
 /// Channels to other nodes.
 #[derive(Debug, new)]
-pub(crate) struct PeerClients {
+pub struct PeerClients {
     recovery: RecoveryEpoch,
     connector: Connector,
     #[new(default)]
@@ -60,7 +60,7 @@ impl PeerClients {
     ///
     /// # Errors
     /// INVALID when the address is no URI.
-    pub(crate) fn node(&self, address: &str) -> Result<NodeClient, RequestError> {
+    pub fn node(&self, address: &str) -> Result<NodeClient, RequestError> {
         let channel = InterceptedService::new(self.channel(address)?, self.recovery.clone());
         Ok(NodeServiceClient::new(channel).max_decoding_message_size(64 << 20))
     }
@@ -69,7 +69,7 @@ impl PeerClients {
     ///
     /// # Errors
     /// INVALID when the address is no URI.
-    pub(crate) fn checkpoints(&self, address: &str) -> Result<CheckpointClient, RequestError> {
+    pub fn checkpoints(&self, address: &str) -> Result<CheckpointClient, RequestError> {
         let channel = InterceptedService::new(self.channel(address)?, self.recovery.clone());
         Ok(CheckpointServiceClient::new(channel))
     }
@@ -78,7 +78,7 @@ impl PeerClients {
     ///
     /// # Errors
     /// INVALID when the address is no URI.
-    pub(crate) fn admin(&self, address: &str) -> Result<AdminServiceClient<Channel>, RequestError> {
+    pub fn admin(&self, address: &str) -> Result<AdminServiceClient<Channel>, RequestError> {
         Ok(AdminServiceClient::new(self.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
@@ -86,25 +86,25 @@ impl PeerClients {
     ///
     /// # Errors
     /// The address is not a URL.
-    pub(crate) fn parameters(
+    pub fn parameters(
         &self,
         address: &str,
     ) -> Result<ParameterServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
         Ok(ParameterServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
     }
 
-    pub(crate) fn search(
+    pub fn search(
         &self,
         address: &str,
     ) -> Result<SearchServiceClient<InterceptedService<Channel, RecoveryEpoch>>, RequestError> {
         Ok(SearchServiceClient::with_interceptor(self.channel(address)?, self.recovery.clone()))
     }
 
-    pub(crate) fn jobs(&self, address: &str) -> Result<JobServiceClient<Channel>, RequestError> {
+    pub fn jobs(&self, address: &str) -> Result<JobServiceClient<Channel>, RequestError> {
         Ok(JobServiceClient::new(self.channel(address)?).max_decoding_message_size(JOBS_REPLY_BYTES_MAX))
     }
 
-    pub(crate) fn cluster(&self, address: &str) -> Result<ClusterServiceClient<Channel>, RequestError> {
+    pub fn cluster(&self, address: &str) -> Result<ClusterServiceClient<Channel>, RequestError> {
         Ok(ClusterServiceClient::new(self.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
@@ -112,12 +112,12 @@ impl PeerClients {
         Ok(NamespaceServiceClient::new(self.channel(address)?))
     }
 
-    pub(crate) fn monitor(&self, address: &str) -> Result<MonitorServiceClient<Channel>, RequestError> {
+    pub fn monitor(&self, address: &str) -> Result<MonitorServiceClient<Channel>, RequestError> {
         Ok(MonitorServiceClient::new(self.channel(address)?))
     }
 
     /// On a new connection, which a lost probe may block without harm to other calls.
-    pub(crate) fn link(
+    pub fn link(
         &self,
         address: &str,
     ) -> Result<(LinkServiceClient<Channel>, Arc<TcpCounters>), RequestError> {
@@ -127,7 +127,7 @@ impl PeerClients {
     }
 
     /// A bare connection to `address`.
-    pub(crate) async fn socket(&self, address: &str) -> Result<TcpStream, RequestError> {
+    pub async fn socket(&self, address: &str) -> Result<TcpStream, RequestError> {
         let connecting = self.connector.socket(endpoint(address)?.uri().clone());
         let socket = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
         let failed = |error| RequestError::new(ErrorKind::Unavailable, format!("{address}: {error}"));
@@ -135,20 +135,12 @@ impl PeerClients {
     }
 
     /// The status of the node at `address`.
-    pub(crate) async fn status_of(
-        &self,
-        address: &str,
-        within: Duration,
-    ) -> Result<NodeStatus, RequestError> {
+    pub async fn status_of(&self, address: &str, within: Duration) -> Result<NodeStatus, RequestError> {
         self.ask_status(address, within, MetadataMap::new()).await
     }
 
     /// The same, with only the ids of its replicas.
-    pub(crate) async fn brief_status_of(
-        &self,
-        address: &str,
-        within: Duration,
-    ) -> Result<NodeStatus, RequestError> {
+    pub async fn brief_status_of(&self, address: &str, within: Duration) -> Result<NodeStatus, RequestError> {
         let mut metadata = MetadataMap::new();
         metadata.insert(BRIEF_METADATA, 1.into());
         self.ask_status(address, within, metadata).await

@@ -11,7 +11,7 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::server::NamedService;
 
 /// A service that comes once, when the node learns its cluster.
-pub(crate) struct LateRaftService<S>(Arc<OnceLock<S>>);
+pub struct LateRaftService<S>(Arc<OnceLock<S>>);
 
 impl<S> Clone for LateRaftService<S> {
     fn clone(&self) -> Self {

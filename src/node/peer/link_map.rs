@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What one node knows of the network. A link fails, or loses packets, if either end says so.
 #[derive(Debug, Default)]
-pub(crate) struct LinkMap {
+pub struct LinkMap {
     failing: Ends,
     /// The links that fail or lose packets.
     impaired: Ends,
@@ -45,12 +45,12 @@ impl LinkMap {
     }
 
     /// Whether one of the node's links fails or loses packets.
-    pub(crate) fn is_impaired(&self, node: u64) -> bool {
+    pub fn is_impaired(&self, node: u64) -> bool {
         self.impaired.count(node) > 0
     }
 
     /// Whether `node` could commit entries.
-    pub(crate) fn has_quorum(&self, node: u64, voters: &[u64]) -> bool {
+    pub fn has_quorum(&self, node: u64, voters: &[u64]) -> bool {
         self.failing.leave_quorum(node, voters)
     }
 
@@ -59,7 +59,7 @@ impl LinkMap {
     /// in every BSP step, so the ends of a failing link should not both lead.
     ///
     /// Faults that hit all nodes alike, such as a dead peer or an overload, favor nobody.
-    pub(crate) fn better_than(&self, node: u64, voters: &[u64]) -> Vec<u64> {
+    pub fn better_than(&self, node: u64, voters: &[u64]) -> Vec<u64> {
         let is_isolated = !self.has_quorum(node, voters);
         let rank = |node: u64| (self.impaired.leave_quorum(node, voters), Reverse(self.failing.count(node)));
         let is_better = |other: &u64| {

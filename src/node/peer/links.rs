@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
 use evershard_proto::v1::peer_link::State;
 use evershard_proto::v1::{PeerLink, RelayedClient};
 use parking_lot::Mutex;
 
 use super::link_map::LinkMap;
 use super::loss::{Loss, Segments};
-use crate::config::ServerConfig;
 
 const PROBE_WITHIN_MIN: Duration = Duration::from_millis(700);
 const TUNNELS_MAX: usize = 2048;
 
 /// What a peer says of its own links. An older build lists no lossy ones.
 #[derive(Debug)]
-pub(crate) struct PeerReport {
-    pub(crate) unreached: Vec<u64>,
-    pub(crate) lossy: Vec<u64>,
+pub struct PeerReport {
+    pub unreached: Vec<u64>,
+    pub lossy: Vec<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ struct Link {
 }
 
 #[derive(new)]
-pub(crate) struct Links {
+pub struct Links {
     config: Arc<ServerConfig>,
     #[new(default)]
     peers: Mutex<BTreeMap<u64, Link>>,
@@ -46,7 +46,7 @@ pub(crate) struct Links {
 }
 
 /// Lists a tunnel until it is dropped.
-pub(crate) struct OpenTunnel(Arc<Links>, (IpAddr, u64));
+pub struct OpenTunnel(Arc<Links>, (IpAddr, u64));
 
 impl Drop for OpenTunnel {
     fn drop(&mut self) {
@@ -59,22 +59,22 @@ impl Drop for OpenTunnel {
 
 impl Links {
     /// The deadline of a probe. It grows with the Raft timers on an overloaded machine.
-    pub(crate) fn probe_within(&self) -> Duration {
+    pub fn probe_within(&self) -> Duration {
         let configured = Duration::from_millis(self.config.election_max_ms);
         configured.max(PROBE_WITHIN_MIN).mul_f32(evershard_raft::timer_stretch())
     }
 
     /// Takes effect at once, before the round has found the cause.
-    pub(crate) fn record_failure(&self, node: u64) {
+    pub fn record_failure(&self, node: u64) {
         self.peers.lock().entry(node).or_default().fails = true;
     }
 
     /// Adds the segments of a full-size probe that was answered.
-    pub(crate) fn record_segments(&self, node: u64, segments: Segments) {
+    pub fn record_segments(&self, node: u64, segments: Segments) {
         self.peers.lock().entry(node).or_default().loss.record(segments);
     }
 
-    pub(crate) fn record_round(&self, node: u64, state: State, report: Option<PeerReport>) {
+    pub fn record_round(&self, node: u64, state: State, report: Option<PeerReport>) {
         let mut peers = self.peers.lock();
         let link = peers.entry(node).or_default();
         link.fails = state != State::Working;
@@ -82,21 +82,21 @@ impl Links {
         link.report = report.map(|report| (Instant::now(), report)).or(link.report.take());
     }
 
-    pub(crate) fn forget(&self, node: u64) {
+    pub fn forget(&self, node: u64) {
         self.peers.lock().remove(&node);
     }
 
     /// The nodes whose last full-size probe failed.
-    pub(crate) fn unreached(&self) -> Vec<u64> {
+    pub fn unreached(&self) -> Vec<u64> {
         self.peers.lock().iter().filter(|(_, link)| link.fails).map(|(node, _)| *node).collect()
     }
 
     /// The nodes to which probes keep losing packets.
-    pub(crate) fn lossy(&self) -> Vec<u64> {
+    pub fn lossy(&self) -> Vec<u64> {
         self.peers.lock().iter().filter(|(_, link)| link.loss.is_lossy()).map(|(node, _)| *node).collect()
     }
 
-    pub(crate) fn map(&self) -> LinkMap {
+    pub fn map(&self) -> LinkMap {
         let (mut map, fresh_for) = (LinkMap::default(), 3 * self.probe_within());
         map.add(self.config.node_id, &self.unreached(), &self.lossy());
         for (node, link) in self.peers.lock().iter() {
@@ -108,7 +108,7 @@ impl Links {
     }
 
     /// For the health verdict, which must not flap. Pings end a cut sooner than the next probe would.
-    pub(crate) fn describe(&self, answers_pings: impl Fn(u64) -> bool) -> Vec<PeerLink> {
+    pub fn describe(&self, answers_pings: impl Fn(u64) -> bool) -> Vec<PeerLink> {
         let describe = |(&node, link): (&u64, &Link)| {
             let state = match link.outcome {
                 (State::Cut, _) if !answers_pings(node) => State::Cut,
@@ -122,7 +122,7 @@ impl Links {
     }
 
     /// `None` at the limit.
-    pub(crate) fn open_tunnel(self: &Arc<Self>, client: IpAddr, node: u64) -> Option<OpenTunnel> {
+    pub fn open_tunnel(self: &Arc<Self>, client: IpAddr, node: u64) -> Option<OpenTunnel> {
         let mut tunnels = self.tunnels.lock();
         (tunnels.len() < TUNNELS_MAX).then(|| {
             tunnels.push((client, node));
@@ -130,7 +130,7 @@ impl Links {
         })
     }
 
-    pub(crate) fn relayed(&self) -> Vec<RelayedClient> {
+    pub fn relayed(&self) -> Vec<RelayedClient> {
         let mut tunnels = self.tunnels.lock().clone();
         tunnels.sort_unstable();
         tunnels.dedup();

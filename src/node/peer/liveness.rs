@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
 use evershard_proto::v1::{DiskStatus, MetaState, NodeStatus};
 use parking_lot::Mutex;
-
-use crate::config::ServerConfig;
 
 /// A node not heard of for this long is shown as down.
 const HEARD_WITHIN: Duration = Duration::from_millis(3500);
@@ -28,7 +27,7 @@ pub(super) struct Heard {
 
 /// Tracks which nodes are up, and the state of their disks.
 #[derive(new)]
-pub(crate) struct Liveness {
+pub struct Liveness {
     config: Arc<ServerConfig>,
     #[new(default)]
     heard: Mutex<HashMap<u64, Heard>>,
@@ -37,12 +36,12 @@ pub(crate) struct Liveness {
 impl Liveness {
     /// Whether this node hears of `node`: it is this one, or leads or was lately heard of in a group here.
     #[must_use]
-    pub(crate) fn hears_of(&self, node: u64) -> bool {
+    pub fn hears_of(&self, node: u64) -> bool {
         node == self.config.node_id
             || self.heard.lock().get(&node).is_some_and(|heard| heard.at.elapsed() < HEARD_WITHIN)
     }
 
-    pub(crate) fn hear(&self, status: NodeStatus) {
+    pub fn hear(&self, status: NodeStatus) {
         let groups = status.replicas.iter().map(|replica| replica.group).collect();
         let (recovery_epoch, meta_version) = (status.given_up.len() as u64, status.meta_version);
         // Looks ahead, because certificates that were issued together expire together.
@@ -65,7 +64,7 @@ impl Liveness {
 
     /// The live node with the newest meta state, if that is newer than `version`. Versions of different recovery epochs
     /// cannot be compared.
-    pub(crate) fn knows_more(&self, recovery_epoch: u64, version: u64) -> Option<u64> {
+    pub fn knows_more(&self, recovery_epoch: u64, version: u64) -> Option<u64> {
         let heard = self.heard.lock();
         let is_newer = |heard: &Heard| {
             heard.at.elapsed() < HEARD_WITHIN
@@ -77,12 +76,12 @@ impl Liveness {
     }
 
     /// The zone that another node last reported; empty if it never answered.
-    pub(crate) fn zone_of(&self, node: u64) -> String {
+    pub fn zone_of(&self, node: u64) -> String {
         self.heard.lock().get(&node).map(|heard| heard.zone.clone()).unwrap_or_default()
     }
 
     /// Whether another node of the cluster may have a replica of a group: it has one, or did not say lately what it has.
-    pub(crate) fn may_be_elsewhere(&self, state: &MetaState, group: u64) -> bool {
+    pub fn may_be_elsewhere(&self, state: &MetaState, group: u64) -> bool {
         let heard = self.heard.lock();
         let has_none = |heard: &Heard| heard.at.elapsed() < HEARD_WITHIN && !heard.groups.contains(&group);
         let mut others = state.nodes.iter().filter(|node| node.id != self.config.node_id);
@@ -90,7 +89,7 @@ impl Liveness {
     }
 
     /// Whether another node is up, with a healthy disk and a valid certificate.
-    pub(crate) fn has_room(&self, node: u64) -> bool {
+    pub fn has_room(&self, node: u64) -> bool {
         let is_well = |heard: &Heard| {
             heard.at.elapsed() < HEARD_WITHIN && !heard.disk.low && !heard.disk.stalled && !heard.has_expired
         };
@@ -98,13 +97,13 @@ impl Liveness {
     }
 
     /// Whether another node's disk is full, as far as this one has heard.
-    pub(crate) fn hears_of_full(&self) -> bool {
+    pub fn hears_of_full(&self) -> bool {
         let heard = self.heard.lock();
         heard.values().any(|heard| heard.at.elapsed() < HEARD_WITHIN && heard.disk.low)
     }
 
     /// What another node said when its disk is full.
-    pub(crate) fn full_note_of(&self, node: u64) -> Option<String> {
+    pub fn full_note_of(&self, node: u64) -> Option<String> {
         let heard = self.heard.lock();
         let heard = heard.get(&node).filter(|heard| heard.at.elapsed() < HEARD_WITHIN && heard.disk.low);
         heard.map(|heard| heard.disk.note.clone())

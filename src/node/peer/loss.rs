@@ -20,7 +20,7 @@ const LINGER_PROBES: usize = 10;
 
 /// Counts of TCP segments with data, in the direction from this node.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Segments {
+pub struct Segments {
     /// Includes `resent`.
     pub(super) sent: u32,
     pub(super) resent: u32,

@@ -9,11 +9,11 @@ mod liveness;
 mod loss;
 mod tcp_counters;
 
-pub(crate) use clients::BRIEF_METADATA;
-pub(crate) use clients::PeerClients;
-pub(crate) use epoch::RecoveryEpoch;
+pub use clients::BRIEF_METADATA;
+pub use clients::PeerClients;
+pub use epoch::RecoveryEpoch;
 pub(crate) use late_raft::LateRaftService;
-pub(crate) use link_map::LinkMap;
-pub(crate) use links::{Links, PeerReport};
-pub(crate) use liveness::Liveness;
-pub(crate) use tcp_counters::TcpCounters;
+pub use link_map::LinkMap;
+pub use links::{Links, PeerReport};
+pub use liveness::Liveness;
+pub use tcp_counters::TcpCounters;

@@ -12,7 +12,7 @@ use super::loss::Segments;
 
 /// Follows the current connection of one channel, and keeps it open until it is replaced or this is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct TcpCounters(Mutex<Option<(OwnedFd, Segments)>>);
+pub struct TcpCounters(Mutex<Option<(OwnedFd, Segments)>>);
 
 impl SocketObserver for TcpCounters {
     fn connected(&self, socket: &TcpStream) {
@@ -23,7 +23,7 @@ impl SocketObserver for TcpCounters {
 
 impl TcpCounters {
     /// The counts since the last call, or `None` if the kernel has none.
-    pub(crate) fn take(&self) -> Option<Segments> {
+    pub fn take(&self) -> Option<Segments> {
         let mut current = self.0.lock();
         let (socket, known) = current.as_mut()?;
         let now = totals(socket.as_fd())?;

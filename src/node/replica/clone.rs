@@ -10,7 +10,7 @@ use std::path::Path;
 use evershard_storage::disk::RealDisk;
 
 use super::{Identity, IdentityError, NodeError};
-use crate::node::incarnation::{INCARNATIONS_FILE, REFUSED_FILE};
+use crate::incarnation::{INCARNATIONS_FILE, REFUSED_FILE};
 
 const CLUSTER_ID_BYTES_MAX: usize = 64;
 

@@ -4,8 +4,10 @@ use std::io;
 use std::path::Path;
 
 use evershard_checkpoint::target::TargetError;
+use evershard_meta::MetaRecordError;
 use evershard_proto::v1::ErrorKind;
 use evershard_raft::GroupError;
+use evershard_shard::ShardError;
 use evershard_storage::disk::FreeSpace;
 use evershard_storage::durable_file::DurableFileError;
 use evershard_storage::log::LogError;
@@ -13,8 +15,6 @@ use evershard_storage::rocks::StoreError;
 
 use super::identity::IdentityError;
 use crate::error::RequestError;
-use crate::meta::MetaRecordError;
-use crate::shard::ShardError;
 
 /// A node could not start, or a replica could not be made or opened.
 #[derive(Debug, thiserror::Error)]
@@ -212,7 +212,7 @@ impl NodeError {
     }
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
 ) -> Result<T, NodeError> {

@@ -13,12 +13,11 @@ use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use evershard_meta::state::META_GROUP;
 use evershard_storage::disk::{Disk, RealDisk};
 use evershard_storage::durable_file::{self, DurableFileError};
 use evershard_storage::log::GroupKey;
 use serde::{Deserialize, Serialize};
-
-use crate::meta::state::META_GROUP;
 
 const FILE_NAME: &str = "identity";
 const MAGIC: [u8; 8] = *b"EVIDENTY";
@@ -263,7 +262,7 @@ pub(super) fn replica_of(name: &OsStr) -> Option<(u64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use crate::golden;
+    use evershard_formats::golden::server_golden;
     use evershard_formats::{bytes_or_damaged, frugal};
     use proptest::prelude::*;
 
@@ -296,21 +295,21 @@ mod tests {
     #[test]
     fn version_1_stays_as_it_is() {
         let encoded = serde_json::to_vec(&example()).expect("json");
-        let bytes = golden("identity-1.json", &encoded);
+        let bytes = server_golden("identity-1.json", &encoded);
         assert_eq!(Identity::decode(&bytes).expect("of version 1"), example());
     }
 
     #[test]
     fn version_3_stays_as_it_is() {
         let clone = Identity { cloned: [(1, "http://staging-1".into())].into(), ..example() };
-        let bytes = golden("identity-3.json", &serde_json::to_vec(&clone).expect("json"));
+        let bytes = server_golden("identity-3.json", &serde_json::to_vec(&clone).expect("json"));
         assert_eq!(Identity::decode(&bytes).expect("of version 3"), clone);
     }
 
     #[test]
     fn version_2_stays_as_it_is() {
         let encoded = serde_json::to_vec(&recovered()).expect("json");
-        let bytes = golden("identity-2.json", &encoded);
+        let bytes = server_golden("identity-2.json", &encoded);
         assert_eq!(Identity::decode(&bytes).expect("of version 2"), recovered());
     }
 

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
 use evershard_proto::v1::NodeAddress;
 use parking_lot::Mutex;
 
 use super::error::NodeError;
 use super::identity::{Identity, ListedReplica};
 use super::raft_host::RaftHost;
-use crate::config::ServerConfig;
-use crate::node::peer::RecoveryEpoch;
+use crate::peer::RecoveryEpoch;
 
 /// Owns the identity file.
 #[derive(new)]
@@ -84,15 +84,12 @@ impl IdentityStore {
     }
 
     /// See [`Identity::cloned`].
-    pub(crate) fn cloned(&self) -> Vec<NodeAddress> {
+    pub fn cloned(&self) -> Vec<NodeAddress> {
         let cloned = self.identity.lock().as_ref().map(|identity| identity.cloned.clone());
         cloned.into_iter().flatten().map(|(id, address)| NodeAddress { id, address }).collect()
     }
 
-    pub(crate) fn change_identity(
-        &self,
-        change: impl FnOnce(&Identity) -> Identity,
-    ) -> Result<(), NodeError> {
+    pub fn change_identity(&self, change: impl FnOnce(&Identity) -> Identity) -> Result<(), NodeError> {
         let _writing = self.writing_identity.lock();
         let known = self.identity.lock().clone();
         let known = known.ok_or(NodeError::NoCluster { node: self.config.node_id })?;
@@ -102,7 +99,7 @@ impl IdentityStore {
         Ok(())
     }
 
-    pub(crate) fn directory_of(&self, listed: ListedReplica) -> PathBuf {
+    pub fn directory_of(&self, listed: ListedReplica) -> PathBuf {
         self.config.data.join("replicas").join(format!("{}-{}", listed.group, listed.replica))
     }
 
@@ -120,7 +117,7 @@ impl IdentityStore {
     }
 
     /// Lets the lanes and the doors know the epoch that the identity says.
-    pub(crate) fn follow_recoveries(&self) {
+    pub fn follow_recoveries(&self) {
         let epoch = self.given_up().len() as u64;
         self.recovery.set(epoch);
         if let Ok(registry) = self.raft_host.registry() {
@@ -130,5 +127,4 @@ impl IdentityStore {
 }
 
 /// Why a replica that was given up is quarantined.
-pub(crate) const GIVEN_UP: &str =
-    "it was given up by an unsafe recovery: its group went on without what it holds";
+pub const GIVEN_UP: &str = "it was given up by an unsafe recovery: its group went on without what it holds";

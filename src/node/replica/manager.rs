@@ -16,10 +16,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::state::{META_GROUP, is_gone};
+use evershard_meta::{MetaMachine, MetaRecordError};
+use evershard_model::{CLUSTER_VERSION_MAX, KeyRange};
 use evershard_raft::Group;
+use evershard_shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
+use evershard_shard::{ShardMachine, ShardOptions};
 use evershard_storage::durable_file::DurableFileError;
 use evershard_storage::log::{GroupKey, GroupLog};
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore};
+use evershard_telemetry::Stopwatch;
 use futures_util::StreamExt;
 use parking_lot::Mutex;
 
@@ -32,13 +39,6 @@ use super::raft_host::RaftHost;
 use super::registry::{MetaReplica, Quarantined, Replicas, ShardReplica};
 use super::retries::Retries;
 use super::storage::Storage;
-use crate::config::ServerConfig;
-use crate::meta::state::{META_GROUP, is_gone};
-use crate::meta::{MetaMachine, MetaRecordError};
-use crate::model::{CLUSTER_VERSION_MAX, KeyRange};
-use crate::shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
-use crate::shard::{ShardMachine, ShardOptions};
-use crate::telemetry::Stopwatch;
 
 /// For the log of a new replica to be on the disk.
 const LOG_MADE_WITHIN: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ pub struct ReplicaManager {
     identity: Arc<IdentityStore>,
     view: Arc<MetaView>,
     #[new(default)]
-    pub(crate) retries: Retries,
+    pub retries: Retries,
     /// Logs that this process made itself.
     #[new(default)]
     made_logs: Mutex<HashSet<GroupKey>>,
@@ -238,7 +238,7 @@ impl ReplicaManager {
             expect_no_gap(listed, &directory, machine.flushed_index(), &log)?;
             fail::fail_point!("replica_start::before_replay");
             let is_wanted = || !this.storage.flusher.is_stopping();
-            crate::shard::preload(&machine, log.bytes_since(machine.flushed_index()), &is_wanted)?;
+            evershard_shard::preload(&machine, log.bytes_since(machine.flushed_index()), &is_wanted)?;
             Ok((Arc::new(machine), log))
         })
         .await?;
@@ -339,11 +339,7 @@ impl ReplicaManager {
     }
 
     /// As [`Self::lose`], for a replica that may be starting just now.
-    pub(crate) async fn lose_for(
-        self: &Arc<Self>,
-        listed: ListedReplica,
-        reason: String,
-    ) -> Result<(), NodeError> {
+    pub async fn lose_for(self: &Arc<Self>, listed: ListedReplica, reason: String) -> Result<(), NodeError> {
         let _one_at_a_time = self.changing.lock().await;
         if self.identity.listed().iter().all(|known| known.replica != listed.replica) {
             // Deleted while this waited: nobody would take it off the quarantined ones again.
@@ -374,7 +370,7 @@ impl ReplicaManager {
     }
 
     /// Keeps replicas from being made, opened or destroyed.
-    pub(crate) async fn lock_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub async fn lock_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.changing.lock().await
     }
 
@@ -383,10 +379,7 @@ impl ReplicaManager {
     ///
     /// # Errors
     /// That one is of a version that this build does not know. It is whole, so it gets no successor, and the node would be without it for ever.
-    pub(crate) async fn start_listed(
-        self: &Arc<Self>,
-        before_replay: impl FnOnce(),
-    ) -> Result<(), NodeError> {
+    pub async fn start_listed(self: &Arc<Self>, before_replay: impl FnOnce()) -> Result<(), NodeError> {
         let started: Vec<_> = self.identity.listed().into_iter().filter(|r| r.started).collect();
         let (mut outcomes, mut shards) = (Vec::new(), Vec::new());
         let _one_at_a_time = self.changing.lock().await;
@@ -474,7 +467,7 @@ mod tests {
         let (storage, replicas) =
             (Arc::new(Storage::open(&config).expect("opened").0), Arc::<Replicas>::default());
         let config = Arc::new(config);
-        let incarnations = Arc::new(crate::node::incarnation::Incarnations::begin(&config).expect("stored"));
+        let incarnations = Arc::new(crate::incarnation::Incarnations::begin(&config).expect("stored"));
         let host = Arc::new(RaftHost::new(config.clone(), storage.clone(), Default::default(), incarnations));
         let identity = Arc::new(IdentityStore::new(config.clone(), Default::default(), host.clone()));
         let view = Arc::new(MetaView::new(config.clone(), replicas.clone(), host.clone()));

@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_meta::handover;
+use evershard_meta::state::{META_GROUP, find_group, gave_away};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_raft::{NotServing, Reachability};
@@ -11,11 +14,8 @@ use parking_lot::RwLock;
 
 use super::error::NodeError;
 use super::registry::Replicas;
-use crate::config::ServerConfig;
 use crate::error::RequestError;
-use crate::meta::handover;
-use crate::meta::state::{META_GROUP, find_group, gave_away};
-use crate::node::routing::Leaders;
+use crate::routing::Leaders;
 
 const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// Shorter than a client waits for one node.
@@ -32,12 +32,12 @@ pub struct MetaView {
     mirrored: RwLock<Arc<MetaState>>,
     /// Which peer of this empty node already belongs to a cluster.
     #[new(default)]
-    pub(crate) member_peer: RwLock<Option<String>>,
+    pub member_peer: RwLock<Option<String>>,
 }
 
 impl MetaView {
     /// Each call gives the address of the next of the group's current replicas.
-    pub(crate) fn replicas_in_turn(&self, group: u64) -> impl FnMut() -> Option<String> {
+    pub fn replicas_in_turn(&self, group: u64) -> impl FnMut() -> Option<String> {
         let mut turns = 0..;
         move || {
             let addresses = self.addresses_of_group(group);
@@ -57,17 +57,17 @@ impl MetaView {
     }
 
     /// The last entry that the local meta replica has applied, or 0.
-    pub(crate) fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> u64 {
         self.replicas.meta().map_or(0, |meta| meta.machine.applied_index())
     }
 
     /// Whether the meta state comes from the mirror.
-    pub(crate) fn is_mirrored(&self) -> bool {
+    pub fn is_mirrored(&self) -> bool {
         Arc::ptr_eq(&self.meta_state(), &self.mirrored_state())
     }
 
     /// Whether `host:port` is registered for another node, and is not this node's address too.
-    pub(crate) fn is_another_node(&self, authority: &str) -> bool {
+    pub fn is_another_node(&self, authority: &str) -> bool {
         let is_named = |url: &str| {
             url.split_once("://").is_some_and(|(_, rest)| rest.trim_end_matches('/') == authority)
         };
@@ -80,14 +80,14 @@ impl MetaView {
     }
 
     /// Whether a node answers pings.
-    pub(crate) fn reaches(&self, node: u64) -> bool {
+    pub fn reaches(&self, node: u64) -> bool {
         self.raft_host
             .registry()
             .is_ok_and(|registry| registry.liveness().reachability(node) != Reachability::Down)
     }
 
     /// The address of a group's leader, by the local replica or by pings.
-    pub(crate) fn leader_address(&self, group: u64) -> Option<String> {
+    pub fn leader_address(&self, group: u64) -> Option<String> {
         let state = self.meta_state();
         let local = self.replicas.raft(group).filter(|raft| !gave_away(&state, group, raft.replica()));
         if let Some((_, peer)) = local.and_then(|raft| raft.leadership().leader) {
@@ -117,14 +117,14 @@ impl MetaView {
     }
 
     /// Waits until this node's copy of the meta state fits, or the deadline.
-    pub(crate) async fn wait_for_meta(&self, deadline: Instant, fits: impl Fn(&MetaState) -> bool) {
+    pub async fn wait_for_meta(&self, deadline: Instant, fits: impl Fn(&MetaState) -> bool) {
         while !fits(&self.meta_state()) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     /// Returns when no name in the scope is passing to another table. Precedes every reply that would show the new one.
-    pub(crate) async fn await_handover(&self, scope: &Scope) -> Result<(), RequestError> {
+    pub async fn await_handover(&self, scope: &Scope) -> Result<(), RequestError> {
         let is_over = |state: &MetaState| !handover::is_pending(state, scope);
         self.wait_for_meta(Instant::now() + HANDOVER_WITHIN, is_over).await;
         if is_over(&self.meta_state()) {
@@ -160,7 +160,7 @@ impl MetaView {
 
     /// The term in which this node leads the meta group and takes commands. While timers are stretched, another leader may
     /// exist already; reads that must be current use [`Self::expect_current`].
-    pub(crate) fn leading_meta(&self) -> Result<u64, RequestError> {
+    pub fn leading_meta(&self) -> Result<u64, RequestError> {
         self.require_cluster()?;
         let meta = self.replicas.meta();
         let leadership = meta.as_ref().map(|m| m.raft.leadership()).unwrap_or_default();
@@ -172,7 +172,7 @@ impl MetaView {
     }
 
     /// Returns once this node is known to lead the meta group, by its lease or by a quorum.
-    pub(crate) async fn expect_current(&self) -> Result<(), RequestError> {
+    pub async fn expect_current(&self) -> Result<(), RequestError> {
         self.leading_meta()?;
         let meta = self.replicas.meta().ok_or_else(|| RequestError::not_leader(0, None))?;
         meta.raft.lease().await.map_err(|_| RequestError::not_leader(0, None))
@@ -200,12 +200,12 @@ impl MetaView {
     }
 
     /// Whether this node leads the meta group, and has all of its state.
-    pub(crate) fn leads_meta(&self) -> bool {
+    pub fn leads_meta(&self) -> bool {
         let leadership = self.replicas.meta().map(|m| m.raft.leadership()).unwrap_or_default();
         leadership.is_self && leadership.is_ready
     }
 
-    pub(crate) fn addresses_of_group(&self, group: u64) -> Vec<String> {
+    pub fn addresses_of_group(&self, group: u64) -> Vec<String> {
         let state = self.meta_state();
         let Some(placement) = find_group(&state, group) else { return self.config.peers.clone() };
         let on = placement.replicas.iter().map(|r| r.node);
@@ -213,22 +213,22 @@ impl MetaView {
     }
 
     /// The term in which this node leads the meta group, for all that it knows. Its lease does not count: that may come back.
-    pub(crate) fn led_meta_term(&self) -> Option<u64> {
+    pub fn led_meta_term(&self) -> Option<u64> {
         let leadership = self.replicas.meta()?.raft.leadership();
         leadership.is_self.then_some(leadership.term)
     }
 
     /// The term in which this node leads the meta group and has applied its log.
-    pub(crate) fn ready_term(&self) -> Option<u64> {
+    pub fn ready_term(&self) -> Option<u64> {
         let leadership = self.replicas.meta()?.raft.leadership();
         (leadership.is_self && leadership.is_ready).then_some(leadership.term)
     }
 
-    pub(crate) fn mirrored_state(&self) -> Arc<MetaState> {
+    pub fn mirrored_state(&self) -> Arc<MetaState> {
         self.mirrored.read().clone()
     }
 
-    pub(crate) fn mirror(&self, state: Arc<MetaState>) {
+    pub fn mirror(&self, state: Arc<MetaState>) {
         *self.mirrored.write() = state;
     }
 }

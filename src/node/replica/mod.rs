@@ -15,9 +15,9 @@ mod status;
 mod storage;
 
 pub use error::NodeError;
-pub(crate) use error::blocking;
+pub use error::blocking;
 pub use identity::{Identity, IdentityError, ListedReplica};
-pub(crate) use identity_store::GIVEN_UP;
+pub use identity_store::GIVEN_UP;
 pub use identity_store::IdentityStore;
 pub use manager::ReplicaManager;
 pub use meta_view::MetaView;
@@ -25,5 +25,5 @@ pub use quarantine::Quarantine;
 pub use raft_host::RaftHost;
 pub use registry::{MetaReplica, Replicas, ShardReplica};
 pub use status::StatusReporter;
-pub(crate) use storage::REPLAYS_FOLDER;
+pub use storage::REPLAYS_FOLDER;
 pub use storage::Storage;

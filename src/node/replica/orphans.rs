@@ -87,7 +87,7 @@ mod tests {
     use evershard_storage::log::{Driver, LogOptions};
 
     use super::*;
-    use crate::node::replica::identity::ListedReplica;
+    use crate::replica::identity::ListedReplica;
 
     fn key(group: u64) -> GroupKey {
         GroupKey { group, replica: 10 + group }

@@ -32,7 +32,7 @@ impl Quarantine {
     /// A replica that halted or whose flush found damage: ends its group, so that it neither votes nor serves. One that only
     /// halted (an entry of a newer version, a full disk in the middle of an install) has lost nothing: it is not replaced,
     /// and opened again after a pause, as at the start of the node.
-    pub(crate) async fn quarantine_halted(&self) {
+    pub async fn quarantine_halted(&self) {
         self.lose_damaged_logs();
         let shards = self.replicas.shards();
         let meta = self.replicas.meta();

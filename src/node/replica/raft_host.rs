@@ -4,17 +4,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_config::ServerConfig;
 use evershard_raft::{
     ApplyThreads, CallSlot, GroupRegistry, RaftLimits, RaftOptions, RaftTiming, peer_service,
 };
 use evershard_security::Connector;
+use evershard_telemetry::Elections;
 
 use super::error::NodeError;
 use super::storage::Storage;
-use crate::config::ServerConfig;
-use crate::node::incarnation::Incarnations;
-use crate::node::peer::LateRaftService;
-use crate::telemetry::Elections;
+use crate::incarnation::Incarnations;
+use crate::peer::LateRaftService;
 
 /// A leader stops answering from its lease this part of the lease early: far more than two clocks drift apart in it.
 const LEASE_MARGIN_PART: u64 = 10;
@@ -28,13 +28,13 @@ pub struct RaftHost {
     config: Arc<ServerConfig>,
     storage: Arc<Storage>,
     #[new(default)]
-    pub(crate) lanes: LanesService,
+    pub lanes: LanesService,
     connector: Connector,
     incarnations: Arc<Incarnations>,
     #[new(default)]
-    pub(crate) elections: Arc<Elections>,
+    pub elections: Arc<Elections>,
     #[new(default)]
-    pub(crate) calls: CallSlot,
+    pub calls: CallSlot,
     #[new(default)]
     registry: OnceLock<Arc<GroupRegistry>>,
 }
@@ -78,11 +78,11 @@ impl RaftHost {
     }
 
     /// Whether `id` names a cluster, and not this node's.
-    pub(crate) fn is_other_cluster(&self, id: &str) -> bool {
+    pub fn is_other_cluster(&self, id: &str) -> bool {
         !id.is_empty() && self.incarnations.cluster_id.get().is_some_and(|own| own != id)
     }
 
-    pub(crate) fn registry(&self) -> Result<Arc<GroupRegistry>, NodeError> {
+    pub fn registry(&self) -> Result<Arc<GroupRegistry>, NodeError> {
         self.registry.get().cloned().ok_or(NodeError::NoCluster { node: self.config.node_id })
     }
 }

@@ -12,18 +12,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use evershard_meta::MetaMachine;
+use evershard_meta::splits::ancestors;
+use evershard_meta::state::{META_GROUP, begins_empty};
 use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_raft::Group;
+use evershard_shard::ShardMachine;
+use evershard_shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
+use evershard_shard::read::Reader;
 use parking_lot::Mutex;
 
 use super::identity::ListedReplica;
 use crate::error::RequestError;
-use crate::meta::MetaMachine;
-use crate::meta::splits::ancestors;
-use crate::meta::state::{META_GROUP, begins_empty};
-use crate::shard::ShardMachine;
-use crate::shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
-use crate::shard::read::Reader;
 
 /// A shard's replica on this node.
 pub struct ShardReplica {
@@ -57,7 +57,7 @@ impl ShardReplica {
     }
 
     /// Whether it has all the rows that its group began with. It may still lack later pushes.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         begins_empty(self.listed.group, self.listed.shard) || self.machine.lock_state().metadata.is_filled()
     }
 
@@ -67,7 +67,7 @@ impl ShardReplica {
     }
 
     /// Passes a refusal on only if this replica still leads `term`. A deposed leader would refuse based on stale state.
-    pub(crate) async fn confirm_refusal<T>(
+    pub async fn confirm_refusal<T>(
         &self,
         term: u64,
         result: Result<T, RequestError>,
@@ -83,7 +83,7 @@ impl ShardReplica {
     }
 
     /// What callers hear of a sealed or frozen group.
-    pub(crate) fn sealed(&self) -> RequestError {
+    pub fn sealed(&self) -> RequestError {
         if !self.is_over() {
             let what = format!("shard {} is being split", self.listed.shard);
             return RequestError::new(ErrorKind::Unavailable, what).in_group(self.listed.group).retry_soon();
@@ -94,7 +94,7 @@ impl ShardReplica {
     }
 
     /// Bytes that its compaction has written since this was last asked. A store that was replaced by a snapshot counts anew.
-    pub(crate) fn take_compacted_bytes(&self) -> u64 {
+    pub fn take_compacted_bytes(&self) -> u64 {
         let now = self.machine.store().metrics().compacted_bytes;
         let before = self.counted_compaction.swap(now, Ordering::Relaxed);
         if now >= before { now - before } else { now }
@@ -158,12 +158,12 @@ impl Replicas {
     }
 
     /// The shard replicas that `fits`, in no order.
-    pub(crate) fn shards_where(&self, fits: impl Fn(&ShardReplica) -> bool) -> Vec<Arc<ShardReplica>> {
+    pub fn shards_where(&self, fits: impl Fn(&ShardReplica) -> bool) -> Vec<Arc<ShardReplica>> {
         self.shards.load().values().filter(|replica| fits(replica)).cloned().collect()
     }
 
     /// The latest complete replica on this node of a group that `half` was split from.
-    pub(crate) fn complete_ancestor(&self, state: &MetaState, half: u64) -> Option<Arc<ShardReplica>> {
+    pub fn complete_ancestor(&self, state: &MetaState, half: u64) -> Option<Arc<ShardReplica>> {
         ancestors(state, half).filter_map(|group| self.shard(group).ok()).find(|parent| parent.is_complete())
     }
 
@@ -190,7 +190,7 @@ impl Replicas {
         self.shards.load().get(&group).map(|r| r.raft.clone())
     }
 
-    pub(crate) fn add_shard(&self, replica: ShardReplica) {
+    pub fn add_shard(&self, replica: ShardReplica) {
         let replica = Arc::new(replica);
         self.shards.rcu(|known| {
             let mut changed = HashMap::clone(known);
@@ -228,7 +228,7 @@ impl Replicas {
     }
 
     /// Forgets a replica that ended; another one of its group stays.
-    pub(crate) fn remove(&self, listed: ListedReplica) {
+    pub fn remove(&self, listed: ListedReplica) {
         self.take_down(listed);
         self.quarantined.lock().remove(&listed.replica);
     }

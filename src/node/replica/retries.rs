@@ -10,7 +10,7 @@ pub(super) const STOPPED_PAUSE: Duration = Duration::from_secs(3);
 
 /// Retry times by replica.
 #[derive(Default)]
-pub(crate) struct Retries {
+pub struct Retries {
     /// When to try again to start replicas that could not be opened.
     start_again_at: Mutex<HashMap<u64, Instant>>,
 }
@@ -28,11 +28,11 @@ impl Retries {
     }
 
     /// Whether something went wrong with a replica a moment ago.
-    pub(crate) fn rests(&self, replica: u64) -> bool {
+    pub fn rests(&self, replica: u64) -> bool {
         self.start_again_at.lock().get(&replica).is_some_and(|at| *at > Instant::now())
     }
 
-    pub(crate) fn postpone(&self, replica: u64, pause: Duration) {
+    pub fn postpone(&self, replica: u64, pause: Duration) {
         self.start_again_at.lock().insert(replica, Instant::now() + pause);
     }
 
@@ -40,7 +40,7 @@ impl Retries {
         self.start_again_at.lock().remove(&replica);
     }
 
-    pub(crate) fn has_failed(&self, replica: u64) -> bool {
+    pub fn has_failed(&self, replica: u64) -> bool {
         self.start_again_at.lock().contains_key(&replica)
     }
 }

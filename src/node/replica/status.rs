@@ -8,21 +8,21 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use derive_new::new;
+use evershard_config::ServerConfig;
+use evershard_model::CLUSTER_VERSION_MAX;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{CopyProgress, GetNodeStatusRequest, NodeStatus, ReplicaStatus, TableCount};
 use evershard_raft::{Group, RebuildPhase, RebuildStatus, Role};
+use evershard_shard::{ScrubResult, ShardStatus, SkipReason, own_scans};
 use evershard_storage::rocks::table_bytes;
+use evershard_telemetry::Readiness;
 use tokio_util::sync::CancellationToken;
 
 use super::identity::ListedReplica;
 use super::identity_store::IdentityStore;
 use super::registry::{Replicas, ShardReplica};
-use crate::config::ServerConfig;
-use crate::model::CLUSTER_VERSION_MAX;
-use crate::node::disk::DiskWatch;
-use crate::process::ticker::sleep_unless;
-use crate::shard::{ScrubResult, ShardStatus, SkipReason, own_scans};
-use crate::telemetry::Readiness;
+use crate::disk::DiskWatch;
 
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 /// With very many tables, the pause is this many times as long as the measurement, up to the maximum.
@@ -97,7 +97,7 @@ impl StatusReporter {
     }
 
     /// The same, with only the ids of the replicas.
-    pub(crate) fn brief(&self) -> NodeStatus {
+    pub fn brief(&self) -> NodeStatus {
         self.with_replicas(self.identity.listed().into_iter().map(named).collect())
     }
 
@@ -174,7 +174,7 @@ fn shard_status(
         phase: if round.is_first { "rows" } else { "changes" }.into(),
         bytes_left: round.bytes_left,
     }));
-    let count = |t: &crate::shard::TableStatus| TableCount {
+    let count = |t: &evershard_shard::TableStatus| TableCount {
         table: t.table,
         rows: t.rows,
         memory_bytes: t.memory_bytes,

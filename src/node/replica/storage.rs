@@ -7,24 +7,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_config::{Durability, ServerConfig};
+use evershard_process::failpoints::scaled;
+use evershard_process::open_files;
+use evershard_shard::flush::{DiskShare, Flusher, Limits};
+use evershard_shard::memory::MemoryBudget;
+use evershard_shard::{Prefetcher, Scrubber, Sweeper};
 use evershard_storage::disk::{DirectDisk, Disk, RealDisk};
 use evershard_storage::log::{Driver, Durability as LogDurability, GroupKey, Log, LogError, LogOptions};
 use evershard_storage::rocks::{RocksOptions, RocksShared};
+use evershard_telemetry::Stopwatch;
 
 use super::error::NodeError;
 use super::identity::{Identity, IdentityError};
 use super::orphans::remove_leftovers;
-use crate::config::{self, Durability, ServerConfig};
-use crate::node::disk::DiskWatch;
-use crate::process::failpoints::scaled;
-use crate::process::open_files;
-use crate::shard::flush::{DiskShare, Flusher, Limits};
-use crate::shard::memory::MemoryBudget;
-use crate::shard::{Prefetcher, Scrubber, Sweeper};
-use crate::telemetry::Stopwatch;
+use crate::disk::DiskWatch;
 
 /// Scratch space of replays in the data directory, emptied at every start.
-pub(crate) const REPLAYS_FOLDER: &str = "replays";
+pub const REPLAYS_FOLDER: &str = "replays";
 
 /// Sizes RocksDB for the node. `disk_size` is 0 if it is unknown.
 fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
@@ -82,20 +82,20 @@ fn bytes_under(directory: &Path) -> u64 {
 
 /// The log, the store and their background threads.
 pub struct Storage {
-    pub(crate) log: Log,
+    pub log: Log,
     pub(super) lost_logs: HashMap<GroupKey, String>,
     pub(super) found_logs: HashSet<GroupKey>,
-    pub(crate) rocks: RocksShared,
-    pub(crate) flusher: Flusher,
+    pub rocks: RocksShared,
+    pub flusher: Flusher,
     pub(super) scrubber: Scrubber,
-    pub(crate) budget: Arc<MemoryBudget>,
+    pub budget: Arc<MemoryBudget>,
     pub(super) sweeper: Sweeper,
-    pub(crate) prefetcher: Prefetcher,
+    pub prefetcher: Prefetcher,
 }
 
 impl Storage {
     /// By replica whose log was found at the start, the last entry of that log.
-    pub(crate) fn log_ends(&self) -> BTreeMap<u64, u64> {
+    pub fn log_ends(&self) -> BTreeMap<u64, u64> {
         let ends = self.found_logs.iter().filter_map(|key| {
             let state = self.log.group(key.group, key.replica).ok()?.state();
             Some((key.replica, state.last.or(state.last_purged).map_or(0, |last| last.index)))
@@ -169,7 +169,7 @@ impl Storage {
             Duration::from_millis(config.disk_stall_ms),
         )
         .map_err(io_error)?;
-        let disk_size = config::disk_bytes(data);
+        let disk_size = evershard_config::disk_bytes(data);
         let rocks = RocksShared::new(rocks_options(config, disk_size))?;
         let flusher = start_flusher(config, &disk, disk_size).map_err(io_error)?;
         let budget = MemoryBudget::new(config.memory_budget);
@@ -215,6 +215,43 @@ impl Storage {
             Ok(Ok(())) => tracing::info!("the node ended cleanly"),
             Ok(Err(error)) => tracing::error!(%error, "the log did not close cleanly"),
             Err(error) => tracing::error!(%error, "closing the node failed"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use evershard_process::vital_threads::VITAL;
+
+    use super::*;
+
+    /// Under another name than that in `VITAL` a thread could end, and the node would go on without it.
+    #[test]
+    fn a_node_has_a_thread_of_each_name() {
+        let home = tempfile::tempdir().expect("a folder");
+        let config = ServerConfig {
+            data: home.path().join("data"),
+            log_segment_bytes: 1 << 20,
+            // Without a limit nobody sweeps.
+            memory_budget: 1 << 30,
+            ..ServerConfig::default()
+        };
+        let _storage = Storage::open(&config).expect("a node");
+        let is_there = |name: &str| {
+            let threads = std::fs::read_dir("/proc/self/task").expect("this process has threads");
+            let mut names =
+                threads.flatten().map(|thread| std::fs::read_to_string(thread.path().join("comm")));
+            names.any(|found| found.is_ok_and(|found| found.trim_end() == name))
+        };
+        let until = Instant::now() + Duration::from_secs(60);
+        for name in VITAL {
+            // It takes its name when it has begun.
+            while !is_there(name) {
+                assert!(Instant::now() < until, "no thread is called {name}");
+                std::thread::sleep(Duration::from_millis(5));
+            }
         }
     }
 }

@@ -129,8 +129,9 @@ fn leaderless(views: &[Routing]) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_proto::v1::ShardDescription;
+
+    use super::*;
 
     /// The shards' groups, by number, begin with `first_group`.
     fn view(version: u64, first_group: u64, leaders: &[u64]) -> Routing {

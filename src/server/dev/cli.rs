@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::config::Durability;
+use evershard_config::Durability;
 
 /// Start a local cluster for development, demos and tests.
 ///

@@ -10,11 +10,11 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use evershard_config::Durability;
 use evershard_security::Authority;
 use serde::{Deserialize, Serialize};
 
 use super::{DevArgs, DevError};
-use crate::config::Durability;
 
 /// Servers of one development cluster.
 const NODES_MAX: u64 = 64;

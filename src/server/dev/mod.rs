@@ -23,9 +23,8 @@ use std::fmt::Display;
 use std::io::Write;
 
 pub use cli::DevArgs;
-pub use error::DevError;
-
 use cli::NodeCommand;
+pub use error::DevError;
 use layout::Layout;
 
 /// Talks on stderr. Whoever listened may be gone: `eprintln!` would panic then, and the nodes would be killed, not ended.

@@ -1,11 +1,11 @@
 //! Applies the entries that keep the age of rows through a restore.
 
+use evershard_model::{CommandOutcome, Writer};
 use evershard_proto::v1::TableAge;
 use evershard_proto::v1::age_entry::Change;
 
 use super::Target;
-use crate::model::{CommandOutcome, Writer};
-use crate::shard::state::ShardMetadata;
+use crate::state::ShardMetadata;
 
 pub(super) fn apply(target: &Target<'_>, change: &Change) -> CommandOutcome {
     let metadata = &mut target.state.lock().metadata;

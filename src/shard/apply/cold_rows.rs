@@ -4,11 +4,11 @@
 //! somebody brings the row to memory and it leaves again. So nothing read is ever asked for twice in one section, and the search
 //! ends.
 //!
-//! Not here: reading (`crate::shard`), changing (`row_update`).
+//! Not here: reading (`crate`), changing (`row_update`).
 
 use evershard_storage::table::{RowShape, Slot};
 
-use crate::shard::state::{Fetched, Rows, ShardError, TableEntry, cold};
+use crate::state::{Fetched, Rows, ShardError, TableEntry, cold};
 
 /// What the store has for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,11 +8,12 @@
 //!   the next is a base again;
 //! - no row changes.
 //!
-//! Not here: the rows (`crate::shard`, its `cut`), forgetting tombstones (`evershard_storage::rocks`).
+//! Not here: the rows (`crate`, its `cut`), forgetting tombstones (`evershard_storage::rocks`).
+
+use evershard_model::CommandOutcome;
 
 use super::Target;
-use crate::model::CommandOutcome;
-use crate::shard::state::{CutBegun, ShardMetadata, SkipReason, cleared_above, scan_begin};
+use crate::state::{CutBegun, ShardMetadata, SkipReason, cleared_above, scan_begin};
 
 /// The entry.
 #[derive(Debug, Clone, Copy)]

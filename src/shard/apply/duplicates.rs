@@ -181,8 +181,9 @@ impl Distinct {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_proto::push_body::{Encoding, PushBody, PushBodyBuilder};
+
+    use super::*;
 
     fn body(operation: Operation, rows: &[(u64, [f32; 2])]) -> bytes::Bytes {
         let mut builder = PushBodyBuilder::new(0);

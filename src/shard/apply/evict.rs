@@ -5,10 +5,11 @@
 //! - a row that goes leaves a tombstone with the entry's version, as a removal does: replay must not bring it back;
 //! - the answer does not depend on rows.
 //!
-//! Not here: which rows are to go (`crate::shard::eviction`).
+//! Not here: which rows are to go (`crate::eviction`).
 
 use std::sync::Arc;
 
+use evershard_model::CommandOutcome;
 use evershard_proto::limits::EVICTED_ROWS_MAX;
 use evershard_proto::shard_command::EvictedRow;
 use evershard_raft::state_machine::Halt;
@@ -16,8 +17,7 @@ use evershard_storage::table::Slot;
 
 use super::Target;
 use super::push::PushScratch;
-use crate::model::CommandOutcome;
-use crate::shard::state::{TableEntry, rows_a_lock};
+use crate::state::{TableEntry, rows_a_lock};
 
 /// Applies one eviction.
 ///

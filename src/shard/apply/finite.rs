@@ -8,11 +8,10 @@
 //!
 //! Not here: what to do about them (`push_check`, `push`).
 
+use evershard_model::{BadRows, BadValue};
 use evershard_proto::encoding::{INT8_SCALE_BYTES, bf16_to_f32, decode_row, f16_to_f32, int8_scale, zip_row};
 use evershard_proto::key::id_of;
 use evershard_proto::push_body::{Encoding, Section};
-
-use crate::model::{BadRows, BadValue};
 
 const MAGNITUDE: u32 = 0x7fff_ffff;
 const INFINITY: u32 = 0x7f80_0000;
@@ -136,9 +135,10 @@ pub(super) fn add(section: &Section<'_>, row: usize, clip: bool, sums: &mut [f32
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_proto::push_body::{Operation, PushBody, PushBodyBuilder};
     use proptest::prelude::*;
+
+    use super::*;
 
     /// Runs `look` on one section of one row.
     fn with<T>(encoding: Encoding, dim: usize, payload: &[u8], look: impl Fn(&Section<'_>) -> T) -> T {

@@ -9,10 +9,11 @@
 //!   ones do: the next checkpoint builds upon the shard's last one, and is of what changed since;
 //! - the answer does not depend on rows.
 //!
-//! Not here: where rows come from (`crate::control::backup`), the entry's layout (`evershard_proto::load_body`).
+//! Not here: where rows come from (`evershard_control::backup`), the entry's layout (`evershard_proto::load_body`).
 
 use std::sync::Arc;
 
+use evershard_model::CommandOutcome;
 use evershard_proto::load_body::{LoadBody, LoadedRow};
 use evershard_proto::v1;
 use evershard_raft::state_machine::Halt;
@@ -20,8 +21,7 @@ use evershard_storage::table::{RowHeader, Slot};
 
 use super::Target;
 use super::push::PushScratch;
-use crate::model::CommandOutcome;
-use crate::shard::state::TableEntry;
+use crate::state::TableEntry;
 
 /// Puts rows in.
 ///

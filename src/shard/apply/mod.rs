@@ -38,6 +38,8 @@ mod step_parts;
 mod step_sum;
 
 use bytes::Bytes;
+use evershard_model::optimizer::Arithmetic;
+use evershard_model::{CommandOutcome, RowUse, TableSchema, Writer};
 use evershard_proto::push_body::{
     KIND_PUSH, PUSH_VERSION, PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_ENCODED,
     PUSH_VERSION_IDS, PUSH_VERSION_REPLACE,
@@ -46,27 +48,24 @@ use evershard_proto::shard_command::{ShardCommand, ShardCommandError};
 use evershard_raft::state_machine::Halt;
 use evershard_storage::table::{RowHeader, RowShape};
 use parking_lot::Mutex;
+pub use preview::Preview;
+pub use push_check::{validate_push, validate_push_except};
+pub use push_refusal::PushRefusal;
+pub use step_parts::{Division, StepParts};
+pub use step_sum::{EqualRanges, NonFiniteStepEvent, StepSum};
 
-use crate::model::{CommandOutcome, RowUse, TableSchema, Writer};
-use crate::optimizer::Arithmetic;
-use crate::shard::state::{AppliedState, AwaitedCuts, NonFiniteJournal, Rows, ShardError};
-
-pub(crate) use crate::shard::state::ShardScope;
-pub(crate) use preview::Preview;
-pub(crate) use push_check::{validate_push, validate_push_except};
-pub(crate) use push_refusal::PushRefusal;
-pub(crate) use step_parts::{Division, StepParts};
-pub(crate) use step_sum::{EqualRanges, NonFiniteStepEvent, StepSum};
+pub use crate::state::ShardScope;
+use crate::state::{AppliedState, AwaitedCuts, NonFiniteJournal, Rows, ShardError};
 
 /// Applies one shard's commands; keeps the buffers that pushes need.
 #[derive(Debug, Default)]
-pub(crate) struct Applier {
+pub struct Applier {
     push: push::PushScratch,
 }
 
 /// What an entry may change.
 #[derive(Debug)]
-pub(crate) struct Target<'a> {
+pub struct Target<'a> {
     /// Sessions, schemas, clock. Locked briefly, not while rows change: the doors look at it too.
     pub(crate) state: &'a Mutex<AppliedState>,
     /// The rows.

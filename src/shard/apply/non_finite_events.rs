@@ -6,9 +6,10 @@
 //!
 //! Not here: what is done about them (`push`, `row_update`), what is remembered (`state::non_finite_journal`).
 
+use evershard_model::{Action, BadRows, BadValue, NonFinite, NonFiniteEvent, Source};
+
 use super::Target;
-use crate::model::{Action, BadRows, BadValue, NonFinite, NonFiniteEvent, Source};
-use crate::shard::state::Side;
+use crate::state::Side;
 
 /// Of the entry that is being applied.
 #[derive(Debug, Default)]

@@ -3,30 +3,30 @@
 //! The step may begin to apply meanwhile. Every row that it has changed is then newer than [`Preview::index`], and the preview
 //! gives up instead of applying the step twice.
 
+use evershard_model::TableSchema;
+use evershard_model::optimizer::Arithmetic;
 use evershard_storage::table::{Probe, RowHeader, Table};
 
 use super::row_update::{RowUpdate, RowUpdateScratch};
 use super::{StepParts, step};
-use crate::model::TableSchema;
-use crate::optimizer::Arithmetic;
-use crate::shard::state::{Fetched, Rows, cold};
+use crate::state::{Fetched, Rows, cold};
 
 /// The result of one step on one shard.
-pub(crate) struct Preview<'a> {
-    pub(crate) rows: &'a Rows,
+pub struct Preview<'a> {
+    pub rows: &'a Rows,
     /// Must be indexed.
-    pub(crate) sum: &'a StepParts,
-    pub(crate) step: u64,
+    pub sum: &'a StepParts,
+    pub step: u64,
     /// A log index that includes the job's earlier steps, and no part of this one.
-    pub(crate) index: u64,
-    pub(crate) arithmetic: Arithmetic,
-    pub(crate) may_read_disk: bool,
+    pub index: u64,
+    pub arithmetic: Arithmetic,
+    pub may_read_disk: bool,
 }
 
 impl Preview<'_> {
     /// Gives `take` the position and the stored weights of each key whose row the step changes, in ascending order. Returns
     /// `None` if it gives up.
-    pub(crate) fn changed_rows(
+    pub fn changed_rows(
         &self,
         schema: &TableSchema,
         keys: impl Iterator<Item = u64>,

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use evershard_model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer};
 use evershard_proto::push_body::{HEADER_BYTES, Operation, PushBody, Section};
 use evershard_raft::state_machine::Halt;
 use evershard_storage::table::RowShape;
@@ -23,8 +24,7 @@ use super::push_check::validate_push;
 use super::push_refusal::PushRefusal;
 use super::row_update::{RowUpdate, RowUpdateScratch};
 use super::{Target, clear, remove};
-use crate::model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer};
-use crate::shard::state::{Rows, ShardError, TableEntry};
+use crate::state::{Rows, ShardError, TableEntry};
 
 /// Buffers that grow to the size of a message and stay.
 #[derive(Debug, Default)]

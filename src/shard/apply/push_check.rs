@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use evershard_model::{BadValue, KeyRange, NonFinite, TableSchema};
 use evershard_proto::encoding::decode_row;
 use evershard_proto::key::{id_of, key_of};
 use evershard_proto::push_body::{Encoding, Operation, PUSH_VERSION_ENCODED, PushBody, STEP_FLOATS, Section};
@@ -16,14 +17,13 @@ use evershard_proto::tensor::TensorLayout;
 use super::duplicates::Distinct;
 use super::finite::{self, Magnitude};
 use super::push_refusal::PushRefusal;
-use crate::model::{BadValue, KeyRange, NonFinite, TableSchema};
-use crate::shard::state::ShardScope;
+use crate::state::ShardScope;
 
 /// Checks every section of a push: tables, dims, encodings, keys, learning rates and, by each table's policy, values.
 ///
 /// # Errors
 /// [`PushRefusal`], naming the first thing found.
-pub(crate) fn validate_push(
+pub fn validate_push(
     body: &PushBody<'_>,
     schemas: &BTreeMap<u32, Arc<TableSchema>>,
     scope: &ShardScope,
@@ -32,7 +32,7 @@ pub(crate) fn validate_push(
 }
 
 /// The same, without the sections of some tables.
-pub(crate) fn validate_push_except(
+pub fn validate_push_except(
     body: &PushBody<'_>,
     schemas: &BTreeMap<u32, Arc<TableSchema>>,
     scope: &ShardScope,

@@ -1,10 +1,9 @@
 //! Why a push is refused, in full: what the door tells the client. The session table keeps its [`Refusal`] only.
 
+use evershard_model::{BadValue, KeyRange, Refusal, RefusalKind};
 use evershard_proto::key::id_of;
 use evershard_proto::push_body::PushBodyError;
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
-
-use crate::model::{BadValue, KeyRange, Refusal, RefusalKind};
 
 /// A push that cannot be applied; nothing was changed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]

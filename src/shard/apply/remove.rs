@@ -16,7 +16,7 @@ use evershard_storage::table::{RowShape, Slot, Table};
 
 use super::Target;
 use super::push::PushScratch;
-use crate::shard::state::{TableEntry, rows_a_lock};
+use crate::state::{TableEntry, rows_a_lock};
 
 /// Rows that go under one taking of the lock; fewer of wide ones.
 const REMOVED_AT_ONCE: usize = if cfg!(test) { 3 } else { 4096 };

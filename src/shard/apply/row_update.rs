@@ -11,6 +11,8 @@
 //!
 //! Not here: which keys and sums (`duplicates`), the arithmetic (`optimizer`), rows that are removed (`remove`).
 
+use evershard_model::optimizer::{Arithmetic, Stepper};
+use evershard_model::{BadRows, NonFinite, RowUse, TableSchema};
 use evershard_proto::key::id_of;
 use evershard_proto::precision::Precision;
 use evershard_proto::push_body::{Operation, Section, steps_from_floats};
@@ -20,9 +22,7 @@ use evershard_storage::table::{Probe, RowHeader, RowShape, Slot, Table};
 use super::duplicates::Distinct;
 use super::non_finite_events::add_row;
 use super::{Target, finite};
-use crate::model::{BadRows, NonFinite, RowUse, TableSchema};
-use crate::optimizer::{Arithmetic, Stepper};
-use crate::shard::state::TableEntry;
+use crate::state::TableEntry;
 
 /// Buffers of a row update.
 #[derive(Debug, Default)]

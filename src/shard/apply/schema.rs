@@ -10,10 +10,10 @@
 
 use std::sync::Arc;
 
+use evershard_model::{CommandOutcome, TableSchema};
 use evershard_proto::v1;
 
 use super::Target;
-use crate::model::{CommandOutcome, TableSchema};
 
 /// Applies one schema entry.
 pub(super) fn apply(target: &Target<'_>, table: &v1::TableDescription, dropped: bool) -> CommandOutcome {

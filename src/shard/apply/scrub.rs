@@ -5,9 +5,10 @@
 //! - nothing replicated changes; a replica that cannot take the digest says so when it is asked;
 //! - of two entries with one id (it was proposed again, since nobody knew what became of it) the first counts, on every replica.
 
+use evershard_model::CommandOutcome;
+
 use super::Target;
-use crate::model::CommandOutcome;
-use crate::shard::state::{Digest, ScanId, scan_begin};
+use crate::state::{Digest, ScanId, scan_begin};
 
 /// Applies one scrub entry.
 pub(super) fn apply(target: &Target<'_>, scrub_id: u64) -> CommandOutcome {

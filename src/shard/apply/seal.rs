@@ -5,12 +5,12 @@
 //!   every replica, for ever;
 //! - no row changes.
 //!
-//! Not here: that nothing is read any more either (`crate::api::service`), when a group is sealed (`crate::control::backup`).
+//! Not here: that nothing is read any more either (`evershard_api::service`), when a group is sealed (`evershard_control::backup`).
 
+use evershard_model::CommandOutcome;
 use evershard_proto::shard_command::ShardCommand;
 
 use super::Target;
-use crate::model::CommandOutcome;
 
 /// Seals the shard.
 pub(super) fn apply(target: &Target<'_>) -> CommandOutcome {

@@ -2,8 +2,9 @@
 //!
 //! Invariant: no replica looks at a clock; the numbers in the entry decide.
 
+use evershard_model::CommandOutcome;
+
 use super::Target;
-use crate::model::CommandOutcome;
 
 /// Applies one sessions entry.
 pub(super) fn apply(target: &Target<'_>, floor: u64, live: &[u64]) -> CommandOutcome {

@@ -3,6 +3,7 @@
 //! Rows enter a half with version 0, as a restore's do. Replay puts them in again in order, and leaves rows that were
 //! pushed or marked later.
 
+use evershard_model::{CommandOutcome, SessionTable};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{SplitMarks, SplitRows, SplitState, TableDescription};
@@ -11,8 +12,7 @@ use evershard_storage::table::RowHeader;
 
 use super::push::PushScratch;
 use super::{Target, load, schema};
-use crate::model::{CommandOutcome, SessionTable};
-use crate::shard::state::{LAST_ROUND, ShardMetadata, rows_a_lock};
+use crate::state::{LAST_ROUND, ShardMetadata, rows_a_lock};
 
 /// Rows that are marked under one taking of the lock; fewer of wide ones.
 const MARKED_AT_ONCE: usize = 4096;

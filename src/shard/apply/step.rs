@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use evershard_model::{CommandOutcome, NonFinite, Source, StepAdmission, StepAttempt, TableSchema, Writer};
 use evershard_proto::push_body::{Operation, PushBody};
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
@@ -19,7 +20,6 @@ use evershard_raft::state_machine::Halt;
 use super::Target;
 use super::push::{PushScratch, change_section};
 use super::push_check::check_section;
-use crate::model::{CommandOutcome, NonFinite, Source, StepAdmission, StepAttempt, TableSchema, Writer};
 
 /// One part of a step.
 #[derive(Debug)]

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use evershard_model::KeyRange;
 use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, STEP_BODY_BYTES_HARD_MAX};
 use evershard_proto::push_body::{
     Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
@@ -13,14 +14,13 @@ use evershard_proto::push_body::{
 use half::bf16;
 
 use super::step_sum::{EqualRanges, NonFiniteStepEvent, StepSum, TableSum};
-use crate::model::KeyRange;
 
 /// Entries of a step, at the most.
 const PARTS_MAX: u32 = 1 << 20;
 
 /// A shard's whole sum of a step.
 #[derive(Debug)]
-pub(crate) struct StepParts {
+pub struct StepParts {
     /// Ascending by table. A table comes once for each key range that has rows of it.
     tables: Vec<(u32, TableSum)>,
     keys: KeyRange,
@@ -30,11 +30,11 @@ pub(crate) struct StepParts {
 
 /// The rows of each part, as a position in [`StepParts::tables`] and a place in that sum.
 #[derive(Debug)]
-pub(crate) struct Division(Vec<Vec<(u32, u32)>>);
+pub struct Division(Vec<Vec<(u32, u32)>>);
 
 impl StepParts {
     /// Joins the sums of all ranges of `keys`.
-    pub(crate) fn new(sums: Vec<StepSum>, keys: KeyRange, is_bf16: bool) -> Self {
+    pub fn new(sums: Vec<StepSum>, keys: KeyRange, is_bf16: bool) -> Self {
         let (mut tables, mut non_finite_events) = (Vec::new(), Vec::new());
         for sum in sums {
             tables.extend(sum.tables.into_iter().filter(|(_, table)| !table.keys.is_empty()));
@@ -50,7 +50,7 @@ impl StepParts {
     }
 
     /// What the tables' policies took out of the gradients before they were added.
-    pub(crate) fn non_finite_events(&self) -> &[NonFiniteStepEvent] {
+    pub fn non_finite_events(&self) -> &[NonFiniteStepEvent] {
         &self.non_finite_events
     }
 
@@ -74,12 +74,12 @@ impl StepParts {
     }
 
     /// About how many bytes it takes as a single part.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.tables.iter().map(|(_, table)| SECTION_BYTES + table.keys.len() * self.row_bytes(table)).sum()
     }
 
     /// The number of parts that makes an entry about as long as a push, and none too long. A step without rows has one.
-    pub(crate) fn count(&self) -> u32 {
+    pub fn count(&self) -> u32 {
         let bytes = self.bytes();
         let mut of = (bytes.div_ceil(PUSH_BODY_BYTES_MAX) as u32).clamp(1, PARTS_MAX);
         while of < PARTS_MAX && bytes > STEP_BODY_BYTES_HARD_MAX / 4 {
@@ -98,7 +98,7 @@ impl StepParts {
     }
 
     /// Assigns every row to one of `of` parts.
-    pub(crate) fn divide(&self, of: u32) -> Division {
+    pub fn divide(&self, of: u32) -> Division {
         let rows: usize = self.tables.iter().map(|(_, table)| table.keys.len()).sum();
         let mut parts = Vec::from_iter((0..of).map(|_| Vec::with_capacity(rows / of as usize * 9 / 8)));
         let ranges = EqualRanges::new(self.keys, of);
@@ -111,7 +111,7 @@ impl StepParts {
     }
 
     /// Lays out some parts of a division. `step` is the clock that schedules go by.
-    pub(crate) fn cut(&self, division: &Division, parts: Range<u32>, step: u64) -> Vec<Bytes> {
+    pub fn cut(&self, division: &Division, parts: Range<u32>, step: u64) -> Vec<Bytes> {
         // Some parts are fuller than others.
         let capacity =
             HEADER_BYTES + self.tables.len() * SECTION_BYTES + self.bytes() / division.0.len() * 9 / 8;
@@ -168,13 +168,13 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
+    use evershard_model::{Action, TableSchema};
     use evershard_proto::encoding::decode_row;
     use evershard_proto::key::key_of;
     use evershard_proto::push_body::PushBody;
     use evershard_proto::v1::{NonFinitePolicy, TableDefinition};
 
     use super::*;
-    use crate::model::{Action, TableSchema};
 
     const DIM: u32 = 2;
 

@@ -16,17 +16,17 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use evershard_model::{Action, BadRows, KeyRange, NonFinite, TableSchema};
 use evershard_proto::encoding::decode_row;
 use evershard_proto::push_body::{Encoding, PushBody, Section};
 use evershard_storage::mutants::Mutant;
 
 use super::finite::{self, Magnitude};
 use super::non_finite_events::action_of;
-use crate::model::{Action, BadRows, KeyRange, NonFinite, TableSchema};
 
 /// Divides a shard's keys into ranges of equal width. A step's parts are such ranges, so all builds must divide alike.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct EqualRanges {
+pub struct EqualRanges {
     keys: KeyRange,
     count: u32,
     /// `count / width`, in units of 2^-64 and rounded down.
@@ -35,7 +35,7 @@ pub(crate) struct EqualRanges {
 
 impl EqualRanges {
     /// `count` is at least 1.
-    pub(crate) fn new(keys: KeyRange, count: u32) -> Self {
+    pub fn new(keys: KeyRange, count: u32) -> Self {
         let width = u128::from(keys.end - keys.start) + 1;
         EqualRanges { keys, count, scale: (u128::from(count) << 64) / width }
     }
@@ -85,7 +85,7 @@ pub(super) struct TableSum {
 
 /// The sums of one key range.
 #[derive(Debug)]
-pub(crate) struct StepSum {
+pub struct StepSum {
     pub(super) tables: BTreeMap<u32, TableSum>,
     /// Those of all ranges are in the sum of the first.
     pub(super) non_finite_events: Vec<NonFiniteStepEvent>,
@@ -93,15 +93,15 @@ pub(crate) struct StepSum {
 
 /// What a policy did to gradients of one part of a contribution, before they were added.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct NonFiniteStepEvent {
+pub struct NonFiniteStepEvent {
     /// The contribution's place.
-    pub(crate) contributor: usize,
+    pub contributor: usize,
     /// The table.
-    pub(crate) table: u32,
+    pub table: u32,
     /// What was done.
-    pub(crate) action: Action,
+    pub action: Action,
     /// To what.
-    pub(crate) rows: BadRows,
+    pub rows: BadRows,
 }
 
 impl StepSum {
@@ -110,7 +110,7 @@ impl StepSum {
     ///
     /// # Errors
     /// A part cannot be read, or does not parse.
-    pub(crate) fn of<P>(
+    pub fn of<P>(
         contributions: &[Vec<P>],
         read: impl Fn(&P) -> io::Result<Bytes>,
         mean_over: Option<u32>,
@@ -163,7 +163,7 @@ impl StepSum {
     }
 
     /// Lets its rows be found by their keys.
-    pub(crate) fn indexed(mut self) -> Self {
+    pub fn indexed(mut self) -> Self {
         self.tables.values_mut().for_each(TableSum::index);
         self
     }

@@ -18,8 +18,8 @@ use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{RowHeader, RowShape};
 use tokio::sync::mpsc;
 
-use crate::shard::state::ShardMetadata;
-use crate::shard::{CutBegun, CutSink, CutTable, CutTicket, SkipReason};
+use crate::state::ShardMetadata;
+use crate::{CutBegun, CutSink, CutTable, CutTicket, SkipReason};
 
 /// Bytes of a run, about.
 const RUN_BYTES: usize = 8 << 20;
@@ -30,7 +30,7 @@ const TOLD_EVERY: Duration = Duration::from_secs(5);
 
 /// A shard's part.
 #[derive(Debug, Clone)]
-pub(crate) struct Part {
+pub struct Part {
     /// The last link of its chain.
     pub link: Link,
     /// The shard metadata as of the cut.
@@ -45,7 +45,7 @@ pub(crate) struct Part {
 
 /// How far a part is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Written {
+pub struct Written {
     /// Rows of the runs that were put.
     pub rows: u64,
     /// Their bytes.
@@ -54,7 +54,7 @@ pub(crate) struct Written {
 
 /// A part was not written.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PartError {
+pub enum PartError {
     /// The replica cannot give its rows.
     #[error("the replica {0}")]
     Skipped(SkipReason),
@@ -77,7 +77,7 @@ pub(crate) enum PartError {
 ///
 /// # Errors
 /// [`PartError`]: files that were put stay until a prune.
-pub(crate) async fn write_part(
+pub async fn write_part(
     ticket: CutTicket,
     mut begun: CutBegun,
     scope: &Scope,

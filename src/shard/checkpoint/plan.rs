@@ -7,7 +7,7 @@ use std::ops::Range;
 use evershard_checkpoint::manifest::{Link, RunEntry, ShardEntry};
 
 /// Links of a chain, its base among them: as many cuts are merged by whoever reads it. Merging keeps a chain below this.
-pub(crate) const LINKS_MAX: usize = 32;
+pub const LINKS_MAX: usize = 32;
 /// A chain gets another base when its deltas have this part of its base's bytes: whoever restores reads them all.
 const DELTAS_PART: u64 = 2;
 /// Deltas below this part of the base are small: reading them is much cheaper than reading the table.
@@ -27,7 +27,7 @@ fn is_within(links: &[Link], from: usize, part: u64) -> bool {
 /// The cut that a shard's part can build upon: that of `before`, if its chain may grow, and if the replica that writes has
 /// `remembered` what was removed since then (the lowest cut of which that is so; `None` when there is none).
 #[must_use]
-pub(crate) fn builds_upon(before: Option<&ShardEntry>, remembered: Option<u64>) -> Option<u64> {
+pub fn builds_upon(before: Option<&ShardEntry>, remembered: Option<u64>) -> Option<u64> {
     let before = before.filter(|before| (1..LINKS_MAX).contains(&before.links.len()))?;
     let links = &before.links;
     // Where much changes, a base from the shard costs less than a delta and a merge.
@@ -37,7 +37,7 @@ pub(crate) fn builds_upon(before: Option<&ShardEntry>, remembered: Option<u64>) 
 
 /// The links that a part which builds upon this chain merges into one.
 #[must_use]
-pub(crate) fn to_merge(links: &[Link]) -> Option<Range<usize>> {
+pub fn to_merge(links: &[Link]) -> Option<Range<usize>> {
     let (last, count) = (links.last()?, links.len());
     if count >= LINKS_MAX - 2 {
         return Some(0..count);

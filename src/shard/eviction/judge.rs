@@ -8,22 +8,21 @@
 
 use std::collections::BinaryHeap;
 
+use evershard_model::{KeyRange, RowNotes, RowRules};
 use evershard_proto::precision::Precision;
 use evershard_proto::shard_command::EvictedRow;
 use evershard_storage::table::RowRef;
-
-use crate::model::{KeyRange, RowNotes, RowRules};
 
 /// Records that `max_rows` lets go of in one look, at the most: what it takes to remember them is bounded.
 const RARE_MAX: usize = if cfg!(test) { 8 } else { 1 << 16 };
 
 /// What a leader decides by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CutOff {
+pub struct CutOff {
     /// The table's time, in milliseconds.
-    pub(crate) clock_ms: u64,
+    pub clock_ms: u64,
     /// The table's step.
-    pub(crate) step: u64,
+    pub step: u64,
 }
 
 /// Judges the records of one table in one look.
@@ -146,11 +145,11 @@ impl Rarest {
 
 #[cfg(test)]
 mod tests {
+    use evershard_model::RowUse;
     use evershard_proto::v1::{Eviction, TableDefinition};
     use evershard_storage::table::{RowHeader, RowShape};
 
     use super::*;
-    use crate::model::RowUse;
 
     fn rules(eviction: Eviction) -> RowRules {
         let name = "t".to_owned();

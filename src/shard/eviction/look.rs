@@ -12,15 +12,15 @@
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use evershard_model::TableSchema;
+use evershard_process::failpoints::scaled;
 use evershard_proto::shard_command::EvictedRow;
 use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{RowHeader, RowRef, RowShape, Table};
 
 use super::judge::{CutOff, Judge};
-use crate::model::TableSchema;
-use crate::process::failpoints::scaled;
-use crate::shard::state::Fetched;
-use crate::shard::{Rows, ShardError};
+use crate::state::Fetched;
+use crate::{Rows, ShardError};
 
 /// Records looked at under one taking of the lock.
 const SLICE: u32 = if cfg!(test) { 3 } else { 1024 };
@@ -29,10 +29,10 @@ const ROWS_PER_SECOND: u32 = 1_000_000;
 
 /// What a look over a table found to go, by what it was decided.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Found {
-    pub(crate) cut_off: CutOff,
+pub struct Found {
+    pub cut_off: CutOff,
     /// In order of their keys.
-    pub(crate) rows: Vec<EvictedRow>,
+    pub rows: Vec<EvictedRow>,
 }
 
 /// Looks over a table. `None` when `go_on`, asked between slices, said no, or the table was dropped or outgrew memory.
@@ -40,7 +40,7 @@ pub(crate) struct Found {
 ///
 /// # Errors
 /// [`ShardError`] when the store cannot be read; damage was reported.
-pub(crate) fn look(
+pub fn look(
     rows: &Rows,
     schema: &TableSchema,
     cut_off: CutOff,

@@ -9,10 +9,10 @@
 //! - `max_rows` evicts no more rows than the table's exact count exceeds it by;
 //! - decided by the replicated clock and the table's replicated step, never by a clock of this node.
 //!
-//! Not here: what an entry does (`apply::evict`), letting go of memory (`crate::shard::memory`), when to look (`catalog::evictions`).
+//! Not here: what an entry does (`apply::evict`), letting go of memory (`crate::memory`), when to look (`catalog::evictions`).
 
 mod judge;
 mod look;
 
-pub(crate) use judge::CutOff;
-pub(crate) use look::{Found, look};
+pub use judge::CutOff;
+pub use look::{Found, look};

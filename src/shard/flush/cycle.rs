@@ -10,8 +10,8 @@ use evershard_storage::rocks::{FlushedState, RunWriter, StoreError};
 use evershard_storage::table::{DirtyRow, FlushCursor, RowHeader, Table};
 
 use super::{DurableIndex, space};
-use crate::shard::state::rows_a_lock;
-use crate::shard::{PendingCleanup, ShardError, ShardMachine, store_position};
+use crate::state::rows_a_lock;
+use crate::{PendingCleanup, ShardError, ShardMachine, store_position};
 
 /// Rows copied under one taking of the lock for reading.
 const ROWS_PER_LOCK: usize = if cfg!(test) { 2 } else { 256 };

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use evershard_telemetry::metric_definitions as metric;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
@@ -22,8 +23,7 @@ use super::meter::{Counters, Meter};
 use super::pacer::{self, Paced};
 use super::policy::{self, Backlog, Decision, DiskShare, Limits, Node};
 use super::{DurableIndex, flush_replica, spill_replica};
-use crate::shard::{ShardMachine, status, warm_up};
-use crate::telemetry::metric_definitions as metric;
+use crate::{ShardMachine, status, warm_up};
 
 /// How often a replica remembers which of its rows are hot, and how many times as long as that took it rests at least.
 const REMEMBER: Duration = Duration::from_secs(60);
@@ -106,7 +106,7 @@ impl Flusher {
     }
 
     /// Starts a thread for every four apply threads. `disk` must not block.
-    pub(crate) fn with_limits(
+    pub fn with_limits(
         limits: Limits,
         disk: Box<dyn Fn() -> DiskShare + Send + Sync>,
     ) -> std::io::Result<Self> {
@@ -177,7 +177,7 @@ impl Flusher {
     }
 
     /// Sets the gauges of the work that flushes and compaction have yet to do.
-    pub(crate) fn report_backlog(&self) {
+    pub fn report_backlog(&self) {
         let replicas = self.shared.state.lock().replicas.clone();
         let sum = |of: fn(&Replica) -> u64| replicas.iter().map(|replica| of(replica)).sum::<u64>() as f64;
         metrics::gauge!(metric::DIRTY_ROWS).set(sum(|r| status::dirty_rows(r.machine.rows())));
@@ -186,7 +186,7 @@ impl Flusher {
         metrics::gauge!(metric::COMPACTION_PENDING_BYTES).set(sum(|r| super::space::backlog(&r.machine)));
     }
 
-    pub(crate) fn is_stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.shared.is_stopping()
     }
 
@@ -196,7 +196,7 @@ impl Flusher {
     }
 
     /// Flushes for up to `within`, so that the next start replays little, and ends the threads.
-    pub(crate) fn finish(&self, within: Duration) {
+    pub fn finish(&self, within: Duration) {
         self.shared.state.lock().deadline = Some(Instant::now() + within);
         self.shared.roused.notify_all();
         for thread in self.threads.lock().drain(..) {

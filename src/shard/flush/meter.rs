@@ -8,7 +8,7 @@ use evershard_storage::table::Table;
 use super::DurableIndex;
 use super::policy::{self, Backlog, Cause};
 use super::space::row_bytes;
-use crate::shard::{ShardMachine, status};
+use crate::{ShardMachine, status};
 
 /// A replica's counters, which start at 0 when it is opened.
 #[derive(Debug, Clone, Copy, Default)]

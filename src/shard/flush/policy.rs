@@ -42,27 +42,27 @@ const REST: u32 = 10;
 
 /// A node's settings.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
-    pub(crate) interval: Duration,
-    pub(crate) dirty_bytes: u64,
+pub struct Limits {
+    pub interval: Duration,
+    pub dirty_bytes: u64,
     /// How long a restart may replay short logs, and long ones.
-    pub(crate) replay: Duration,
-    pub(crate) long_replay: Duration,
-    pub(crate) apply_threads: usize,
+    pub replay: Duration,
+    pub long_replay: Duration,
+    pub apply_threads: usize,
     /// A long log grows to this multiple of its shard's rows. With 0, all logs are short.
-    pub(crate) log_factor: u32,
+    pub log_factor: u32,
     /// A smaller shard is cheap to flush, and keeps a short log.
-    pub(crate) long_log_row_bytes: u64,
+    pub long_log_row_bytes: u64,
     /// The log that is retained for a rebuilt replica, which needs all of it since the last flush.
-    pub(crate) hold_bytes: u64,
+    pub hold_bytes: u64,
 }
 
 /// A node's share of its disk.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DiskShare {
-    pub(crate) total: u64,
+pub struct DiskShare {
+    pub total: u64,
     /// Free bytes above the low-water mark; 0 while the disk is low.
-    pub(crate) spare: u64,
+    pub spare: u64,
 }
 
 /// A node at one moment.

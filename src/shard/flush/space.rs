@@ -8,7 +8,7 @@
 
 use evershard_storage::table::Table;
 
-use crate::shard::{PendingCleanup, ShardMachine, status};
+use crate::{PendingCleanup, ShardMachine, status};
 
 /// Below this size, compacting a store is cheaper than creating a new one.
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };

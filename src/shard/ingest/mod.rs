@@ -9,7 +9,7 @@ mod step_part;
 
 pub use push_room::PushRoom;
 pub use sequence_check::{OutOfOrder, SequenceCheck};
-pub(crate) use step_buffer::AnnouncedStep;
+pub use step_buffer::AnnouncedStep;
 pub use step_buffer::{StepBuffer, StepRefusal};
-pub(crate) use step_part::Spill;
+pub use step_part::Spill;
 pub use step_part::StepPart;

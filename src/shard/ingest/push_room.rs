@@ -30,12 +30,12 @@ impl PushRoom {
     }
 
     /// `None` if the push would have to wait.
-    pub(crate) fn take_now(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    pub fn take_now(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.free).try_acquire_many_owned(self.cost(bytes)).ok()
     }
 
     /// `None` after the deadline.
-    pub(crate) async fn take(&self, bytes: usize, deadline: Instant) -> Option<OwnedSemaphorePermit> {
+    pub async fn take(&self, bytes: usize, deadline: Instant) -> Option<OwnedSemaphorePermit> {
         let taking = Arc::clone(&self.free).acquire_many_owned(self.cost(bytes));
         tokio::time::timeout_at(deadline.into(), taking).await.ok()?.ok()
     }

@@ -18,17 +18,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use evershard_model::StepAttempt;
 use evershard_proto::checksum;
 use evershard_proto::limits::JOBS_MAX;
-
 use evershard_proto::v1::{AnnouncedParts, StepContributor, StepPublication, WorkerIdentity};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
 use super::StepPart;
-use crate::model::StepAttempt;
-use crate::shard::apply::StepParts;
-use crate::shard::state::Schemas;
+use crate::apply::StepParts;
+use crate::state::Schemas;
 
 /// A step that failed is not tried again before: whoever waits hears why.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
@@ -68,12 +67,12 @@ pub enum StepRefusal {
 
 /// A step whose workers have all announced their parts, and delivered them.
 #[derive(Debug)]
-pub(crate) struct AnnouncedStep {
-    pub(crate) publication: StepPublication,
+pub struct AnnouncedStep {
+    pub publication: StepPublication,
     /// By rank.
-    pub(crate) parts: Vec<Vec<StepPart>>,
+    pub parts: Vec<Vec<StepPart>>,
     /// With the schemas that it was made under.
-    pub(crate) sum: OnceCell<(Arc<StepParts>, Arc<Schemas>)>,
+    pub sum: OnceCell<(Arc<StepParts>, Arc<Schemas>)>,
 }
 
 #[derive(Debug, Default)]
@@ -209,7 +208,7 @@ impl StepBuffer {
     }
 
     /// Hears that one of `workers` contributes these parts and no others. An announcement that comes too late is ignored.
-    pub(crate) fn announce(
+    pub fn announce(
         &self,
         term: u64,
         worker: &WorkerIdentity,
@@ -237,7 +236,7 @@ impl StepBuffer {
     }
 
     /// The step, if the announced parts of all its contributors are here. All callers share one.
-    pub(crate) fn announced(&self, term: u64, publication: StepPublication) -> Option<Arc<AnnouncedStep>> {
+    pub fn announced(&self, term: u64, publication: StepPublication) -> Option<Arc<AnnouncedStep>> {
         let mut state = self.state.lock();
         let Collected { ranks, announced, .. } = state.collected(term, publication.job, publication.step)?;
         if announced.as_ref().is_none_or(|known| known.publication.contributors != publication.contributors) {
@@ -253,7 +252,7 @@ impl StepBuffer {
     }
 
     /// The sum that early pulls have made of exactly these parts, if any.
-    pub(crate) fn early_sum(
+    pub fn early_sum(
         &self,
         publication: &StepPublication,
         parts: &[Vec<StepPart>],
@@ -309,12 +308,12 @@ impl StepBuffer {
     }
 
     /// Drops a job's parts, so that its workers send them again.
-    pub(crate) fn discard(&self, job: u64) {
+    pub fn discard(&self, job: u64) {
         self.state.lock().jobs.remove(&job);
     }
 
     /// Like [`StepBuffer::take`], without reading spilled parts.
-    pub(crate) fn take_parts(&self, term: u64, publication: &StepPublication) -> Option<Vec<Vec<StepPart>>> {
+    pub fn take_parts(&self, term: u64, publication: &StepPublication) -> Option<Vec<Vec<StepPart>>> {
         let mut state = self.state.lock();
         if state.term != term {
             return None;
@@ -330,7 +329,7 @@ impl StepBuffer {
     }
 
     /// Whether every part of every contributor is here.
-    pub(crate) fn has_all(&self, term: u64, proposal: &StepPublication) -> bool {
+    pub fn has_all(&self, term: u64, proposal: &StepPublication) -> bool {
         let mut state = self.state.lock();
         state
             .collected(term, proposal.job, proposal.step)
@@ -338,7 +337,7 @@ impl StepBuffer {
     }
 
     /// Ends a [`StepBuffer::take_parts`] that prepared the step. The parts stay, for another attempt.
-    pub(crate) fn set_prepared(&self, term: u64, job: u64, attempt: StepAttempt, sum: Option<Bytes>) {
+    pub fn set_prepared(&self, term: u64, job: u64, attempt: StepAttempt, sum: Option<Bytes>) {
         if let Some(collected) = self.state.lock().collected(term, job, attempt.step) {
             (collected.is_proposed, collected.prepared) = (false, Some((attempt.ballot, sum)));
         }
@@ -346,7 +345,7 @@ impl StepBuffer {
     }
 
     /// What [`StepBuffer::set_prepared`] was given for this attempt.
-    pub(crate) fn prepared(&self, term: u64, job: u64, attempt: StepAttempt) -> Option<Option<Bytes>> {
+    pub fn prepared(&self, term: u64, job: u64, attempt: StepAttempt) -> Option<Option<Bytes>> {
         let (ballot, sum) = self.state.lock().collected(term, job, attempt.step)?.prepared.clone()?;
         (ballot == attempt.ballot).then_some(sum)
     }

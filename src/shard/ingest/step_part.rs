@@ -39,12 +39,12 @@ impl StepPart {
     }
 
     /// Its size, unless it was spilled.
-    pub(crate) fn bytes_in_memory(&self) -> Option<usize> {
+    pub fn bytes_in_memory(&self) -> Option<usize> {
         if let Place::Memory { body, .. } = &self.place { Some(body.len()) } else { None }
     }
 
     /// Blocks on the disk if the part was spilled.
-    pub(crate) fn read(&self) -> io::Result<Bytes> {
+    pub fn read(&self) -> io::Result<Bytes> {
         match &self.place {
             Place::Memory { body, .. } => Ok(body.clone()),
             Place::Disk { file, offset, length, crc } => {
@@ -61,7 +61,7 @@ impl StepPart {
 
 /// Writes parts to unnamed files. They are not synced, because workers resend their parts after a crash.
 #[derive(new)]
-pub(crate) struct Spill {
+pub struct Spill {
     directory: PathBuf,
     #[new(default)]
     current: Mutex<(Weak<File>, u64)>,
@@ -69,7 +69,7 @@ pub(crate) struct Spill {
 
 impl Spill {
     /// Blocks on the disk.
-    pub(crate) fn write(&self, body: &Bytes) -> io::Result<StepPart> {
+    pub fn write(&self, body: &Bytes) -> io::Result<StepPart> {
         let mut current = self.current.lock();
         let (file, offset) = match current.0.upgrade() {
             Some(file) if current.1 < FILE_BYTES => (file, current.1),

@@ -7,16 +7,16 @@ use tikv_jemalloc_ctl::{epoch, stats};
 /// Bytes as the allocator counts them. The difference is what it keeps for the next to ask, or cannot give back because a piece of a page is
 /// in use.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allocated {
+pub struct Allocated {
     /// In use.
-    pub(crate) used: usize,
+    pub used: usize,
     /// In memory.
-    pub(crate) resident: usize,
+    pub resident: usize,
 }
 
 impl Allocated {
     /// As it is now; nothing when this process has another allocator.
-    pub(crate) fn now() -> Option<Self> {
+    pub fn now() -> Option<Self> {
         // Its figures are those of the last epoch.
         epoch::advance().ok()?;
         let (used, resident) = (stats::allocated::read().ok()?, stats::resident::read().ok()?);

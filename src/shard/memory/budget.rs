@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::process::failpoints::scaled;
+use evershard_process::failpoints::scaled;
 
 /// What a table takes on one replica before it has rows: its definition and its bookkeeping.
-pub(crate) const TABLE_BYTES: u64 = 1024;
+pub const TABLE_BYTES: u64 = 1024;
 
 /// Bytes that rows, their index and bookkeeping may take on this node. Shared by its replicas.
 ///

@@ -8,6 +8,7 @@
 mod allocator;
 mod budget;
 
-pub(crate) use allocator::Allocated;
-pub(crate) use budget::MemoryBudget;
-pub(crate) use budget::{Account, TABLE_BYTES};
+pub use allocator::Allocated;
+pub(crate) use budget::Account;
+pub use budget::MemoryBudget;
+pub use budget::TABLE_BYTES;

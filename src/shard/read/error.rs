@@ -1,8 +1,7 @@
 //! Why a pull is refused.
 
+use evershard_model::KeyRange;
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
-
-use crate::model::KeyRange;
 
 /// A pull that cannot be answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -14,8 +14,9 @@ mod reader;
 mod search;
 mod table_scan;
 
-pub(crate) use crate::shard::state::Digest;
-pub(crate) use error::ReadError;
-pub(crate) use marks::Marks;
-pub(crate) use reader::{ColdPull, PullInfo, Reader};
-pub(crate) use search::Search;
+pub use error::ReadError;
+pub use marks::Marks;
+pub use reader::{ColdPull, PullInfo, Reader};
+pub use search::Search;
+
+pub(crate) use crate::state::Digest;

@@ -4,14 +4,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
+use evershard_model::{KeyRange, TableSchema};
 use evershard_proto::key::id_of;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::precision::Precision;
 use evershard_storage::table::{RowHeader, Table};
 
 use super::{Marks, ReadError};
-use crate::model::{KeyRange, TableSchema};
-use crate::shard::state::{Absent, Fetched, RowSet, Rows, Schemas, cold};
+use crate::state::{Absent, Fetched, RowSet, Rows, Schemas, cold};
 
 /// Keys read under one taking of the lock: long pulls let apply in between.
 const KEYS_PER_LOCK: usize = 8 * Table::BATCH;
@@ -87,7 +87,7 @@ impl Reader {
     }
 
     /// For pulls of several tables in a row.
-    pub(crate) fn tables(&self) -> TablePulls<'_> {
+    pub fn tables(&self) -> TablePulls<'_> {
         TablePulls {
             reader: self,
             schemas: self.rows.schemas(),
@@ -125,7 +125,7 @@ impl Reader {
         ReadError::NotReady { shard, applied, complete_at }
     }
 
-    pub(crate) fn check(&self, table: u32, keys: &[u8]) -> Result<Arc<TableSchema>, ReadError> {
+    pub fn check(&self, table: u32, keys: &[u8]) -> Result<Arc<TableSchema>, ReadError> {
         self.check_in(&self.rows.schemas(), table, keys).cloned()
     }
 
@@ -173,7 +173,7 @@ impl Reader {
 }
 
 /// Pulls of one table after another, which share the schemas and their buffers.
-pub(crate) struct TablePulls<'a> {
+pub struct TablePulls<'a> {
     reader: &'a Reader,
     schemas: Arc<Schemas>,
     pull: Pull,
@@ -183,7 +183,7 @@ pub(crate) struct TablePulls<'a> {
 
 impl TablePulls<'_> {
     /// See [`Reader::pull_resident`]. Must not be called again after an error.
-    pub(crate) fn pull(
+    pub fn pull(
         &mut self,
         table: u32,
         keys: &[u8],
@@ -271,7 +271,7 @@ impl ColdPull {
     }
 
     /// The first step of [`ColdPull::read`], for some of the keys. Several threads can each do a part.
-    pub(crate) fn fetch(&self, part: Range<usize>) -> Result<Fetched, ReadError> {
+    pub fn fetch(&self, part: Range<usize>) -> Result<Fetched, ReadError> {
         let (table, mut fetched) = (self.absent.table, Fetched::default());
         cold::fetch(&self.rows, table, self.schema.shape(), &self.absent.keys[part], &mut fetched)
             .map_err(|error| ReadError::Disk { table, reason: error.to_string() })?;
@@ -279,7 +279,7 @@ impl ColdPull {
     }
 
     /// The second step, with the rows of all keys.
-    pub(crate) fn place(
+    pub fn place(
         &self,
         fetched: &Fetched,
         mut marks: Option<&mut Marks>,

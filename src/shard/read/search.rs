@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use evershard_model::TableSchema;
 use evershard_proto::key::id_of;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::precision::Precision;
@@ -17,7 +18,6 @@ use evershard_storage::table::RowHeader;
 
 use super::ranking::Ranking;
 use super::{Marks, ReadError, Reader};
-use crate::model::TableSchema;
 
 const MEMORY_SLICE: Duration = Duration::from_millis(20);
 /// Longer, because each begins by listing the unflushed keys.
@@ -30,7 +30,7 @@ enum Position {
     End,
 }
 
-pub(crate) struct Search {
+pub struct Search {
     reader: Reader,
     schema: Arc<TableSchema>,
     position: Position,
@@ -70,7 +70,7 @@ impl Block {
 
 impl Search {
     /// `query` has been checked against the schema.
-    pub(crate) fn new(reader: Reader, schema: Arc<TableSchema>, query: &TopKQuery) -> Self {
+    pub fn new(reader: Reader, schema: Arc<TableSchema>, query: &TopKQuery) -> Self {
         let (table, dim) = (schema.number(), schema.dim() as usize);
         let block =
             Block { ranking: Ranking::new(query, dim), table, dim, ids: Vec::new(), rows: Vec::new() };
@@ -78,7 +78,7 @@ impl Search {
     }
 
     /// Runs one slice. Blocks on the disk.
-    pub(crate) fn advance(mut self) -> Result<ControlFlow<TopKReply, Self>, ReadError> {
+    pub fn advance(mut self) -> Result<ControlFlow<TopKReply, Self>, ReadError> {
         let started = Instant::now();
         while started.elapsed() < MEMORY_SLICE {
             self.position = match self.position {

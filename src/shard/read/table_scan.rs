@@ -8,7 +8,7 @@
 //! - a piece takes bounded memory and looks at a bounded number of the store's rows: it may be short, or empty, with more to come;
 //! - the lock is held for a look at each unflushed row and a copy of a piece, and not over I/O.
 //!
-//! Not here: who may read (`crate::api::service`), digests of whole replicas (`crate::shard`).
+//! Not here: who may read (`evershard_api::service`), digests of whole replicas (`crate`).
 
 use std::iter::Peekable;
 use std::ops::ControlFlow;

@@ -12,10 +12,10 @@ const KEYS_MAX: usize = 64 << 20;
 const BRAKED_KEYS_MIN: usize = 4096;
 
 /// Keys by table.
-pub(crate) type ChangedKeys = BTreeMap<u32, HashSet<u64>>;
+pub type ChangedKeys = BTreeMap<u32, HashSet<u64>>;
 
 #[derive(Debug, Default)]
-pub(crate) struct ChangeTracker {
+pub struct ChangeTracker {
     is_on: AtomicBool,
     /// `None` if the keys no longer tell everything that changed.
     changed: Mutex<Option<(ChangedKeys, usize)>>,
@@ -24,13 +24,13 @@ pub(crate) struct ChangeTracker {
 
 /// How far the round is that is being copied.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CopyRound {
+pub struct CopyRound {
     /// It copies all rows, and not the changed ones.
-    pub(crate) is_first: bool,
+    pub is_first: bool,
     /// Writers may change only half as many rows as it copies, so that the next round is shorter.
     pub(crate) brakes: bool,
     pub(crate) rows_sent: usize,
-    pub(crate) bytes_left: u64,
+    pub bytes_left: u64,
 }
 
 impl ChangeTracker {
@@ -63,7 +63,7 @@ impl ChangeTracker {
     }
 
     /// `None` unless a copy runs.
-    pub(crate) fn round(&self) -> Option<CopyRound> {
+    pub fn round(&self) -> Option<CopyRound> {
         self.is_on.load(Ordering::Acquire).then(|| *self.round.lock())
     }
 

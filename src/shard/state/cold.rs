@@ -8,15 +8,15 @@
 //! - Apply is the only one that changes rows: what it read stays right until it has changed it, whoever comes and goes.
 //! - A prefetch is a pull that answers nobody.
 //!
-//! Not here: when rows leave (`rows`, `crate::shard::memory`).
+//! Not here: when rows leave (`rows`, `crate::memory`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use evershard_storage::table::{Departures, Probe, RowHeader, RowShape, Table};
+use evershard_telemetry::metric_definitions as metric;
 
 use super::error::ShardError;
 use super::rows::Rows;
-use crate::telemetry::metric_definitions as metric;
 
 /// Rows taken in under one taking of the lock.
 const TAKEN_IN_AT_ONCE: usize = 256;
@@ -76,7 +76,7 @@ impl ColdCounts {
 
 /// Rows read from the store, by their positions in the list of keys that was asked for. Reused.
 #[derive(Debug, Default)]
-pub(crate) struct Fetched {
+pub struct Fetched {
     /// Position, header, end in `floats`.
     heads: Vec<(usize, RowHeader, usize)>,
     floats: Vec<f32>,
@@ -96,7 +96,7 @@ impl Fetched {
     }
 
     /// Adds the rows of keys that began at position `first`.
-    pub(crate) fn append(&mut self, first: usize, later: &Fetched) {
+    pub fn append(&mut self, first: usize, later: &Fetched) {
         later.iter().for_each(|(position, header, floats)| self.push(first + position, header, floats));
     }
 

@@ -12,7 +12,7 @@
 //!
 //! What is copied takes memory until the sink has taken it: at the most what was unflushed at the cut.
 //!
-//! Not here: what becomes of the rows (`crate::shard::checkpoint`), when cuts are proposed (`crate::cluster`).
+//! Not here: what becomes of the rows (`crate::checkpoint`), when cuts are proposed (`crate::cluster`).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

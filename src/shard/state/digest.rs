@@ -1,7 +1,6 @@
 //! Digests of rows as they lie in memory. What a digest is: [`evershard_proto::digest`].
 
 pub use evershard_proto::digest::Digest;
-
 use evershard_storage::table::RowRef;
 
 /// Adding rows to a digest.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use evershard_storage::table::Table;
 
-use crate::shard::memory::TABLE_BYTES;
+use crate::memory::TABLE_BYTES;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Total {

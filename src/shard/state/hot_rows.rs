@@ -12,7 +12,7 @@
 //! How hot a row is: its use count, which the clock of the memory budget takes down again (`evershard_storage::table`,
 //! `residency`); where no budget presses all counts are at their top, and the rows that were changed last win.
 //!
-//! Not here: when it is written (`crate::shard::flush`) and when it is used (`scrubber`).
+//! Not here: when it is written (`crate::flush`) and when it is used (`scrubber`).
 
 use std::path::PathBuf;
 
@@ -163,8 +163,8 @@ fn decode(body: &[u8]) -> Vec<Place> {
 
 #[cfg(test)]
 mod tests {
-    use crate::golden;
     use evershard_formats::bytes_or_damaged;
+    use evershard_formats::golden::server_golden;
     use proptest::prelude::*;
 
     use super::*;
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn version_1_stays_as_it_is() {
-        assert_eq!(decode(&golden("hot-rows-1.bin", &encode(&sample()))), sample());
+        assert_eq!(decode(&server_golden("hot-rows-1.bin", &encode(&sample()))), sample());
     }
 
     proptest! {

@@ -5,11 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use evershard_model::optimizer::Arithmetic;
+use evershard_model::{SessionTable, StepTable, TableSchema, Writer, needed_cluster_version};
 use evershard_proto::v1::Ancestry;
 use evershard_raft::state_machine::LogPosition;
-
-use crate::model::{SessionTable, StepTable, TableSchema, Writer, needed_cluster_version};
-use crate::optimizer::Arithmetic;
 
 /// What a replica's state holds besides rows. Everything in it follows from the log.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -52,7 +51,7 @@ pub struct ShardMetadata {
 pub struct Aging {
     /// The table's time minus the replicated clock. Copied rows bring their time with them.
     pub offset_ms: i64,
-    /// See [`crate::model::RowRules::is_ordered`].
+    /// See [`evershard_model::RowRules::is_ordered`].
     pub is_ordered: bool,
     /// The table was restored beside running jobs, so a writer that is ahead of it continues from its step too.
     pub is_transplanted: bool,
@@ -75,7 +74,7 @@ impl ShardMetadata {
     }
 
     /// Of a group that a split or a restore made: whether that copy is complete. A restore ends by expiring sessions.
-    pub(crate) fn is_filled(&self) -> bool {
+    pub fn is_filled(&self) -> bool {
         self.filled_round == LAST_ROUND || (self.filled_round == 0 && self.sessions.floor() > 0)
     }
 
@@ -103,7 +102,7 @@ impl ShardMetadata {
     }
 
     /// The time by which a table's rows age, when the replicated clock is `clock_ms`.
-    pub(crate) fn table_time_ms(&self, table: u32, clock_ms: u64) -> u64 {
+    pub fn table_time_ms(&self, table: u32, clock_ms: u64) -> u64 {
         clock_ms.saturating_add_signed(self.ages.get(&table).map_or(0, |aging| aging.offset_ms))
     }
 
@@ -137,13 +136,13 @@ impl ShardMetadata {
 
 /// The shard metadata with its place in the log.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct AppliedState {
+pub struct AppliedState {
     /// The last entry applied.
     pub(crate) position: Option<LogPosition>,
     /// The membership as of it, encoded by the raft crate.
     pub(crate) membership: Bytes,
     /// The state as of it.
-    pub(crate) metadata: ShardMetadata,
+    pub metadata: ShardMetadata,
 }
 
 impl AppliedState {

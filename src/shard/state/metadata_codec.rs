@@ -27,16 +27,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use evershard_model::optimizer::Arithmetic;
+use evershard_model::{
+    PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable, TableSchema, Writer,
+    refusal_kind,
+};
 use evershard_proto::v1;
 use evershard_storage::mutants::Mutant;
 use prost::Message;
 
 use super::metadata::{Aging, ShardMetadata};
-use crate::model::{
-    PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable, TableSchema, Writer,
-    refusal_kind,
-};
-use crate::optimizer::Arithmetic;
 
 const VERSION: u8 = 1;
 /// With steps, or with definitions that were changed.
@@ -442,11 +442,12 @@ impl<'a> Reader<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::golden;
-    use crate::model::RefusalKind;
+    use evershard_formats::golden::server_golden;
     use evershard_formats::{bytes_or_damaged, frugal};
+    use evershard_model::RefusalKind;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn sample() -> ShardMetadata {
         let mut state = ShardMetadata { clock_ms: 1_234_567, ..ShardMetadata::default() };
@@ -577,13 +578,13 @@ mod tests {
 
     #[test]
     fn version_7_is_stable() {
-        let bytes = golden("small-state-7.bin", &sample_with_prepared().encode());
+        let bytes = server_golden("small-state-7.bin", &sample_with_prepared().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_prepared()));
     }
 
     #[test]
     fn version_6_is_stable() {
-        let bytes = golden("small-state-6.bin", &sample_of_split().encode());
+        let bytes = server_golden("small-state-6.bin", &sample_of_split().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_of_split()));
         let bare = ShardMetadata { filled_round: 1, ..ShardMetadata::default() };
         assert_eq!(ShardMetadata::decode(&bare.encode()), Ok(bare));
@@ -601,7 +602,7 @@ mod tests {
     #[test]
     fn version_10_is_stable() {
         let state = ShardMetadata { arithmetic: Arithmetic::LongRun, ..sample_with_ages() };
-        assert_eq!(ShardMetadata::decode(&golden("small-state-10.bin", &state.encode())), Ok(state));
+        assert_eq!(ShardMetadata::decode(&server_golden("small-state-10.bin", &state.encode())), Ok(state));
     }
 
     #[test]
@@ -614,18 +615,18 @@ mod tests {
             Vec::from_iter(state.ancestry.ends.iter().map(|end| (end.history, end.count))),
             [(70, 2), (72, 3)]
         );
-        assert_eq!(ShardMetadata::decode(&golden("small-state-9.bin", &state.encode())), Ok(state));
+        assert_eq!(ShardMetadata::decode(&server_golden("small-state-9.bin", &state.encode())), Ok(state));
     }
 
     #[test]
     fn version_8_is_stable() {
-        let bytes = golden("small-state-8.bin", &sample_with_ages().encode());
+        let bytes = server_golden("small-state-8.bin", &sample_with_ages().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_ages()));
     }
 
     #[test]
     fn version_5_is_stable() {
-        let bytes = golden("small-state-5.bin", &sample_with_offsets().encode());
+        let bytes = server_golden("small-state-5.bin", &sample_with_offsets().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_offsets()));
     }
 
@@ -635,25 +636,25 @@ mod tests {
 
     #[test]
     fn version_4_stays_as_it_is() {
-        let bytes = golden("small-state-4.bin", &sample_with_cut().encode());
+        let bytes = server_golden("small-state-4.bin", &sample_with_cut().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_cut()));
     }
 
     #[test]
     fn version_3_stays_as_it_is() {
-        let bytes = golden("small-state-3.bin", &sample_with_rules().encode());
+        let bytes = server_golden("small-state-3.bin", &sample_with_rules().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_rules()));
     }
 
     #[test]
     fn version_2_stays_as_it_is() {
-        let bytes = golden("small-state-2.bin", &sample_with_steps().encode());
+        let bytes = server_golden("small-state-2.bin", &sample_with_steps().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_steps()));
     }
 
     #[test]
     fn version_1_stays_as_it_is() {
-        let bytes = golden("small-state-1.bin", &sample().encode());
+        let bytes = server_golden("small-state-1.bin", &sample().encode());
         assert_eq!(ShardMetadata::decode(&bytes), Ok(sample()));
     }
 

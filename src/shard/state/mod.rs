@@ -21,9 +21,11 @@ mod scans;
 pub(crate) mod sweep;
 mod table_entry;
 
-pub(crate) use changes::{ChangeTracker, ChangedKeys, CopyRound};
+pub use changes::ChangedKeys;
+pub(crate) use changes::{ChangeTracker, CopyRound};
 pub use cold::ColdCounts;
-pub(crate) use cold::{Absent, Fetched, rows_a_lock};
+pub use cold::Fetched;
+pub(crate) use cold::{Absent, rows_a_lock};
 pub(crate) use cut::{AwaitedCuts, cleared_above, tables_of};
 pub use cut::{CutBegun, CutRows, CutSink, CutTable, CutTicket};
 #[cfg(test)]
@@ -38,8 +40,9 @@ pub use metadata::{Aging, ShardMetadata};
 pub use metadata_codec::ShardMetadataError;
 pub use non_finite_journal::{NonFiniteHistory, NonFiniteJournal, NonFiniteTableHistory, Side};
 pub use prefetcher::{Prefetcher, Prefetches};
+pub(crate) use rows::RowSet;
+pub use rows::Schemas;
 pub use rows::{OnDamage, Rows, ShardScope};
-pub(crate) use rows::{RowSet, Schemas};
 pub(crate) use scan_outcome::ScanId;
 pub use scan_outcome::{ScrubResult, SkipReason};
 pub(crate) use sweep::Demand;

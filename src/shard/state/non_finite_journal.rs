@@ -18,9 +18,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use evershard_model::{NonFiniteEvent, NonFiniteTotals, Source};
 use parking_lot::Mutex;
-
-use crate::model::{NonFiniteEvent, NonFiniteTotals, Source};
 
 /// Sources that are told apart, of a table and a side.
 pub(super) const SOURCES_MAX: usize = 64;
@@ -111,15 +110,16 @@ impl NonFiniteJournal {
     }
 
     /// A table was dropped: its number never comes back.
-    pub(crate) fn forget(&self, table: u32) {
+    pub fn forget(&self, table: u32) {
         self.tables.lock().remove(&table);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use evershard_model::{Action, BadRows, BadValue};
+
     use super::*;
-    use crate::model::{Action, BadRows, BadValue};
 
     fn event(session: u64, action: Action, count: u64) -> NonFiniteEvent {
         let first = BadValue { id: session, column: 0, value: f32::NAN, of_sum: false };

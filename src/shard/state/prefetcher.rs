@@ -6,7 +6,7 @@
 //!
 //! Invariant: the queue is bounded, and a full one drops the hint.
 //!
-//! Not here: reading rows (`cold`), applying (`crate::shard::apply`).
+//! Not here: reading rows (`cold`), applying (`crate::apply`).
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -57,7 +57,7 @@ impl Prefetches {
         {
             let hint = Hint { rows: Arc::downgrade(rows), command: command.clone() };
             if self.queue.try_send(hint).is_err() {
-                metrics::counter!(crate::telemetry::metric_definitions::PREFETCHES_DROPPED_TOTAL)
+                metrics::counter!(evershard_telemetry::metric_definitions::PREFETCHES_DROPPED_TOTAL)
                     .increment(1);
             }
         }
@@ -80,7 +80,7 @@ impl Prefetcher {
         Self::with_threads(THREADS)
     }
 
-    pub(crate) fn with_threads(threads: usize) -> std::io::Result<Self> {
+    pub fn with_threads(threads: usize) -> std::io::Result<Self> {
         let (queue, hints) = bounded(QUEUE_MAX);
         let threads = (0..threads).map(|number| {
             let hints = hints.clone();

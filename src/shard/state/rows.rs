@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use evershard_model::{KeyRange, TableSchema};
 use evershard_storage::mutants::Mutant;
 use evershard_storage::rocks::{ReplicaStore, StoreError};
 use evershard_storage::table::{RowShape, Table};
@@ -32,11 +33,10 @@ use super::saved_counts::SavedCounts;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::{Scans, ScrubResults};
 use super::table_entry::TableEntry;
-use crate::model::{KeyRange, TableSchema};
-use crate::shard::memory::{Account, MemoryBudget};
+use crate::memory::{Account, MemoryBudget};
 
 /// Schemas by table number.
-pub(crate) type Schemas = BTreeMap<u32, Arc<TableSchema>>;
+pub type Schemas = BTreeMap<u32, Arc<TableSchema>>;
 
 /// By table that was cleared, the entry that did it: rows of lower versions are no rows.
 pub(crate) type Floors = BTreeMap<u32, u64>;
@@ -66,7 +66,7 @@ pub struct Rows {
     cold_counts: ColdCounts,
     on_damage: Option<OnDamage>,
     damaged: AtomicBool,
-    pub(crate) changes: ChangeTracker,
+    pub changes: ChangeTracker,
 }
 
 impl std::fmt::Debug for Rows {
@@ -77,7 +77,7 @@ impl std::fmt::Debug for Rows {
 
 /// The tables, and the scans that are running over them.
 #[derive(Debug)]
-pub(crate) struct RowSet {
+pub struct RowSet {
     tables: BTreeMap<u32, Table>,
     scans: Scans,
     /// As in the shard metadata.
@@ -133,7 +133,7 @@ impl RowSet {
         self.scans.any_unviewed()
     }
 
-    pub(crate) fn scans(&self) -> &Scans {
+    pub fn scans(&self) -> &Scans {
         &self.scans
     }
 
@@ -154,7 +154,7 @@ impl RowSet {
     }
 
     /// Whether tombstones outnumber the live rows, so that a full checkpoint would be no larger than the next incremental one.
-    pub(crate) fn is_mostly_removed(&self) -> bool {
+    pub fn is_mostly_removed(&self) -> bool {
         const REMOVED_MIN: u64 = 1 << 17;
         let live = || self.tables.keys().map(|number| self.live_rows(*number)).sum::<Option<u64>>();
         self.removed > REMOVED_MIN && live().is_some_and(|live| self.removed > live)
@@ -196,7 +196,7 @@ impl RowSet {
     }
 
     /// Live rows of a table, in memory and on disk; `None` until they were counted.
-    pub(crate) fn live_rows(&self, number: u32) -> Option<u64> {
+    pub fn live_rows(&self, number: u32) -> Option<u64> {
         let table = self.tables.get(&number)?;
         if table.is_whole() || Mutant::SizeOfMemory.is_on() {
             return Some(table.len());
@@ -267,7 +267,7 @@ impl Rows {
     }
 
     /// Whether some table is not whole, so that a row may have to be read from disk. Without a lock: a hint.
-    pub(crate) fn may_lack_rows(&self) -> bool {
+    pub fn may_lack_rows(&self) -> bool {
         self.lacking.load(Ordering::Relaxed)
     }
 
@@ -307,7 +307,7 @@ impl Rows {
     }
 
     /// Whether the row count of every table is known.
-    pub(crate) fn are_counted(&self) -> bool {
+    pub fn are_counted(&self) -> bool {
         let set = self.read();
         set.tables.keys().all(|number| set.live_rows(*number).is_some())
     }
@@ -345,7 +345,7 @@ impl Rows {
         }
     }
 
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, RowSet> {
+    pub fn read(&self) -> RwLockReadGuard<'_, RowSet> {
         self.set.read()
     }
 

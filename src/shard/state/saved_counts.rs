@@ -64,10 +64,10 @@ impl SavedCounts {
 #[cfg(test)]
 mod tests {
     use evershard_formats::bytes_or_damaged;
+    use evershard_formats::golden::server_golden;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::golden;
 
     fn sample() -> SavedCounts {
         SavedCounts { index: 9, tables: vec![(1, 7), (2, 1 << 40)] }
@@ -75,7 +75,10 @@ mod tests {
 
     #[test]
     fn version_1_stays_as_it_is() {
-        assert_eq!(SavedCounts::decode(&golden("row-counts-1.bin", &sample().encode())), Some(sample()));
+        assert_eq!(
+            SavedCounts::decode(&server_golden("row-counts-1.bin", &sample().encode())),
+            Some(sample())
+        );
     }
 
     proptest! {

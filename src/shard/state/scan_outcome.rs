@@ -56,7 +56,7 @@ impl std::fmt::Display for SkipReason {
 
 /// Whose scan it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ScanId {
+pub enum ScanId {
     /// A scrub entry's.
     Scrub(u64),
     /// Of this replica alone.

@@ -14,6 +14,7 @@ use std::cell::{Cell, RefCell};
 use std::iter::Peekable;
 use std::ops::ControlFlow;
 
+use evershard_process::failpoints::scaled;
 use evershard_storage::table::{RowHeader, RowRef};
 
 use super::cold::{Fetched, rows_a_lock};
@@ -22,7 +23,6 @@ use super::error::ShardError;
 use super::rows::Rows;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::Gathered;
-use crate::process::failpoints::scaled;
 
 /// Rows added under one taking of the lock, and rows of the store between two looks at whether to go on.
 const SLICE: usize = if cfg!(test) { 3 } else { 1024 };

@@ -131,7 +131,7 @@ struct Scan {
 
 /// The scans that run over a replica's rows.
 #[derive(Debug, Default)]
-pub(crate) struct Scans {
+pub struct Scans {
     /// Locked only by scans, which hold the rows' lock for reading; apply holds that for writing and needs no lock here.
     running: Mutex<Vec<Scan>>,
     /// With the scan that has yet to count its rows. Locked like `running`.
@@ -409,7 +409,7 @@ impl Scans {
     }
 
     /// The scans that run.
-    pub(crate) fn running(&self) -> Vec<ScanId> {
+    pub fn running(&self) -> Vec<ScanId> {
         self.running.lock().iter().map(|scan| scan.id).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! What the sweeper (`crate::shard::memory`) does to a replica near the budget: rows that nobody uses go before others need their place, and
+//! What the sweeper (`crate::memory`) does to a replica near the budget: rows that nobody uses go before others need their place, and
 //! memory goes from tables that do without it to those that lack it.
 //!
 //! A table that lacks room makes it among its own rows, because slots of one table are of no use to another. By that alone who came

@@ -4,7 +4,7 @@ use evershard_storage::table::{RowHeader, Slot, Table};
 
 use super::cold::rows_a_lock;
 use super::scans::Scans;
-use crate::shard::memory::MemoryBudget;
+use crate::memory::MemoryBudget;
 
 /// Rows that leave at a time, so that the next few find room; fewer of wide ones.
 const EVICTED_AT_ONCE: usize = 64;

@@ -1,5 +1,6 @@
 //! The machine against the reference, entry by entry; and single rules by example.
 
+use evershard_model::{CommandOutcome, KeyRange, PushOutcome, Refusal, RefusalKind};
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{self, ErrorKind};
@@ -9,8 +10,7 @@ use proptest::prelude::*;
 use super::harness::{Replica, apply, cases, command, fingerprint, pull};
 use super::reference::Reference;
 use super::script::{IDS, log, one, schema};
-use crate::model::{CommandOutcome, KeyRange, PushOutcome, Refusal, RefusalKind};
-use crate::shard::{ShardStatus, own_scans};
+use crate::{ShardStatus, own_scans};
 
 const LOWER_HALF: KeyRange = KeyRange { start: 0, end: u64::MAX / 2 };
 

@@ -1,14 +1,14 @@
 //! Clearing a table: rows in memory, on disk and in between go at one entry, and stay gone through flushes, restarts and replay;
 //! what is pushed behind it stays.
 
+use evershard_model::{KeyRange, PushOutcome};
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 use evershard_raft::state_machine::StateMachine;
 
 use super::harness::{Replica, apply, command, fingerprint, flush, flush_with, pull};
 use super::script::{clear, one, schema};
-use crate::model::{KeyRange, PushOutcome};
-use crate::shard::{ScrubResult, ShardMachine, ShardStatus, SkipReason, own_scans, warm_up};
+use crate::{ScrubResult, ShardMachine, ShardStatus, SkipReason, own_scans, warm_up};
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;

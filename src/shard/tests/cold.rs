@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::BytesMut;
 use evershard_formats::frugal;
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
@@ -15,11 +16,10 @@ use evershard_storage::table::RowHeader;
 
 use super::harness::{Replica, apply, command, flush, flush_with, pull, spill_with, wait_until};
 use super::script::{one, schema};
-use crate::model::KeyRange;
-use crate::shard::memory::MemoryBudget;
-use crate::shard::read::ReadError;
-use crate::shard::state::{Fetched, ScanId, cold};
-use crate::shard::{
+use crate::memory::MemoryBudget;
+use crate::read::ReadError;
+use crate::state::{Fetched, ScanId, cold};
+use crate::{
     OnDamage, Prefetcher, ScrubResult, Scrubber, ShardMachine, ShardOptions, ShardStatus, SkipReason, cut,
     own_scans, status, warm_up,
 };
@@ -345,9 +345,9 @@ fn a_warm_up_waits_while_the_node_replays() {
     let (home, prefetcher) = (tempfile::tempdir().expect("a folder"), Prefetcher::start().expect("threads"));
     let machine = cold(home.path(), &prefetcher, 3);
     machine.store().shared().pause().set(true);
-    assert!(!crate::shard::warm_up::warm_up(&machine));
+    assert!(!crate::warm_up::warm_up(&machine));
     machine.store().shared().pause().set(false);
-    assert!(crate::shard::warm_up::warm_up(&machine));
+    assert!(crate::warm_up::warm_up(&machine));
 }
 
 #[test]

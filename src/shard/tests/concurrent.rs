@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 use evershard_proto::v1::ErrorKind;
@@ -12,9 +13,8 @@ use evershard_raft::state_machine::StateMachine;
 
 use super::harness::{Replica, apply, command, fingerprint, flush, pull, wait_until};
 use super::script::{clear, one, schema};
-use crate::model::KeyRange;
-use crate::shard::flush::{DurableIndex, Flusher};
-use crate::shard::{ShardStatus, status};
+use crate::flush::{DurableIndex, Flusher};
+use crate::{ShardStatus, status};
 
 /// A log that is always durable.
 struct Durable;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 use evershard_raft::state_machine::{CommittedEntry, StateMachine};
@@ -11,9 +12,8 @@ use super::harness::{
     Replica, apply, cases, command, crash_at, fingerprint, flush, flush_with, pull, spill_with,
 };
 use super::script::{IDS, TABLES, log, one, schema};
-use crate::model::KeyRange;
-use crate::shard::read::Marks;
-use crate::shard::{ShardStatus, own_scans, warm_up};
+use crate::read::Marks;
+use crate::{ShardStatus, own_scans, warm_up};
 
 /// What a replica goes through besides its log.
 #[derive(Debug, Clone)]
@@ -59,7 +59,7 @@ pub(super) fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 /// Applies the entry behind the last applied one, if there is one.
-pub(super) fn next(machine: &crate::shard::ShardMachine, entries: &[CommittedEntry]) -> bool {
+pub(super) fn next(machine: &crate::ShardMachine, entries: &[CommittedEntry]) -> bool {
     let at = machine.applied().map_or(0, |position| position.index as usize);
     match entries.get(at) {
         Some(entry) => {
@@ -71,7 +71,7 @@ pub(super) fn next(machine: &crate::shard::ShardMachine, entries: &[CommittedEnt
 }
 
 /// A scan gives what pulls give, each row once and in order, whatever is in memory, on disk, or both.
-fn assert_scans_as_pulled(machine: &crate::shard::ShardMachine, table: u32, rows_max: u32) {
+fn assert_scans_as_pulled(machine: &crate::ShardMachine, table: u32, rows_max: u32) {
     let reader = machine.reader();
     let (mut from_key, mut found) = (0, Vec::new());
     loop {
@@ -225,7 +225,7 @@ proptest! {
         live_through(&mut replica, &entries, events);
         replica.crash();
         if preloads {
-            crate::shard::preload(replica.machine(), u64::MAX, &|| true).expect("readable");
+            crate::preload(replica.machine(), u64::MAX, &|| true).expect("readable");
         }
         while next(replica.machine(), &entries) {}
         prop_assert!(replica.machine().ready());
@@ -320,7 +320,7 @@ fn a_replica_that_is_ahead_of_its_log_serves_nothing() {
     assert!(own_scans::digest(machine).is_none());
     let refused = machine.reader().pull(2, &[], None, &mut bytes::BytesMut::new());
     assert!(
-        matches!(refused, Err(crate::shard::read::ReadError::NotReady { applied: 2, complete_at: 3, .. })),
+        matches!(refused, Err(crate::read::ReadError::NotReady { applied: 2, complete_at: 3, .. })),
         "{refused:?}"
     );
     apply(machine, later);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use evershard_model::{CommandOutcome, KeyRange};
 use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_raft::state_machine::CommittedEntry;
@@ -13,10 +14,9 @@ use proptest::prelude::*;
 
 use super::harness::{Replica, apply, cases, command, flush};
 use super::script::{clear, log, one, schema};
-use crate::model::{CommandOutcome, KeyRange};
-use crate::shard::read::Digest;
-use crate::shard::state::{AddRow, scan_begin};
-use crate::shard::{
+use crate::read::Digest;
+use crate::state::{AddRow, scan_begin};
+use crate::{
     CutBegun, CutRows, CutSink, CutTicket, ShardMachine, ShardMetadata, ShardStatus, SkipReason, cut,
     own_scans, warm_up,
 };

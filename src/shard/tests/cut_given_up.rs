@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use evershard_model::KeyRange;
 use evershard_proto::shard_command::ShardCommand;
 
 use super::harness::{Replica, apply, command};
 use super::script::schema;
-use crate::model::KeyRange;
-use crate::shard::state::scan_begin;
-use crate::shard::{CutBegun, ShardMachine, cut};
+use crate::state::scan_begin;
+use crate::{CutBegun, ShardMachine, cut};
 
 /// Nothing here takes this long unless it never comes.
 const PATIENCE: Duration = Duration::from_secs(20);

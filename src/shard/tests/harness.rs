@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent, LogPosition, StateMachine};
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore, RocksOptions, RocksShared};
@@ -14,11 +15,10 @@ use parking_lot::Mutex;
 use proptest::prelude::ProptestConfig;
 use tempfile::TempDir;
 
-use crate::model::KeyRange;
-use crate::shard::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
-use crate::shard::memory::MemoryBudget;
-use crate::shard::read::Digest;
-use crate::shard::{OnDamage, ShardError, ShardMachine, ShardMetadata, ShardOptions, ShardStatus, own_scans};
+use crate::flush::{DurableIndex, FlushReport, flush_replica, spill_replica};
+use crate::memory::MemoryBudget;
+use crate::read::Digest;
+use crate::{OnDamage, ShardError, ShardMachine, ShardMetadata, ShardOptions, ShardStatus, own_scans};
 
 /// Each case opens stores on a real disk: fewer than usual, unless PROPTEST_CASES says otherwise.
 pub(super) fn cases() -> ProptestConfig {

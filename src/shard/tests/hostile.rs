@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use evershard_formats::damage::{Damage, damage};
 use evershard_formats::frugal;
+use evershard_model::KeyRange;
 use evershard_proto::load_body::{LoadBodyBuilder, LoadShape};
 use evershard_proto::shard_command::{ShardCommand, ShardCommandError};
 use evershard_proto::v1::{JobSteps, LoadedState, TableClock};
@@ -16,7 +17,6 @@ use proptest::prelude::*;
 
 use super::harness::{Replica, command, fingerprint, flush};
 use super::script::{TABLES, log};
-use crate::model::KeyRange;
 
 /// What one entry may take beside its own length: a row of the widest table, many times over, and no gigabytes.
 const ROOM: usize = 16 << 10;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::{one, schema};
-use crate::model::KeyRange;
-use crate::shard::state::{READ_AT_ONCE, ROWS_MAX, hot_rows};
+use crate::state::{READ_AT_ONCE, ROWS_MAX, hot_rows};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, flushed.
 fn flushed(rows: u64, budget: u64) -> Replica {

@@ -1,13 +1,13 @@
 //! Known bugs of others that a shard's machine could have, as scenarios: see docs/internals/testing.md, which names the others too.
 
 use bytes::Bytes;
+use evershard_model::KeyRange;
 use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_raft::state_machine::{EntryContent, StateMachine};
 
 use super::harness::{Replica, apply, command, entry, flush, flush_with};
 use super::script::{one, schema};
-use crate::model::KeyRange;
 
 /// etcd#21636: when its space was used up, a member logged alarm after alarm. They moved the applied index, up to which the log was
 /// then given up, but not the one that is stored with the data: it did not start any more.

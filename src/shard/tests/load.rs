@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use evershard_model::{CommandOutcome, KeyRange, PushOutcome};
 use evershard_proto::load_body::{LoadBodyBuilder, LoadShape};
 use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
@@ -15,8 +16,7 @@ use proptest::prelude::*;
 use super::crash::{events, live_through, next};
 use super::harness::{Replica, apply, cases, command, fingerprint, flush, pull};
 use super::script::{log, one, schema};
-use crate::model::{CommandOutcome, KeyRange, PushOutcome};
-use crate::shard::{CutSink, CutTable, ShardMachine, SkipReason, cut, own_scans};
+use crate::{CutSink, CutTable, ShardMachine, SkipReason, cut, own_scans};
 
 #[derive(Default)]
 struct CutOut(Vec<(u32, u64, RowHeader, Vec<f32>)>);

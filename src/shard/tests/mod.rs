@@ -24,5 +24,4 @@ mod scrub;
 mod space;
 mod sweep;
 mod tensor;
-mod unapplied;
 mod warm_up;

@@ -1,14 +1,14 @@
 //! Values that are not finite: what each policy does to rows, in pushes, assigns, additions and steps, and what is counted of it.
 
 use bytes::Bytes;
+use evershard_model::{Action, CommandOutcome, KeyRange, PushOutcome, RefusalKind, Source};
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1;
 
 use super::harness::{Replica, apply, command, flush, pull};
-use crate::model::{Action, CommandOutcome, KeyRange, PushOutcome, RefusalKind, Source};
-use crate::shard::ShardMachine;
+use crate::ShardMachine;
 
 const REJECT: u32 = 1;
 const SKIP: u32 = 2;

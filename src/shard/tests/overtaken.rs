@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
@@ -14,9 +15,8 @@ use evershard_storage::rocks::{ReplicaStore, RocksOptions, RocksShared};
 
 use super::harness::{Replica, apply, command, flush, flush_with, pull, wait_until};
 use super::script::{clear, one, schema};
-use crate::model::KeyRange;
-use crate::shard::read::ReadError;
-use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions, ShardStatus, own_scans};
+use crate::read::ReadError;
+use crate::{ScrubResult, Scrubber, ShardMachine, ShardOptions, ShardStatus, own_scans};
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;

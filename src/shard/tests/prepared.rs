@@ -1,5 +1,6 @@
 //! A prepared sum changes no row until it is committed, and survives flushes, crashes and snapshots.
 
+use evershard_model::{CommandOutcome, KeyRange};
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
@@ -9,8 +10,7 @@ use evershard_raft::state_machine::{CommittedEntry, StateMachine};
 
 use super::harness::{Replica, apply, command, flush, flush_with, pull};
 use super::script::schema;
-use crate::model::{CommandOutcome, KeyRange};
-use crate::shard::ShardMachine;
+use crate::ShardMachine;
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;

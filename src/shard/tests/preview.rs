@@ -1,15 +1,15 @@
 //! A preview gives a step's result without storing it, and never adds the step to a row that has it.
 
+use evershard_model::KeyRange;
+use evershard_model::optimizer::Arithmetic;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
 
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::schema;
-use crate::model::KeyRange;
-use crate::optimizer::Arithmetic;
-use crate::shard::ShardMachine;
-use crate::shard::apply::{EqualRanges, Preview, StepParts, StepSum};
+use crate::ShardMachine;
+use crate::apply::{EqualRanges, Preview, StepParts, StepSum};
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;

@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use evershard_model::optimizer::Rule;
+use evershard_model::{KeyRange, PushOutcome, Refusal, RefusalKind, TableSchema};
 use evershard_proto::key::{id_of, key_of};
 use evershard_proto::limits::PUSHES_IN_FLIGHT_MAX;
 use evershard_proto::push_body::{Encoding, Operation, PushBody, Section};
@@ -11,9 +13,7 @@ use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent};
 
-use crate::model::{KeyRange, PushOutcome, Refusal, RefusalKind, TableSchema};
-use crate::optimizer::Rule;
-use crate::shard::read::Digest;
+use crate::read::Digest;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Row {

@@ -9,6 +9,7 @@ use evershard_checkpoint::archive::{Entry, GroupArchive, Segment, SegmentKind};
 use evershard_checkpoint::manifest::{Content, ShardEntry, TableEntry};
 use evershard_checkpoint::target::Target;
 use evershard_checkpoint::verify::verify;
+use evershard_model::KeyRange;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::prepared_entry::Action;
@@ -22,11 +23,10 @@ use tokio::runtime::Runtime;
 
 use super::harness::{Replica, apply, cases, command, fingerprint, flush, pull};
 use super::script::{definition, log, one, schema};
-use crate::model::KeyRange;
-use crate::shard::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
-use crate::shard::checkpoint::{Part, write_part};
-use crate::shard::memory::MemoryBudget;
-use crate::shard::{ShardMachine, ShardOptions, cut};
+use crate::checkpoint::replay::{Reached, ReplayError, Revived, Stop, replay, revive};
+use crate::checkpoint::{Part, write_part};
+use crate::memory::MemoryBudget;
+use crate::{ShardMachine, ShardOptions, cut};
 
 const GROUP: u64 = 1;
 /// Behind the wall's.
@@ -94,7 +94,7 @@ impl Place {
             links: parts.iter().map(|part| part.link.clone()).collect(),
             state: last.state,
         };
-        let table = |table: &crate::shard::CutTable| TableEntry {
+        let table = |table: &crate::CutTable| TableEntry {
             name: definition(table.table).name,
             number: table.table,
             definition: definition(table.table).encode_to_vec(),

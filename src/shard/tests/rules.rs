@@ -1,6 +1,7 @@
 //! Admission and eviction, by example. The random logs of `script` have them too.
 
 use bytes::Bytes;
+use evershard_model::{CommandOutcome, KeyRange, PushOutcome, TableSchema};
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::{EvictedRow, ShardCommand};
@@ -9,9 +10,8 @@ use evershard_raft::state_machine::{EntryContent, StateMachine};
 
 use super::harness::{Replica, apply, command, entry, fingerprint, flush, pull};
 use super::script::one;
-use crate::model::{CommandOutcome, KeyRange, PushOutcome, TableSchema};
-use crate::shard::eviction::{CutOff, look};
-use crate::shard::{ShardStatus, own_scans};
+use crate::eviction::{CutOff, look};
+use crate::{ShardStatus, own_scans};
 
 const TABLE: u32 = 1;
 

@@ -2,6 +2,7 @@
 //! shard's log holds. The entries are made once, with their sequence numbers; machines and reference apply the same bytes.
 
 use bytes::Bytes;
+use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::{EvictedRow, ShardCommand};
@@ -11,7 +12,6 @@ use proptest::prelude::*;
 
 use super::harness::{command, entry};
 use super::reference::Reference;
-use crate::model::KeyRange;
 
 /// Ids that tests use: edges, neighbours, equal low halves.
 pub(super) const IDS: [u64; 12] =

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use evershard_model::KeyRange;
 use evershard_proto::push_body::{KIND_PUSH, Operation, PUSH_VERSION_CLEAR};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent};
@@ -10,9 +11,8 @@ use proptest::prelude::*;
 
 use super::harness::{Replica, apply, cases, command, flush};
 use super::script::{log, one, schema};
-use crate::model::KeyRange;
-use crate::shard::read::Digest;
-use crate::shard::{ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason, own_scans};
+use crate::read::Digest;
+use crate::{ScrubResult, Scrubber, ShardMachine, ShardOptions, SkipReason, own_scans};
 
 proptest! {
     #![proptest_config(cases())]

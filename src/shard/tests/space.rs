@@ -1,10 +1,10 @@
 //! When a store is rid of its obsolete rows.
 
+use evershard_model::KeyRange;
 use evershard_proto::push_body::Operation;
 
 use super::harness::{Replica, apply, command, flush};
 use super::script::{one, schema};
-use crate::model::KeyRange;
 
 const ROWS: u64 = 1000;
 

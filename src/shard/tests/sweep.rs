@@ -1,12 +1,12 @@
 //! Memory goes where rows come to, and not to who came first.
 
+use evershard_model::KeyRange;
 use evershard_proto::push_body::Operation;
 
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::{one, schema};
-use crate::model::KeyRange;
-use crate::shard::ShardStatus;
-use crate::shard::state::sweep;
+use crate::ShardStatus;
+use crate::state::sweep;
 
 const BUDGET: u64 = 256 << 10;
 /// Of each table: more than the budget has room for.

@@ -1,6 +1,7 @@
 //! Dense tensors in the state machine: what apply refuses and records, padding, and which blocks changed.
 
 use bytes::{Bytes, BytesMut};
+use evershard_model::{CommandOutcome, KeyRange, PushOutcome, Refusal, RefusalKind};
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
@@ -8,8 +9,7 @@ use evershard_proto::v1::{self, ErrorKind};
 
 use super::harness::{Replica, apply, command, fingerprint, flush, pull};
 use super::script::one;
-use crate::model::{CommandOutcome, KeyRange, PushOutcome, Refusal, RefusalKind};
-use crate::shard::read::{Marks, ReadError};
+use crate::read::{Marks, ReadError};
 
 const TABLE: u32 = 20;
 const DIM: usize = 16_384;

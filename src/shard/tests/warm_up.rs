@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use evershard_model::KeyRange;
 use evershard_proto::push_body::Operation;
 use evershard_raft::state_machine::StateMachine;
 
 use super::harness::{Replica, apply, command, fingerprint, flush, flush_with, pull, wait_until};
 use super::script::{one, schema};
-use crate::model::KeyRange;
-use crate::shard::memory::MemoryBudget;
-use crate::shard::scrubber::tend;
-use crate::shard::state::{ROWS_MAX, hot_rows};
-use crate::shard::warm_up::{self, SILENCE_MAX, WarmUp};
-use crate::shard::{Scrubber, ShardStatus};
+use crate::memory::MemoryBudget;
+use crate::scrubber::tend;
+use crate::state::{ROWS_MAX, hot_rows};
+use crate::warm_up::{self, SILENCE_MAX, WarmUp};
+use crate::{Scrubber, ShardStatus};
 
 /// Table 2 (SGD, one column) with ids 1 to `rows`, each its number, on disk only; some are remembered as hot.
 fn cold(number: u64, rows: u64) -> Replica {

@@ -1,11 +1,15 @@
 //! The programs of this build, as users start them.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// `evershard`.
 pub(crate) fn evershard() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_evershard"))
+    Command::new(server_binary())
+}
+
+pub(crate) fn server_binary() -> PathBuf {
+    binary_of("evershard")
 }
 
 /// `evershardctl` of the same build.
@@ -23,12 +27,10 @@ pub(crate) fn chaos_binary() -> PathBuf {
     binary_of("evershard-chaos")
 }
 
-/// The program of another package. A run of this package alone does not build it: then it is built here.
+/// Cargo does not build other packages' programs for this one. `make test` and `make one` do.
 fn binary_of(package: &str) -> PathBuf {
-    let binary = Path::new(env!("CARGO_BIN_EXE_evershard")).with_file_name(package);
-    if !binary.exists() {
-        let built = Command::new(env!("CARGO")).args(["build", "--quiet", "-p", package]).status().unwrap();
-        assert!(built.success() && binary.exists(), "cannot build {}", binary.display());
-    }
+    let test = std::env::current_exe().expect("the test's own path");
+    let binary = test.parent().expect("the folder of tests").with_file_name(package);
+    assert!(binary.exists(), "{} is missing: run `make one IN=tests/cluster`", binary.display());
     binary
 }

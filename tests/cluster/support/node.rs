@@ -253,7 +253,7 @@ impl Drop for Node {
 
 /// `evershard server`, dying with the test that starts it.
 pub(crate) fn server() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_evershard"));
+    let mut command = super::binaries::evershard();
     tie_to_this_thread(command.arg("server").env_remove("EVERSHARD_ENDPOINTS"));
     command
 }

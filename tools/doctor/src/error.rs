@@ -27,7 +27,7 @@ pub(crate) enum DoctorError {
     )]
     NotSetAside { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
-    NotCloned(#[from] evershard_server::node::replica::NodeError),
+    NotCloned(#[from] evershard_node::replica::NodeError),
     /// The user did not say yes.
     #[error("not confirmed: {hint}")]
     NotConfirmed { hint: &'static str },

@@ -13,8 +13,7 @@ mod system;
 use std::sync::Arc;
 
 use evershard_chaos::explore::simulation::{Order, PANICKED};
-use evershard_server::process::{open_files, vital_threads};
-use evershard_server::telemetry;
+use evershard_process::{open_files, vital_threads};
 use evershard_storage::rocks::{RocksOptions, RocksShared};
 
 #[global_allocator]
@@ -31,7 +30,7 @@ fn simulate() -> Result<(), Box<dyn std::error::Error>> {
     open_files::raise_limit();
     recorders::install()?;
     kernel::start(order.seed());
-    telemetry::init_logging();
+    evershard_telemetry::init_logging();
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);

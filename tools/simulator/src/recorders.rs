@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use evershard_server::telemetry::build_recorder;
+use evershard_telemetry::build_recorder;
 use metrics::{
     Counter, Gauge, Histogram, Key, KeyName, Metadata, NoopRecorder, Recorder, SharedString, Unit,
 };

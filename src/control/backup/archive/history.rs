@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use evershard_checkpoint::archive::{ArchiveError, GroupArchive, Segment, SegmentKind};
+use evershard_meta::state::{META_GROUP, is_gone, serving};
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::{ArchiveCheck, MetaState};
 use evershard_storage::log::GroupLog;
 use evershard_storage::mutants::Mutant;
 
 use super::turn::{Led, archived_form, id_before};
-use crate::control::backup::target::STALLED_AFTER;
-use crate::meta::state::{META_GROUP, is_gone, serving};
+use crate::backup::target::STALLED_AFTER;
 
 const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
 /// Segments without a command can be equal in two histories, so up to this many are compared.

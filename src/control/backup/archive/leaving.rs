@@ -7,9 +7,9 @@
 //! - none stays for ever: a target that takes nothing for two minutes is waited for no longer, and the log says what is lost;
 //! - a group that was never cut has no archive: its replicas tell each other so, and go.
 //!
-//! A replica that is replaced within a group that goes on stays in the placement instead (`crate::control::placement::voters`).
+//! A replica that is replaced within a group that goes on stays in the placement instead (`crate::placement::voters`).
 //!
-//! Not here: archiving (`turn`), opening and deleting replicas (`crate::control::placement::local`).
+//! Not here: archiving (`turn`), opening and deleting replicas (`crate::placement::local`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -18,6 +18,9 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_checkpoint::archive::GroupArchive;
 use evershard_checkpoint::target::Target;
+use evershard_config::ServerConfig;
+use evershard_node::peer::Liveness;
+use evershard_node::replica::{IdentityStore, ListedReplica, MetaView, Replicas};
 use evershard_storage::log::GroupLog;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -25,10 +28,7 @@ use tokio::sync::Notify;
 
 use super::turn::{Pace, id_before, last_archived};
 use super::{Archive, GROUPS_AT_ONCE};
-use crate::config::ServerConfig;
-use crate::control::backup::lineage::split_of;
-use crate::node::peer::Liveness;
-use crate::node::replica::{IdentityStore, ListedReplica, MetaView, Replicas};
+use crate::backup::lineage::split_of;
 
 /// Longer than a request to a target is tried again.
 const WAITED_FOR: Duration = Duration::from_secs(120);

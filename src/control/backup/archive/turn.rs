@@ -9,20 +9,20 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use evershard_checkpoint::archive::{ArchiveError, Entry, GroupArchive, SEGMENT_BYTES, Segment, SegmentKind};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_config::ServerConfig;
+use evershard_meta::MetaMachine;
+use evershard_meta::state::{META_GROUP, is_gone};
+use evershard_node::replica::{MetaReplica, MetaView, ShardReplica};
 use evershard_proto::shard_command::KIND_CUT;
 use evershard_proto::v1::MetaState;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent};
 use evershard_raft::{Group, committed_entry};
 use evershard_storage::log::GroupLog;
+use evershard_telemetry::metric_definitions as metric;
 use prost::Message;
 
 use super::Archive;
-use crate::config::ServerConfig;
-use crate::control::backup::lineage::{began_at, is_current};
-use crate::meta::MetaMachine;
-use crate::meta::state::{META_GROUP, is_gone};
-use crate::node::replica::{MetaReplica, MetaView, ShardReplica};
-use crate::telemetry::metric_definitions as metric;
+use crate::backup::lineage::{began_at, is_current};
 
 /// A group in which nothing happens says so every so many intervals.
 const REACH_INTERVALS: u32 = 6;

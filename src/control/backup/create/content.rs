@@ -7,16 +7,16 @@ use evershard_checkpoint::manifest::{
     Content, JobEntry, Link, LinkKind, ShardEntry, Standing, TableEntry, WorkerEntry,
 };
 use evershard_checkpoint::name::CheckpointName;
+use evershard_meta::{jobs, partitions, steps, table_restore};
+use evershard_node::error::RequestError;
 use evershard_proto::digest::Digest;
 use evershard_proto::v1::{
     CreateCheckpointRequest, ErrorKind, LocalStates, MetaJob, MetaState, PartDone, WorkerState,
 };
+use evershard_shard::checkpoint::to_merge;
 use prost::Message;
 
 use super::cutting::{Cut, Moment};
-use crate::error::RequestError;
-use crate::meta::{jobs, partitions, steps, table_restore};
-use crate::shard::checkpoint::to_merge;
 
 /// How long workers were waited for, and held.
 pub(super) struct Times {
@@ -167,7 +167,7 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
         name: definition.name.clone(),
         number: job.number,
         id: job.id,
-        incomplete: crate::meta::local_state::unsaved(job).next().is_some(),
+        incomplete: evershard_meta::local_state::unsaved(job).next().is_some(),
         restore: job.rollback.filter(|_| job.id != 0).map_or(0, |rollback| rollback.at_unix_ms),
         definition: definition.encode_to_vec(),
         step,

@@ -15,12 +15,20 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::{Content, History, ShardEntry};
+use evershard_meta::state::{find_group, serving};
+use evershard_meta::table_restore::name_of;
+use evershard_meta::{handover, namespaces};
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::peer::{PeerClients, RecoveryEpoch};
+use evershard_node::replica::MetaView;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_NAMESPACES, ShardCommand};
 use evershard_proto::v1::{
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ShardCut, WritePartRequest,
 };
+use evershard_shard::checkpoint::{builds_upon, to_merge};
 use evershard_storage::mutants::Mutant;
 use futures_util::future::try_join_all;
 
@@ -28,16 +36,8 @@ use super::chains::Chains;
 use super::content::Times;
 use super::turn::Turn;
 use super::writer::Writer;
-use crate::control::backup::lineage::{chain_of, horizon, is_splitting, split_of};
-use crate::control::job::{Holds, places};
-use crate::error::RequestError;
-use crate::meta::state::{find_group, serving};
-use crate::meta::table_restore::name_of;
-use crate::meta::{handover, namespaces};
-use crate::node::group::Proposer;
-use crate::node::peer::{PeerClients, RecoveryEpoch};
-use crate::node::replica::MetaView;
-use crate::shard::checkpoint::{builds_upon, to_merge};
+use crate::backup::lineage::{chain_of, horizon, is_splitting, split_of};
+use crate::job::{Holds, places};
 
 /// For workers to end their step, when nobody says.
 const HOLD_WITHIN: Duration = Duration::from_secs(60);

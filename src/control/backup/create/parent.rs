@@ -6,14 +6,13 @@ use std::sync::Arc;
 use evershard_checkpoint::manifest::{Content, RUNS_MAX, Rank};
 use evershard_checkpoint::newest::Newest;
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_meta::namespaces;
+use evershard_meta::state::serving;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::MetaState;
+use evershard_shard::ShardMetadata;
 use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
-
-use crate::meta::namespaces;
-use crate::meta::state::serving;
-use crate::shard::ShardMetadata;
 
 /// Targets whose manifests are remembered.
 const TARGETS_MAX: usize = 512;

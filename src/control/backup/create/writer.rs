@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use evershard_checkpoint::target::stall_limit;
+use evershard_node::error::RequestError;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::MetaView;
 use evershard_proto::v1::write_part_event::Event;
 use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaState, PartDone, WritePartEvent, WritePartRequest};
 use tonic::Streaming;
 
 use super::writers_of;
-use crate::error::RequestError;
-use crate::node::peer::PeerClients;
-use crate::node::replica::MetaView;
 
 /// For a replica to say that it waits for the cut.
 const BEGIN_WITHIN: Duration = Duration::from_secs(5);

@@ -6,23 +6,23 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use evershard_checkpoint::archive::REPLAYED_SINCE;
 use evershard_checkpoint::manifest::{Content, History, JobEntry, Link, LinkKind, ShardEntry, StateEntry};
 use evershard_checkpoint::name::CheckpointName;
+use evershard_meta::steps::sums_steps;
+use evershard_model::StepTable;
+use evershard_node::error::RequestError;
+use evershard_process::random_id;
 use evershard_proto::digest::Digest;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState, ReplayPartDone, WorkerState};
+use evershard_shard::ShardMetadata;
 use prost::Message;
 
 use super::Replay;
 use super::point::job_of;
 use super::splits::Replayed;
 use super::wanted::Wanted;
-use crate::control::backup::create::content::{job_entry, table_entries};
-use crate::control::backup::schedule::SCHEDULED_BY;
-use crate::control::backup::target::target_error;
-use crate::error::RequestError;
-use crate::meta::steps::sums_steps;
-use crate::model::StepTable;
-use crate::process::random_id;
-use crate::shard::ShardMetadata;
+use crate::backup::create::content::{job_entry, table_entries};
+use crate::backup::schedule::SCHEDULED_BY;
+use crate::backup::target::target_error;
 
 /// Jobs that are not exact, one a line, in the checkpoint's metadata.
 const INEXACT: &str = "replayed.inexact";

@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::stall_limit;
+use evershard_node::error::RequestError;
+use evershard_node::peer::{Liveness, PeerClients};
+use evershard_node::replica::{IdentityStore, MetaView};
 use evershard_proto::v1::replay_checkpoint_event::Event;
 use evershard_proto::v1::replay_part_event::Event as PartEvent;
 use evershard_proto::v1::{
@@ -17,9 +20,6 @@ use parking_lot::Mutex;
 
 use super::splits::Task;
 use super::{Replay, ReplayEvents};
-use crate::error::RequestError;
-use crate::node::peer::{Liveness, PeerClients};
-use crate::node::replica::{IdentityStore, MetaView};
 
 /// How often all nodes are gone through before a shard that nobody replays is given up.
 const ROUNDS: u32 = 20;

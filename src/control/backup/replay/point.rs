@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use evershard_checkpoint::archive::{GroupArchive, SegmentKind};
 use evershard_checkpoint::when::when;
+use evershard_meta::MetaReplay;
 use evershard_proto::v1::{MetaJob, MetaState};
 use evershard_raft::LogPosition;
 use evershard_raft::state_machine::EntryContent;
+use evershard_shard::checkpoint::replay::{ReplayError, entry_at};
 use prost::Message;
 
-use crate::control::backup::lineage::{has_ended, is_current};
-use crate::meta::MetaReplay;
-use crate::shard::checkpoint::replay::{ReplayError, entry_at};
+use crate::backup::lineage::{has_ended, is_current};
 
 /// Between two looks at an archive that has not come far enough yet.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

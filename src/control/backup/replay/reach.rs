@@ -6,16 +6,16 @@ use evershard_checkpoint::archive::{GroupArchive, SegmentKind};
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::Target;
 use evershard_checkpoint::when::when;
+use evershard_meta::namespaces;
+use evershard_meta::state::META_GROUP;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{JobReach, Reach};
+use evershard_shard::checkpoint::replay::ReplayError;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::point::{Point, state_at};
-use crate::control::backup::create::content::job_entry;
-use crate::control::backup::lineage::{began_at, has_ended, split_of};
-use crate::meta::namespaces;
-use crate::meta::state::META_GROUP;
-use crate::shard::checkpoint::replay::ReplayError;
+use crate::backup::create::content::job_entry;
+use crate::backup::lineage::{began_at, has_ended, split_of};
 
 const GROUPS_AT_ONCE: usize = 8;
 

@@ -10,16 +10,16 @@
 use std::time::Instant;
 
 use evershard_checkpoint::when::when;
+use evershard_meta::namespaces::view;
+use evershard_node::error::RequestError;
 use evershard_proto::v1::{ErrorKind, MetaState};
+use evershard_shard::checkpoint::replay::ReplayError;
 
 use super::Replay;
 use super::point::{Point, job_of, state_at};
 use super::wanted::Wanted;
-use crate::control::backup::lineage::{has_ended, is_current, log_of};
-use crate::control::backup::part_replayer::replay_error;
-use crate::error::RequestError;
-use crate::meta::namespaces::view;
-use crate::shard::checkpoint::replay::ReplayError;
+use crate::backup::lineage::{has_ended, is_current, log_of};
+use crate::backup::part_replayer::replay_error;
 
 /// How a run ended: the meta group's state when the restore was committed, and when that was.
 struct End {

@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 
 use evershard_checkpoint::manifest::ShardEntry;
+use evershard_meta::state::serving;
+use evershard_node::error::RequestError;
 use evershard_proto::v1::{ErrorKind, FinishedSplit, MetaState, ReplayHalf, ReplayPartDone, ReplayStop};
 
 use super::outcome::shard_entry;
 use super::parts::ReplayDispatcher;
 use super::wanted::Wanted;
 use super::{Replay, ReplayEvents};
-use crate::control::backup::lineage::{began_at, split_of};
-use crate::error::RequestError;
-use crate::meta::state::serving;
+use crate::backup::lineage::{began_at, split_of};
 
 /// A shard as its replay began, and the result.
 pub(super) type Replayed = (ShardEntry, ReplayPartDone);

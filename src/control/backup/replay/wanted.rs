@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
+use evershard_node::error::RequestError;
 use evershard_proto::v1::replay_checkpoint_request::To;
 use evershard_proto::v1::{ErrorKind, ReplayCheckpointRequest};
-
-use crate::error::RequestError;
 
 /// What a checkpoint is to be replayed to.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,10 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use evershard_model::{KeyRange, RowRules, Writer};
 use evershard_proto::v1::{JobSteps, TableAge};
-
-use crate::model::{KeyRange, RowRules, Writer};
-use crate::shard::ShardMetadata;
+use evershard_shard::ShardMetadata;
 
 #[derive(Debug, Default)]
 pub(super) struct Ages {
@@ -79,10 +78,10 @@ impl Ages {
 mod tests {
     use std::sync::Arc;
 
+    use evershard_model::TableSchema;
     use evershard_proto::v1::{Eviction, TableDefinition};
 
     use super::*;
-    use crate::model::TableSchema;
 
     #[test]
     fn a_shard_continues_from_the_lowest_of_its_sources() {

@@ -18,6 +18,9 @@
 
 use std::time::{Duration, Instant};
 
+use evershard_meta::state::serving;
+use evershard_model::KeyRange;
+use evershard_node::error::RequestError;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
@@ -29,11 +32,8 @@ use futures_util::future::try_join_all;
 
 use super::context::{ABORT_WITHIN, Context, Order, aborted_early};
 use super::shards::propose_once_thawed;
-use crate::control::backup::lineage::is_splitting;
-use crate::control::phases::{Next, Protocol, drive};
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::model::KeyRange;
+use crate::backup::lineage::is_splitting;
+use crate::phases::{Next, Protocol, drive};
 
 /// For a group to take its seal; with `force` it is given up then.
 const SEALED_WITHIN: Duration = Duration::from_secs(10);

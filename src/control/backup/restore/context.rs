@@ -5,6 +5,10 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::Target;
+use evershard_meta::staging;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::replica::MetaView;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
@@ -14,11 +18,7 @@ use evershard_proto::v1::{
 use super::filling::{Filler, RestoreEvents};
 use super::plan::Plan;
 use super::shards::Shards;
-use crate::control::catalog::Catalog;
-use crate::error::RequestError;
-use crate::meta::staging;
-use crate::node::group::Proposer;
-use crate::node::replica::MetaView;
+use crate::catalog::Catalog;
 
 /// For a command to the meta group.
 const META_WITHIN: Duration = Duration::from_secs(20);

@@ -3,6 +3,7 @@
 //! A *share* is some tables of one shard of the checkpoint. The driving node moves a share itself if its node fails, and all
 //! shares below cluster version 9.
 
+use evershard_node::error::RequestError;
 use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{GroupPlacement, MoveRows, NodeAddress, RestoreCheckpointEvent, RestoreProgress};
@@ -13,7 +14,6 @@ use super::context::{Context, Order};
 use super::moved_rows::Moved;
 use super::per_node;
 use super::row_mover::move_share;
-use crate::error::RequestError;
 
 /// Copies each table of `old` to the table at its position in `new`, and returns what went, in that order.
 pub(super) async fn copy_tables(

@@ -8,6 +8,10 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::target::stall_limit;
+use evershard_node::error::RequestError;
+use evershard_node::group::call_leader;
+use evershard_node::peer::PeerClients;
+use evershard_node::replica::{IdentityStore, MetaView};
 use evershard_proto::digest::Digest;
 use evershard_proto::v1::load_part_event::Event as PartEvent;
 use evershard_proto::v1::restore_checkpoint_event::Event;
@@ -23,10 +27,6 @@ use super::moved_rows::Moved;
 use super::per_node;
 use super::plan::Plan;
 use super::row_mover::{digest_of, moved_of};
-use crate::error::RequestError;
-use crate::node::group::call_leader;
-use crate::node::peer::PeerClients;
-use crate::node::replica::{IdentityStore, MetaView};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Between two tries.

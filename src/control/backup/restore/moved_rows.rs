@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::reader::{Batch, BatchRow, Selection, TableRows};
 use evershard_checkpoint::target::Target;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
 use evershard_proto::digest::Digest;
 use evershard_proto::key::{id_of, key_of};
 use evershard_proto::limits::PUSH_BODY_BYTES_MAX;
@@ -19,9 +21,7 @@ use evershard_proto::v1::{ErrorKind, GroupPlacement};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::control::backup::target::target_error;
-use crate::error::RequestError;
-use crate::node::group::Proposer;
+use crate::backup::target::target_error;
 
 /// Entries that are on their way from one source.
 const IN_FLIGHT: usize = 8;
@@ -184,8 +184,9 @@ pub(super) async fn move_rows(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use evershard_checkpoint::run::RowHead;
+
+    use super::*;
 
     #[test]
     fn rows_of_an_entry_ascend_and_keep_their_floats() {

@@ -1,13 +1,13 @@
 //! Prepares a checkpoint's manifest for the namespace that it is restored into.
 
 use evershard_checkpoint::manifest::Content;
+use evershard_meta::namespaces::{excess, quota};
+use evershard_node::error::RequestError;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState, RestoredTable};
 use prost::Message;
 
 use super::plan::corrupt;
-use crate::error::RequestError;
-use crate::meta::namespaces::{excess, quota};
 
 /// Gives the definitions their stored names in `scope`. Entries keep their local names, for requests and reports. Of a
 /// checkpoint of the whole cluster, only the scope's own tables and jobs stay.

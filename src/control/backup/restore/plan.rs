@@ -8,6 +8,11 @@ use std::time::SystemTime;
 use evershard_checkpoint::manifest::{Content, Standing};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_meta::state::serving;
+use evershard_meta::steps::sums_steps;
+use evershard_meta::{capacity, local_state, restore, streams};
+use evershard_model::KeyRange;
+use evershard_node::error::RequestError;
 use evershard_proto::digest::Digest;
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_SAFE_BACKUPS,
@@ -18,15 +23,10 @@ use evershard_proto::v1::{
     MetaRestore, MetaState, MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan,
     RestoredTable, Rollback, TableClock, TableDescription, WorkerState,
 };
+use evershard_shard::ShardMetadata;
 
 use super::ages::Ages;
-use crate::control::backup::target::target_error;
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::meta::steps::sums_steps;
-use crate::meta::{capacity, local_state, restore, streams};
-use crate::model::KeyRange;
-use crate::shard::ShardMetadata;
+use crate::backup::target::target_error;
 
 /// A checkpoint to restore, read as far as its manifest and small states.
 pub(super) struct Plan {
@@ -116,7 +116,7 @@ impl Plan {
             .nodes
             .iter()
             .map(|known| known.id)
-            .filter(|id| !crate::meta::moves::is_draining(state, *id))
+            .filter(|id| !evershard_meta::moves::is_draining(state, *id))
             .collect();
         if request.replicas as usize > all.len() {
             let what = format!("{replicas} replicas need as many nodes, the cluster has {}", all.len());
@@ -290,7 +290,7 @@ impl Plan {
         let report = |table: &evershard_checkpoint::manifest::TableEntry| {
             let definition = table.decode().ok();
             let schema =
-                definition.and_then(|known| crate::model::TableSchema::new(table.number, &known).ok());
+                definition.and_then(|known| evershard_model::TableSchema::new(table.number, &known).ok());
             let schema = schema.map(|schema| schema.ordered(self.ages.is_ordered(table.number)));
             let floats = schema.map_or(0, |schema| schema.shape().floats() as u64);
             RestoredTable {

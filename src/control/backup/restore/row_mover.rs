@@ -6,6 +6,9 @@ use std::time::Duration;
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::Target;
+use evershard_config::ServerConfig;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
 use evershard_proto::digest::Digest;
 use evershard_proto::v1::load_part_event::Event;
 use evershard_proto::v1::{
@@ -14,22 +17,19 @@ use evershard_proto::v1::{
 use parking_lot::Mutex;
 
 use super::moved_rows::{Moved, Source, move_rows};
-use crate::config::ServerConfig;
-use crate::control::backup::part_loader::{LoadEvents, open_checkpoint};
-use crate::error::RequestError;
-use crate::node::group::Proposer;
+use crate::backup::part_loader::{LoadEvents, open_checkpoint};
 
 const TOLD_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(new)]
-pub(crate) struct RowMover {
+pub struct RowMover {
     config: Arc<ServerConfig>,
     proposer: Arc<Proposer>,
 }
 
 impl RowMover {
     /// Ends with what was read and written, in the form that [`moved_of`] reads.
-    pub(crate) async fn move_here(
+    pub async fn move_here(
         &self,
         request: &LoadPartRequest,
         share: &MoveRows,

@@ -2,18 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use evershard_meta::cluster_version::definition_entries;
+use evershard_model::StepTable;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::replica::MetaView;
 use evershard_proto::limits::JOBS_MAX;
 use evershard_proto::push_body::PushBodyBuilder;
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
 use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaJob, TableAge, TableAges, TableDescription};
 use futures_util::future::try_join_all;
-
-use crate::error::RequestError;
-use crate::meta::cluster_version::definition_entries;
-use crate::model::StepTable;
-use crate::node::group::Proposer;
-use crate::node::replica::MetaView;
 
 /// For groups to be created, and to have leaders.
 pub(super) const MADE_WITHIN: Duration = Duration::from_secs(60);

@@ -18,6 +18,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use evershard_checkpoint::manifest::TableEntry;
+use evershard_meta::state::serving;
+use evershard_meta::table_restore::{RESTORED_VERSION, running};
+use evershard_model::KeyRange;
+use evershard_node::error::RequestError;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     AbortTables, BeginTables, ErrorKind, FinishTables, GroupPlacement, MetaJob, MetaState, MetaTable,
@@ -28,11 +32,7 @@ use super::context::{ABORT_WITHIN, Context, Order, aborted_by_leader, aborted_ea
 use super::copying::copy_tables;
 use super::moved_rows::Moved;
 use super::shards::MADE_WITHIN;
-use crate::control::phases::{Next, Protocol, drive};
-use crate::error::RequestError;
-use crate::meta::state::serving;
-use crate::meta::table_restore::{RESTORED_VERSION, running};
-use crate::model::KeyRange;
+use crate::phases::{Next, Protocol, drive};
 
 #[derive(Debug, Clone, Copy)]
 enum Phase {

@@ -1,6 +1,9 @@
 //! The tables that a table restore takes from its checkpoint.
 
 use evershard_checkpoint::manifest::TableEntry;
+use evershard_meta::state::{find_table, serving};
+use evershard_meta::{namespaces, table_restore};
+use evershard_node::error::RequestError;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{
     BeginTables, ErrorKind, MetaState, NamespaceRestore, RestoreCheckpointRequest, RestorePlan,
@@ -8,9 +11,6 @@ use evershard_proto::v1::{
 };
 
 use super::plan::{Plan, refused};
-use crate::error::RequestError;
-use crate::meta::state::{find_table, serving};
-use crate::meta::{namespaces, table_restore};
 
 /// What is restored: tables as the manifest has them, and their definitions.
 pub(super) struct Wanted<'a> {

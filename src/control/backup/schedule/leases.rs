@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use derive_new::new;
 use evershard_checkpoint::target::{LEASE_RENEWED_EVERY, Lease, Standing};
+use evershard_config::ServerConfig;
+use evershard_node::replica::MetaView;
+use evershard_process::ticker::sleep_unless;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::{CheckpointSchedule, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
@@ -17,10 +20,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{TEND_EVERY, lane_of, name_of, scheduled};
-use crate::config::ServerConfig;
-use crate::control::backup::target::{Markers, create_target};
-use crate::node::replica::MetaView;
-use crate::process::ticker::sleep_unless;
+use crate::backup::target::{Markers, create_target};
 
 /// A stalled request is abandoned while there is still time for another.
 const RENEW_WITHIN: Duration = Duration::from_secs(10);
@@ -117,7 +117,7 @@ impl Leases {
             // The last survivor of a lost cluster must not keep the lease.
             if (wanted != claimed || Instant::now() >= due_at) && self.view.leading_meta().is_ok() {
                 // Two clusters that have withdrawn for each other must not try again together.
-                let jitter = Duration::from_millis(crate::process::random_id() % 500);
+                let jitter = Duration::from_millis(evershard_process::random_id() % 500);
                 (claimed, due_at) = (wanted, Instant::now() + LEASE_RENEWED_EVERY - jitter);
                 let Some(renewed) = stop.run_until_cancelled(self.renew(&url, &mut lease, &claimed)).await
                 else {

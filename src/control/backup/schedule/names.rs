@@ -2,9 +2,9 @@
 
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_node::error::RequestError;
 
-use crate::control::backup::target::target_error;
-use crate::error::RequestError;
+use crate::backup::target::target_error;
 
 /// Of a job's name, in those of its checkpoints.
 const SLUG_CHARACTERS_MAX: usize = 48;

@@ -13,7 +13,7 @@ use evershard_proto::v1::ScheduledCheckpoints;
 use evershard_proto::v1::backup_problem::Kind;
 use parking_lot::Mutex;
 
-use crate::control::backup::target::stalled;
+use crate::backup::target::stalled;
 
 /// Another writer postpones the deletion of files. That is a problem only if no prune finishes for this long.
 const POSTPONED_FOR_MAX: Duration = Duration::from_secs(30 * 60);
@@ -151,7 +151,7 @@ impl Outcomes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::backup::target::STALLED_AFTER;
+    use crate::backup::target::STALLED_AFTER;
 
     #[test]
     fn a_failure_is_told_of_its_job_and_target_alone() {

@@ -5,6 +5,11 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
+use evershard_config::ServerConfig;
+use evershard_meta::jobs;
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::meta_command::Command;
@@ -14,17 +19,12 @@ use super::retention::Owner;
 use super::{
     CheckpointScheduler, lane_of, name_of, newest_scheduled, numbered, slug, steps_of, with_schedule,
 };
-use crate::config::ServerConfig;
-use crate::control::backup::target::open_target;
-use crate::error::RequestError;
-use crate::meta::jobs;
-use crate::node::group::{Proposer, VersionGate};
-use crate::node::replica::MetaView;
+use crate::backup::target::open_target;
 
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(new)]
-pub(crate) struct ScheduleRequests {
+pub struct ScheduleRequests {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -34,10 +34,7 @@ pub(crate) struct ScheduleRequests {
 
 impl ScheduleRequests {
     /// Describes the whole cluster's schedule, after setting it to `new`.
-    pub(crate) async fn of_cluster(
-        &self,
-        new: Option<CheckpointSchedule>,
-    ) -> Result<JobDescription, RequestError> {
+    pub async fn of_cluster(&self, new: Option<CheckpointSchedule>) -> Result<JobDescription, RequestError> {
         self.view.expect_current().await?;
         if let Some(new) = new {
             if !new.url.is_empty() {
@@ -59,10 +56,7 @@ impl ScheduleRequests {
     }
 
     /// The location and name of the newest checkpoint of the job's schedule from which it can resume.
-    pub(crate) async fn last_complete(
-        &self,
-        job: &MetaJob,
-    ) -> Result<RestoreCheckpointRequest, RequestError> {
+    pub async fn last_complete(&self, job: &MetaJob) -> Result<RestoreCheckpointRequest, RequestError> {
         let name = name_of(job);
         let refused =
             |why: &str| RequestError::new(ErrorKind::Invalid, format!("cannot restore job {name:?}: {why}"));

@@ -6,10 +6,9 @@ use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::prune::{self, Completeness, FilesLeft};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_meta::cluster_schedule;
 use evershard_proto::v1::{JobLineage, MetaJob};
 use evershard_storage::mutants::Mutant;
-
-use crate::meta::cluster_schedule;
 
 /// In a manifest's metadata: the job whose schedule made it.
 pub(crate) const SCHEDULED_BY: &str = "scheduled-by";

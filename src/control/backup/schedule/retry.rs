@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use evershard_meta::namespaces;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{MetaState, WorkerState};
 
-use crate::control::job::Holds;
-use crate::meta::namespaces;
+use crate::job::Holds;
 
 /// The shortest delay after a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(15);

@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 
+use evershard_meta::state::apply;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     CreateJob, EndWorker, ExpireSessions, JobDefinition, JoinMetaJob, MetaCommand, MetaOutcome,
@@ -10,7 +11,6 @@ use evershard_proto::v1::{
 };
 
 use super::*;
-use crate::meta::state::apply;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

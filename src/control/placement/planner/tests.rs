@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use evershard_meta::state::serving;
+use evershard_meta::testing::{change, cluster, finish_all, join};
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{BeginMoves, NodeExit, Pin};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::control::placement::facts::NodeFacts;
-use crate::meta::moves::tests::{change, cluster, finish_all, join};
-use crate::meta::state::serving;
+use crate::placement::facts::NodeFacts;
 
 /// Node `n` is in zone `n % zones`.
 fn facts(state: &MetaState, zones: u64, lost: &[u64]) -> Facts {

@@ -21,21 +21,21 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use evershard_model::SessionTable;
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
+use evershard_node::replica::{MetaView, ShardReplica};
 use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{FinishedSplit, RefusedPush, SessionOutcome};
+use evershard_shard::state::LAST_ROUND;
+use evershard_shard::{RecentKeys, Round, SplitSource};
 use evershard_storage::mutants::Mutant;
 use tokio_util::sync::CancellationToken;
 
 use super::halves::{Halves, PROPOSE_WITHIN, Sent, failed, propose_once};
-use crate::control::phases::{Next, Protocol, drive};
-use crate::error::RequestError;
-use crate::model::SessionTable;
-use crate::node::group::Proposer;
-use crate::node::replica::{MetaView, ShardReplica};
-use crate::shard::state::LAST_ROUND;
-use crate::shard::{RecentKeys, Round, SplitSource};
+use crate::phases::{Next, Protocol, drive};
 
 /// The shard is frozen after a round this short, because the last one takes about as long.
 const SHORT_ROUND: Duration = Duration::from_millis(40);

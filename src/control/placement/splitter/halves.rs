@@ -2,18 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use evershard_model::{CommandOutcome, KeyRange, SessionTable};
+use evershard_node::error::RequestError;
+use evershard_node::group::Proposer;
 use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{ErrorKind, MetaState, SplitMarks, SplitRows, SplitState};
+use evershard_shard::Round;
+use evershard_shard::state::{ChangedKeys, ShardMetadata};
 use futures_util::future::try_join_all;
 use futures_util::{TryFutureExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
-
-use crate::error::RequestError;
-use crate::model::{CommandOutcome, KeyRange, SessionTable};
-use crate::node::group::Proposer;
-use crate::shard::Round;
-use crate::shard::state::{ChangedKeys, ShardMetadata};
 
 pub(super) const PROPOSE_WITHIN: Duration = Duration::from_secs(15);
 /// Enough that the copy is not bound by the latency of a commit.

@@ -5,11 +5,11 @@ use evershard_checkpoint::target::TargetError;
 use evershard_raft::{DecodeError, Halt};
 use evershard_storage::rocks::StoreError;
 
-use crate::shard::{ShardError, ShardMetadataError};
+use crate::{ShardError, ShardMetadataError};
 
 /// Why a shard was not replayed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReplayError {
+pub enum ReplayError {
     /// The archive lacks something, or cannot be read.
     #[error(transparent)]
     Archive(#[from] ArchiveError),

@@ -1,7 +1,7 @@
 //! Replaying one shard of a checkpoint: its rows and shard metadata are put into a store of their own, the archived entries behind the cut are
 //! applied by the very code that applied them in the group, and what comes out is cut as any replica is.
 //!
-//! `revive` (a replica as of the cut) -> `replay` (entries, until [`Stop`] says so) -> `crate::shard::checkpoint::write_part`.
+//! `revive` (a replica as of the cut) -> `replay` (entries, until [`Stop`] says so) -> `crate::checkpoint::write_part`.
 //!
 //! Invariants:
 //! - rows come with their versions and sessions with their numbers: an entry that repeats what came before the cut changes nothing, as
@@ -16,8 +16,8 @@ mod revive;
 mod run;
 mod stop;
 
-pub(crate) use error::ReplayError;
-pub(crate) use revive::{Revived, revive};
-pub(crate) use run::entry_at;
-pub(crate) use run::{Reached, replay};
-pub(crate) use stop::Stop;
+pub use error::ReplayError;
+pub use revive::{Revived, revive};
+pub use run::entry_at;
+pub use run::{Reached, replay};
+pub use stop::Stop;

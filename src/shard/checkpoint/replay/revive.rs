@@ -11,11 +11,11 @@ use evershard_storage::table::RowHeader;
 use tokio::runtime::Handle;
 
 use super::ReplayError;
-use crate::shard::{ShardMachine, ShardMetadata, ShardOptions};
+use crate::{ShardMachine, ShardMetadata, ShardOptions};
 
 /// A shard of a checkpoint that is to be brought to life.
 #[derive(Debug)]
-pub(crate) struct Revived<'a> {
+pub struct Revived<'a> {
     /// Where the checkpoint is.
     pub target: &'a Target,
     /// The checkpoint.
@@ -32,7 +32,7 @@ pub(crate) struct Revived<'a> {
 ///
 /// # Errors
 /// [`ReplayError`]; what is in `directory` is of no use then.
-pub(crate) fn revive(
+pub fn revive(
     revived: &Revived<'_>,
     directory: &Path,
     (rocks, options): (&RocksShared, ShardOptions),

@@ -12,14 +12,14 @@ use evershard_raft::state_machine::{CommittedEntry, EntryContent, StateMachine};
 use tokio::runtime::Handle;
 
 use super::{ReplayError, Stop};
-use crate::shard::ShardMachine;
+use crate::ShardMachine;
 
 /// Between two looks at an archive that has not come far enough yet.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Where a replay has come to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Reached {
+pub struct Reached {
     /// Entries applied.
     pub entries: u64,
     /// When the last of them was proposed, by the wall clock; 0 when none says.
@@ -37,7 +37,7 @@ fn without_scan(command: &Bytes) -> Option<Bytes> {
 ///
 /// # Errors
 /// [`ReplayError::Entry`]: it is of another build.
-pub(crate) fn entry_at(group: u64, index: u64, entry: Entry) -> Result<CommittedEntry, ReplayError> {
+pub fn entry_at(group: u64, index: u64, entry: Entry) -> Result<CommittedEntry, ReplayError> {
     let Entry { term, leader, time_ms, kind, payload } = entry;
     let entry = evershard_storage::log::Entry { index, term, leader, kind, time_ms, payload };
     committed_entry(entry).map_err(|source| ReplayError::Entry { group, index, source })
@@ -48,7 +48,7 @@ pub(crate) fn entry_at(group: u64, index: u64, entry: Entry) -> Result<Committed
 ///
 /// # Errors
 /// [`ReplayError`]: the archive lacks something before the point, or the point is before the replica's.
-pub(crate) fn replay(
+pub fn replay(
     machine: &ShardMachine,
     mut archived: Entries,
     stop: &Stop,

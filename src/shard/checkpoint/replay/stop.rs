@@ -3,19 +3,18 @@
 use std::collections::BTreeMap;
 
 use evershard_checkpoint::when::when;
+use evershard_model::StepProgress;
 use evershard_proto::push_body::KIND_PUSH;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1;
 use evershard_proto::v1::prepared_entry::Action;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent};
 
-use crate::model::StepProgress;
-
 /// Where a shard's replay stops: behind everything that it must have, and before what it must not.
 ///
 /// Steps come first: a shard's leader and the meta group's may tell the time differently, and a step that is over has to be in every shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Stop {
+pub struct Stop {
     /// Of jobs that sum their steps, by number: so many steps are in it.
     pub steps: BTreeMap<u64, u64>,
     /// Entries that were proposed by then come, too, until there is one of a later step; 0: none that the steps do not need.

@@ -13,6 +13,22 @@ pub fn package(built_in: &str) -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| PathBuf::from(built_in), PathBuf::from)
 }
 
+/// The root of the checkout whose tests run.
+///
+/// # Panics
+/// Outside a checkout.
+#[must_use]
+pub fn repository() -> PathBuf {
+    let package = package(env!("CARGO_MANIFEST_DIR"));
+    package.ancestors().find(|folder| folder.join("Cargo.lock").exists()).expect("a checkout").to_owned()
+}
+
+/// [`golden`], for the server's crates, which share `tests/golden`.
+#[must_use]
+pub fn server_golden(name: &str, encoded: &[u8]) -> Vec<u8> {
+    golden_in(&repository().join("tests/golden"), name, encoded)
+}
+
 /// Compares what is encoded today with the golden file `name` of a crate (`env!("CARGO_MANIFEST_DIR")`), and gives the
 /// file's bytes, for decoding.
 ///

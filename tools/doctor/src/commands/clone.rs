@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use clap::Args;
-use evershard_server::node::replica::NodeError;
-use evershard_server::node::replica::clone::make_clone;
+use evershard_node::replica::NodeError;
+use evershard_node::replica::clone::make_clone;
 use serde_json::json;
 
 use crate::cli::{Output, Place};

@@ -16,7 +16,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use evershard_cli::terminal::confirm;
-use evershard_server::node::incarnation::{INCARNATIONS_FILE, REFUSED_FILE};
+use evershard_node::incarnation::{INCARNATIONS_FILE, REFUSED_FILE};
 use evershard_storage::disk::{Disk, RealDisk};
 use evershard_storage::durable_file::DurableFileError;
 use serde_json::json;
