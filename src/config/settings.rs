@@ -67,13 +67,14 @@ macro_rules! settings {
 }
 
 settings! { |host|
-    /// Node ID, unique in the cluster.
+    /// Node ID, from 1 and unique in the cluster.
     #[arg(long, value_name = "N")]
     node_id: u64 = 1,
-    /// gRPC listen address.
+    /// gRPC listen address. A host name is resolved at startup.
     #[arg(long, value_name = "HOST:PORT")]
     listen: String => SocketAddr = SocketAddr::from(([127, 0, 0, 1], 7400)),
-    /// URL at which clients and other nodes reach this node [default: http:// or https:// + --listen].
+    /// URL at which clients and other nodes reach this node. Required with a wildcard address [default:
+    /// http:// or https:// + --listen].
     #[arg(long, value_name = "URL")]
     advertise: String = String::new(),
     /// HTTP listen address for the dashboard, metrics and health checks.
@@ -112,13 +113,14 @@ settings! { |host|
     /// Interval between node pings, and between Raft heartbeats while a group needs them.
     #[arg(long, value_name = "MS")]
     heartbeat_ms: u64 = 30,
-    /// Approximate time without a ping reply before a node is suspected to have failed.
+    /// Approximate time without a ping reply before a node is suspected to have failed. At least three
+    /// heartbeats.
     #[arg(long, value_name = "MS")]
     election_min_ms: u64 = 100,
     /// Leader lease duration. When it expires, followers of a suspected node start an election.
     #[arg(long, value_name = "MS")]
     election_max_ms: u64 = 200,
-    /// Log segment size.
+    /// Log segment size, from 1MiB to 4GiB.
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     log_segment_bytes: u64 = 64 << 20,
@@ -130,16 +132,18 @@ settings! { |host|
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     log_retain_bytes: u64 = 64 << 20,
-    /// Memory for the rows of all shards, such as 4GiB; other rows are read from disk on use. 0 is unlimited
-    /// [default: 60 % of the RAM or cgroup limit above 512MiB].
+    /// Memory for the rows of all shards, such as 4GiB; other rows are read from disk on use. At least 16MiB,
+    /// or 0 for unlimited [default: 60% of the RAM or cgroup limit above 512MiB, at least 64MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     memory_budget: u64 = host.memory_budget(),
-    /// Stores above this size, all together, are read in batches that bypass the page cache [default: half the RAM or cgroup limit].
+    /// Size of the node's stores above which cold rows are read in batches that bypass the page cache
+    /// [default: half the RAM or cgroup limit].
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     direct_reads_above_bytes: u64 = host.direct_reads_above_bytes(),
-    /// What compaction of all replicas together may write, at the most, in bytes a second, so as not to get in the way of the log.
+    /// Rate limit for this node's compaction writes, which protects the log [default: 64MiB per core, at
+    /// least 256MiB].
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     compaction_bytes_per_s: u64 = host.compaction_bytes_per_s(),
@@ -152,17 +156,20 @@ settings! { |host|
     /// [default: 2, or 0 with --restart-seconds or a shorter --flush-interval-ms].
     #[arg(long, value_name = "N")]
     flush_log_factor: u32 = 2,
-    /// How long a restart may replay the log of any other shard. A longer time allows fewer and larger flushes.
+    /// Limit on a restart's log replay for a shard that --flush-log-factor does not cover; tripled while it
+    /// rebuilds a replica. A longer time allows fewer and larger flushes.
     #[arg(long, value_name = "SECONDS")]
     restart_seconds: u32 = 10,
     /// Time between flushes of a shard; longer under load and with many shards [default: 2000].
     #[arg(long, value_name = "MS")]
     flush_interval_ms: u64 = FLUSH_INTERVAL_MS,
-    /// Dirty bytes per shard that trigger an immediate flush [default: half the memory budget, at least 256MiB].
+    /// Dirty bytes per shard that trigger an immediate flush. With unlimited memory the default is 1TiB,
+    /// unless --flush-log-factor is 0 [default: half the memory budget, at least 256MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     flush_dirty_bytes: u64 = 256 << 20,
-    /// Threads that apply log entries [default: half the cores, at least 2].
+    /// Threads that apply log entries. A quarter as many flush, and half as many compact [default: half the
+    /// cores, at least 2].
     #[arg(long, value_name = "N")]
     apply_threads: usize = host.pool_threads(),
     /// Threads that serve large pulls and sum BSP steps [default: half the cores, at least 2].
@@ -172,46 +179,48 @@ settings! { |host|
     /// else twice the cores, at least 16].
     #[arg(long, value_name = "N")]
     disk_read_threads: usize = host.disk_read_threads(),
-    /// Proposed and not yet applied bytes, per group. Near it pushes wait, and are answered EXHAUSTED after two seconds.
+    /// Bytes per group that are proposed and not yet applied. Near the limit pushes wait, and are refused
+    /// after two seconds.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     group_in_flight_bytes: u64 = 8 << 20,
-    /// Free disk space below which the node rejects pushes and transfers leadership (0: 256 MiB, less on a
-    /// small disk).
+    /// Free disk space below which the node rejects pushes, except removals, and transfers leadership (0:
+    /// 256MiB, adjusted for small disks and large segments).
     #[arg(long, alias = "disk-low-water", value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     disk_low_water_bytes: u64 = 0,
     /// Duration of a disk stall after which the node steps down as leader of its groups.
     #[arg(long, value_name = "MS")]
     disk_stall_ms: u64 = 1000,
-    /// Requests being answered, and their replies until they are sent, per client stream. Pulls that wait for the disk take half of
-    /// it at the most, over all clients: above that they are answered EXHAUSTED.
+    /// Requests and replies in flight per client stream. All pulls that wait for the disk share half this
+    /// amount, and are refused above it.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     stream_in_flight_bytes: u64 = 64 << 20,
-    /// Requests being answered, and their replies until they are sent, over all client streams: above it streams wait.
+    /// Requests and replies in flight per node. Above it, streams wait. Early pulls that wait for a step may
+    /// take a quarter more.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     node_in_flight_bytes: u64 = 512 << 20,
-    /// Gradients kept for steps that are summed over workers and not complete yet: above it workers wait. The gradients of all
-    /// workers for one step must fit.
+    /// Gradients of unfinished BSP steps that a node keeps in memory. The rest spill to disk.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     step_buffer_bytes: u64 = 512 << 20,
     /// While a light namespace waits, a heavy one rests for this multiple of each request's duration; 0 never slows it.
     #[arg(skip)]
     heavy_namespace_rest: u32 = 2,
-    /// A client that leaves replies lying for this long, and takes none, loses its stream: what is held for it is wanted by others.
+    /// Time after which a client that reads no replies loses its stream.
     #[arg(skip)]
     reply_patience_seconds: u32 = 60,
     /// Time after which an inactive client's session expires.
     #[arg(long, value_name = "SECONDS")]
     session_lease_seconds: u32 = 3600,
     /// On SIGTERM or SIGINT, keep serving for up to this long while live workers have local state that the
-    /// cluster lacks (0: stop at once).
+    /// cluster lacks, as while a job trains. 0 stops at once, and is what `evershard dev` uses.
     #[arg(long, value_name = "SECONDS")]
     stop_wait_seconds: u32 = 20,
-    /// On SIGTERM or SIGINT, flush for up to this long once leadership has moved, so that the next start replays little
+    /// On SIGTERM or SIGINT, flush for up to this long once leadership has moved, so that the next start
+    /// replays little. Keep the sum with --stop-wait-seconds 10 s below your supervisor's grace period
     /// [default: 25, or 3 with --durability memory].
     #[arg(long, value_name = "SECONDS")]
     stop_flush_seconds: u32 = 25,
@@ -219,7 +228,7 @@ settings! { |host|
     #[arg(long, value_name = "MS")]
     eviction_interval_ms: u64 = 10_000,
     /// Interval between scrubs, in which the meta group leader compares the replicas of every shard (0: only
-    /// on `evershardctl scrub`).
+    /// on `evershardctl scrub`). A change of that leader can double one interval.
     #[arg(long, value_name = "SECONDS")]
     scrub_interval_seconds: u32 = 86_400,
     /// Rebuild a replica that a periodic scrub finds to differ from an identical majority.
@@ -237,16 +246,17 @@ settings! { |host|
     #[serde(deserialize_with = "size::deserialize")]
     archive_hold_bytes: u64 = 2 << 30,
     /// Rate limit for Raft snapshots sent by this node, across all receivers (0: unlimited). Lower it if
-    /// pushes slow down during a replica rebuild; raise it if the log outgrows --log-hold-bytes during one.
+    /// pushes slow down during a replica rebuild; raise it if the log outgrows --log-hold-bytes during one
+    /// [default: 64MiB per core, from 256MiB to 512MiB].
     #[arg(long, visible_alias = "snapshot-rate", value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     snapshot_bytes_per_second: u64 = host.snapshot_bytes_per_second(),
-    /// Snapshot rate limit while this node receives pushes, to protect training latency (0: no additional
-    /// limit) [default: 16MiB, or 8MiB with fewer than 4 cores].
+    /// Snapshot rate limit while this node receives pushes, unless the rebuild would fall behind (0: no
+    /// additional limit) [default: 16MiB, or 8MiB with fewer than 4 cores].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     snapshot_busy_bytes_per_second: u64 = host.snapshot_busy_bytes_per_second(),
-    /// Rate limit for this node's checkpoint writes, across all concurrent checkpoints (0: unlimited).
+    /// Rate limit for this node's checkpoint transfers, including merges of earlier deltas (0: unlimited).
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     checkpoint_bytes_per_second: u64 = 100 << 20,
@@ -269,7 +279,8 @@ settings! { |host|
     /// With TLS, also give full access to plaintext connections. For migrating a running cluster.
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     allow_plaintext: bool = false,
-    /// Write and read checkpoints only under these URLs [default: anywhere].
+    /// Write and read checkpoints only under these URLs, and under --archive. Symbolic links are followed
+    /// [default: anywhere].
     #[arg(long, value_name = "URL,URL", value_delimiter = ',')]
     #[serde(deserialize_with = "sources::texts")]
     checkpoint_prefixes: Vec<String> = Vec::new(),

@@ -13,145 +13,140 @@ macro_rules! define {
 }
 
 define! { describe_node:
-    /// Pushes answered, by `outcome` (`applied`, `replayed`, `refused`, `failed`).
-    PUSHES_TOTAL = counter("evershard_pushes_total", Count), "Pushes answered, by outcome";
-    PUSH_BYTES_TOTAL = counter("evershard_push_bytes_total", Bytes), "Bytes of push bodies that arrived";
-    PUSH_SECONDS = histogram("evershard_push_seconds", Seconds), "From a push's arrival to its answer";
-    STEP_PUSHES_TOTAL = counter("evershard_step_pushes_total", Count), "Pushes contributed to BSP steps";
-    STEP_BYTES_TOTAL = counter("evershard_step_bytes_total", Bytes), "Bytes contributed to steps that are summed";
-    EARLY_PULLS_TOTAL = counter("evershard_early_pulls_total", Count), "Pulls answered with the result of a BSP step before its commit";
-    /// Pulls answered, by `outcome` (`ok`, `refused`, `failed`).
-    PULLS_TOTAL = counter("evershard_pulls_total", Count), "Pulls answered, by outcome";
-    PULL_ROWS_TOTAL = counter("evershard_pull_rows_total", Count), "Rows read by pulls";
-    PULL_COLD_ROWS_TOTAL = counter("evershard_pull_cold_rows_total", Count), "Rows of pulls that were not in memory";
-    PULL_SECONDS = histogram("evershard_pull_seconds", Seconds), "From a pull's arrival to its answer";
-    /// Calls to leaders for read points, which BOUNDED pulls need, by `outcome` (`answered`, `failed`).
+    PUSHES_TOTAL = counter("evershard_pushes_total", Count),
+        "Push messages by outcome: applied, replayed, refused, failed";
+    PUSH_BYTES_TOTAL = counter("evershard_push_bytes_total", Bytes), "Push bytes received, excluding BSP";
+    PUSH_SECONDS = histogram("evershard_push_seconds", Seconds), "Server-side push latency";
+    STEP_PUSHES_TOTAL = counter("evershard_step_pushes_total", Count), "BSP pushes received";
+    STEP_BYTES_TOTAL = counter("evershard_step_bytes_total", Bytes), "BSP gradient bytes received";
+    EARLY_PULLS_TOTAL = counter("evershard_early_pulls_total", Count),
+        "Pulls of one shard answered before their BSP step committed (overlap=True)";
+    PULLS_TOTAL = counter("evershard_pulls_total", Count),
+        "Pulls by outcome: ok, refused, failed. A pull of many tables counts once per shard and 512 KiB";
+    PULL_ROWS_TOTAL = counter("evershard_pull_rows_total", Count), "Rows pulled";
+    PULL_COLD_ROWS_TOTAL = counter("evershard_pull_cold_rows_total", Count), "Pulled rows looked up on disk";
+    PULL_SECONDS = histogram("evershard_pull_seconds", Seconds), "Server-side pull latency";
     READ_POINTS_ASKED_TOTAL = counter("evershard_read_points_asked_total", Count),
-        "Calls to leaders for read points, by outcome";
+        "Read index requests for bounded pulls, by outcome: answered, failed";
     STREAMS_CUT_TOTAL = counter("evershard_streams_cut_total", Count),
-        "Streams ended: their clients took no reply for too long";
-    REPLICA_ROLE = gauge("evershard_replica_role"), "1 for each replica, by shard and role";
-    REPLICA_APPLIED_INDEX = gauge("evershard_replica_applied_index"), "Log index applied, by shard";
-    REPLICA_FLUSHED_INDEX = gauge("evershard_replica_flushed_index"), "Log index flushed to RocksDB, by shard";
+        "Streams closed because the client read no replies";
+    REPLICA_ROLE = gauge("evershard_replica_role"), "1 for the current role, by shard, role";
+    REPLICA_APPLIED_INDEX = gauge("evershard_replica_applied_index"), "Last applied index, by shard";
+    REPLICA_FLUSHED_INDEX = gauge("evershard_replica_flushed_index"), "Last flushed index, by shard";
     REPLICA_ROWS = gauge("evershard_replica_rows"), "Live rows, by shard";
-    /// Bytes proposed and not yet answered, by `shard`; bounded by `group_in_flight_bytes`.
     REPLICA_IN_FLIGHT_BYTES = gauge("evershard_replica_in_flight_bytes", Bytes),
-        "Proposed and not yet answered, by shard";
-    /// How often a replica on another node lacked entries that it had acknowledged to this one, by `shard`: its disk does not keep what it
-    /// says is synced.
+        "Unanswered proposals, by shard; limited by group_in_flight_bytes";
     REPLICA_FORGOTTEN_TOTAL = counter("evershard_replica_forgotten_total", Count),
-        "Other replicas that lacked what they had acknowledged, by shard: their disks lie about syncs";
-    /// Rows that were brought to memory before the pushes that need them were applied.
-    PREFETCHED_ROWS_TOTAL = counter("evershard_prefetched_rows_total", Count), "Rows brought to memory ahead of apply";
-    /// Rows that pushes changed and that were not prefetched in time: apply read them from disk, and everything behind it waited.
-    APPLY_COLD_ROWS_TOTAL = counter("evershard_apply_cold_rows_total", Count), "Rows that apply read from disk itself";
+        "Times a follower lost acknowledged entries, by shard";
+    PREFETCHED_ROWS_TOTAL = counter("evershard_prefetched_rows_total", Count), "Rows loaded ahead of apply";
+    APPLY_COLD_ROWS_TOTAL = counter("evershard_apply_cold_rows_total", Count),
+        "Rows that apply had to read from disk, because they were not prefetched in time";
     PREFETCHES_DROPPED_TOTAL = counter("evershard_prefetches_dropped_total", Count),
-        "Pushes not prefetched: too many waited";
-    /// Bytes of files that compaction has not yet merged into the oldest run, over all replicas.
+        "Pushes not prefetched because the queue was full";
     COMPACTION_PENDING_BYTES = gauge("evershard_compaction_pending_bytes", Bytes),
-        "Bytes of files that wait to be merged";
+        "Estimated bytes of overwritten and removed rows that compaction has yet to free";
     DIRTY_ROWS = gauge("evershard_dirty_rows", Count), "Rows changed since their last flush";
     UNFLUSHED_LOG_BYTES = gauge("evershard_unflushed_log_bytes", Bytes), "Log that a restart would replay";
-    MEMORY_USED_BYTES = gauge("evershard_memory_used_bytes", Bytes), "What rows take in memory";
-    MEMORY_BUDGET_BYTES = gauge("evershard_memory_budget_bytes", Bytes), "What rows may take in memory; 0: no limit";
-    /// Bytes in use of what the process allocated, RocksDB's included; rows and their index are mapped beside it.
+    MEMORY_USED_BYTES = gauge("evershard_memory_used_bytes", Bytes), "Row memory";
+    MEMORY_BUDGET_BYTES = gauge("evershard_memory_budget_bytes", Bytes), "Row memory limit; 0 is unlimited";
     ALLOCATOR_USED_BYTES = gauge("evershard_allocator_used_bytes", Bytes),
-        "What the process has allocated beside rows, RocksDB included";
-    /// Bytes that the allocator has in memory: those in use, and what it keeps for the next or cannot give back.
+        "Heap in use, including RocksDB and excluding rows";
     ALLOCATOR_RESIDENT_BYTES = gauge("evershard_allocator_resident_bytes", Bytes),
-        "What the allocator has in memory, free pieces included";
-    /// Bytes written to disk since the process started, by `part`: `log` (records, without the zeros that segments are made of),
-    /// `flush` (keys and values, which are not compressed), `compaction` (files). Over `evershard_push_bytes_total`: write
-    /// amplification; over all nodes, since pushes arrive at the leader and are written by every replica.
+        "Resident heap, including free blocks";
     DISK_WRITTEN_BYTES_TOTAL = counter("evershard_disk_written_bytes_total", Bytes),
-        "Written to disk, by part: log, flush, compaction";
-    /// Raft snapshots, by `outcome` (`sent`, `received`, `failed`); `failed` are attempts to send that broke off.
-    SNAPSHOTS_TOTAL = counter("evershard_snapshots_total", Count), "Raft snapshots, by outcome";
+        "Bytes written by part: log (without zero fill), flush, compaction. Summed over all nodes and \
+         divided by the push and step bytes, it gives the write amplification";
+    SNAPSHOTS_TOTAL = counter("evershard_snapshots_total", Count),
+        "Raft snapshots by outcome: sent, received, failed";
     SNAPSHOTS_RESUMED_TOTAL = counter("evershard_snapshots_resumed_total", Count),
-        "Raft snapshots gone on with where they broke off";
-    /// Bytes of raft snapshots, by `kind` (`sent`, `received`, `skipped`); `skipped` were not sent because the receiver had them.
-    SNAPSHOT_BYTES_TOTAL = counter("evershard_snapshot_bytes_total", Bytes), "Bytes of raft snapshots, by kind";
+        "Raft snapshot transfers resumed";
+    SNAPSHOT_BYTES_TOTAL = counter("evershard_snapshot_bytes_total", Bytes),
+        "Raft snapshot bytes by kind: sent, received, skipped (the receiver had them)";
     SNAPSHOT_CHUNKS_REPEATED_TOTAL = counter("evershard_snapshot_chunks_repeated_total", Count),
-        "Chunks sent again because they were damaged";
+        "Corrupt Raft snapshot chunks resent";
     SNAPSHOT_BYTES_PER_SECOND = gauge("evershard_snapshot_bytes_per_second", Bytes),
-        "Bytes of raft snapshots sent a second, of late";
-    ARCHIVED_BYTES_TOTAL = counter("evershard_archived_bytes_total", Bytes), "Put into the archive of the log";
-    /// Bytes of log that the groups led by this node have and the archive does not: near `archive_hold_bytes` there will be a gap.
-    ARCHIVE_LAG_BYTES = gauge("evershard_archive_lag_bytes", Bytes), "Log of led groups that is not archived yet";
-    LOG_LINES_DROPPED_TOTAL = counter("evershard_log_lines_dropped_total", Count), "Log lines that stderr did not take";
-    ARCHIVE_GAPS_TOTAL = counter("evershard_archive_gaps_total", Count), "Log that was purged before it was archived";
-    /// Rows and counts of ids that this node, as a leader, found to go and had the shard evict; those that changed meanwhile stayed.
-    EVICTIONS_TOTAL = counter("evershard_evictions_total", Count), "Rows that the rules of their tables let go of";
-    /// Shards scrubbed through this node, by `result` (`equal`, `different`, `quarantined`, `incomplete`, `failed`).
+        "Recent send rate of Raft snapshots";
+    ARCHIVED_BYTES_TOTAL = counter("evershard_archived_bytes_total", Bytes), "Log bytes archived";
+    ARCHIVE_LAG_BYTES = gauge("evershard_archive_lag_bytes", Bytes),
+        "Unarchived log of the groups that this node leads. A gap opens above archive_hold_bytes per group";
+    LOG_LINES_DROPPED_TOTAL = counter("evershard_log_lines_dropped_total", Count),
+        "Log lines that stderr did not take";
+    ARCHIVE_GAPS_TOTAL = counter("evershard_archive_gaps_total", Count),
+        "Times log was purged before it was archived";
+    EVICTIONS_TOTAL = counter("evershard_evictions_total", Count),
+        "Rows and admission counts proposed for eviction";
     SESSIONS = gauge("evershard_sessions"), "Open client sessions, in this node's copy of the meta state";
-    SCANS_RUNNING = gauge("evershard_scans_running"), "Scans of this node's replicas for scrubs, checkpoints and splits";
+    SCANS_RUNNING = gauge("evershard_scans_running"),
+        "Scans of this node's replicas for scrubs, checkpoints and splits";
     CHECKPOINT_HOLDS = gauge("evershard_checkpoint_holds"), "Checkpoints for which this node is pausing jobs";
-    SCRUBS_TOTAL = counter("evershard_scrubs_total", Count), "Shards scrubbed through this node, by result";
-    /// When this node last ended a scheduled scrub that compared all replicas of all shards, in unix time.
+    SCRUBS_TOTAL = counter("evershard_scrubs_total", Count),
+        "Shards scrubbed by result: equal, different, quarantined, incomplete, failed";
     SCRUBBED_TIMESTAMP_SECONDS = gauge("evershard_scrubbed_timestamp_seconds", Seconds),
-        "End of the last whole scrub, in unix time";
-    /// Checkpoints that the schedules of jobs asked this node for, by `result` (`created`, `failed`).
+        "Unix time of this node's last complete scheduled scrub";
     SCHEDULED_CHECKPOINTS_TOTAL = counter("evershard_scheduled_checkpoints_total", Count),
-        "Checkpoints that schedules asked for, by result";
+        "Scheduled checkpoints by result: created, failed";
     CHECKPOINT_TIMESTAMP_SECONDS = gauge("evershard_checkpoint_timestamp_seconds", Seconds),
-        "When a scheduled one was last created, in unix time";
+        "Unix time of this node's last scheduled checkpoint, for any job";
     NODE_READY = gauge("evershard_node_ready"), "1 when the node is ready";
-    DISK_FREE_BYTES = gauge("evershard_disk_free_bytes", Bytes), "Free on the file system of the data directory";
-    DISK_FREE_INODES = gauge("evershard_disk_free_inodes"), "Free inodes on it";
+    DISK_FREE_BYTES = gauge("evershard_disk_free_bytes", Bytes), "Free space for the data directory";
+    DISK_FREE_INODES = gauge("evershard_disk_free_inodes"), "Free inodes for the data directory";
     DISK_LOW_WATER_BYTES = gauge("evershard_disk_low_water_bytes", Bytes),
-        "Below this much free the node takes no pushes";
-    DISK_LOW = gauge("evershard_disk_low"), "1 while the disk is below its low-water mark";
-    LOG_STALLED_SECONDS = gauge("evershard_log_stalled_seconds", Seconds),
-        "How long the log's write in progress has taken";
-    LOG_STALLED = gauge("evershard_log_stalled"), "1 while that is too long";
-    /// Log entries that this node's memory did not keep as they were appended. They were read from the disk again, or their replica was
-    /// quarantined; memory that does this once will do it again, and not only to the log.
+        "Free space below which the node rejects pushes";
+    DISK_LOW = gauge("evershard_disk_low"), "1 while free space is below the low-water mark";
+    LOG_STALLED_SECONDS = gauge("evershard_log_stalled_seconds", Seconds), "Age of the pending log I/O";
+    LOG_STALLED = gauge("evershard_log_stalled"), "1 while the pending log I/O is older than disk_stall_ms";
     LOG_ENTRIES_DAMAGED_TOTAL = counter("evershard_log_entries_damaged_total", Count),
-        "Log entries that memory did not keep";
-    /// How long the log, or the probe that asks the disk while the log is idle, has waited for the disk.
+        "Log entries corrupted in memory. They were read from disk again, or their replica was quarantined";
     DISK_STALLED_SECONDS = gauge("evershard_disk_stalled_seconds", Seconds),
-        "How long the log or the probe waits for the disk";
-    DISK_STALLED = gauge("evershard_disk_stalled"), "1 while that is too long: the node leads nothing";
+        "Age of the pending log I/O or disk probe";
+    DISK_STALLED = gauge("evershard_disk_stalled"),
+        "1 while the pending log I/O or disk probe is older than disk_stall_ms";
     ELECTIONS_TOTAL = counter("evershard_elections_total"),
-        "Elections that this node won, by cause: failover if the previous leader did not answer, else other";
-    CLUSTER_HEALTH = gauge("evershard_cluster_health"), "The health verdict: 0 healthy, 1 degraded, 3 unavailable";
+        "Elections that this node won, by cause: failover (the previous leader's node was not answering), \
+         other";
+    CLUSTER_HEALTH = gauge("evershard_cluster_health"),
+        "The health verdict: 0 healthy, 1 degraded, 3 unavailable. A scrape refreshes it and the counts of \
+         leaderless and under-replicated shards, at most once per 0.15 s times the node count. They lag by \
+         one scrape if a node takes over 0.25 s to answer";
     UNDER_REPLICATED_SHARDS = gauge("evershard_under_replicated_shards"),
-        "Shards with too few replicas on nodes that answer this one";
-    LEADERLESS_SHARDS = gauge("evershard_leaderless_shards"), "Shards without a leader that a live majority follows";
-    TIMER_STRETCH = gauge("evershard_timer_stretch"), "Factor by which slow pings have lengthened the Raft timers";
+        "Shards of the cluster with too few live replicas";
+    LEADERLESS_SHARDS = gauge("evershard_leaderless_shards"),
+        "Shards of the cluster without a leader backed by a live majority";
+    TIMER_STRETCH = gauge("evershard_timer_stretch"),
+        "Factor, from 1 to 16, by which slow pings have lengthened the Raft timers";
     LAST_CHECKPOINT_TIMESTAMP_SECONDS = gauge("evershard_last_checkpoint_timestamp_seconds"),
-        "When this node last coordinated a checkpoint, in unix time";
+        "Unix time of the last checkpoint that this node coordinated, scheduled or not";
     TLS_CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS = gauge("evershard_tls_certificate_expiry_timestamp_seconds"),
-        "When the certificate in use expires, in unix time";
+        "Unix time at which the node's certificate expires";
     TLS_RELOAD_FAILED = gauge("evershard_tls_reload_failed"),
-        "1 while the certificate or access files on disk are invalid";
+        "1 while the TLS or access files on disk are invalid and the old ones stay in use";
     ACCESS_DENIED_TOTAL = counter("evershard_access_denied_total"),
-        "Requests refused, by reason: unauthenticated or forbidden";
+        "Denied requests by reason: unauthenticated, forbidden";
 }
 
 // These are rebuilt for each scrape.
 define! { describe_tables:
-    /// What was done about values that are not finite since the process started, by `shard`, `table` and `action` (`rejected`: pushes;
-    /// `skipped`, `clipped`: rows). Of tables that had such values alone. Every replica counts what is in the log, so it is taken
-    /// from one of them (`max by (shard, table, action)`); workers are no label, since there is no bound to them.
     NON_FINITE_TOTAL = counter("evershard_non_finite_total", Count),
-        "Pushes rejected, rows skipped or clipped for values that are not finite";
+        "Non-finite values by shard, table and action: rejected (pushes), skipped, clipped (rows). Every \
+         replica counts them, so take max by (shard, table, action)";
 }
 
 define! { describe_jobs:
     JOB_STEP = gauge("evershard_job_step"),
-        "Steps done by the slowest live worker, or by the fastest worker if none is live";
-    JOB_STEP_SPREAD = gauge("evershard_job_step_spread"), "Steps between the fastest and the slowest live worker";
-    JOB_WORKERS = gauge("evershard_job_workers"), "Workers, by state";
+        "Steps done by the slowest live worker, or by the fastest if none is live";
+    JOB_STEP_SPREAD = gauge("evershard_job_step_spread"),
+        "Steps between the fastest and the slowest live worker";
+    JOB_WORKERS = gauge("evershard_job_workers"), "Workers by state: absent, live, dead, done";
     JOB_ABORTED = gauge("evershard_job_aborted"), "1 if the job was aborted";
     JOB_STREAM_LAG = gauge("evershard_job_stream_lag"),
-        "Offsets of the stream that are not trained yet, over all partitions";
+        "Offsets of the job's stream that are not trained yet, over all partitions; absent without a \
+         stream";
     JOB_STREAM_READY_LAG = gauge("evershard_job_stream_ready_lag"),
-        "The part of the stream's lag that can be trained without further events";
+        "The stream's lag without what workers hold back until more arrives; 0 while the stream is quiet";
     JOB_CHECKPOINT_INTERVAL_SECONDS = gauge("evershard_job_checkpoint_interval_seconds"),
-        "Time between scheduled checkpoints; 0 if scheduled by steps only";
+        "Interval of the checkpoint schedule; 0 if it counts only steps, absent without one";
     JOB_CHECKPOINT_AGE_SECONDS = gauge("evershard_job_checkpoint_age_seconds"),
-        "Age of the newest scheduled checkpoint";
+        "Age of the schedule's last checkpoint; absent until the leader has created or found one";
 }
 
 /// Gives every metric its help text, and begins those at 0 that alarms watch.
