@@ -10,6 +10,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make build    release binaries in bin/, the Python wheel installed in .venv
   make dist     the wheel, the sdist and a tarball of the binaries in dist/
   make docs     the manual as a searchable site in site/ (ARGS=serve to read it in a browser)
+  make reference       renew the generated pages of docs/reference/
   make test-install    check each way to install (ONLY=wheel, sdist, pip, client or cargo for one)
   make test-upgrade    the previous release's client against new servers, and a rolling upgrade under load
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)

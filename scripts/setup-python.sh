@@ -37,6 +37,7 @@ for purpose in "$@"; do
             need xdist pytest-xdist
             need ruff "ruff==0.17.8"
             need mypy
+            need griffe "griffe==1.14.0"
             need safetensors
             need pyarrow
             need torchdata

@@ -35,7 +35,7 @@ jobs:
             ~/.cargo/bin/cargo-nextest
             ~/.cargo/registry
           key: test-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock') }}
-      - run: make test
+      - run: .ci/run
       - run: make docs
 
   wheel:
