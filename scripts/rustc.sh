@@ -28,6 +28,11 @@ elif [[ " $* " = *" opt-level=1 "* ]]; then
         -C llvm-args=-inline-threshold=40
 fi
 
+# An edit compiles its codegen unit again, and one unit of these crates would take minutes.
+case "${CARGO_PKG_NAME:-} $* " in
+    "evershard-api "*" incremental="* | "evershard-control "*" incremental="*) set -- "$@" -C codegen-units=16 ;;
+esac
+
 # Keeps `debug_assert!` and overflow checks, without the pointer checks in every instance of the standard library's generics.
 # The storage crate handles raw pointers, and keeps those too.
 if [[ "${CARGO_PKG_NAME:-}" = evershard* && "$CARGO_PKG_NAME" != evershard-storage ]]; then
