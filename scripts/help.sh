@@ -19,7 +19,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-monitoring the alert rules and Grafana queries against a real Prometheus
   make test-deploy     the Helm chart, the systemd unit, the server image and the Compose file (needs root)
   make drill    a job on Docker containers recovers from each fault with no operator (needs root; ARGS=--help)
-  make one IN=src/shard ONLY=row_update    build one test binary, and run the tests whose names contain ONLY
+  make one IN=src/shard ONLY=duplicates    build one test binary, and run the tests whose names contain ONLY
   make quick    the tests that need no cluster
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the benchmarks from bench-peers to bench-sharing; each alone takes options (ARGS=--help)

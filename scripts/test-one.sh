@@ -3,7 +3,7 @@
 # FOLDER is a package, for its unit tests (src/shard), or an integration test (tests/cluster, raft/tests/simulation).
 source "$(dirname "$0")/common.sh"
 
-[ -n "${1:-}" ] || fail "name a package or a test, for example: make one IN=src/shard ONLY=row_update"
+[ -n "${1:-}" ] || fail "name a package or a test, for example: make one IN=src/shard ONLY=duplicates"
 place="$(realpath -m --relative-to=. "${1%.rs}")"
 shift
 package_in() { sed -n '/^\[package\]/,$s/^name = "\(.*\)"/\1/p' "$1/Cargo.toml" | head -n 1; }
