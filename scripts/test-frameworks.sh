@@ -18,6 +18,10 @@ scripts/setup-python.sh frameworks
 install=("$VENV/bin/python" -m pip install --quiet --disable-pip-version-check)
 "${install[@]}" "pytest>=8,<10" -r python/tests/frameworks/requirements.txt
 "${install[@]}" --no-deps deepctr-torch==0.3.0 recbole==1.2.1
+# FBGEMM is built for one version of PyTorch. With another, the tests of TorchRec are skipped.
+if "$VENV/bin/python" -c 'import importlib.metadata as m, sys; sys.exit(not m.version("torch").startswith("2.14."))'; then
+    "${install[@]}" --no-deps torchrec==1.9.2 fbgemm-gpu-cpu==1.9.0
+fi
 
 export DO_NOT_TRACK=1 HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_OFFLINE=1 WANDB_MODE=disabled
 # The files are not named test_*.py, so that `make test` leaves them out.

@@ -11,17 +11,17 @@ from evershard._check.starts import Start, Step
 PARTS = {
     "counts": (
         "the counts of steps and batches differ",
-        "Loop over run.epochs(), and take limits from run.step, not from enumerate(), islice() or a counter. Do not "
-        "pass fresh=True without launch_id=, and give the run the same name in each start.",
+        "Loop over run.epochs(), and end a loop by run.batches(limit=) or run.step, not by islice() or a counter. Do "
+        "not pass fresh=True without launch_id=, and give the run the same name in each start.",
     ),
     "batch": (
         "the batch differs",
-        "Make the data depend only on the epoch and on generators that the run keeps, or give its loader state_dict() "
-        "and load_state_dict(). If something takes batches from run.batches() early, use commit='manual'.",
+        "Pass the data's own random generator, or an iterator that outlives an epoch, to run.keep(). Put a list that "
+        "changes in place in run.state. If something takes batches from run.batches() early, use commit='manual'.",
     ),
     "rates": (
         "the optimizer's learning rates differ",
-        "Compute the rate from run.step, or create a scheduler of run.optimizer before the first loop.",
+        "Compute the rate from run.step or run.state, or create a scheduler of run.optimizer before the first loop.",
     ),
     "layers": (
         "the layers differ",
@@ -30,7 +30,8 @@ PARTS = {
     ),
     "optimizer": (
         "the optimizer's state differs",
-        "Create the optimizer once, before the first loop, and make its state_dict() cover all that it remembers.",
+        "The script changes or resets it, depending on something that a restart loses: use run.step or run.state for "
+        "that. An optimizer's state_dict() must cover all that it remembers.",
     ),
     "rows": (
         "the rows differ",

@@ -56,12 +56,13 @@ class Module(pl.LightningModule):
         super().__init__()
         self.case, self.wrap, self.net, self.mean = case, wrap, Net(), torchmetrics.MeanMetric()
         self.net.head = nn.Sequential(nn.BatchNorm1d(4), nn.Dropout(0.2), self.net.head)
-        self.seen, self.epochs = 0, []
+        self.seen, self.epochs, self.losses = 0, [], torchmetrics.CatMetric()
         self.automatic_optimization = not case.get("is_manual")
 
     def training_step(self, ids):
         loss = self.net(ids) * (1 + self.seen / 100)
         self.mean(loss.detach())
+        self.losses.update(loss.detach())
         self.log("loss", loss, on_epoch=True, sync_dist=True)
         self.log("mean", self.mean, on_step=False, on_epoch=True)
         self.log("worst", loss, on_step=False, on_epoch=True, reduce_fx=max, sync_dist=True)
@@ -81,6 +82,8 @@ class Module(pl.LightningModule):
 
     def on_train_epoch_end(self):
         self.epochs.append([float(self.trainer.callback_metrics[key]) for key in ("loss_epoch", "mean", "worst")])
+        self.epochs.append(self.losses.compute().tolist())
+        self.losses.reset()
 
     def on_save_checkpoint(self, checkpoint):
         checkpoint["own"] = self.seen, self.epochs
@@ -244,7 +247,7 @@ def test_a_new_stage_has_its_own_counters_and_the_best_checkpoint_loads(small, n
         trainer = pl.Trainer(max_epochs=3, callbacks=ModelCheckpoint(monitor="val"), default_root_dir=tmp_path, **QUIET)
         est.run_trainer(small, name, trainer, ADAGRAD, stage=stage, directory=tmp_path)
         trainer.fit(module, loader, loader)
-        assert trainer.global_step == 9 and len(module.epochs) == 3
+        assert trainer.global_step == 9 and len(module.epochs) == 6
     trainer.validate(module, loader, ckpt_path="best", verbose=False)
     best = torch.load(trainer.checkpoint_callback.best_model_path)
     assert best["global_step"] == 6

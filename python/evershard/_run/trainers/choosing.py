@@ -26,7 +26,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     Besides what `Run` keeps, this keeps the trainer's counters, the values of ``self.log()``, and the ``state_dict()``
     of the callbacks, the data module and the precision plugin. It also calls the module's ``on_save_checkpoint()`` at
-    each step, and keeps the keys that this adds.
+    each step, and keeps the keys that this adds. It keeps all metrics of torchmetrics in the module, so one that
+    collects an epoch's training samples, such as ``AUROC`` without ``thresholds``, makes each commit slower.
 
     A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
     A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last

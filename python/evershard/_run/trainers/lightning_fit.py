@@ -18,7 +18,7 @@ from torch import nn
 
 from evershard._run.run import Run
 from evershard._run.trainers.lightning_state import TrainerState
-from evershard._torch.compat import lightning
+from evershard._torch.compat import libraries, lightning
 from evershard._torch.data import stand_in
 from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
@@ -138,7 +138,8 @@ class _Fit:
         module = trainer.lightning_module
         run = self.run = _Run(assemble, self._cluster, self._name, module, self._rule, **self._options)
         self.cleanup.enter_context(run)
-        for one in (self.state, *trainer.optimizers, *(config.scheduler for config in trainer.lr_scheduler_configs)):
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        for one in (self.state, *trainer.optimizers, *schedulers, *filter(libraries.is_metric, module.modules())):
             run.keep(one)
         epochs: Any = run.epochs(sys.maxsize)
         self._epochs = self.cleanup.enter_context(contextlib.closing(epochs))
