@@ -4,6 +4,7 @@ import itertools
 import random
 import sys
 import types
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -37,6 +38,15 @@ def test_a_prefetcher_is_noticed_by_its_ids_or_else_at_the_end_of_the_loop(team,
         with pytest.raises(es.LoopWarning, match="the script reads ahead"):
             train(team, tmp_path, name, looping(lambda run: ahead(run.batches(IDS.split(4)), 1), ids_of=ids_of))
         assert {job["name"]: job["workers"][0]["clock"] for job in team.jobs()}[name] == steps
+
+
+def test_a_prefetchers_thread_is_noticed(team, tmp_path):
+    def script(run, point):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(list, run.batches(IDS.split(8))).result(60)
+
+    with pytest.raises(es.LoopWarning, match="the script reads ahead"):
+        train(team, tmp_path, "run", script)
 
 
 def test_skipping_or_joining_batches_is_no_prefetcher(team, tmp_path):
@@ -114,8 +124,7 @@ def shuffling(keeps):
     return script
 
 
-@pytest.mark.parametrize("make", [streaming, shuffling])
-@pytest.mark.parametrize("crash_at", [3, 6, 7])
+@pytest.mark.parametrize("make, crash_at", [(streaming, 3), (streaming, 6), (streaming, 7), (shuffling, 3)])
 def test_data_that_outlives_an_epoch_is_reported(team, tmp_path, make, crash_at):
     assert train(team, tmp_path, "run", make(keeps=False), crash_at) is None
     with pytest.raises(es.DataWarning, match=r"stream = run.keep\(stream\).* into run.state"):

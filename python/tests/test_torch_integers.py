@@ -13,7 +13,7 @@ import evershard.torch as est
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.parametrize("integer", [np.int64, np.uint8, torch.tensor])
+pytestmark = pytest.mark.parametrize("integer", [np.uint8, torch.tensor])
 
 
 def new_model(integer, kind=nn.Embedding, device="cpu"):

@@ -15,8 +15,10 @@ import torch
 import torch.distributed as dist
 import torchmetrics
 from test_run import IDS, ROWS, assert_resumes, backward, new_model, step, team, train, weights  # noqa: F401
+from test_run_commits import ahead, prefetching
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import evershard as es
 
@@ -73,6 +75,18 @@ def test_a_prepared_loader_resumes(team, tmp_path, options):
 def test_a_prepared_loader_continues_from_its_datasets_state(team, tmp_path, dispatches):
     options = {"use_stateful_dataloader": True, "dispatch_batches": dispatches}
     assert_resumes(team, tmp_path, prepared(options, Counted, passes=1), gaps=[1] * 8)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: StatefulDataLoader(IDS, 6, shuffle=True),
+        lambda: StatefulDataLoader(Counted(), 6, num_workers=1),
+        lambda: accelerate.Accelerator(cpu=True).prepare(DataLoader(IDS, 6, shuffle=True)),
+    ],
+)
+def test_a_loader_that_was_read_ahead_resumes_with_manual_commits(team, tmp_path, make):
+    assert_resumes(team, tmp_path, prefetching(make, ahead), gaps=[4] * 8, commit="manual", overlap=True)
 
 
 def test_prepared_loaders_resume_on_two_ranks(team, tmp_path):

@@ -73,6 +73,9 @@ class Habits:
         is_trained = self._passes != passes
         if self._reads == 1:
             self._lag = _FILLING if not is_trained else None
+            # A thread reads at any time, so no later pattern shows it.
+            if not is_trained and loop.is_on_other_thread:
+                self._warn_of_prefetcher()
         elif self._lag is not None:
             self._lag = _STEADY if is_trained else _FILLING if self._lag == _FILLING else None
         if self._untrained and (is_trained or self._reads > _AHEAD_MAX):

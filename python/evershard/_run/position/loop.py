@@ -107,6 +107,10 @@ class Loop:
         return self._data
 
     @property
+    def is_on_other_thread(self) -> bool:
+        return threading.get_ident() != self._source.thread
+
+    @property
     def first_checksum(self) -> int:
         """Of the oldest open batch."""
         return self._open[0].checksum
@@ -161,7 +165,7 @@ class Loop:
             self.is_read = True
             return []
         self._require_room()
-        self.is_threaded |= self.is_manual and threading.get_ident() != self._source.thread
+        self.is_threaded |= self.is_manual and self.is_on_other_thread
         self._is_reading = True
         try:
             batch = next(feed.batches) if self.is_threaded else self._read(feed)
