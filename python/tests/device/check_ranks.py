@@ -4,6 +4,8 @@ import contextlib
 import os
 import subprocess
 import sys
+import time
+from unittest import mock
 
 import pytest
 import torch
@@ -57,6 +59,23 @@ def check_run(cluster, name, directory, device):
     assert_equal(train_run(cluster, name, directory, device, **options), expected)
 
 
+def check_slow_start(cluster, name, directory, device):
+    """Writing the rows of ``start_from=`` may take longer than a collective can wait."""
+    from simulated import is_awaited
+
+    def slow(table, ids, rows, assign=es.Table.assign, **options):
+        if not awaited and (torch.as_tensor(rows) == 7).all():
+            time.sleep(0.5)
+            awaited.append(is_awaited())
+        return assign(table, ids, rows, **options)
+
+    model, awaited = Clicks(1), []
+    state = {key: torch.full_like(value, 7) for key, value in model.state_dict().items()}
+    options = {"local": torch.optim.Adam, "device": device, "directory": directory, "start_from": state}
+    with mock.patch.object(es.Table, "assign", slow), est.Run(cluster, name, model, ADAGRAD, **options):
+        assert awaited == [False] * (dist.get_rank() == 0)
+
+
 def main(endpoint, name, directory, rank):
     device = DEVICE if traffic is not None else torch.device(DEVICE.type, rank)
     torch.get_device_module(device).set_device(device)
@@ -75,6 +94,8 @@ def main(endpoint, name, directory, rank):
             assert_equal(weights, run(f"{name}-{number}-cpu", "cpu", on_cpu)[0])
             assert not step or step["waits"] <= waits, step
         check_run(cluster, f"{name}-run", directory, device)
+        if traffic is not None:
+            check_slow_start(cluster, f"{name}-slow", directory, device)
     dist.destroy_process_group()
 
 

@@ -443,6 +443,37 @@ def test_a_loaders_process_frees_no_pinned_memory_of_an_earlier_run(small, name,
     assert len(list(loader)) == STEPS and gc.isenabled()
 
 
+def start_layers(cluster, name, directory, stop):
+    """Returns the weights, and by how much the device's memory has grown at its peak."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(ROWS, 64), nn.Dropout(), *(nn.Linear(64, 64, bias=False) for _ in range(8)))
+    module, options = torch.get_device_module(DEVICE), {"device": DEVICE, "directory": directory}
+    gc.collect()
+    module.reset_peak_memory_stats(DEVICE)
+    before = module.memory_allocated(DEVICE)
+    with est.Run(cluster, name, model, ADAGRAD, local=torch.optim.Adam, **options) as run:
+        for ids in run.batches(batches(1)[:stop]):
+            model(ids).sum().backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+    peak = module.max_memory_allocated(DEVICE) - before
+    return weights_of(model), peak
+
+
+def test_a_restart_needs_no_more_of_the_devices_memory(small, name, tmp_path):
+    first, second = (start_layers(small, name, tmp_path, stop)[1] for stop in (2, 4))
+    assert 3 * 8 * 64 * 64 * 4 < second < 1.1 * first
+
+
+@counted
+def test_a_restart_uses_the_models_device_and_not_the_current_one(small, name, tmp_path):
+    from simulated import another_current_device
+
+    with another_current_device():
+        _, (weights, _) = (start_layers(small, name, tmp_path, stop) for stop in (2, 4))
+    assert_equal(weights, start_layers(small, f"{name}-whole", tmp_path, 4)[0])
+
+
 def test_the_script_of_the_guide_keeps_its_tables_off_the_device(small, name, monkeypatch):
     def to(tensor, *args, **kwargs):
         moved = original(tensor, *args, **kwargs)

@@ -11,7 +11,7 @@
 - As in the oldest supported PyTorch, pinning a batch turns its tuples into lists, and the device's ``GradScaler`` has
   no kernel for host tensors.
 
-`traffic` counts copies and waits, `blocked` has the waits in collectives, and the module counts memory as
+`traffic` counts copies and waits, `is_awaited` shows ranks that wait in a collective, and the module counts memory as
 ``torch.cuda`` does. It has one device, no sparse tensors and no graphs, and says nothing about speed.
 A process can register only one such device, before its first backward pass.
 """
@@ -22,7 +22,6 @@ import ctypes
 import functools
 import os
 import threading
-import time
 import weakref
 
 import torch
@@ -35,8 +34,6 @@ from torch.utils.data._utils import pin_memory as pinning
 NAME, BACKEND = "simulated", "simulated_collectives"
 #: Its keys are "up", "down" and "waits".
 traffic = collections.Counter()
-#: For each collective, the seconds until it ended. NCCL aborts a process when that exceeds the group's timeout.
-blocked = []
 ABORTED = 134
 
 _aten = torch.ops.aten
@@ -47,6 +44,8 @@ _generator = torch.Generator()
 #: The size of each live allocation by its address, and the largest sum since the last reset.
 _allocated, _peak = {}, [0]
 _collectives, _collectives_lock = collections.deque(), threading.RLock()
+#: Those of the process groups. The first is the default one's.
+_stores = []
 
 
 class Stream:
@@ -390,9 +389,13 @@ for _key in ("PrivateUse1", "AutogradPrivateUse1"):
 def _end_collectives():
     with _collectives_lock:
         while _collectives:
-            work, began = _collectives.popleft()
-            work.wait()
-            blocked.append(time.monotonic() - began)
+            _collectives.popleft().wait()
+
+
+def is_awaited():
+    """Whether another rank has begun a collective that this one has not. NCCL aborts it at the group's timeout."""
+    begun = [_stores[0].add(f"begun/{rank}", 0) for rank in range(dist.get_world_size())]
+    return max(begun) > begun[dist.get_rank()]
 
 
 class Group(dist.ProcessGroup):
@@ -401,6 +404,8 @@ class Group(dist.ProcessGroup):
     def __init__(self, store, rank, size, timeout):
         super().__init__(rank, size)
         self._transport = dist.ProcessGroupGloo(store, rank, size, timeout)
+        self._store = store
+        _stores.append(store)
 
     def getBackendName(self):
         return BACKEND
@@ -411,8 +416,8 @@ class Group(dist.ProcessGroup):
             raise RuntimeError(f"{name} of {BACKEND} got a tensor of the CPU")
         with _collectives_lock:
             _end_collectives()
-            work = getattr(self._transport, name)(*_mapped(_on_cpu, args), *kwargs.values())
-            _collectives.append((work, time.monotonic()))
+            self._store.add(f"begun/{self.rank()}", 1)
+            _collectives.append(getattr(self._transport, name)(*_mapped(_on_cpu, args), *kwargs.values()))
             if name == "barrier":
                 _end_collectives()
         future = torch.futures.Future()
