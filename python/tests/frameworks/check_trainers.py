@@ -200,8 +200,9 @@ def accelerate_loop(endpoint, directory, name, seedable, kill_at):
     torch.manual_seed(0)
     model, ids = Net(), torch.cat([batch(step) for step in range(4)])
     model.head = torch.nn.Sequential(torch.nn.Dropout(0.2), model.head)
-    torch.manual_seed(accelerator.process_index)
     loader = accelerator.prepare(torch.utils.data.DataLoader(range(len(ids)), 4, shuffle=True))
+    # A seedable sampler has taken the common seed by now.
+    torch.manual_seed(accelerator.process_index)
     options = {"local": torch.optim.Adam, "overlap": True, "directory": directory}
     with est.Run(es.connect(endpoint), name, model, ADAGRAD, **options) as run:
         trained = run.state.setdefault("trained", [])

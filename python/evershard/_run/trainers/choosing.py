@@ -34,8 +34,9 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     commit. So ``ModelCheckpoint`` may write a file again, as ``-v1``. It keeps the directory of the first start. Its
     files have the rows of tables up to ``max_pull_bytes``; for larger ones, pass ``checkpoints=``.
 
-    It needs Lightning 2.5 or 2.6, one device or ``strategy="ddp"``, and one training loader. It refuses ``ckpt_path=``,
-    the ``Tuner``, ``fast_dev_run``, ``reload_dataloaders_every_n_epochs`` above 1 and a second ``fit()``.
+    It needs Lightning 2.5 or 2.6, one device or ``strategy="ddp"``, and one training loader, which is not of leased
+    data. It refuses ``ckpt_path=``, the ``Tuner``, ``fast_dev_run``, ``reload_dataloaders_every_n_epochs`` above 1, a
+    ``training_step(dataloader_iter)`` and a second ``fit()``.
 
     Args:
         name, rule: as for `Run`.
