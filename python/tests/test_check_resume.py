@@ -145,10 +145,16 @@ def test_a_failure_has_another_status(binary, command, words):
     assert done.returncode == 2 and re.search(words, done.stderr, re.DOTALL), done.stderr
 
 
+def test_a_scripts_own_local_cluster_is_left_alone(binary, tmp_path):
+    script = f"import evershard as es; es.local(1, 1, {str(tmp_path / 'own')!r}).create_table('items', 1)"
+    done = forks.run("-m", "evershard.check_resume", "--", sys.executable, "-c", script)
+    assert "its second step" in done.stderr and not (tmp_path / "own").exists(), done.stderr
+
+
 def test_sigterm_leaves_no_process_and_no_file(binary, tmp_path):
     pids, scratch = tmp_path / "pids", tmp_path / "scratch"
     scratch.mkdir()
-    script = f"(setsid sleep 600 & echo $! > {pids}.new); cat $EVERSHARD_CHECK_RESUME/cluster/node-1/pid >> {pids}.new"
+    script = f"(setsid sleep 600 & echo $! > {pids}.new); cat $EVERSHARD_TEST_RESUME/cluster/node-1/pid >> {pids}.new"
     script += f"; mv {pids}.new {pids}; sleep 600"
     command = [sys.executable, "-m", "evershard.check_resume", "--"]
     environment = {**os.environ, "TMPDIR": str(scratch)}

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 from evershard.errors import InvalidArgument
 
-VARIABLE = "EVERSHARD_CHECK_RESUME"
+#: A server that the script starts refuses an unknown variable of Evershard, unless it has this prefix.
+VARIABLE = "EVERSHARD_TEST_RESUME"
 PLAN = "plan.json"
 #: What selects a cluster, or grants access to one.
 HIDDEN = tuple(f"EVERSHARD_{name}" for name in ("CONTEXT", "TLS_CA", "TOKEN", "TOKEN_FILE"))
