@@ -36,8 +36,8 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
     let open_files = (open_files::raise_limit() / 4).clamp(defaults.open_files_per_replica.into(), 4096);
     let is_large = bytes_under(&config.data.join("replicas")) > config.direct_reads_above_bytes;
     RocksOptions {
-        // Row reads do not fill it.
-        block_cache_bytes: 32 << 20,
+        // Row reads do not fill it. Each flush adds two blocks that nothing reads, so a larger one looks like a leak.
+        block_cache_bytes: 64 << 10,
         background_threads: (config.apply_threads / 2).clamp(1, 32) as u8,
         // With filters in memory, another run costs a read little, and a merge costs a whole copy of the shard.
         level_0_files: 24,
