@@ -74,7 +74,7 @@ impl Newest {
         target: &Target,
         before: Arc<Content>,
     ) -> Result<Option<Arc<Content>>, TargetError> {
-        if let Some(name) = hint::read(target).await.filter(|name| !self.known.contains_key(name))
+        if let Some(name) = hint::read(target, &before).await.filter(|name| !self.known.contains_key(name))
             && let Some(listed) = hint::look_up(target, &name).await?
         {
             let content = target.get_manifest(&name).await.ok().filter(|it| it.rank() > before.rank());
@@ -234,9 +234,10 @@ mod tests {
     async fn a_large_target_is_listed_seldom_and_still_followed() {
         let ((home, target), mut known, start) = (directory(), Newest::default(), Instant::now());
         let write = async |number: u64| {
-            let content = content_of(&target, &number.to_string(), number, Vec::new()).await.unwrap();
+            let mut content = content_of(&target, &number.to_string(), number, Vec::new()).await.unwrap();
+            content.cluster_version = 11;
             target.finish(&content).await.unwrap();
-            content.name
+            content
         };
         let mut poll = async |seconds: u64| {
             let newest = known.poll(&target, start + Duration::from_secs(seconds)).await.unwrap();
@@ -250,11 +251,18 @@ mod tests {
         write(200).await;
         assert_eq!([poll(0).await, poll(1).await], [FEW as u64 + 1, 200]);
         for number in [300, 250] {
-            target.announce(&write(number).await).await;
+            target.announce(&write(number).await, Rank::at_most(200)).await;
             assert_eq!(poll(1).await, 300);
         }
         std::fs::remove_file(home.path().join("manifests/300.json")).unwrap();
         assert_eq!(poll(1).await, 250);
+
+        // Over several periods, of which only the last keeps its file.
+        for pair in [250, 400_000, 500_000, 900_000, 2_000_000].windows(2) {
+            target.announce(&write(pair[1]).await, Rank::at_most(pair[0])).await;
+            assert_eq!(poll(1).await, pair[1]);
+        }
+        assert_eq!(std::fs::read_dir(home.path().join("evershard-hints")).unwrap().count(), 1);
     }
 
     #[tokio::test]

@@ -77,6 +77,10 @@ pub const CLUSTER_VERSION_STREAM_FINGERPRINTS: u32 = 9;
 pub const CLUSTER_VERSION_LARGE_JOBS: u32 = 9;
 /// From this cluster version on, jobs have ids, session numbers are random, and backups record their ancestry.
 pub const CLUSTER_VERSION_IDENTITY: u32 = 10;
+/// From this cluster version on, a stopped job's schedule holds no lease, and no file at a target is rewritten without end.
+pub const CLUSTER_VERSION_RESTING_SCHEDULES: u32 = 11;
+/// From this cluster version on, a replica that was reported lost can take its place again.
+pub const CLUSTER_VERSION_RETURNING_REPLICAS: u32 = 11;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.

@@ -25,6 +25,8 @@ class FollowProgress(Change):
     checkpoint: str
     #: Whether the copy now equals the checkpoint.
     complete: bool
+    #: The jobs whose local state, such as dense layers, the checkpoint lacks.
+    incomplete_jobs: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, eq=False)

@@ -12,6 +12,7 @@ Not here: the wire, retries, exactly-once numbering: the Rust client does all th
 from __future__ import annotations
 
 import multiprocessing.context
+import logging
 import os
 import threading
 from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
@@ -72,6 +73,15 @@ def connect(
     cluster = Cluster(urls, timeout=timeout, connect_timeout=connect_timeout, namespace=namespace, **given)
     cluster._connection()
     return cluster
+
+
+def _log_incomplete(done: Dict[str, Any]) -> Dict[str, Any]:
+    """Not a Python warning, which a program may have made an error: the dead job need not be its own."""
+    for job in done.get("incomplete", ()):
+        logging.getLogger("evershard").warning(
+            "job %r is incomplete in checkpoint %s, which has its tables but not its local state", job, done["name"]
+        )
+    return done
 
 
 class Cluster:
@@ -358,12 +368,14 @@ class Cluster:
 
         Returns:
             ``{"name", "bytes_total", "bytes_added", "hold_ms", "wait_ms"}``. Workers paused for ``hold_ms``.
+            If it lacks the local state of dead jobs, ``"incomplete"`` lists them, and a warning is logged.
 
         Raises:
             Conflict: the name exists and cannot be reused. A restarted ``Run`` may repeat the call that made it.
             Unavailable: workers, shards or the target did not answer. There is no checkpoint then.
         """
-        return self._connection().checkpoint(sandbox.target(str(url)), name, {**self._catalog.checkpoint_mark(), **dict(metadata or {})}, base)
+        metadata = {**self._catalog.checkpoint_mark(), **dict(metadata or {})}
+        return _log_incomplete(self._connection().checkpoint(sandbox.target(str(url)), name, metadata, base))
 
     def restore(
         self,
@@ -397,13 +409,15 @@ class Cluster:
             from_namespace: the checkpoint's namespace if it is another one, or ``"*"``. This forks it.
 
         Returns:
-            ``{"name", "shards", "rows", "bytes", "tables": [{"name", "rows", "digest"}], "jobs"}``.
+            ``{"name", "shards", "rows", "bytes", "tables": [{"name", "rows", "digest"}], "jobs"}``, and ``"incomplete"``
+            as for :meth:`checkpoint`.
 
         Raises:
             Conflict: the namespace has a table or job that the checkpoint lacks, and that is not the package's own.
                 Drop it first.
         """
-        return self._connection().restore(sandbox.target(str(url)), name, list(tables), shards, replicas, from_namespace)
+        done = self._connection().restore(sandbox.target(str(url)), name, list(tables), shards, replicas, from_namespace)
+        return _log_incomplete(done)
 
     def checkpoints(self, url: str) -> List[Dict[str, Any]]:
         """The namespace's checkpoints at a target, the newest last. It runs ``evershardctl``, which needs access to

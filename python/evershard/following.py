@@ -133,7 +133,8 @@ class _Decoder:
                     f"checkpoint {event['checkpoint']} has no table {min(self._unseen)!r}", DataWarning, stacklevel=3
                 )
                 self._unseen.clear()
-            yield FollowProgress(self._token, event["checkpoint"], event["complete"])
+            incomplete = tuple(event.get("incomplete", ()))
+            yield FollowProgress(self._token, event["checkpoint"], event["complete"], incomplete)
         elif kind == "drop" and self._wants(event["table"]):
             yield TableDropped(self._token, event["table"])
         elif kind == "table":

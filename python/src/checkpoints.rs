@@ -14,6 +14,9 @@ pub(crate) fn created<'py>(py: Python<'py>, done: &CheckpointDone) -> PyResult<B
     all.set_item("bytes_added", done.bytes_added)?;
     all.set_item("hold_ms", done.hold_ms)?;
     all.set_item("wait_ms", done.wait_ms)?;
+    if !done.incomplete.is_empty() {
+        all.set_item("incomplete", &done.incomplete)?;
+    }
     Ok(all)
 }
 
@@ -34,5 +37,8 @@ pub(crate) fn restored<'py>(py: Python<'py>, done: &RestoreDone) -> PyResult<Bou
     }
     all.set_item("tables", tables)?;
     all.set_item("jobs", &done.jobs)?;
+    if !done.incomplete.is_empty() {
+        all.set_item("incomplete", &done.incomplete)?;
+    }
     Ok(all)
 }

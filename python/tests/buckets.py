@@ -246,6 +246,39 @@ def test_azure_abfss_url(azurite):
     round_trip(url, **azure(azurite), AZURE_STORAGE_ACCOUNT_KEY=SECRET)
 
 
+@pytest.mark.parametrize("kind", ["s3", "az"])
+def test_a_lease_pauses_a_drill_and_passes_on_after_a_disaster(kind, request):
+    def steps():
+        return [entry["steps"]["ml"] for entry in drill.checkpoints(url)]
+
+    def until(condition):
+        deadline = time.monotonic() + 90
+        while not condition():
+            assert time.monotonic() < deadline
+            time.sleep(0.5)
+
+    if kind == "s3":
+        variables = s3(request.getfixturevalue("seaweedfs")) | AWS_KEYS
+    else:
+        variables = azure(request.getfixturevalue("azurite"))
+        variables |= {"AZURE_STORAGE_ACCOUNT_NAME": ACCOUNT, "AZURE_STORAGE_ACCOUNT_KEY": SECRET}
+    url = f"{kind}://bucket/lease"
+    schedule = es.CheckpointEvery(url, steps=1, keep_last=1)
+    with mock.patch.dict(os.environ, variables), es.local(1, 1) as production, es.local(1, 1) as drill:
+        production.create_table("items", dim=1).assign([1], [[1.0]])
+        running = production.job("ml", 1, lease=600, checkpoints=schedule).worker(0)
+        running.tick()
+        until(lambda: steps() == [1])
+        drill.restore(url, drill.checkpoints(url)[0]["name"])
+        with drill.job("ml", 1, lease=600, checkpoints=schedule).worker(0) as worker:
+            worker.tick()
+        # An unanswered question would have ended the lease by then.
+        time.sleep(40)
+        assert steps() == [1] and "runs it" in json.dumps(ctl.run(drill, "job", "show", "ml"))
+        production.kill_node(1)
+        until(lambda: steps() == [2])
+
+
 def test_a_stalled_upload_is_retried(seaweedfs):
     uploads = []
     first, finished = threading.Lock(), threading.Event()

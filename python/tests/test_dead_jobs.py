@@ -232,6 +232,52 @@ def test_a_dead_job_is_marked_and_keeps_its_last_complete_checkpoint(binary, tmp
         assert ctl.run(cluster, "cluster", "schedule", "--off")["checkpoints"] is None
 
 
+def test_an_incomplete_checkpoint_says_so_and_serves_no_older_layers(binary, tmp_path, caplog):
+    url = (tmp_path / "target").as_uri()
+
+    def follow():
+        words = ["checkpoint", "follow", "--from", url, "--from-namespace=default", "--once", "--output=json"]
+        return json.loads(test_health.ctl(cluster, "--namespace=serving", *words).stdout)
+
+    def train_until(last, dies=False):
+        with contextlib.suppress(Crash), open_run(cluster, directory=tmp_path / "host", lease=3) as run:
+            for _ in run.batches(range(9)):
+                if dies and run.step == last:
+                    crash(run.optimizer.worker)
+                    raise Crash
+                run.model(IDS).pow(2).mean().backward()
+                run.optimizer.step(), run.optimizer.zero_grad()
+                if run.step == last and not dies:
+                    break
+
+    with es.local(1, 1, durability="memory") as cluster, es.connect(cluster.endpoints, namespace="serving") as serving:
+        train_until(2)
+        assert "incomplete" not in {**cluster.checkpoint(url, "whole"), **follow()}
+        (name,) = [job["name"] for job in cluster.jobs()]
+        est.load(serving, name, new_model())
+        train_until(4, dies=True)
+        assert cluster.checkpoint(url, "dead")["incomplete"] == follow()["incomplete"] == [name]
+        assert "is incomplete in checkpoint dead" in caplog.text
+        assert list(es.follow(url, once=True))[-1].incomplete_jobs == (name,)
+        with pytest.raises(es.LocalStateLost, match="incomplete in the checkpoint"):
+            est.load(serving, name, new_model())
+        for words in (
+            ["create", "--to", url, "--name=again"],
+            ["export", "dead", "--from", url, "--out", str(tmp_path / "out")],
+            ["diff", "whole", "dead", "--from", url],
+            *([command, "dead", "--from", url] for command in ("show", "verify")),
+            ["restore", "dead", "--from", url, "--dry-run"],
+        ):
+            done = test_health.ctl(cluster, "checkpoint", *words, "--output=json")
+            assert done.returncode == 0 and f'job "{name}" is incomplete' in done.stderr
+            assert json.loads(done.stdout)["incomplete_b" if "diff" in words else "incomplete"] == [name]
+        train_until(6)
+        cluster.checkpoint(url, "recovered"), follow()
+        est.load(serving, name, new_model())
+        with es.connect(cluster.endpoints, namespace="fork") as fork:
+            assert fork.restore(url, "dead", from_namespace="default")["incomplete"] == [name]
+
+
 def test_every_view_shows_the_state_of_a_job(binary):
     with es.local(1, 1, durability="memory") as cluster, cluster.job("running", 1, lease=60).worker(0) as worker:
         cluster.job("finished", 1).worker(0).leave(), cluster.job("waiting", 2).worker(0).leave()

@@ -188,6 +188,50 @@ def test_a_schedule_touches_only_its_own_job_in_one_cluster(ctl, tmp_path):
             until(lambda expected=expected: steps(requeued) == expected)
 
 
+def test_a_copy_with_the_same_id_and_schedule_spares_a_stopped_original_which_then_rests(ctl, tmp_path):
+    target, flags = tmp_path / "target", ["--cluster-id=pinned"]
+    schedule = es.CheckpointEvery(target.as_uri(), steps=1, keep_last=1)
+
+    def steps():
+        return [entry["steps"]["ml"] for entry in production.checkpoints(schedule.url)]
+
+    def has_stopped():
+        with contextlib.suppress(FileNotFoundError, json.JSONDecodeError):
+            return [json.loads(claim.read_text())["jobs"] for claim in target.glob("schedules/*.json")] == [[]]
+
+    with es.local(1, 1, server_args=flags) as production:
+        train(production, 1, checkpoints=schedule)
+        until(lambda: steps() == [1] and has_stopped())
+        name = production.checkpoints(schedule.url)[0]["name"]
+        with es.local(1, 1, server_args=flags) as drill:
+            drill.restore(schedule.url, name)
+            assert ctl(drill, "health")["status"] == "healthy"
+            for expected in ([1, 2], [1, 3]):
+                train(drill, 1, checkpoints=schedule)
+                until(lambda expected=expected: steps() == expected)
+        production.kill_node(1)
+        shutil.rmtree(target)
+        production.start_node(1)
+        time.sleep(1.5)
+        assert name in ctl(production, "job", "show", "ml", check=False)
+        assert ctl(production, "health")["status"] == "healthy" and not target.exists()
+
+
+def test_the_only_replica_returns_after_a_start_without_its_volume(binary, ctl, tmp_path):
+    with es.local(3, 3, server_args=CALM) as cluster:
+        ctl(cluster, "cluster", "set-replicas", "1", "--yes")
+        until(lambda: not any(ctl(cluster, "cluster", "rebalance", "--dry-run")[key] for key in ("running", "planned")))
+        train(cluster, 3)
+        snapshot(cluster, [3], tmp_path)
+        cluster.kill_node(3)
+        shutil.rmtree(cluster.dir / "node-3/data")
+        cluster.start_node(3)
+        until(lambda: any(len(shard["replicas"]) == 2 for shard in cluster.routing()["shards"]))
+        roll_back(cluster, 3, tmp_path)
+        until(lambda: all(len(shard["replicas"]) == 1 for shard in cluster.routing()["shards"]))
+        assert value(cluster) == 3
+
+
 def test_a_schedule_deletes_the_files_of_its_failed_attempt(ctl, tmp_path):
     url, files = tmp_path.as_uri(), tmp_path / "files"
     files.touch()

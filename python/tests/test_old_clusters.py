@@ -55,6 +55,6 @@ def test_a_target_with_many_checkpoints_names_its_latest_for_followers(binary, t
             items.assign([1], [[number]])
             cluster.checkpoint(url, str(number))
             if number > 100:
-                assert (tmp_path / "evershard-latest").read_text() == str(number)
+                assert str(number) in [hint.read_text() for hint in (tmp_path / "evershard-hints").iterdir()]
                 store.take(changes)
                 assert store.contents() == contents(cluster)

@@ -208,6 +208,7 @@ fn commands() -> Vec<Command> {
             }),
         }),
         Command::FinishTables(v1::FinishTables { id: 9 }),
+        Command::RecordSchedule(v1::RecordSchedule { job: 1, progress: Some(Default::default()) }),
     ]);
     let (moves, step) = (
         vec![v1::ReplicaMove { group: 1, from_node: 1, to_node: 4, ..Default::default() }],
@@ -218,6 +219,7 @@ fn commands() -> Vec<Command> {
         Change::Promote(step),
         Change::CancelMove(1),
         Change::Abandon(step),
+        Change::Returned(v1::ReturnedReplica { group: 1, successor: 11, votes: true }),
         Change::Drain(v1::NodeExit { node: 1, remove: true }),
         Change::CancelDrain(1),
         Change::Replicas(2),

@@ -252,6 +252,7 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
             if schedule.url != job.paused_url {
                 job.paused_url.clear();
             }
+            job.schedule_progress.iter_mut().for_each(|progress| progress.is_inherited = false);
             known.checkpoints = definition.checkpoints;
         }
         return MetaOutcome::default();

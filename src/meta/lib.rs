@@ -31,6 +31,7 @@ mod redefine;
 mod replay;
 mod resize;
 pub mod restore;
+pub mod schedule_progress;
 pub mod splits;
 pub mod staging;
 pub mod state;

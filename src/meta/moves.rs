@@ -10,7 +10,7 @@ use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSI
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
     GroupPlacement, GroupStanding, MetaOutcome, MetaState, MoveReason, MoveState, MoveStep, NodeExit,
-    PlacementCommand, ReplicaMove, ReplicaPlacement,
+    PlacementCommand, ReplicaMove, ReplicaPlacement, ReturnedReplica,
 };
 
 use super::splits;
@@ -44,6 +44,7 @@ pub fn make(state: &mut MetaState, change: Change) -> Result<(), String> {
                 group.replicas.retain(|placed| placed.replica != step.replica);
             }
         }
+        Change::Returned(returned) => take_back(state, returned)?,
         Change::CancelMove(number) => {
             cancel(state, |group, _| group.group == number);
             if find_group(state, number).is_some_and(|group| group.replicas.iter().any(is_irrevocable)) {
@@ -177,6 +178,17 @@ fn begin(state: &mut MetaState, next: &ReplicaMove) -> Result<(), String> {
         moving,
         ..Default::default()
     });
+    Ok(())
+}
+
+/// A successor that was never created has never voted, so it can be dropped without a word to its group.
+fn take_back(state: &mut MetaState, returned: ReturnedReplica) -> Result<(), String> {
+    let group = find_group_mut(state, returned.group).ok_or("the group is gone")?;
+    let successor =
+        group.replicas.iter().find(|placed| placed.replica == returned.successor && !placed.created);
+    let successor = successor.ok_or("the successor was created or replaced meanwhile")?;
+    let dropped = if returned.votes { successor.replica } else { successor.replaces };
+    group.replicas.retain(|placed| placed.replica != dropped);
     Ok(())
 }
 

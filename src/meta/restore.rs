@@ -267,6 +267,7 @@ fn table_of(table: v1::TableDescription, ordered: &[u32]) -> MetaTable {
 /// A job as it was, with incarnations that nobody is.
 pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> MetaJob {
     let mut next_epoch = known.map_or(0, |known| known.next_epoch);
+    let schedule_progress = super::schedule_progress::after_restore(&job, known);
     let aborts = job.definition.as_ref().is_some_and(|known| known.dead_worker() == DeadWorkerPolicy::Abort);
     let workers = job.workers.into_iter().map(|worker| {
         next_epoch += 1;
@@ -307,6 +308,7 @@ pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> Meta
         rollback: job.rollback,
         lineage: job.lineage,
         id: job.id,
+        schedule_progress,
         paused_url: known.map(|known| known.paused_url.clone()).unwrap_or_default(),
         // Publications are told from each other by their numbers: they go on.
         publications: known.map_or(0, |known| known.publications),

@@ -48,6 +48,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::AdoptClone(clone) => super::identity::apply_clone(state, clone),
         Command::ForkArchive(fork) => super::identity::apply_fork(state, fork),
         Command::SetClusterSchedule(schedule) => super::cluster_schedule::apply_set(state, schedule),
+        Command::RecordSchedule(record) => super::schedule_progress::apply_record(state, record),
         Command::Part(part) => super::staging::apply_part(state, part),
         Command::Placement(change) => moves::apply(state, change),
         Command::SetQuota(quota) => namespaces::apply_set_quota(state, quota),

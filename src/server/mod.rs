@@ -184,7 +184,7 @@ async fn run_node(
         tracing::info!(node = config.node_id, listen = %address, http = %config.http, seconds = steps.seconds(), "started");
         Ok::<_, NodeError>(())
     };
-    let started = stop.run_until_cancelled(Box::pin(starting)).await;
+    let mut started = stop.run_until_cancelled(Box::pin(starting)).await;
     let has_started = matches!(started, Some(Ok(())));
     if !has_started {
         // They would open the remaining replicas.
@@ -201,6 +201,7 @@ async fn run_node(
     tokio::select! {
         () = stopped, if has_started => {}
         () = async {}, if !has_started => {}
+        replaced = greeter.await_replaced(), if has_started => started = Some(Err(replaced)),
         panic = first_panic(&mut agents) => end_process("a background task", &panic.to_string()),
         ended = &mut grpc => end_process("the gRPC server", &problem(ended).unwrap_or_default()),
         ended = &mut http => end_process("the HTTP server", &problem(ended).unwrap_or_default()),

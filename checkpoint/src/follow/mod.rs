@@ -11,6 +11,7 @@
 mod tests;
 mod token;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -18,7 +19,8 @@ use evershard_proto::key::id_of;
 use evershard_proto::namespace::split;
 use evershard_proto::push_body::steps_to_floats;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
-use evershard_proto::v1::TableDefinition;
+use evershard_proto::v1::{LocalStates, TableDefinition};
+use prost::Message;
 
 use crate::manifest::{Content, TableEntry};
 use crate::newest::Newest;
@@ -68,9 +70,15 @@ pub fn is_local_state(name: &str) -> bool {
 }
 
 /// The tables of a checkpoint that a copy gets. The local state of an older cluster cannot be read without its job.
+/// That of an incomplete job is older than the rows, and no reader may pair the two.
 pub fn followed(content: &Content) -> impl Iterator<Item = &TableEntry> {
     let with_states = content.cluster_version >= CLUSTER_VERSION_IDENTITY;
-    content.tables.iter().filter(move |table| with_states || !is_local_state(&table.name))
+    let incomplete = content.jobs.iter().filter(|job| job.incomplete);
+    let states =
+        incomplete.flat_map(|job| LocalStates::decode(&job.local_states[..]).unwrap_or_default().states);
+    let outdated = Vec::from_iter(states.map(|state| state.table));
+    let is_current = move |name: &str| with_states && outdated.iter().all(|table| table != split(name).1);
+    content.tables.iter().filter(move |table| !is_local_state(&table.name) || is_current(&table.name))
 }
 
 /// The checkpoints of a target.
@@ -122,12 +130,8 @@ impl Feed {
         sink: &mut S,
     ) -> Result<(), S::Error> {
         let is_ahead = token.applying.as_ref().is_some_and(|applying| !applying.leads_to(content));
-        let gone: Vec<String> = token
-            .tables
-            .keys()
-            .filter(|name| followed(content).all(|table| table.name != **name))
-            .cloned()
-            .collect();
+        let names = BTreeSet::from_iter(followed(content).map(|table| &table.name));
+        let gone = Vec::from_iter(token.tables.keys().filter(|name| !names.contains(name)).cloned());
         token.keep_intact(|name| !is_ahead && !gone.iter().any(|gone| gone == name));
         for table in followed(content) {
             let has_deltas =

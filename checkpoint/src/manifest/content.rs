@@ -196,6 +196,12 @@ impl Content {
         self.files().iter().map(|file| file.bytes).sum()
     }
 
+    /// The names of the jobs that are [incomplete](JobEntry::incomplete).
+    #[must_use]
+    pub fn incomplete_jobs(&self) -> Vec<String> {
+        self.jobs.iter().filter(|job| job.incomplete).map(|job| job.name.clone()).collect()
+    }
+
     /// The name of the archived log that continues it.
     #[must_use]
     pub fn log_name(&self) -> String {

@@ -28,6 +28,8 @@ pub enum Cause {
     Other,
 }
 
+const CHECKSUM_ADVICE: &str = "a bucket with Object Lock needs AWS_CHECKSUM_ALGORITHM=sha256 on every node";
+
 impl Cause {
     fn advice(self) -> Option<&'static str> {
         Some(match self {
@@ -112,7 +114,10 @@ impl Failure {
 
     pub(super) fn new(cause: Cause, text: &str, secrets: &[String]) -> Self {
         let text = hide(without_xml(text).as_deref().unwrap_or(text), secrets);
-        let reason = cause.advice().map_or_else(|| text.clone(), |advice| format!("{text}; {advice}"));
+        // S3 has no error code of its own for this.
+        let needs_checksum = text.contains("Object Lock") && text.contains("x-amz-checksum");
+        let advice = cause.advice().or(needs_checksum.then_some(CHECKSUM_ADVICE));
+        let reason = advice.map_or_else(|| text.clone(), |advice| format!("{text}; {advice}"));
         Failure { cause, reason, is_bare: false }
     }
 }
@@ -150,5 +155,6 @@ mod tests {
         assert_eq!(said(&format!("403 Forbidden: {xml}")), "403 Forbidden: SignatureDoesNotMatch (No match)");
         assert_eq!(said("Connection refused (os error 111)"), "Connection refused (os error 111)");
         assert_eq!(said("a < b"), "a < b");
+        assert!(said("400: Object Lock needs an x-amz-checksum- header").ends_with(CHECKSUM_ADVICE));
     }
 }

@@ -7,7 +7,7 @@
 //! writing/<name>-<nonce>.json     a checkpoint in the making
 //! pruning/<nonce>.json            files are being collected
 //! schedules/<hash>.json           the jobs whose schedules a cluster runs here
-//! evershard-latest                the name of the last checkpoint, once there are many
+//! evershard-hints/<period>        the name of the last checkpoint, once there are many
 //! archive/...                     the log behind checkpoints: `crate::archive`
 //! ```
 //!
@@ -68,7 +68,7 @@ use object_store::{GetOptions, GetRange, ListResult, ObjectMeta, ObjectStoreExt}
 use tokio_util::task::TaskTracker;
 
 use crate::manifest::{
-    Content, FileEntry, FileKind, MANIFEST_BYTES_MAX, ManifestError, RunEntry, STATE_BYTES_MAX, Start,
+    Content, FileEntry, FileKind, MANIFEST_BYTES_MAX, ManifestError, Rank, RunEntry, STATE_BYTES_MAX, Start,
     StateEntry,
 };
 use crate::name::CheckpointName;
@@ -80,7 +80,7 @@ pub use failure::Cause;
 use failure::Failure;
 pub use get::FileStream;
 pub use kept::KeptWriting;
-pub use lease::{LEASE_RENEWED_EVERY, Lease, Standing};
+pub use lease::{LEASE_RENEWED_EVERY, Lease, Need, Standing};
 pub use manifests::Listed;
 use manifests::{below, manifest_path};
 pub(crate) use marks::{BRIEF, Mark, MarkKind, StoreTime, remove_stale};
@@ -364,9 +364,9 @@ impl Target {
         self.begin(&content.name).await?.finish(content).await
     }
 
-    /// Points followers to a new checkpoint. If that fails, they find it in their next listing.
-    pub async fn announce(&self, name: &CheckpointName) {
-        if let Err(error) = hint::write(self, name).await {
+    /// Points the followers of the checkpoint of rank `before` to a new one. If that fails, they find it in their next listing.
+    pub async fn announce(&self, content: &Content, before: Rank) {
+        if let Err(error) = hint::write(self, content, before).await {
             tracing::warn!(%error, "cannot announce a checkpoint; followers will find it later");
         }
     }

@@ -3,6 +3,7 @@
 //! `evershardctl`, the dashboard and the gauges each fill a [`Survey`] and pass it to [`judge`].
 
 mod certificates;
+mod changes;
 mod finding;
 mod groups;
 mod identity;
@@ -56,6 +57,7 @@ pub fn judge(survey: &Survey) -> Report {
         findings.extend(groups::findings(survey, &groups, has_cause));
     }
     findings.extend(nodes::findings(survey, &nodes, |problem| problem == NodeProblem::NotReady));
+    findings.extend(changes::findings(survey));
     findings.extend(identity::findings(survey));
     findings.extend(links::relay_findings(&survey.answers));
     findings.extend(namespaces::findings(survey));

@@ -67,6 +67,15 @@ fn complete_clusters_are_healthy() {
 }
 
 #[test]
+fn a_stalled_repair_degrades_a_cluster_that_has_all_its_voters() {
+    let mut survey = cluster(3, 3);
+    let (subject, detail) = ("the repair of shard 0 on node 3".into(), "it has not begun".into());
+    survey.node(1).stalled_changes = vec![StalledChange { subject, detail, stalled_ms: 61_000 }; 5];
+    let text = "the repair of shard 0 on node 3 has made no progress for 61 s: it has not begun";
+    survey.expect(Verdict::Degraded, &[text, text, text, "2 more changes of the placement make no progress"]);
+}
+
+#[test]
 fn one_dead_node_degrades_and_two_are_an_outage() {
     let mut survey = cluster(3, 3);
     survey.answers.remove(&3);

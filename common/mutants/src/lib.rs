@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 63] = [
+const NAMES: [(&str, Mutant); 68] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -77,6 +77,11 @@ const NAMES: [(&str, Mutant); 63] = [
     ("schedule-without-lease", Mutant::ScheduleWithoutLease),
     ("ordered-by-clock", Mutant::OrderedByClock),
     ("archive-never-forks", Mutant::ArchiveNeverForks),
+    ("returned-replica-blocks", Mutant::ReturnedReplicaBlocks),
+    ("refusal-wears-off", Mutant::RefusalWearsOff),
+    ("replaced-server-stays", Mutant::ReplacedServerStays),
+    ("idle-copy-holds-lease", Mutant::IdleCopyHoldsLease),
+    ("first-interval-restarts", Mutant::FirstIntervalRestarts),
 ];
 
 /// A known bug.
@@ -208,6 +213,16 @@ pub enum Mutant {
     OrderedByClock,
     /// After a rollback, the log is appended to the abandoned archive.
     ArchiveNeverForks,
+    /// A replica that returns keeps its successor from being created, for good.
+    ReturnedReplicaBlocks,
+    /// A rolled-back disk is admitted once it has been started often enough.
+    RefusalWearsOff,
+    /// A server that was replaced while it was frozen keeps running, and can be admitted again.
+    ReplacedServerStays,
+    /// A stopped job holds its schedule's lease.
+    IdleCopyHoldsLease,
+    /// Each meta leader waits a whole interval before a schedule's first checkpoint.
+    FirstIntervalRestarts,
 }
 
 impl Mutant {

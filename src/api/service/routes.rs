@@ -87,7 +87,8 @@ pub fn routes(
         backups,
         table_repair,
         node.incarnations,
-        jobs.stalls
+        jobs.stalls,
+        placement
     ));
     let admin = AdminServiceServer::new(wire!(AdminHandler(
         config, versions, membership, catalog, jobs, scrubs, placement, status

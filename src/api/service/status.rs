@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use derive_new::new;
 use evershard_control::backup::Backups;
 use evershard_control::catalog::TableRepair;
 use evershard_control::job::Stalls;
+use evershard_control::placement::Placement;
 use evershard_node::Usage;
 use evershard_node::incarnation::Incarnations;
 use evershard_node::peer::{BRIEF_METADATA, Links, Liveness, RecoveryEpoch};
@@ -36,6 +38,7 @@ pub(crate) struct StatusHandler {
     table_repair: Arc<TableRepair>,
     incarnations: Arc<Incarnations>,
     stalls: Arc<Stalls>,
+    placement: Arc<Placement>,
 }
 
 impl StatusHandler {
@@ -107,6 +110,7 @@ impl StatusHandler {
         status.missing_tables.retain(|table| tenant.may_read(split(&table.name).0));
         status.job_problems = self.stalls.problems();
         status.job_problems.retain(|problem| tenant.may_read(split(&problem.job).0));
+        status.stalled_changes = self.placement.stalls.problems(Instant::now());
         status.identity_problems = self.incarnations.peers.read().problems();
         status.links = self.links.describe(|node| self.view.reaches(node));
         if tenant.may_read("*") {

@@ -178,8 +178,8 @@ impl Checkpointer {
             let _placing = self.placing.lock(&target.url().to_owned()).await;
             self.parents.place(&target, &mut content, moment.at_ms, &earlier).await?;
             let finished = writing.finish(&content).await;
-            if finished.is_ok() && earlier.are_many {
-                target.announce(&content.name).await;
+            if let Some(before) = earlier.newest.filter(|_| finished.is_ok() && earlier.are_many) {
+                target.announce(&content, before).await;
             }
             finished
         };
@@ -192,6 +192,7 @@ impl Checkpointer {
             hold_ms,
             wait_ms,
             shards: shard_cuts(&moment.cuts),
+            incomplete: content.incomplete_jobs(),
             parent: content.parent.map_or(String::new(), |parent| parent.to_string()),
         };
         tell(events, Event::Done(done)).await

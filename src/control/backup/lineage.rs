@@ -1,8 +1,19 @@
 //! What became of a group. A split continues its history in two new groups, and a full restore ends it.
 
 use evershard_checkpoint::manifest::{Content, ShardEntry, log_name};
+use evershard_meta::identity::origin;
 use evershard_meta::state::{is_gone, serving};
 use evershard_proto::v1::{FinishedSplit, GroupPlacement, GroupStanding, MetaState};
+
+/// Names the cluster at its targets. Unlike its id, this differs between two clusters with the same settings.
+pub(super) fn origin_of(state: &MetaState) -> String {
+    origin(&state.cluster_id, serving(state).map(|shard| shard.group))
+}
+
+/// [`origin_of`] the cluster that made a checkpoint.
+pub(super) fn maker_of(content: &Content) -> String {
+    origin(&content.cluster, content.shards.iter().map(|shard| shard.group))
+}
 
 /// The name of the archived log that the cluster writes.
 pub(super) fn log_of(state: &MetaState) -> String {

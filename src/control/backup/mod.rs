@@ -75,7 +75,7 @@ impl Backups {
         let retention = shared!(ArchiveRetention(config, replicas, archive, liveness, identity, view));
         let leases = shared!(Leases(config, view, markers));
         let scheduler =
-            shared!(CheckpointScheduler(config, jobs.holds, identity, view, checkpointer, markers, leases));
+            shared!(CheckpointScheduler(config, jobs.holds, proposer, view, checkpointer, markers, leases));
         let backups = Backups {
             schedules: shared!(ScheduleRequests(config, view, proposer, versions, scheduler)),
             scheduler,

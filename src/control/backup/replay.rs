@@ -261,6 +261,7 @@ fn done(content: &Content, is_exact: impl Fn(&str) -> bool) -> ReplayDone {
         jobs: content.jobs.iter().map(job).collect(),
         bytes_total: content.bytes_total,
         bytes_added: content.bytes_added,
+        incomplete: content.incomplete_jobs(),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Checkpoints that jobs ask for by themselves: every so many minutes or steps, made by whoever leads the meta group.
 //!
-//! What was made last is looked up at the target when this node begins to lead: a checkpoint says which job's schedule made it, and how
-//! far the job was. So a schedule goes on through failovers and restores without anything being kept about it.
+//! What was made last is looked up at the target when a schedule begins to run: a checkpoint says which job's schedule made it, and how
+//! far the job was. So a schedule goes on through failovers and restores. The meta group's record of that step only decides whether a
+//! stopped job's schedule can rest (`due`).
 //!
 //! Invariants:
 //! - one checkpoint at a time per namespace and target;
@@ -24,17 +25,18 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::prune;
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_config::ServerConfig;
-use evershard_meta::{cluster_schedule, jobs, local_state, steps};
+use evershard_meta::{cluster_schedule, jobs, local_state, schedule_progress};
 use evershard_node::error::RequestError;
-use evershard_node::group::expect_short;
-use evershard_node::replica::{IdentityStore, MetaView};
+use evershard_node::group::{Proposer, expect_short};
+use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::URL_BYTES_MAX;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::backup_problem::Kind;
+use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     BackupProblem, CheckpointSchedule, CreateCheckpointRequest, ErrorKind, JobDefinition, JobDescription,
-    MetaJob, MetaState,
+    MetaJob, MetaState, RecordSchedule,
 };
 use evershard_telemetry::metric_definitions as metric;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -47,11 +49,13 @@ use tokio::sync::mpsc;
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
+use self::due::{Last, is_recorded, need_of, steps_of};
 use self::leases::{Leases, Obstacle};
 use super::create::Checkpointer;
 use super::target::{Markers, create_target, target_error};
 use crate::job::Holds;
 
+mod due;
 pub(super) mod leases;
 mod names;
 pub(super) mod outcomes;
@@ -64,15 +68,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const TEND_EVERY: Duration = Duration::from_millis(100);
 /// For a target to be listed and to take a mark, when a schedule is set. Less than clients wait for an answer.
 const TRY_WITHIN: Duration = Duration::from_secs(4);
-
-/// The last checkpoint of a job's schedule; when there is none, where it began.
-#[derive(Debug, Clone, Copy)]
-struct Last {
-    at: Instant,
-    step: u64,
-    /// In its name, if this process made it.
-    number: Option<u64>,
-}
+const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
 /// A namespace and a URL. Their schedules take turns, and wait for no others.
 type Lane = (Scope, String);
@@ -111,23 +107,6 @@ fn name_of(job: &MetaJob) -> &str {
     split(jobs::name_of(job)).1
 }
 
-/// Steps that all of its workers have done. The whole cluster has always advanced.
-fn steps_of(job: &MetaJob) -> u64 {
-    if job.number == cluster_schedule::NUMBER {
-        return u64::MAX;
-    }
-    let sums = job.definition.as_ref().is_some_and(steps::sums_steps);
-    if sums { job.step } else { jobs::slowest(job).unwrap_or(0) }
-}
-
-/// Whether the next one is to be made.
-fn is_due(schedule: &CheckpointSchedule, last: Last, steps: u64, now: Instant) -> bool {
-    let by_time = schedule.every_ms > 0 && now - last.at >= Duration::from_millis(schedule.every_ms);
-    // At multiples, wherever the last one was cut.
-    let count = |steps: u64| steps.checked_div(schedule.every_steps).unwrap_or(0);
-    steps > last.step && (by_time || count(steps) > count(last.step))
-}
-
 /// Lists a target, and puts a mark there that goes again.
 async fn try_target(target: &Target, name: &CheckpointName) -> Result<(), TargetError> {
     target.list().await?;
@@ -160,7 +139,7 @@ async fn newest_scheduled(
 pub struct CheckpointScheduler {
     config: Arc<ServerConfig>,
     holds: Holds,
-    identity: Arc<IdentityStore>,
+    proposer: Arc<Proposer>,
     view: Arc<MetaView>,
     checkpointer: Arc<Checkpointer>,
     markers: Arc<Markers>,
@@ -189,8 +168,9 @@ impl CheckpointScheduler {
             }
             let mut lanes: HashMap<Lane, Vec<u64>> = HashMap::new();
             if self.view.leads_meta() {
-                self.leases.follow(&self.view.meta_state());
-                for (job, schedule) in scheduled(&self.view.meta_state()) {
+                let state = self.view.meta_state();
+                self.leases.follow(&state);
+                for (job, schedule) in scheduled(&state).filter(|(job, it)| need_of(&state, job, it).runs) {
                     lanes.entry(lane_of(job, schedule)).or_default().push(job.number);
                 }
             } else {
@@ -215,13 +195,13 @@ impl CheckpointScheduler {
                 continue;
             }
             let lease = match self.leases.check(job, schedule) {
-                Ok(()) => Ok(()),
+                Ok(_) => Ok(()),
                 Err(Obstacle::Failed(why)) => Err(RequestError::new(ErrorKind::Unavailable, why)),
                 Err(Obstacle::Pending | Obstacle::Paused(_)) => continue,
             };
             // After a failure of the lease, the target is read again, which clears the failure.
             let known = if lease.is_ok() {
-                progress.last.get(&number).copied()
+                progress.last.get(&number).cloned()
             } else {
                 progress.last.remove(&number)
             };
@@ -231,6 +211,7 @@ impl CheckpointScheduler {
             };
             match with_time_held(&self.holds, scope, tending).await {
                 (Ok(last), _) => {
+                    self.record(job, schedule, &last).await;
                     progress.last.insert(number, last);
                 }
                 (Err(error), held) => {
@@ -248,10 +229,20 @@ impl CheckpointScheduler {
         (lane, progress)
     }
 
+    /// A failure only keeps the schedule from resting until the next round.
+    async fn record(&self, job: &MetaJob, schedule: &CheckpointSchedule, last: &Last) {
+        let is_recorded = is_recorded(&self.view.meta_state(), job);
+        let Some(progress) = last.to_record(job, &schedule.url).filter(|_| is_recorded) else { return };
+        let record = Command::RecordSchedule(RecordSchedule { job: job.number, progress: Some(progress) });
+        if let Err(error) = self.proposer.propose_meta(record, Instant::now() + RECORD_WITHIN).await {
+            tracing::debug!(job = name_of(job), %error, "cannot record a schedule's progress yet");
+        }
+    }
+
     /// The schedules whose checkpoints or prunes fail, and the checkpoints that wait for a worker.
     pub fn problems(&self) -> Vec<BackupProblem> {
-        let mut problems = self.holds.stalled();
-        for (job, schedule) in scheduled(&self.view.meta_state()) {
+        let (mut problems, state) = (self.holds.stalled(), self.view.meta_state());
+        for (job, schedule) in scheduled(&state) {
             let (namespace, name) = (lane_of(job, schedule).0, name_of(job));
             let problem = |(kind, detail): (Kind, String)| BackupProblem {
                 kind: kind.into(),
@@ -263,9 +254,10 @@ impl CheckpointScheduler {
                 problems.push(problem((Kind::Paused, why)));
                 continue;
             }
-            problems.extend(
-                self.outcomes.problems(job.number, &schedule.url, Instant::now()).into_iter().map(problem),
-            );
+            let mut found = self.outcomes.problems(job.number, &schedule.url, Instant::now());
+            // No checkpoint is due while it rests.
+            found.retain(|(kind, _)| *kind == Kind::Prune || need_of(&state, job, schedule).runs);
+            problems.extend(found.into_iter().map(problem));
         }
         problems
     }
@@ -330,14 +322,12 @@ impl CheckpointScheduler {
         has_leftovers: &mut bool,
     ) -> Result<Last, RequestError> {
         let steps = steps_of(job);
-        // A restore may have taken the job back.
-        let not_ahead = |last: Last| Last { step: last.step.min(steps), ..last };
-        let known = known.map(not_ahead);
+        let known = known.map(|last| last.not_after(steps));
         // The job could not resume from a checkpoint without its local state.
-        if let Some(last) = known
-            && (!is_due(schedule, last, steps, Instant::now()) || local_state::is_stranded(job))
+        if let Some(last) = &known
+            && (!last.is_due(schedule, steps, Instant::now()) || local_state::is_stranded(job))
         {
-            return Ok(last);
+            return Ok(last.clone());
         }
         self.outcomes.progressed(job.number, &schedule.url, Kind::Schedule, None);
         let target = create_target(&self.config, &scope.location(&schedule.url)).await?;
@@ -346,10 +336,11 @@ impl CheckpointScheduler {
             || self.outcomes.progressed(job.number, &schedule.url, Kind::Schedule, Some(&target));
         progressed();
         let (name, slug) = (name_of(job), slug(name_of(job)));
-        let owner = Owner::of(self.identity.cluster_id(), job);
+        let owner = Owner::of(&self.view.meta_state(), job);
         let numbered_name = |number: u64| format!("{slug}-{number:06}");
         // A schedule that keeps all checkpoints needs only a free number, and its listing would grow without end.
-        let mut next = known.and_then(|last| last.number?.checked_add(1)).filter(|_| schedule.keep_last == 0);
+        let mut next =
+            known.as_ref().and_then(|last| last.number?.checked_add(1)).filter(|_| schedule.keep_last == 0);
         if let Some(number) = next
             && target.has(&named(&numbered_name(number))?).await.map_err(|error| target_error(&error))?
         {
@@ -360,11 +351,13 @@ impl CheckpointScheduler {
             let is_own = |content: &Content| owner.owns(content);
             let Some(newest) = newest_scheduled(&target, &is_own, &made).await? else {
                 self.outcomes.recovered(job.number);
-                return Ok(Last { at: Instant::now(), step: 0, number: None });
+                let is_new =
+                    is_recorded(&self.view.meta_state(), job) && schedule_progress::of(job).is_none();
+                return Ok(Last::none(is_new));
             };
-            let last = last_of(&newest, name);
+            let last = Last::of(&newest, name, owner.has_made(&newest));
             self.outcomes.made(job.number, &schedule.url, &newest, last.step);
-            return Ok(not_ahead(last));
+            return Ok(last.not_after(steps));
         };
         let number = next.unwrap_or(made.last().map_or(0, |(number, _)| *number).saturating_add(1));
         let request = CreateCheckpointRequest {
@@ -388,14 +381,14 @@ impl CheckpointScheduler {
         }
         // How far the job was at the cut, which came later than this looked.
         let content = target.get_manifest(&created).await.map_err(|error| target_error(&error))?;
-        let step = last_of(&content, name).step;
-        self.outcomes.made(job.number, &schedule.url, &content, step);
-        let last = Last { at: began, step: step.max(last.step), number: Some(number) };
-        if schedule.keep_last > 0 && self.leases.check(job, schedule).is_ok() {
+        let mut newest = Last::of(&content, name, true);
+        self.outcomes.made(job.number, &schedule.url, &content, newest.step);
+        (newest.at, newest.step, newest.number) = (Some(began), newest.step.max(last.step), Some(number));
+        if let Some(spared) = self.leases.check(job, schedule).ok().filter(|_| schedule.keep_last > 0) {
             let made = made.into_iter().map(|(_, name)| name).chain([created]).collect();
-            self.prune(job, schedule, target, Some((owner, made))).await;
+            self.prune(job, schedule, target, Some((owner.sparing(spared), made))).await;
         }
-        Ok(last)
+        Ok(newest)
     }
 
     /// `progressed` is called for each event.
@@ -457,52 +450,19 @@ impl CheckpointScheduler {
 
     /// Adds the outcome of a job's schedule to its description.
     pub fn annotate(&self, job: &mut JobDescription) {
-        let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
-        job.scheduled = schedule.and_then(|schedule| self.outcomes.describe(job.number, &schedule.url));
         let state = self.view.meta_state();
-        if let Some((known, schedule)) = find(&state, job.number)
-            && let Err(Obstacle::Paused(why)) = self.leases.check(known, schedule)
-        {
+        let Some((known, schedule)) = find(&state, job.number) else { return };
+        job.scheduled = self.outcomes.describe(job.number, &schedule.url, schedule_progress::of(known));
+        if let Err(Obstacle::Paused(why)) = self.leases.check(known, schedule) {
             job.scheduled.get_or_insert_default().paused = why;
         }
     }
-}
-
-/// What a checkpoint says of the schedule that made it.
-fn last_of(content: &Content, job: &str) -> Last {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let age = now.saturating_sub(Duration::from_millis(content.created_ms));
-    let step = content.jobs.iter().find(|entry| entry.name == job).map_or(0, |entry| entry.step);
-    Last { at: Instant::now().checked_sub(age).unwrap_or_else(Instant::now), step, number: None }
 }
 
 #[cfg(test)]
 mod tests {
     use super::names::number_in;
     use super::*;
-
-    #[test]
-    fn due_by_time_or_by_steps_and_only_when_something_was_done() {
-        let start = Instant::now();
-        let schedule =
-            |every_ms, every_steps| CheckpointSchedule { every_ms, every_steps, ..Default::default() };
-        let due = |schedule: &CheckpointSchedule, from: u64, steps: u64, after_s: u64| {
-            is_due(
-                schedule,
-                Last { at: start, step: from, number: None },
-                steps,
-                start + Duration::from_secs(after_s),
-            )
-        };
-        let by_time = schedule(60_000, 0);
-        assert!(!due(&by_time, 5, 9, 59) && due(&by_time, 5, 9, 60) && !due(&by_time, 9, 9, 600));
-        let by_steps = schedule(0, 100);
-        assert!(!due(&by_steps, 0, 99, 600) && due(&by_steps, 0, 100, 0));
-        assert!(!due(&by_steps, 103, 199, 600), "the last was cut three steps late");
-        assert!(due(&by_steps, 103, 200, 0));
-        let by_both = schedule(60_000, 100);
-        assert!(due(&by_both, 100, 101, 60) && due(&by_both, 100, 200, 1) && !due(&by_both, 100, 150, 1));
-    }
 
     #[test]
     fn names_are_those_of_checkpoints_and_are_read_again() {

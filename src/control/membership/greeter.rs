@@ -3,11 +3,13 @@
 //! | The server is not the remembered incarnation, and | It is |
 //! |---|---|
 //! | another one answers at the remembered address | a copy, and refused |
+//! | it kept running while another disk took its place | a copy, and refused |
 //! | its disk continues the remembered one, or has none of its replicas | admitted, at any address |
 //! | its disk is older | admitted once it has given up its replicas, which are then rebuilt |
 //! | the same, but a group would have no intact majority | refused |
 //!
-//! A node acts only on the verdict of a peer that it has admitted itself, so a copy cannot accuse its original.
+//! A node acts only on the verdict of a peer that it has admitted itself, so a copy cannot accuse its original. Nor does
+//! it believe a peer that has missed an unsafe recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,19 +18,21 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_config::ServerConfig;
-use evershard_node::incarnation::{Incarnations, REFUSED_FILE, running};
+use evershard_meta::state::{gave_away, is_gone};
+use evershard_node::incarnation::{Incarnations, REFUSED_FILE, Witness, running};
 use evershard_node::peer::PeerClients;
 use evershard_node::replica::{
-    IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Replicas, Storage,
+    IdentityStore, MetaView, NodeError, RaftHost, ReplicaManager, Replicas, Storage, blocking,
 };
 use evershard_process::ticker::sleep_unless;
 use evershard_process::turns::Turns;
 use evershard_proto::v1::identity_problem::Kind;
-use evershard_proto::v1::{GreetReply, Greeting, IntactReplica};
+use evershard_proto::v1::{GreetReply, Greeting, IntactReplica, MetaState};
 use evershard_storage::mutants::Mutant;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -58,6 +62,9 @@ pub struct Greeter {
     found: BTreeMap<u64, u64>,
     #[new(default)]
     has_started: AtomicBool,
+    /// The address of the server that has taken this one's place while it ran.
+    #[new(default)]
+    replaced_by: SetOnce<String>,
     /// By node.
     #[new(default)]
     judging: Turns<u64>,
@@ -91,19 +98,16 @@ impl Greeter {
             }
             sleep(RETRY_AFTER).await;
         };
-        let path = self.config.data.clone();
         if let Some((_, reply)) = objections.iter().find(|(_, reply)| !reply.original.is_empty()) {
-            if let Err(error) = tokio::fs::write(path.join(REFUSED_FILE), &reply.original).await {
-                tracing::error!(%error, "cannot record that this data directory is a copy");
-            }
-            return Err(NodeError::Copy {
-                path,
-                node: self.config.node_id,
-                original: reply.original.clone(),
-            });
+            return Err(self.record_copy(&reply.original).await);
         }
         if let Some((witness, _)) = objections.iter().find(|(_, reply)| reply.diverged) {
-            return Err(NodeError::Diverged { path, witness: *witness });
+            let incarnations = self.incarnations.clone();
+            let forget = move || Ok(incarnations.forget_start());
+            if let Err(error) = blocking("forgetting a refused start", forget).await? {
+                tracing::warn!(%error, "cannot undo the record of this start");
+            }
+            return Err(NodeError::Diverged { path: self.config.data.clone(), witness: *witness });
         }
         for (witness, reply) in &objections {
             self.give_up(*witness, &reply.rebuild).await?;
@@ -114,20 +118,40 @@ impl Greeter {
         Ok(())
     }
 
-    /// Keeps greeting. A node that already serves is never stopped: a peer that refuses it reports that.
+    /// Waits until this server must exit, because its peers have admitted another one in its place.
+    pub async fn await_replaced(&self) -> NodeError {
+        self.record_copy(self.replaced_by.wait().await).await
+    }
+
+    async fn record_copy(&self, original: &str) -> NodeError {
+        let path = self.config.data.clone();
+        if let Err(error) = tokio::fs::write(path.join(REFUSED_FILE), original).await {
+            tracing::error!(%error, "cannot record that this data directory is a copy");
+        }
+        NodeError::Copy { path, node: self.config.node_id, original: original.to_owned() }
+    }
+
+    /// Keeps greeting.
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let (mut asked, mut calls, this) = (BTreeSet::new(), FuturesUnordered::new(), &*self);
+        let mut verdicts = BTreeMap::new();
         loop {
-            let removed = self.view.meta_state().removed_nodes.clone();
-            self.incarnations.peers.write().known.retain(|node, _| !removed.contains(node));
-            for address in self.addresses(Vec::new()).into_iter().filter(|it| asked.insert(it.clone())) {
+            let (state, addresses) = (self.view.meta_state(), self.addresses(Vec::new()));
+            self.incarnations.peers.write().known.retain(|node, _| !state.removed_nodes.contains(node));
+            self.incarnations.peers.write().forget_replaced(|replica| is_placed(&state, replica));
+            verdicts.retain(|address, _| addresses.contains(address));
+            if let Some(original) = replacement(verdicts.values().flatten()) {
+                let _ = self.replaced_by.set(original);
+            }
+            for address in addresses.into_iter().filter(|it| asked.insert(it.clone())) {
                 calls.push(async move {
-                    if let Some((witness, reply)) = this.greet(&address).await
-                        && let Err(error) = this.give_up(witness, &reply.rebuild).await
+                    let verdict = this.greet(&address).await;
+                    if let Some((witness, reply)) = &verdict
+                        && let Err(error) = this.give_up(*witness, &reply.rebuild).await
                     {
                         tracing::error!(%error, "cannot quarantine a rolled-back replica; retrying");
                     }
-                    address
+                    (address, verdict)
                 });
             }
             let pause = async {
@@ -139,7 +163,10 @@ impl Greeter {
                 tokio::select! {
                     () = stop.cancelled() => return,
                     () = &mut pause => break,
-                    Some(address) = calls.next() => drop(asked.remove(&address)),
+                    Some((address, verdict)) = calls.next() => {
+                        asked.remove(&address);
+                        verdicts.insert(address, verdict);
+                    }
                 }
             }
         }
@@ -199,6 +226,7 @@ impl Greeter {
             incarnations: self.incarnations.own(),
             replicas: replicas.collect(),
             starting: !self.has_started.load(Ordering::Relaxed),
+            recovery_epoch: Some(self.identity.given_up().len() as u64),
         }
     }
 
@@ -208,7 +236,9 @@ impl Greeter {
         let mut reply = timeout(GREET_WITHIN, client.greet(self.greeting())).await.ok()?.ok()?.into_inner();
         let (other, admitted) = (reply.greeting.take()?, GreetReply::default());
         let is_believed = !self.is_removed(other.node) && self.judge(&other).await == admitted;
-        is_believed.then_some((other.node, reply))
+        let is_informed =
+            other.recovery_epoch.is_none_or(|epoch| epoch >= self.identity.given_up().len() as u64);
+        (is_believed && is_informed).then_some((other.node, reply))
     }
 
     fn is_removed(&self, node: u64) -> bool {
@@ -243,24 +273,32 @@ impl Greeter {
         let replaced = remembered().or_else(registered).filter(|(known, ..)| *known != id);
         let acknowledged = if replaced.is_some() { self.acknowledged() } else { BTreeMap::new() };
         if let Some((_, address, greeted_at)) = replaced.filter(|_| refuses_copies) {
+            // A server with the only replica of a shard is not told to exit, and gets its place back when it is free.
+            let state = self.view.meta_state();
+            let is_needed = peers.read().only_there(other).any(|replica| is_placed(&state, replica));
+            if !is_needed && peers.read().is_replaced(other) && !Mutant::ReplacedServerStays.is_on() {
+                return copy_of(address);
+            }
             match self.peers.brief_status_of(&address, ASK_WITHIN).await {
                 Ok(there)
                     if there.node == node
                         && there.cluster_id == self.identity.cluster_id()
                         && there.incarnation != id =>
                 {
-                    return copy_of(address);
+                    let refusal = copy_of(address);
+                    return if is_needed { undecided() } else { refusal };
                 }
-                Err(_) if greeted_at.is_some_and(|at| at.elapsed() < SILENT_AFTER) => {
-                    return GreetReply { undecided: true, ..GreetReply::default() };
-                }
+                Err(_) if greeted_at.is_some_and(|at| at.elapsed() < SILENT_AFTER) => return undecided(),
                 _ => {}
             }
         }
-        let own = self.greeting().replicas;
-        let verdict = peers.write().judge(other, &own, &acknowledged);
+        let given_up = self.identity.given_up();
+        let lost = self.identity.listed().into_iter().filter(|listed| given_up.contains(&listed.replica));
+        let recovered = lost.map(|listed| listed.group).collect();
+        let witness = Witness { replicas: self.greeting().replicas, acknowledged, given_up, recovered };
+        let verdict = peers.write().judge(other, &witness);
         let rebuilt = other.replicas.iter().filter(|it| verdict.rebuild.contains(&it.replica));
-        let led = rebuilt.filter(|it| acknowledged.contains_key(&it.replica));
+        let led = rebuilt.filter(|it| witness.acknowledged.contains_key(&it.replica));
         led.filter_map(|it| self.replicas.raft(it.group)).for_each(|raft| raft.count_forgotten());
         verdict
     }
@@ -283,5 +321,38 @@ impl Greeter {
             self.manager.lose_for(listed, reason).await?;
         }
         Ok(())
+    }
+}
+
+fn undecided() -> GreetReply {
+    GreetReply { undecided: true, ..GreetReply::default() }
+}
+
+fn is_placed(state: &MetaState, replica: &IntactReplica) -> bool {
+    !is_gone(state, replica.group) && !gave_away(state, replica.group, replica.replica)
+}
+
+/// The address of this server's replacement, if more peers refuse it as a copy than admit it. Where the peers disagree
+/// about two servers, this makes only one of them exit.
+fn replacement<'a>(verdicts: impl Iterator<Item = &'a (u64, GreetReply)>) -> Option<String> {
+    let by_node: BTreeMap<u64, &GreetReply> = verdicts.map(|(node, reply)| (*node, reply)).collect();
+    let admitted = by_node.values().filter(|reply| ***reply == GreetReply::default()).count();
+    let mut originals = by_node.values().map(|reply| &reply.original).filter(|it| !it.is_empty());
+    originals.nth(admitted).filter(|_| !Mutant::ReplacedServerStays.is_on()).cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_running_server_exits_only_if_most_peers_that_answer_refuse_it() {
+        let exits = |originals: &[&str]| {
+            let reply =
+                |original: &&str| GreetReply { original: (*original).into(), ..GreetReply::default() };
+            replacement(Vec::from_iter((1..).zip(originals.iter().map(reply))).iter()).is_some()
+        };
+        assert!(exits(&["b"]) && exits(&["b", "", "b"]));
+        assert!(!exits(&[]) && !exits(&["b", ""]) && !exits(&["", "b", ""]));
     }
 }

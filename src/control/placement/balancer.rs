@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::facts::Facts;
 use super::leader_plan::transfers;
 use super::planner::{Plan, Planner};
+use super::stalls::Stalls;
 use super::survey::{Survey, Surveyor};
 use super::transfer::{LeaderMover, Origin};
 
@@ -52,6 +53,7 @@ pub(super) struct Balancer {
     proposer: Arc<Proposer>,
     surveyor: Arc<Surveyor>,
     mover: Arc<LeaderMover>,
+    stalls: Arc<Stalls>,
     /// When each shard was last transferred to each node.
     #[new(default)]
     transferred: HashMap<(u32, u64), Instant>,
@@ -65,6 +67,9 @@ impl Balancer {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let (mut version, mut due) = (0, Instant::now());
         while sleep_unless(&stop, TICK).await {
+            if !self.view.leads_meta() {
+                self.stalls.clear();
+            }
             let Some(term) = self.view.ready_term() else { continue };
             let state = self.view.meta_state();
             if state.cluster_version < CLUSTER_VERSION_PLACEMENT
@@ -85,6 +90,7 @@ impl Balancer {
     async fn round(&mut self, state: &Arc<MetaState>, term: u64) -> Result<bool, RequestError> {
         let survey = self.surveyor.take(state, term).await;
         let mut plan = plan(Arc::clone(state), survey.facts.clone()).await;
+        self.stalls.update(state, &survey.answers, &plan.obstacles, Instant::now());
         if self.view.meta_state().version != state.version {
             return Ok(false);
         }
@@ -95,10 +101,15 @@ impl Balancer {
         self.obstacle = obstacle;
         let deadline = Instant::now() + RECORD_WITHIN;
         for group in plan.cancels {
-            self.proposer.change_placement(Change::CancelMove(group), deadline).await?;
+            if let Err(error) = self.proposer.change_placement(Change::CancelMove(group), deadline).await {
+                tracing::warn!(group, %error, "cannot cancel a move");
+            }
         }
         let repairs = || plan.moves.iter().filter(|next| next.reason() == MoveReason::Repair);
-        let is_repairing = repairs().next().is_some() || state.groups.iter().any(is_repaired);
+        // Nothing waits for a shard whose own move has stalled.
+        let stalled = self.stalls.groups(Instant::now());
+        let repaired = state.groups.iter().filter(|group| is_repaired(group)).map(|group| group.group);
+        let is_repairing = repairs().map(|next| next.group).chain(repaired).any(|it| !stalled.contains(&it));
         if state.cluster_version < CLUSTER_VERSION_EXACT_COPIES {
             // From that version on, a repair only interrupts the split.
             for repair in repairs().filter(|next| splits::is_pending(state, next.group)) {
@@ -108,7 +119,7 @@ impl Balancer {
         }
         let balances = self.config.auto_balance && !state.balance_paused;
         plan.moves.retain(|next| (balances && !is_repairing) || next.reason() != MoveReason::Balance);
-        let moves = startable(state, &survey.facts, plan.moves);
+        let moves = startable(state, &survey.facts, &stalled, plan.moves);
         for next in &moves {
             let reason = next.reason();
             tracing::info!(
@@ -196,8 +207,14 @@ fn is_repaired(group: &GroupPlacement) -> bool {
         .any(|placed| placed.moving.is_some_and(|moving| moving.reason() == MoveReason::Repair))
 }
 
-/// The first move of each group, as far as the destinations have a free slot. A repair waits only for other repairs.
-fn startable(state: &MetaState, facts: &Facts, mut moves: Vec<ReplicaMove>) -> Vec<ReplicaMove> {
+/// The first move of each group, as far as the destinations have a free slot. A repair waits only for other repairs,
+/// and the moves of `stalled` groups take no slot.
+fn startable(
+    state: &MetaState,
+    facts: &Facts,
+    stalled: &[u64],
+    mut moves: Vec<ReplicaMove>,
+) -> Vec<ReplicaMove> {
     // By node: the slots of all copies, and those of repairs.
     let mut copies: HashMap<u64, [usize; 2]> = HashMap::new();
     let slots = |group| if facts.bytes_of(group) > SHARED_COPY_BYTES_MAX { COPIES_PER_NODE } else { 1 };
@@ -205,7 +222,7 @@ fn startable(state: &MetaState, facts: &Facts, mut moves: Vec<ReplicaMove>) -> V
         *all += slots(group);
         *repairs += usize::from(is_repair) * slots(group);
     };
-    for group in &state.groups {
+    for group in state.groups.iter().filter(|group| !stalled.contains(&group.group)) {
         for successor in group.replicas.iter().filter(|r| r.moving.is_some()) {
             take(copies.entry(successor.node).or_default(), group.group, is_repaired(group));
         }
@@ -227,7 +244,22 @@ fn startable(state: &MetaState, facts: &Facts, mut moves: Vec<ReplicaMove>) -> V
 
 #[cfg(test)]
 mod tests {
+    use evershard_meta::testing::{change, cluster, join};
+
     use super::*;
+
+    #[test]
+    fn a_stalled_repair_does_not_hold_up_the_next_one() {
+        let mut state = cluster(3, 2, 3);
+        join(&mut state, 4);
+        let reason = MoveReason::Repair.into();
+        let repair =
+            |group| vec![ReplicaMove { group, from_node: 1, to_node: 4, reason, ..Default::default() }];
+        assert_eq!(change(&mut state, Change::BeginMoves(BeginMoves { moves: repair(1) })), "");
+        let facts = Facts { bytes: [(1, 1 << 30)].into(), ..Facts::default() };
+        assert_eq!(startable(&state, &facts, &[], repair(2)), []);
+        assert_eq!(startable(&state, &facts, &[1], repair(2)), repair(2));
+    }
 
     #[test]
     fn ten_terabytes_on_64_nodes_end_in_four_shards_per_node() {

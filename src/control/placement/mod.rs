@@ -8,6 +8,7 @@ mod local;
 mod planner;
 mod requests;
 mod splitter;
+mod stalls;
 mod survey;
 mod transfer;
 mod voters;
@@ -21,6 +22,7 @@ use leaders::DiskKeeper;
 use local::LocalAgent;
 pub use requests::PlacementRequests;
 use splitter::Splitter;
+pub use stalls::Stalls;
 use survey::Surveyor;
 use transfer::LeaderMover;
 pub use transfer::{FORWARDED_METADATA, Origin};
@@ -34,6 +36,7 @@ pub struct Placement {
     pub mover: Arc<LeaderMover>,
     pub agent: Arc<LocalAgent>,
     pub voters: Arc<VoterReconciler>,
+    pub stalls: Arc<Stalls>,
 }
 
 impl Placement {
@@ -56,18 +59,28 @@ impl Placement {
             retention,
             disk
         ));
-        let voters =
-            shared!(VoterReconciler(replicas, node.started, view, proposer, liveness, retention, identity));
+        let voters = shared!(VoterReconciler(
+            replicas,
+            node.started,
+            view,
+            proposer,
+            liveness,
+            retention,
+            identity,
+            node.incarnations,
+            versions
+        ));
+        let stalls = Arc::new(Stalls::new(retention.patience()));
         let surveyor = shared!(Surveyor(config, peers, liveness));
         let mover = shared!(LeaderMover(config, replicas, peers, view, proposer));
         let requests = shared!(PlacementRequests(config, view, proposer, versions, surveyor));
         tasks.add(|stop| voters.clone().run(stop));
-        tasks.add(|stop| wire!(Balancer(config, view, proposer, surveyor, mover)).run(stop));
+        tasks.add(|stop| wire!(Balancer(config, view, proposer, surveyor, mover, stalls)).run(stop));
         tasks.add(|stop| wire!(Splitter(replicas, view, proposer, versions)).run(stop));
         tasks.add(|stop| {
             shared!(DiskKeeper(config, replicas, node.readiness, disk, node.push_gate, liveness, node.links))
                 .run(stop)
         });
-        Arc::new(Placement { requests, mover, agent, voters })
+        Arc::new(Placement { requests, mover, agent, voters, stalls })
     }
 }

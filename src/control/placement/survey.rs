@@ -30,7 +30,7 @@ const LAG_MAX: u64 = 64;
 /// The answers of one round.
 pub(super) struct Survey {
     pub(super) facts: Facts,
-    answers: BTreeMap<u64, NodeStatus>,
+    pub(super) answers: BTreeMap<u64, NodeStatus>,
 }
 
 /// Takes surveys on the meta leader.

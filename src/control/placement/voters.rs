@@ -3,24 +3,30 @@
 //! A successor is added as a learner, catches up, takes the vote of the old replica in one change, and only
 //! then is the old one forgotten. Each step may be repeated; a new leader goes on where the old one stopped.
 //!
+//! A node that starts once without its volume reports its replicas as lost. If the volume returns before they are rebuilt,
+//! the old replicas stay and their successors are dropped.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_meta::moves::is_changing;
-use evershard_node::group::Proposer;
+use evershard_node::error::RequestError;
+use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::incarnation::Incarnations;
 use evershard_node::peer::Liveness;
 use evershard_node::replica::{IdentityStore, MetaView, Replicas};
 use evershard_process::ticker::sleep_unless;
+use evershard_proto::shard_command::CLUSTER_VERSION_RETURNING_REPLICAS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
-    FinishReplacement, GroupPlacement, MetaState, MoveReason, MoveStep, ReplicaPlacement,
+    FinishReplacement, GroupPlacement, MetaState, MoveReason, MoveStep, ReplicaPlacement, ReturnedReplica,
 };
 use evershard_raft::{Group, GroupError, Members, Peer};
-use futures_util::future::join_all;
+use evershard_storage::mutants::Mutant;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -39,6 +45,7 @@ const TRANSFER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Keeps the members of led groups in line with the placement.
 #[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub struct VoterReconciler {
     replicas: Arc<Replicas>,
     started: Instant,
@@ -47,6 +54,12 @@ pub struct VoterReconciler {
     liveness: Arc<Liveness>,
     retention: Arc<ArchiveRetention>,
     identity: Arc<IdentityStore>,
+    incarnations: Arc<Incarnations>,
+    versions: Arc<VersionGate>,
+    /// By successor that is not created yet, from when on a greeting of its node counts. An earlier one may be from
+    /// before the loss.
+    #[new(default)]
+    uncreated: Mutex<HashMap<u64, Instant>>,
     /// By replica, since when its deletion has waited.
     #[new(default)]
     finishing: Mutex<HashMap<u64, Instant>>,
@@ -56,31 +69,42 @@ impl VoterReconciler {
     /// Runs until `stop`: who is in the groups that this node leads.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let (mut version, mut changed_at, mut checked_at) = (0, Instant::now(), Instant::now());
-        while sleep_unless(&stop, CLUSTER_PAUSE).await {
+        // Without a quorum a change waits, and the other groups must not wait with it.
+        let (mut steps, mut busy) = (FuturesUnordered::new(), HashSet::new());
+        loop {
+            let ended = async {
+                while let Some(group) = steps.next().await {
+                    busy.remove(&group);
+                }
+                std::future::pending::<()>().await;
+            };
+            tokio::select! {
+                goes_on = sleep_unless(&stop, CLUSTER_PAUSE) => if !goes_on { return },
+                () = ended => {}
+            }
             let state = self.view.meta_state();
             let is_replacing = state.groups.iter().any(is_changing);
             if std::mem::replace(&mut version, state.version) != state.version || is_replacing {
                 changed_at = Instant::now();
             }
-            if changed_at.elapsed() < SETTLED_PAUSE || checked_at.elapsed() >= SETTLED_PAUSE {
-                self.reconcile_memberships().await;
-                checked_at = Instant::now();
+            if changed_at.elapsed() >= SETTLED_PAUSE && checked_at.elapsed() < SETTLED_PAUSE {
+                continue;
+            }
+            checked_at = Instant::now();
+            if !is_replacing {
+                self.uncreated.lock().clear();
+            }
+            for (at, placement) in state.groups.iter().enumerate() {
+                let Some(raft) = self.replicas.raft(placement.group) else { continue };
+                let (leadership, state, this) = (raft.leadership(), state.clone(), &self);
+                if leadership.is_self && leadership.is_ready && busy.insert(placement.group) {
+                    steps.push(async move {
+                        this.reconcile_in_time(&state, &state.groups[at], raft).await;
+                        state.groups[at].group
+                    });
+                }
             }
         }
-    }
-
-    /// One step for every group that this node leads, at once: without a quorum a change waits, and the other groups must not wait with it.
-    pub(super) async fn reconcile_memberships(&self) {
-        let state = self.view.meta_state();
-        let mut steps = Vec::new();
-        for placement in &state.groups {
-            let Some(raft) = self.replicas.raft(placement.group) else { continue };
-            let leadership = raft.leadership();
-            if leadership.is_self && leadership.is_ready {
-                steps.push(self.reconcile_in_time(&state, placement, raft));
-            }
-        }
-        join_all(steps).await;
     }
 
     async fn reconcile_in_time(&self, state: &MetaState, placement: &GroupPlacement, raft: Group) {
@@ -137,6 +161,20 @@ impl VoterReconciler {
                 self.finish_replacement(placement.group, old, 0).await;
             }
         }
+        if let Some(successor) = placement.replicas.iter().find(|it| self.is_blocked(placement, it, raft)) {
+            if members.joint {
+                // A leader died while an earlier successor was getting its vote.
+                let placed = placement.replicas.iter().map(|r| r.replica);
+                return self
+                    .set_voters(raft, placed.filter(|r| members.voters.contains_key(r)).collect())
+                    .await;
+            }
+            if raft.committed_members() == members {
+                self.take_back(placement.group, successor, members.voters.contains_key(&successor.replaces))
+                    .await;
+                return Ok(());
+            }
+        }
         for replacement in placement.replicas.iter().filter(|r| r.replaces != 0 && r.created) {
             let new = replacement.replica;
             let (step, votes) =
@@ -174,6 +212,35 @@ impl VoterReconciler {
             }
         }
         Ok(())
+    }
+
+    /// Whether a successor cannot be created, because its node has the replaced replica again.
+    fn is_blocked(&self, placement: &GroupPlacement, successor: &ReplicaPlacement, raft: &Group) -> bool {
+        let is_old = |old: &ReplicaPlacement| (old.replica, old.node) == (successor.replaces, successor.node);
+        if successor.created
+            || !placement.replicas.iter().any(is_old)
+            || Mutant::ReturnedReplicaBlocks.is_on()
+        {
+            return false;
+        }
+        let since = *self.uncreated.lock().entry(successor.replica).or_insert_with(Instant::now);
+        (raft.replica() == successor.replaces && since < Instant::now())
+            || self.incarnations.peers.read().has_listed(successor.node, successor.replaces, since)
+    }
+
+    async fn take_back(&self, group: u64, successor: &ReplicaPlacement, votes: bool) {
+        let (replica, deadline) = (successor.replaces, Instant::now() + RECORD_WITHIN);
+        self.uncreated.lock().insert(successor.replica, deadline);
+        let recorded = async {
+            self.versions.require_cluster_version(CLUSTER_VERSION_RETURNING_REPLICAS, deadline).await?;
+            let returned = ReturnedReplica { group, successor: successor.replica, votes };
+            self.proposer.change_placement(Change::Returned(returned), deadline).await?;
+            Ok::<_, RequestError>(())
+        };
+        match recorded.await {
+            Ok(()) => tracing::info!(group, replica, votes, "a replica that was reported lost has returned"),
+            Err(error) => tracing::warn!(group, replica, %error, "cannot record a replica's return yet"),
+        }
     }
 
     /// Whether a replica that has left has nothing that the archive or its successor lacks. The wait is bounded, because the

@@ -1,9 +1,10 @@
 //! Tests of moves in the meta state.
 
-use evershard_proto::v1::BeginMoves;
+use evershard_proto::v1::meta_command::Command;
+use evershard_proto::v1::{BeginMoves, MarkReplicaCreated, ReplaceReplica};
 
 use super::*;
-use crate::testing::{change, cluster, finish_all, join};
+use crate::testing::{change, cluster, finish_all, join, run};
 
 fn start(state: &mut MetaState, group: u64, from_node: u64, to_node: u64) -> String {
     let moves = vec![ReplicaMove { group, from_node, to_node, ..Default::default() }];
@@ -12,6 +13,28 @@ fn start(state: &mut MetaState, group: u64, from_node: u64, to_node: u64) -> Str
 
 fn nodes_of(state: &MetaState, group: usize) -> Vec<u64> {
     state.groups[group].replicas.iter().map(|placed| placed.node).collect()
+}
+
+#[test]
+fn a_returned_replica_keeps_its_place_only_if_it_still_votes() {
+    for votes in [true, false] {
+        let mut state = cluster(3, 1, 3);
+        let (old, successor) = (state.groups[1].replicas[2].replica, state.next_replica);
+        run(&mut state, Command::ReplaceReplica(ReplaceReplica { group: 1, old }));
+        let returned = Change::Returned(ReturnedReplica { group: 1, successor, votes });
+
+        let mut created = state.clone();
+        run(
+            &mut created,
+            Command::MarkReplicaCreated(MarkReplicaCreated { group: 1, replica: successor, making: 1 }),
+        );
+        assert!(change(&mut created, returned.clone()).contains("created"), "it may vote by now");
+
+        assert_eq!(change(&mut state, returned), "");
+        assert_eq!(nodes_of(&state, 1), [1, 2, 3]);
+        assert_eq!(state.groups[1].replicas[2].replica, if votes { old } else { successor });
+        assert_eq!(is_changing(&state.groups[1]), !votes);
+    }
 }
 
 #[test]

@@ -45,10 +45,11 @@ mod tests {
             address: format!("http://node-{node}"),
             incarnations: vec![Incarnation { id: 7 + node, number: 2, progress: 3 }],
             replicas,
-            starting: false,
+            ..Greeting::default()
         };
         let replica = IntactReplica { group: 4, replica: 5, found_index: Some(6), voters: 3 };
-        StoredIncarnations { own: Some(greeting(1, vec![])), peers: vec![greeting(2, vec![replica])] }
+        let (own, peers) = (Some(greeting(1, vec![])), vec![greeting(2, vec![replica])]);
+        StoredIncarnations { own, peers, ..StoredIncarnations::default() }
     }
 
     #[test]

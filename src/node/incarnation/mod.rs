@@ -23,16 +23,13 @@ use tonic::codegen::http::HeaderMap;
 
 pub use self::file::{INCARNATIONS_FILE, REFUSED_FILE};
 use self::peers::Peers;
-pub use self::peers::running;
+pub use self::peers::{Witness, running};
 use crate::error::RequestError;
 
 /// Metadata of calls between nodes, and of their replies: `NODE:INCARNATION`.
 const METADATA: &str = "evershard-incarnation";
 /// A peer that has missed more starts than these cannot check them.
 const STARTS_MAX: usize = 64;
-/// A running node stores this much less of its peers' progress than it knows. Snapshots of all disks are never quite
-/// simultaneous, and must not accuse each other when they are restored together.
-const SNAPSHOT_SKEW: u64 = 300;
 
 /// The incarnations of this node and its peers.
 #[derive(Debug)]
@@ -43,6 +40,8 @@ pub struct Incarnations {
     /// Where this disk last ran.
     pub former_address: String,
     pub cluster_id: OnceLock<String>,
+    /// What the disk had before this start.
+    found: StoredIncarnations,
     /// As on the disk.
     stored: Mutex<StoredIncarnations>,
     saving: Mutex<()>,
@@ -63,7 +62,7 @@ impl Incarnations {
         if let Err(error) = file::write(&config.data, &stored) {
             // A node must start on a full disk, and its peers must not remember an id that the disk lacks.
             tracing::warn!(%error, "cannot record this start; peers cannot tell it from the previous one");
-            stored = if found.own.is_some() { found } else { stored };
+            stored = if found.own.is_some() { found.clone() } else { stored };
         }
         let own = stored.own.clone().unwrap_or_default();
         Ok(Incarnations {
@@ -72,11 +71,18 @@ impl Incarnations {
             id: running(&own).id,
             former_address: own.address,
             cluster_id: OnceLock::new(),
-            peers: RwLock::new(Peers::of(stored.peers.clone())),
+            peers: RwLock::new(Peers::of(&stored)),
+            found,
             stored: Mutex::new(stored),
             saving: Mutex::default(),
             met_stranger: Notify::new(),
         })
+    }
+
+    /// Undoes the record of a start that was refused, so that it pushes no earlier one off the list. No peer remembers
+    /// it. Blocks on the disk.
+    pub fn forget_start(&self) -> Result<(), DurableFileError> {
+        file::write(&self.data, &self.found)
     }
 
     /// The latest starts on this disk.
@@ -96,12 +102,7 @@ impl Incarnations {
         if let Some(running) = own.incarnations.last_mut() {
             running.progress += u64::from(has_written);
         }
-        let mut peers: Vec<Greeting> =
-            self.peers.read().known.values().map(|peer| peer.greeting.clone()).collect();
-        for start in peers.iter_mut().flat_map(|peer| &mut peer.incarnations).filter(|_| !is_stopping) {
-            start.progress = start.progress.saturating_sub(SNAPSHOT_SKEW);
-        }
-        let changed = StoredIncarnations { own: Some(own), peers };
+        let changed = StoredIncarnations { own: Some(own), ..self.peers.read().to_store(is_stopping) };
         if *self.stored.lock() != changed {
             file::write(&self.data, &changed)?;
             *self.stored.lock() = changed;

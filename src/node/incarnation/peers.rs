@@ -4,26 +4,57 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::identity_problem::Kind;
-use evershard_proto::v1::{GreetReply, Greeting, IdentityProblem, Incarnation, IntactReplica};
+use evershard_proto::v1::{
+    GreetReply, Greeting, IdentityProblem, Incarnation, IntactReplica, StoredIncarnations,
+};
 use evershard_storage::mutants::Mutant;
 
 /// How long health reports a refusal.
 const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(60);
 /// The same for a rollback, after which the node continues.
 const ROLLBACK_REPORTED_FOR: Duration = Duration::from_secs(3600);
+/// A running node stores this much less of its peers' progress than it knows. Snapshots of all disks are never quite
+/// simultaneous, and must not accuse each other when they are restored together.
+const SNAPSHOT_SKEW: u64 = 300;
+/// Of a peer's earlier disks, this many are remembered after all their replicas were replaced.
+const FORMER_KEPT: usize = 8;
 
 /// The incarnation that sent a greeting.
 pub fn running(greeting: &Greeting) -> Incarnation {
     greeting.incarnations.last().copied().unwrap_or_default()
 }
 
-#[derive(Debug)]
+fn has(greeting: &Greeting, replica: u64) -> bool {
+    greeting.replicas.iter().any(|held| held.replica == replica)
+}
+
+/// Whether a server's disk has all that it had when it sent the `remembered` greeting.
+fn continues(greeting: &Greeting, remembered: &Greeting) -> bool {
+    let then = running(remembered);
+    greeting.incarnations.iter().any(|start| start.id == then.id && start.progress >= then.progress)
+}
+
+#[derive(Debug, Default)]
 pub struct Peer {
     /// With only its latest incarnation.
     pub greeting: Greeting,
     pub greeted_at: Option<Instant>,
+    /// Its earlier disks, the latest last. Each lists only the replicas that the later ones lacked.
+    former: Vec<Greeting>,
     /// Its disk has come back in an earlier state.
     is_rolled_back: bool,
+}
+
+/// What this node knows first hand when it judges a server.
+#[derive(Debug, Default)]
+pub struct Witness {
+    pub replicas: Vec<IntactReplica>,
+    /// By replica, the last committed entry that it has confirmed to this node.
+    pub acknowledged: BTreeMap<u64, u64>,
+    /// The replicas that unsafe recoveries have given up.
+    pub given_up: Vec<u64>,
+    /// The groups of this node's own replicas among those. What it remembers of them is an abandoned history.
+    pub recovered: Vec<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -33,25 +64,76 @@ pub struct Peers {
 }
 
 impl Peers {
-    pub(super) fn of(stored: Vec<Greeting>) -> Self {
-        let peer =
-            |greeting: Greeting| (greeting.node, Peer { greeting, greeted_at: None, is_rolled_back: false });
-        Peers { known: stored.into_iter().map(peer).collect(), ..Peers::default() }
+    pub(super) fn of(stored: &StoredIncarnations) -> Self {
+        let peer = |greeting: &Greeting| {
+            let former = stored.former.iter().filter(|it| it.node == greeting.node).cloned().collect();
+            let is_rolled_back = stored.rolled_back.contains(&greeting.node);
+            (greeting.node, Peer { greeting: greeting.clone(), greeted_at: None, former, is_rolled_back })
+        };
+        Peers { known: stored.peers.iter().map(peer).collect(), ..Peers::default() }
     }
 
-    /// Admits a server whose predecessor does not answer, unless its disk has gone back in time. `own` are this node's
-    /// replicas, and `acknowledged` gives the last committed entry that a replica has confirmed to this node.
-    pub fn judge(
-        &mut self,
-        greeting: &Greeting,
-        own: &[IntactReplica],
-        acknowledged: &BTreeMap<u64, u64>,
-    ) -> GreetReply {
-        let stale = self.stale_replicas(greeting, acknowledged);
+    pub(super) fn to_store(&self, is_stopping: bool) -> StoredIncarnations {
+        let mut stored = StoredIncarnations::default();
+        for (node, peer) in &self.known {
+            let mut greeting = peer.greeting.clone();
+            // Only once: what was read from the disk would otherwise fade with each crash.
+            if !is_stopping && peer.greeted_at.is_some() && !peer.is_rolled_back {
+                for start in &mut greeting.incarnations {
+                    start.progress = start.progress.saturating_sub(SNAPSHOT_SKEW);
+                }
+            }
+            stored.peers.push(greeting);
+            stored.former.extend(peer.former.iter().cloned());
+            stored.rolled_back.extend(peer.is_rolled_back.then_some(*node));
+        }
+        stored
+    }
+
+    /// Forgets the replicas of earlier disks that have no place any more.
+    pub fn forget_replaced(&mut self, is_placed: impl Fn(&IntactReplica) -> bool) {
+        for peer in self.known.values_mut() {
+            let mut old = peer.former.len().saturating_sub(FORMER_KEPT);
+            peer.former.retain_mut(|disk| {
+                disk.replicas.retain(&is_placed);
+                let is_old = old > 0;
+                old = old.saturating_sub(1);
+                !is_old || !disk.replicas.is_empty()
+            });
+        }
+    }
+
+    /// Whether a node has listed this replica in a greeting after `since`.
+    pub fn has_listed(&self, node: u64, replica: u64, since: Instant) -> bool {
+        self.known
+            .get(&node)
+            .is_some_and(|peer| peer.greeted_at > Some(since) && has(&peer.greeting, replica))
+    }
+
+    /// Whether another disk has taken this very process's place, and votes. Its machine was frozen or cut off meanwhile.
+    pub fn is_replaced(&self, greeting: &Greeting) -> bool {
+        self.known.get(&greeting.node).is_some_and(|peer| {
+            running(&peer.greeting).id != running(greeting).id
+                && peer.former.iter().any(|disk| running(disk).id == running(greeting).id)
+                && peer.greeting.replicas.iter().any(|replica| replica.voters > 0)
+        })
+    }
+
+    /// The server's replicas that are their group's only voter, and that the remembered disk lacks.
+    pub fn only_there<'a>(&'a self, greeting: &'a Greeting) -> impl Iterator<Item = &'a IntactReplica> {
+        let peer = self.known.get(&greeting.node);
+        let is_missing = move |replica| peer.is_some_and(|peer| !has(&peer.greeting, replica));
+        greeting.replicas.iter().filter(move |it| it.voters == 1 && is_missing(it.replica))
+    }
+
+    /// Admits a server whose predecessor does not answer, unless its disk has gone back in time.
+    pub fn judge(&mut self, greeting: &Greeting, witness: &Witness) -> GreetReply {
+        let mut stale = self.stale_replicas(greeting, &witness.acknowledged);
+        stale.retain(|replica| !witness.recovered.contains(&replica.group));
         let (mut reply, mut sole_replicas) = (GreetReply::default(), 0);
         for replica in &stale {
-            match self.count(replica.group, greeting.node, own) {
-                (0 | 1, _) => sole_replicas += 1,
+            match self.count(replica.group, greeting.node, witness) {
+                (0 | 1, _) | (_, 0) => sole_replicas += 1,
                 // Every quorum includes the other replica, which sends the lost entries again.
                 (2, _) => {}
                 (voters, intact) if 2 * intact > voters => reply.rebuild.push(replica.replica),
@@ -61,12 +143,10 @@ impl Peers {
         if reply.diverged {
             reply.rebuild.clear();
             self.report(Kind::Diverged, greeting, 0);
-            return reply;
-        }
-        if !stale.is_empty() {
+        } else if !stale.is_empty() {
             self.report(Kind::RolledBack, greeting, sole_replicas);
         }
-        if !reply.rebuild.is_empty() {
+        if reply != GreetReply::default() {
             self.known.entry(greeting.node).and_modify(|peer| peer.is_rolled_back = true);
         } else if !greeting.starting {
             self.admit(greeting.clone());
@@ -74,35 +154,38 @@ impl Peers {
         reply
     }
 
-    /// The replicas that the server has in an earlier state than the remembered incarnation had. Replica ids are never
+    /// The replicas that the server has in an earlier state than a remembered incarnation had. Replica ids are never
     /// reused, so a disk that was wiped or rebuilt has none.
     fn stale_replicas(&self, greeting: &Greeting, acknowledged: &BTreeMap<u64, u64>) -> Vec<IntactReplica> {
         let Some(peer) = self.known.get(&greeting.node) else { return Vec::new() };
-        let remembered = running(&peer.greeting);
-        if remembered.id == running(greeting).id || Mutant::RollbackUnnoticed.is_on() {
+        if running(&peer.greeting).id == running(greeting).id || Mutant::RollbackUnnoticed.is_on() {
             return Vec::new();
         }
-        let starts = &greeting.incarnations;
-        let is_continued =
-            starts.iter().any(|start| start.id == remembered.id && start.progress >= remembered.progress);
-        let is_too_old_to_tell = starts.first().is_some_and(|first| first.number > remembered.number);
+        // A node that has shown a rolled-back disk must prove that this is not the same one after many restarts.
+        let is_trusted = !peer.is_rolled_back || Mutant::RefusalWearsOff.is_on();
+        let is_too_old_to_tell = |remembered: &Greeting| {
+            is_trusted
+                && greeting.incarnations.first().is_some_and(|it| it.number > running(remembered).number)
+        };
         let lacks_entries = |replica: &IntactReplica| {
             replica.found_index.zip(acknowledged.get(&replica.replica)).is_some_and(|(has, had)| has < *had)
         };
-        if (is_continued || is_too_old_to_tell) && !greeting.replicas.iter().any(lacks_entries) {
-            return Vec::new();
-        }
-        let was_there = |replica: &&IntactReplica| {
-            lacks_entries(replica)
-                || peer.greeting.replicas.iter().any(|then| then.replica == replica.replica)
+        let has_lost_entries = greeting.replicas.iter().any(lacks_entries);
+        let mut later = Vec::from_iter(peer.former.iter().chain([&peer.greeting]));
+        later.retain(|then| has_lost_entries || !(continues(greeting, then) || is_too_old_to_tell(then)));
+        let is_stale = |replica: &&IntactReplica| {
+            lacks_entries(replica) || later.iter().any(|then| has(then, replica.replica))
         };
-        greeting.replicas.iter().filter(was_there).copied().collect()
+        greeting.replicas.iter().filter(is_stale).copied().collect()
     }
 
     /// A group's voters, and its intact replicas on other nodes than `node`.
-    fn count(&self, group: u64, node: u64, own: &[IntactReplica]) -> (u32, u32) {
-        let of_group = |held: &[IntactReplica]| held.iter().find(|it| it.group == group).map(|it| it.voters);
-        let own = of_group(own);
+    fn count(&self, group: u64, node: u64, witness: &Witness) -> (u32, u32) {
+        let of_group = |held: &[IntactReplica]| {
+            let found = held.iter().find(|it| it.group == group && !witness.given_up.contains(&it.replica));
+            found.map(|it| it.voters)
+        };
+        let own = of_group(&witness.replicas);
         let others = Vec::from_iter(
             self.known.values().filter_map(|peer| Some((of_group(&peer.greeting.replicas)?, peer))),
         );
@@ -116,16 +199,21 @@ impl Peers {
     }
 
     fn admit(&mut self, mut greeting: Greeting) {
-        greeting.incarnations = vec![running(&greeting)];
-        let before = self.known.remove(&greeting.node).map(|peer| peer.greeting.replicas).unwrap_or_default();
+        let Peer { greeting: before, mut former, .. } = self.known.remove(&greeting.node).unwrap_or_default();
         for replica in greeting.replicas.iter_mut().filter(|replica| replica.voters == 0) {
-            replica.voters =
-                before.iter().find(|then| then.replica == replica.replica).map_or(0, |then| then.voters);
+            let then = before.replicas.iter().find(|then| then.replica == replica.replica);
+            replica.voters = then.map_or(0, |then| then.voters);
         }
-        self.known.insert(
-            greeting.node,
-            Peer { greeting, greeted_at: Some(Instant::now()), is_rolled_back: false },
-        );
+        let is_same_start = running(&before).id == running(&greeting).id;
+        if !is_same_start {
+            if !before.incarnations.is_empty() && !continues(&greeting, &before) {
+                former.push(before);
+            }
+            former.iter_mut().for_each(|disk| disk.replicas.retain(|then| !has(&greeting, then.replica)));
+        }
+        greeting.incarnations = vec![running(&greeting)];
+        let greeted_at = Some(Instant::now());
+        self.known.insert(greeting.node, Peer { greeting, greeted_at, former, is_rolled_back: false });
     }
 
     pub fn report(&mut self, kind: Kind, greeting: &Greeting, sole_replicas: u32) {
@@ -166,16 +254,73 @@ mod tests {
                 .map(|&(number, id, progress)| Incarnation { id, number, progress })
                 .collect(),
             replicas: groups.iter().map(replica).collect(),
-            starting: false,
+            ..Greeting::default()
         }
     }
 
     fn peers() -> Peers {
-        Peers::of(vec![greeting(2, &[(5, 205, 9)], &[1, 2, 3]), greeting(3, &[(5, 305, 9)], &[3])])
+        let peers = vec![greeting(2, &[(5, 205, 9)], &[1, 2, 3]), greeting(3, &[(5, 305, 9)], &[3])];
+        Peers::of(&StoredIncarnations { peers, ..StoredIncarnations::default() })
     }
 
     fn judge(peers: &mut Peers, other: &Greeting) -> GreetReply {
-        peers.judge(other, &greeting(1, &[], &[2, 3]).replicas, &[(23, 50)].into())
+        let (replicas, acknowledged) = (greeting(1, &[], &[2, 3]).replicas, [(23, 50)].into());
+        peers.judge(other, &Witness { replicas, acknowledged, ..Witness::default() })
+    }
+
+    fn after_a_crash(peers: &Peers) -> Peers {
+        Peers::of(&peers.to_store(false))
+    }
+
+    #[test]
+    fn a_refusal_outlasts_the_restarts_of_the_disk_and_of_its_witness() {
+        let mut peers = peers();
+        let (intact, older) = (greeting(2, &[(5, 205, 9), (6, 206, 0)], &[3]), [(5, 205, 8), (6, 906, 0)]);
+        assert_eq!(judge(&mut peers, &greeting(2, &older, &[3])).rebuild, [23]);
+        for starts in [&older[..], &[(70, 970, 0)]] {
+            peers = after_a_crash(&peers);
+            assert_eq!(judge(&mut peers, &greeting(2, starts, &[3])).rebuild, [23]);
+        }
+        assert_eq!(judge(&mut peers, &intact), GreetReply::default());
+    }
+
+    #[test]
+    fn a_disk_that_returns_after_an_empty_start_is_compared_with_what_it_had() {
+        for (progress, rebuilt) in [(9, &[][..]), (8, &[23])] {
+            let mut peers = peers();
+            for empty in 900..920 {
+                judge(&mut peers, &greeting(2, &[(1, empty, 0)], &[]));
+                peers.forget_replaced(|_| true);
+            }
+            assert_eq!(peers.known[&2].former.len(), 1 + FORMER_KEPT);
+            let returned = greeting(2, &[(5, 205, progress), (6, 206, 0)], &[3]);
+            assert_eq!(judge(&mut after_a_crash(&peers), &returned).rebuild, rebuilt);
+        }
+    }
+
+    #[test]
+    fn a_frozen_server_is_replaced_once_the_new_disk_votes() {
+        let (mut peers, frozen) = (peers(), greeting(2, &[(5, 205, 9)], &[1, 3]));
+        for voters in [0, 3] {
+            let replicas = vec![IntactReplica { group: 3, replica: 99, found_index: None, voters }];
+            judge(&mut peers, &Greeting { replicas, ..greeting(2, &[(1, 901, 0)], &[]) });
+            assert_eq!(after_a_crash(&peers).is_replaced(&frozen), voters > 0);
+        }
+        assert_eq!(Vec::from_iter(peers.only_there(&frozen).map(|it| it.replica)), [21]);
+        assert!(
+            !peers.is_replaced(&greeting(2, &[(5, 205, 9), (6, 206, 0)], &[3])),
+            "an operator has started it"
+        );
+    }
+
+    #[test]
+    fn the_survivor_of_an_unsafe_recovery_is_admitted() {
+        let survivor = greeting(2, &[(5, 205, 1), (6, 906, 0)], &[3]);
+        // By a node that never had a replica, and by one that lost its own while it remembers another as intact.
+        for (given_up, recovered) in [(vec![13, 33], vec![]), (vec![13], vec![3])] {
+            let witness = Witness { given_up, recovered, ..Witness::default() };
+            assert_eq!(peers().judge(&survivor, &witness), GreetReply::default());
+        }
     }
 
     #[test]

@@ -54,8 +54,8 @@ pub enum NodeError {
     },
     /// The data directory is a copy of a running node's.
     #[error(
-        "{path} is a copy of node {node}, which was running at {original} when the copy was started. To use \
-         it in a separate cluster, run `evershard-doctor clone`. If the original is gone for good, delete the \
+        "{path} is a copy of node {node}, or was replaced: that node was running at {original}. To use it \
+         in a separate cluster, run `evershard-doctor clone`. If the other server is gone for good, delete the \
          file `refused-copy` there (docs/operations/copies.md)"
     )]
     Copy {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import zlib
 from typing import Any
 
 from evershard._resume.codec import decode
@@ -17,6 +18,7 @@ from evershard.errors import DeadlineExceeded, InvalidArgument, LocalStateLost, 
 #: From this cluster version on, a reader can ask for a job's record and for an upload.
 _READABLE_FROM = 10
 _POLL_SECONDS = 0.05
+_FOLLOWER = "evershard.follow"
 #: The position of the model among a run's objects.
 MODEL = 1
 
@@ -32,7 +34,7 @@ def is_live(workers: list[dict[str, Any]]) -> bool:
 
 def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> dict[str, Any]:
     """Those of the last commit before the call, or of a later one."""
-    table, deadline, wanted = StateTable(cluster, name), time.monotonic() + timeout, 0
+    deadline, wanted = time.monotonic() + timeout, 0
     can_ask = cluster.routing()["cluster_version"] >= _READABLE_FROM
     while True:
         workers = workers_of(cluster, name)
@@ -40,7 +42,7 @@ def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> 
             clock, record = cluster._connection().local_state(name, wanted)
             states = Record.parse(record).valid() if record else []
         else:
-            clock, states = _indexed(table, name, workers)
+            clock, states = _indexed(cluster, name, workers)
         if not clock:
             raise LocalStateLost(f"run {name!r} has committed no step yet, so it has no layers: load it later")
         # A restore can set the clock back.
@@ -64,9 +66,20 @@ def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> 
         time.sleep(_POLL_SECONDS)
 
 
-def _indexed(table: StateTable, name: str, workers: list[dict[str, Any]]) -> tuple[int, list[Stored]]:
-    index = table.read(Note.INDEX)
+def _is_withheld(cluster: Cluster, name: str) -> bool:
+    """The seventh word of a follower's cursor lists the incomplete jobs."""
+    listed = b",".join(word for one in workers_of(cluster, _FOLLOWER) for word in one["cursor"].split(b" ")[6:7])
+    return b"%d" % zlib.crc32(name.encode()) in listed.split(b",")
+
+
+def _indexed(cluster: Cluster, name: str, workers: list[dict[str, Any]]) -> tuple[int, list[Stored]]:
+    index = StateTable(cluster, name).read(Note.INDEX)
     if not workers and not index:
+        if _is_withheld(cluster, name):
+            raise LocalStateLost(
+                f"run {name!r} is incomplete in the checkpoint that this copy follows, so the copy has no layers that "
+                "belong to its rows: start the run again, and wait for its next checkpoint"
+            )
         raise UnknownJob(f"run {name!r} does not exist in this namespace: see `evershardctl run list`")
     return (workers[0] if workers else index)["clock"], [Stored(*one) for one in index.get("stored", ())]
 

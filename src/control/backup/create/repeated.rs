@@ -21,6 +21,7 @@ pub(super) async fn find(
     is_repeated.then(|| CheckpointDone {
         name: earlier.name.to_string(),
         bytes_total: earlier.bytes_total,
+        incomplete: earlier.incomplete_jobs(),
         ..CheckpointDone::default()
     })
 }

@@ -9,6 +9,7 @@ use evershard_checkpoint::target::{Target, TargetError};
 use evershard_proto::v1::{MetaJob, MetaState};
 
 use super::content::job_entry;
+use crate::backup::lineage::{maker_of, origin_of};
 
 /// Renames the checkpoint of this name if it is superseded. `state` is the view of its scope.
 pub(super) async fn set_aside(
@@ -47,5 +48,5 @@ fn is_superseded(earlier: &Content, state: &MetaState) -> bool {
             is_earlier && (&then.name, then.id, then.step) == (&now.name, now.id, now.step)
         })
     };
-    earlier.cluster == state.cluster_id && state.jobs.iter().any(has_returned)
+    maker_of(earlier) == origin_of(state) && state.jobs.iter().any(has_returned)
 }

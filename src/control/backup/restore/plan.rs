@@ -15,17 +15,18 @@ use evershard_model::KeyRange;
 use evershard_node::error::RequestError;
 use evershard_proto::digest::Digest;
 use evershard_proto::shard_command::{
-    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_SAFE_BACKUPS,
-    CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTING_SCHEDULES,
+    CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1::{
     BeginRestore, ErrorKind, JobData, JobDefinition, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob,
     MetaRestore, MetaState, MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan,
-    RestoredTable, Rollback, TableClock, TableDescription, WorkerState,
+    RestoredTable, Rollback, ScheduleProgress, TableClock, TableDescription, WorkerState,
 };
 use evershard_shard::ShardMetadata;
 
 use super::ages::Ages;
+use crate::backup::lineage::{maker_of, origin_of};
 use crate::backup::target::target_error;
 
 /// A checkpoint to restore, read as far as its manifest and small states.
@@ -154,6 +155,7 @@ impl Plan {
             replicas,
             tables: self.reports(),
             jobs: self.content.jobs.iter().map(|job| job.name.clone()).collect(),
+            incomplete: self.content.incomplete_jobs(),
             replaced_tables: u32::try_from(state.tables.len()).unwrap_or(u32::MAX),
             fenced_workers: u32::try_from(fenced).unwrap_or(u32::MAX),
         };
@@ -218,8 +220,20 @@ impl Plan {
                 first_cluster: self.content.first_cluster_of(job).to_owned(),
                 state_ms: self.content.rank().state_ms,
             });
+            let schedule = definition.checkpoints.as_ref();
+            let schedule_progress =
+                schedule.filter(|_| state.cluster_version >= CLUSTER_VERSION_RESTING_SCHEDULES).map(|it| {
+                    let is_inherited = maker_of(&self.content) != origin_of(state);
+                    ScheduleProgress {
+                        url: it.url.clone(),
+                        step: job.step,
+                        is_inherited,
+                        ..Default::default()
+                    }
+                });
             let definition = Some(definition);
             Ok(MetaJob {
+                schedule_progress,
                 definition,
                 workers,
                 step,
@@ -316,6 +330,7 @@ impl Plan {
             tables,
             jobs: self.content.jobs.iter().map(|job| job.name.clone()).collect(),
             away_ms: 0.0,
+            incomplete: self.content.incomplete_jobs(),
         }
     }
 }

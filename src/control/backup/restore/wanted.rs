@@ -74,6 +74,7 @@ impl<'a> Wanted<'a> {
             replicas: state.replicas,
             tables: self.reports.clone(),
             replaced_tables: replaced.count() as u32,
+            incomplete: plan.content.incomplete_jobs(),
             ..RestorePlan::default()
         };
         if let Some(scope) = whole {

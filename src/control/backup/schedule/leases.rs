@@ -1,30 +1,45 @@
 //! Holds the leases of this cluster's schedules at their targets, on the meta leader.
 //!
-//! A restore brings a job's schedule along. In a drill, the original cluster still renews its lease, and the restored
-//! schedule pauses. After a disaster the lease expires, and the schedule continues.
+//! A restore brings a job's schedule along. What the copy does once it trains depends on the original:
+//!
+//! | The original's job | The restored schedule |
+//! |---|---|
+//! | runs | is paused until that cluster stops answering |
+//! | has stopped | is paused until it is set in the copy, and then never deletes the original's checkpoints |
+//! | was removed, or its cluster was shut down | continues |
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
-use evershard_checkpoint::target::{LEASE_RENEWED_EVERY, Lease, Standing};
+use evershard_checkpoint::target::{LEASE_RENEWED_EVERY, Lease, Need, Standing};
 use evershard_config::ServerConfig;
+use evershard_meta::cluster_schedule;
 use evershard_node::replica::MetaView;
-use evershard_process::ticker::sleep_unless;
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTING_SCHEDULES};
 use evershard_proto::v1::{CheckpointSchedule, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::due::need_of;
 use super::{TEND_EVERY, lane_of, name_of, scheduled};
-use crate::backup::target::{Markers, create_target};
+use crate::backup::lineage::origin_of;
+use crate::backup::target::{Markers, create_target, open_target};
 
 /// A stalled request is abandoned while there is still time for another.
 const RENEW_WITHIN: Duration = Duration::from_secs(10);
 const RELEASE_WITHIN: Duration = Duration::from_secs(2);
+/// How soon the task of a target whose schedules all rest notices that another node leads.
+const REST_POLL: Duration = Duration::from_secs(2);
+/// Its claim is retried this often, with pauses that double. The target may have been deleted.
+const REST_RETRIES: u32 = 10;
+
+/// By [`key_of`].
+type Needs = BTreeMap<String, Need>;
 
 /// Why a schedule may not run now.
 #[derive(Debug)]
@@ -37,7 +52,8 @@ pub(super) enum Obstacle {
 
 #[derive(Debug, Default)]
 struct Place {
-    wanted: BTreeSet<String>,
+    needs: Needs,
+    changed: Arc<Notify>,
     standings: BTreeMap<String, Standing>,
     failure: Option<String>,
 }
@@ -54,8 +70,20 @@ pub(crate) struct Leases {
 
 /// Names a job in every cluster that it is restored to.
 fn key_of(state: &MetaState, job: &MetaJob) -> String {
+    if job.number == cluster_schedule::NUMBER {
+        return format!("{}/{}", claimant(state), name_of(job));
+    }
     let first_cluster = job.lineage.as_ref().map_or(&state.cluster_id, |lineage| &lineage.first_cluster);
     if job.id == 0 { format!("{first_cluster}/{}", name_of(job)) } else { format!("{:016x}", job.id) }
+}
+
+/// The cluster's name in its claims.
+fn claimant(state: &MetaState) -> String {
+    if is_rewritten(state) { state.cluster_id.clone() } else { origin_of(state) }
+}
+
+fn is_rewritten(state: &MetaState) -> bool {
+    state.cluster_version < CLUSTER_VERSION_RESTING_SCHEDULES
 }
 
 fn url_of(job: &MetaJob, schedule: &CheckpointSchedule) -> String {
@@ -68,75 +96,100 @@ fn needs_leases(state: &MetaState) -> bool {
 }
 
 impl Leases {
-    pub(super) fn check(&self, job: &MetaJob, schedule: &CheckpointSchedule) -> Result<(), Obstacle> {
+    /// If the schedule may run, returns the other clusters whose checkpoints of the job must stay.
+    pub(super) fn check(
+        &self,
+        job: &MetaJob,
+        schedule: &CheckpointSchedule,
+    ) -> Result<Vec<String>, Obstacle> {
         let state = self.view.meta_state();
         if job.paused_url == schedule.url {
             return Err(Obstacle::Paused("this cluster is a clone, and the target is its original's".into()));
         }
         if !needs_leases(&state) {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        let places = self.places.lock();
-        let place = places.get(&url_of(job, schedule)).ok_or(Obstacle::Pending)?;
-        match place.standings.get(&key_of(&state, job)) {
-            Some(Standing::Held(until)) if Instant::now() < *until => Ok(()),
-            Some(Standing::Elsewhere(cluster)) if place.failure.is_none() => Err(Obstacle::Paused(format!(
-                "cluster {cluster} runs it; it continues here if that one stops"
-            ))),
-            _ => Err(place.failure.clone().map_or(Obstacle::Pending, Obstacle::Failed)),
-        }
+        let (places, key) = (self.places.lock(), key_of(&state, job));
+        let runs = |place: &&Place| place.needs.get(&key).is_some_and(|need| need.runs);
+        let place = places.get(&url_of(job, schedule)).filter(runs).ok_or(Obstacle::Pending)?;
+        Err(match (place.standings.get(&key), &place.failure) {
+            (Some(Standing::Held { until, owners }), _) if Instant::now() < *until => {
+                return Ok(owners.clone());
+            }
+            (_, Some(failure)) => Obstacle::Failed(failure.clone()),
+            (Some(Standing::Elsewhere(cluster)), _) => {
+                Obstacle::Paused(format!("cluster {cluster} runs it; it continues here if that one stops"))
+            }
+            (Some(Standing::Owned(cluster)), _) => Obstacle::Paused(format!(
+                "its target belongs to the stopped job in cluster {cluster}; if that cluster is lost, set the schedule \
+                 again with `evershardctl job schedule`"
+            )),
+            _ => Obstacle::Pending,
+        })
     }
 
-    /// Takes and releases leases as the schedules change. Called on the meta leader.
+    /// Takes and releases leases as the jobs and their schedules change. Called on the meta leader.
     pub(super) fn follow(self: &Arc<Self>, state: &MetaState) {
-        let mut places = self.places.lock();
-        let running: HashSet<String> = places.keys().cloned().collect();
-        places.values_mut().for_each(|place| place.wanted.clear());
+        let mut wanted: HashMap<String, Needs> = HashMap::new();
         for (job, schedule) in
             scheduled(state).filter(|(job, it)| needs_leases(state) && job.paused_url != it.url)
         {
-            places.entry(url_of(job, schedule)).or_default().wanted.insert(key_of(state, job));
+            let need = need_of(state, job, schedule);
+            if need.runs || need.owns {
+                wanted.entry(url_of(job, schedule)).or_default().insert(key_of(state, job), need);
+            }
         }
-        for url in places.keys().filter(|url| !running.contains(*url)) {
-            self.markers.tasks.spawn(self.clone().hold(url.clone(), self.markers.stop.clone()));
+        let mut places = self.places.lock();
+        for (url, place) in places.iter_mut() {
+            let needs = wanted.remove(url).unwrap_or_default();
+            if place.needs != needs {
+                // A failure while the schedules rested was no failure of a checkpoint.
+                place.failure.take_if(|_| !runs(&place.needs));
+                place.needs = needs;
+                place.changed.notify_one();
+            }
+        }
+        for (url, needs) in wanted {
+            places.insert(url.clone(), Place { needs, ..Place::default() });
+            self.markers.tasks.spawn(self.clone().hold(url, self.markers.stop.clone()));
         }
     }
 
     async fn hold(self: Arc<Self>, url: String, stop: CancellationToken) {
-        let (mut lease, mut claimed, mut due_at) = (None, BTreeSet::new(), Instant::now());
-        loop {
-            let wanted = self.places.lock().get(&url).map(|place| place.wanted.clone()).unwrap_or_default();
-            if self.view.meta_leader_elsewhere().is_some() {
-                // The next leader continues the same lease.
-                lease = None;
-                break;
-            }
-            if wanted.is_empty() {
-                break;
-            }
+        let (mut lease, mut claimed, mut due_at, mut failures) = (None, Needs::new(), None, 0);
+        while self.view.meta_leader_elsewhere().is_none() {
+            let place =
+                self.places.lock().get(&url).map(|place| (place.needs.clone(), place.changed.clone()));
+            let Some((needs, changed)) = place.filter(|(needs, _)| !needs.is_empty()) else { break };
+            let is_due = needs != claimed || due_at.is_some_and(|at| Instant::now() >= at);
             // The last survivor of a lost cluster must not keep the lease.
-            if (wanted != claimed || Instant::now() >= due_at) && self.view.leading_meta().is_ok() {
+            if is_due && self.view.leading_meta().is_ok() {
                 // Two clusters that have withdrawn for each other must not try again together.
-                let jitter = Duration::from_millis(evershard_process::random_id() % 500);
-                (claimed, due_at) = (wanted, Instant::now() + LEASE_RENEWED_EVERY - jitter);
-                let Some(renewed) = stop.run_until_cancelled(self.renew(&url, &mut lease, &claimed)).await
+                let began = Instant::now() - Duration::from_millis(evershard_process::random_id() % 500);
+                let Some(renewed) = stop.run_until_cancelled(self.renew(&url, &mut lease, &needs)).await
                 else {
                     break;
                 };
+                failures = if renewed.is_err() && !runs(&needs) { failures + 1 } else { 0 };
+                let repeats = runs(&needs) || (1..=REST_RETRIES).contains(&failures);
+                due_at = repeats.then(|| began + LEASE_RENEWED_EVERY * (1 << failures));
                 if let Some(place) = self.places.lock().get_mut(&url) {
                     place.failure = renewed.map(|standings| place.standings = standings).err();
                 }
+                claimed.clone_from(&needs);
             }
-            if !sleep_unless(&stop, TEND_EVERY).await {
+            let pause = if runs(&needs) || needs != claimed { TEND_EVERY } else { REST_POLL };
+            if stop.run_until_cancelled(timeout(pause, changed.notified())).await.is_none() {
                 break;
             }
         }
         self.places.lock().insert(url.clone(), Place::default());
         let may_continue = stop.is_cancelled() && self.view.meta_state().nodes.len() > 1;
-        if let Some(lease) = lease
+        // Another leader continues the same lease.
+        if let Some(lease) = lease.filter(|_| self.view.meta_leader_elsewhere().is_none())
             && !matches!(timeout(RELEASE_WITHIN, lease.release(may_continue)).await, Ok(Ok(())))
         {
-            tracing::warn!("cannot release the lease of a checkpoint schedule; it expires by itself");
+            tracing::warn!("cannot release the lease of a checkpoint schedule");
         }
         self.places.lock().remove(&url);
     }
@@ -145,17 +198,26 @@ impl Leases {
         &self,
         url: &str,
         lease: &mut Option<Lease>,
-        jobs: &BTreeSet<String>,
+        needs: &Needs,
     ) -> Result<BTreeMap<String, Standing>, String> {
+        let state = self.view.meta_state();
         let renewed = async {
+            // Raising the cluster version changes the name.
+            if let Some(former) = lease.take_if(|lease| lease.cluster() != claimant(&state)) {
+                former.release(false).await.map_err(|error| error.to_string())?;
+            }
             let lease = match lease {
                 Some(lease) => lease,
                 None => {
-                    let target = create_target(&self.config, url).await.map_err(|error| error.to_string())?;
-                    lease.insert(Lease::new(target, self.view.meta_state().cluster_id.clone()))
+                    let target = match runs(needs) {
+                        true => create_target(&self.config, url).await,
+                        false => open_target(&self.config, url).await,
+                    };
+                    let target = target.map_err(|error| error.to_string())?;
+                    lease.insert(Lease::new(target, claimant(&state), is_rewritten(&state)))
                 }
             };
-            lease.renew(jobs).await.map_err(|error| error.to_string())
+            lease.renew(needs).await.map_err(|error| error.to_string())
         };
         timeout(RENEW_WITHIN, renewed).await.unwrap_or_else(|_| {
             let cause =
@@ -163,4 +225,8 @@ impl Leases {
             Err(format!("cannot renew the schedule's lease at its target: {cause}"))
         })
     }
+}
+
+fn runs(needs: &Needs) -> bool {
+    needs.values().any(|need| need.runs)
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::prune::FilesLeft;
 use evershard_checkpoint::target::Target;
-use evershard_proto::v1::ScheduledCheckpoints;
 use evershard_proto::v1::backup_problem::Kind;
+use evershard_proto::v1::{ScheduleProgress, ScheduledCheckpoints};
 use parking_lot::Mutex;
 
 use crate::backup::target::stalled;
@@ -128,13 +128,21 @@ impl Outcomes {
         failures.into_iter().filter_map(problem).collect()
     }
 
-    /// What is known of a job's checkpoints at a target.
-    pub(crate) fn describe(&self, job: u64, url: &str) -> Option<ScheduledCheckpoints> {
+    /// What is known of a job's checkpoints at a target. Of a schedule that rests, this node may know only what is `recorded`.
+    pub(crate) fn describe(
+        &self,
+        job: u64,
+        url: &str,
+        recorded: Option<&ScheduleProgress>,
+    ) -> Option<ScheduledCheckpoints> {
         let millis = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        let outcomes = self.0.lock();
-        let outcome = outcomes.get(&job).filter(|outcome| outcome.url == url)?;
-        let mut told = ScheduledCheckpoints::default();
-        if let Some(made) = &outcome.made {
+        let (outcomes, none) = (self.0.lock(), Outcome::default());
+        let outcome = outcomes.get(&job).filter(|outcome| outcome.url == url).unwrap_or(&none);
+        let recorded = recorded.filter(|it| !it.name.is_empty());
+        let recorded =
+            recorded.map(|it| Made { name: it.name.clone(), step: it.step, created_ms: it.created_ms });
+        let (made, mut told) = (outcome.made.as_ref().or(recorded.as_ref()), ScheduledCheckpoints::default());
+        if let Some(made) = made {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             told.name.clone_from(&made.name);
             told.step = made.step;
@@ -144,7 +152,7 @@ impl Outcomes {
             told.failure.clone_from(why);
             told.failure_age_ms = millis(at.elapsed());
         }
-        (outcome.made.is_some() || outcome.failed.is_some()).then_some(told)
+        (made.is_some() || outcome.failed.is_some()).then_some(told)
     }
 }
 
@@ -157,13 +165,16 @@ mod tests {
     fn a_failure_is_told_of_its_job_and_target_alone() {
         let outcomes = Outcomes::default();
         outcomes.failed(1, "file:///a", "full".into());
-        let told = outcomes.describe(1, "file:///a").expect("known");
+        let told = outcomes.describe(1, "file:///a", None).expect("known");
         assert_eq!((told.failure.as_str(), told.name.as_str()), ("full", ""));
-        assert_eq!((outcomes.describe(1, "file:///b"), outcomes.describe(2, "file:///a")), (None, None));
+        assert_eq!(
+            (outcomes.describe(1, "file:///b", None), outcomes.describe(2, "file:///a", None)),
+            (None, None)
+        );
         outcomes.failed(1, "file:///b", "gone".into());
-        assert_eq!(outcomes.describe(1, "file:///a"), None);
+        assert_eq!(outcomes.describe(1, "file:///a", None), None);
         outcomes.clear();
-        assert_eq!(outcomes.describe(1, "file:///b"), None);
+        assert_eq!(outcomes.describe(1, "file:///b", None), None);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Requests that use schedules, on the meta leader: the whole cluster's schedule, and a job's last complete checkpoint.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
@@ -17,11 +17,10 @@ use evershard_proto::v1::{CheckpointSchedule, ErrorKind, JobDescription, MetaJob
 
 use super::retention::Owner;
 use super::{
-    CheckpointScheduler, lane_of, name_of, newest_scheduled, numbered, slug, steps_of, with_schedule,
+    CheckpointScheduler, RECORD_WITHIN, lane_of, name_of, newest_scheduled, numbered, slug, steps_of,
+    with_schedule,
 };
 use crate::backup::target::open_target;
-
-const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(new)]
 pub struct ScheduleRequests {
@@ -63,7 +62,7 @@ impl ScheduleRequests {
         let (_, schedule) = with_schedule(job).ok_or_else(|| refused("it has no checkpoint schedule"))?;
         let url = lane_of(job, schedule).0.location(&schedule.url);
         let target = open_target(&self.config, &url).await?;
-        let owner = Owner::of(self.view.meta_state().cluster_id.clone(), job);
+        let owner = Owner::of(&self.view.meta_state(), job);
         let fits = |content: &Content| owner.owns(content) && can_resume(job, content);
         let made = numbered(&target, &slug(name)).await?;
         let found = newest_scheduled(&target, &fits, &made).await?;

@@ -7,8 +7,10 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::prune::{self, Completeness, FilesLeft};
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_meta::cluster_schedule;
-use evershard_proto::v1::{JobLineage, MetaJob};
+use evershard_proto::v1::{JobLineage, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
+
+use crate::backup::lineage::{maker_of, origin_of};
 
 /// In a manifest's metadata: the job whose schedule made it.
 pub(crate) const SCHEDULED_BY: &str = "scheduled-by";
@@ -16,25 +18,38 @@ pub(crate) const SCHEDULED_BY: &str = "scheduled-by";
 /// A job with a schedule.
 #[derive(Debug, Clone)]
 pub(super) struct Owner {
-    pub(super) cluster: String,
+    /// See [`origin_of`].
+    cluster: String,
     /// Within its namespace.
     pub(super) job: String,
     /// 0 if it was created below cluster version 10. Its name must do then.
     pub(super) id: u64,
     pub(super) lineage: Option<JobLineage>,
     is_cluster: bool,
+    /// Other clusters that still have the job. Their checkpoints stay.
+    spared: Vec<String>,
 }
 
 impl Owner {
-    pub(super) fn of(cluster: String, job: &MetaJob) -> Self {
+    pub(super) fn of(state: &MetaState, job: &MetaJob) -> Self {
         let is_cluster = job.number == cluster_schedule::NUMBER;
         Owner {
-            cluster,
+            cluster: origin_of(state),
             job: super::name_of(job).to_owned(),
             id: job.id,
             lineage: job.lineage.clone(),
             is_cluster,
+            spared: Vec::new(),
         }
+    }
+
+    pub(super) fn sparing(self, spared: Vec<String>) -> Self {
+        Owner { spared, ..self }
+    }
+
+    /// Whether this cluster made it.
+    pub(super) fn has_made(&self, content: &Content) -> bool {
+        maker_of(content) == self.cluster
     }
 
     /// Whether the job's schedule made it, here or in a cluster that the job came from. What another cluster made after the
@@ -47,7 +62,7 @@ impl Owner {
         };
         content.metadata.get(SCHEDULED_BY) == Some(&self.job)
             && (then.map_or(0, |then| then.id) == self.id || Mutant::OwnedByName.is_on())
-            && (content.cluster == self.cluster || self.lineage.as_ref().is_some_and(is_inherited))
+            && (self.has_made(content) || self.lineage.as_ref().is_some_and(is_inherited))
     }
 
     /// Leaves the newest `keep` of its own among `names`, the last of `names`, and each job's last complete one.
@@ -65,7 +80,7 @@ impl Owner {
                 return Ok(Some(FilesLeft::Stopped));
             }
             match target.get_manifest(&name).await {
-                Ok(content) if self.owns(&content) => {
+                Ok(content) if self.owns(&content) && !self.spared.contains(&maker_of(&content)) => {
                     jobs.add(&name, &content);
                     own.push((Some(&name) == latest.as_ref(), content.rank(), name));
                 }

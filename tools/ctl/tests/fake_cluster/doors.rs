@@ -284,6 +284,7 @@ impl CheckpointService for FakeNode {
             vec![pb::RestoredTable { name: "items".into(), number: 3, rows: 100, bytes: 3200, digest }];
         let jobs = vec!["ml".to_owned()];
         let plan = pb::RestorePlan {
+            incomplete: Vec::new(),
             rows: 100,
             bytes: 4096,
             shards: 1,
@@ -294,6 +295,7 @@ impl CheckpointService for FakeNode {
             fenced_workers: 2,
         };
         let done = pb::RestoreDone {
+            incomplete: Vec::new(),
             name: asked.name,
             shards: 1,
             replicas: 2,

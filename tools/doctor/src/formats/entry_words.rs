@@ -147,6 +147,10 @@ fn meta_command(payload: &[u8]) -> Words {
         }
         Command::AdoptClone(clone) => words("clone", format!("the cluster becomes {}", clone.cluster_id)),
         Command::SetClusterSchedule(_) => words("schedule", "of the whole cluster"),
+        Command::RecordSchedule(record) => {
+            let step = record.progress.map_or(0, |progress| progress.step);
+            words("schedule", format!("of job {} has saved step {step}", record.job))
+        }
         Command::ForkArchive(fork) => words("archive", format!("continues in fork {:016x}", fork.to)),
         Command::Init(init) => {
             words("cluster", format!("{} begins with {} nodes", init.cluster_id, init.nodes.len()))

@@ -60,6 +60,7 @@ impl Sink for Events {
             "token": token.to_string(),
             "checkpoint": content.name.as_str(),
             "complete": token.is_at(content),
+            "incomplete": content.incomplete_jobs(),
         }))
     }
 

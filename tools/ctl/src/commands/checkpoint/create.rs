@@ -81,6 +81,8 @@ struct CreatedView {
     #[serde(skip_serializing_if = "String::is_empty")]
     parent: String,
     shards: Vec<CutView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -109,6 +111,7 @@ impl From<CheckpointDone> for CreatedView {
             wait_ms: done.wait_ms,
             parent: done.parent,
             shards,
+            incomplete: done.incomplete,
         }
     }
 }
@@ -151,6 +154,7 @@ pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, 
     };
     spinner.finish_and_clear();
     let view = CreatedView::from(done);
+    super::warn_incomplete(&view.name, &view.incomplete);
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table => {

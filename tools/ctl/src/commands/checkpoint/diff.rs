@@ -53,12 +53,16 @@ pub(crate) struct DiffArgs {
     exit_code: bool,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct DiffView {
     a: String,
     b: String,
     equal: bool,
     tables: Vec<TableView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete_a: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete_b: Vec<String>,
 }
 
 /// Numbers that are not known are null.
@@ -217,7 +221,11 @@ pub(crate) async fn run(global: &Global, args: &DiffArgs) -> Result<ExitCode, Ct
     }
     bar.finish_and_clear();
     let equal = tables.iter().all(|table| table.equal);
-    let view = DiffView { a: args.a.to_string(), b: args.b.to_string(), equal, tables };
+    let (incomplete_a, incomplete_b) = (content_a.incomplete_jobs(), content_b.incomplete_jobs());
+    let view =
+        DiffView { a: args.a.to_string(), b: args.b.to_string(), equal, tables, incomplete_a, incomplete_b };
+    super::warn_incomplete(&view.a, &view.incomplete_a);
+    super::warn_incomplete(&view.b, &view.incomplete_b);
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table => show(&view)?,
@@ -321,8 +329,13 @@ mod tests {
             b: Some(entry(0.25)),
             rows: Compared::Rows(rows),
         };
-        let view =
-            DiffView { a: "x".into(), b: "y".into(), equal: false, tables: vec![TableView::of(&diff)] };
+        let view = DiffView {
+            a: "x".into(),
+            b: "y".into(),
+            equal: false,
+            tables: vec![TableView::of(&diff)],
+            ..DiffView::default()
+        };
         let json = serde_json::to_string(&view).unwrap();
         let expected = r#"{"a":"x","b":"y","equal":false,"tables":[{"name":"items","on":"both","equal":false,"compared":"rows","rows_a":3,"rows_b":3,"added":1,"removed":1,"changed":2,"max_abs_diff":0.5,"max_abs_diff_at":{"id":18446744073709551615,"column":1},"max_abs_diff_state":null,"non_finite":0,"counting_changed":0,"digest_a":"d","digest_b":"d","schema":[{"field":"optimizer.lr","a":0.5,"b":0.25}]}]}"#;
         assert_eq!(json, expected);

@@ -82,6 +82,8 @@ struct ExportView<'a> {
     name: &'a str,
     files: Vec<FileView>,
     tables: Vec<TableView<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -122,6 +124,7 @@ fn view<'a>(name: &'a CheckpointName, done: &'a Exported) -> ExportView<'a> {
         name: name.as_str(),
         files: done.files.iter().map(file).collect(),
         tables: done.tables.iter().map(table).collect(),
+        incomplete: Vec::new(),
     }
 }
 
@@ -152,7 +155,8 @@ pub(crate) async fn run(global: &Global, args: &ExportArgs) -> Result<ExitCode, 
         export_since(&target, &content, since.as_ref(), &args.out, &options, |rows| bar.inc(rows)).await;
     bar.finish_and_clear();
     let done = done?;
-    let view = view(&args.name, &done);
+    let view = ExportView { incomplete: content.incomplete_jobs(), ..view(&args.name, &done) };
+    super::warn_incomplete(view.name, &view.incomplete);
     if global.output == Output::Json {
         output::json(&view)?;
         return Ok(ExitCode::SUCCESS);

@@ -63,7 +63,10 @@ first written, the copy is recreated and readers must reopen it. With another UR
 that source's tables are rewritten. Failures and non-finite rows are reported and retried, or end the command
 with --once. JSON output has one line per checkpoint.
 
-With more than 100 checkpoints at the target, a poll reads only the file evershard-latest, which the servers
+If a job is incomplete in the checkpoint, the copy gets its rows but loses its layers, which are older. est.load
+raises there until a complete checkpoint arrives.
+
+With more than 100 checkpoints at the target, a poll reads only a file in evershard-hints, which the servers
 write. The target is then listed every 2 ms per checkpoint, so once a minute with 30,000. That listing finds
 checkpoints that were copied there, replayed, or written by an older release.
 
@@ -137,11 +140,19 @@ async fn follow(
         let began = Instant::now();
         let Some((rows, removed)) = apply(feed, client, &content, args.force).await? else { continue };
         let (name, seconds) = (content.name.as_str(), began.elapsed().as_secs_f64());
+        let incomplete = content.incomplete_jobs();
+        if applied.as_ref().is_none_or(|before| before.incomplete_jobs() != incomplete) {
+            super::warn_incomplete(name, &incomplete);
+        }
         match global.output {
-            Output::Json => output::text_line(
-                &json!({ "checkpoint": name, "rows": rows, "removed": removed, "seconds": seconds })
-                    .to_string(),
-            )?,
+            Output::Json => {
+                let mut line =
+                    json!({ "checkpoint": name, "rows": rows, "removed": removed, "seconds": seconds });
+                if !incomplete.is_empty() {
+                    line["incomplete"] = incomplete.into();
+                }
+                output::text_line(&line.to_string())?;
+            }
             Output::Table => {
                 eprintln!("at {name}: {rows} rows written and {removed} removed in {seconds:.2} s")
             }

@@ -62,8 +62,7 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
                 (view.tables, view.hold_ms) = (content.tables.len(), content.hold_ms);
                 view.rows = content.tables.iter().map(|table| table.rows).sum();
                 view.steps = content.jobs.iter().map(|job| (job.name.clone(), job.step)).collect();
-                view.incomplete =
-                    content.jobs.iter().filter(|job| job.incomplete).map(|job| job.name.clone()).collect();
+                view.incomplete = content.incomplete_jobs();
             }
             Err(error) if error.is_no_checkpoint() => continue,
             Err(error) if error.is_of_the_store() => return Err(error.into()),

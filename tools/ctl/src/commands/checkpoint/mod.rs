@@ -89,9 +89,10 @@ pub(crate) enum CheckpointCommand {
         #[arg(long, value_name = "URL")]
         from: String,
     },
-    /// Verify every byte of a checkpoint. Exits with code 1 if it is corrupt or incomplete.
+    /// Verify every byte of a checkpoint. Exits with code 1 if a file is corrupt or missing.
     #[command(
         after_help = "Reads all of its files, and counts and digests the rows as they would be restored.
+An incomplete job gives a warning, and does not change the exit code.
 
 Example:
   evershardctl checkpoint verify day-1 --from file:///ckpt"
@@ -128,6 +129,17 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         CheckpointCommand::Export(args) => export::run(global, args).await,
         CheckpointCommand::Prune(args) => prune::run(global, args).await,
         CheckpointCommand::Delete(args) => prune::delete(global, args).await,
+    }
+}
+
+/// Tells on stderr which jobs are incomplete in a checkpoint. JSON output lists them too.
+fn warn_incomplete(checkpoint: &str, jobs: &[String]) {
+    for job in jobs {
+        eprintln!(
+            "warning: job {:?} is incomplete in checkpoint {checkpoint}, which has its tables but not its local state, \
+             such as dense layers. It can resume only on a host that still has that state",
+            evershard_health::display_name(job)
+        );
     }
 }
 

@@ -83,6 +83,8 @@ struct ReplayedView {
     bytes_added: u64,
     shards: Vec<ShardView>,
     jobs: Vec<JobView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -113,6 +115,7 @@ impl From<ReplayDone> for ReplayedView {
             bytes_added: done.bytes_added,
             shards: done.shards.into_iter().map(shard).collect(),
             jobs: done.jobs.into_iter().map(job).collect(),
+            incomplete: done.incomplete,
         }
     }
 }
@@ -120,6 +123,7 @@ impl From<ReplayDone> for ReplayedView {
 pub(crate) async fn run(global: &Global, args: &ReplayArgs) -> Result<ExitCode, CtlError> {
     let done = make(global, (&args.name, &args.from), &args.point, &args.made).await?;
     let Some(view) = done.map(ReplayedView::from) else { return Ok(ExitCode::from(1)) };
+    super::warn_incomplete(&view.name, &view.incomplete);
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table => {
@@ -213,6 +217,7 @@ mod tests {
             jobs: vec![ReplayedJob { name: "ml".into(), steps: 3, exact: true }],
             bytes_total: 5,
             bytes_added: 4,
+            incomplete: Vec::new(),
         };
         let json = serde_json::to_string(&ReplayedView::from(done)).unwrap();
         let expected = r#"{"name":"a-at-ml-3","bytes_total":5,"bytes_added":4,"shards":[{"id":3,"index":9}],"jobs":[{"name":"ml","steps":3,"exact":true}]}"#;

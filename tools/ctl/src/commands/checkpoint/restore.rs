@@ -113,6 +113,8 @@ struct RestoredView {
     away_ms: Option<f64>,
     tables: Vec<TableView>,
     jobs: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -142,6 +144,7 @@ impl RestoredView {
             away_ms: None,
             tables,
             jobs: plan.jobs,
+            incomplete: plan.incomplete,
         }
     }
 }
@@ -158,6 +161,7 @@ impl From<RestoreDone> for RestoredView {
             away_ms: Some(done.away_ms),
             tables: done.tables.into_iter().map(TableView::from).collect(),
             jobs: done.jobs,
+            incomplete: done.incomplete,
         }
     }
 }
@@ -196,6 +200,7 @@ async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlErr
         (_, Heard { plan: Some(plan), .. }) => plan,
         (events, _) => return Err(events.no_result()),
     };
+    super::warn_incomplete(args.name.as_str(), &plan.incomplete);
     if args.dry_run {
         return print(global, &RestoredView::planned(&args.name, plan));
     }
@@ -378,6 +383,7 @@ mod tests {
             tables: vec![table()],
             jobs: vec!["ml".into()],
             away_ms: 1.5,
+            incomplete: Vec::new(),
         };
         let json = serde_json::to_string(&RestoredView::from(done)).unwrap();
         let expected = r#"{"name":"a","dry_run":false,"shards":2,"replicas":3,"rows":5,"bytes":40,"away_ms":1.5,"tables":[{"name":"items","rows":5,"bytes":40,"digest":"ab"}],"jobs":["ml"]}"#;

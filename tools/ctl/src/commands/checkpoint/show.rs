@@ -28,6 +28,8 @@ struct ShowView<'a> {
     tables: Vec<TableView<'a>>,
     shards: Vec<ShardView>,
     jobs: Vec<JobView<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -64,6 +66,7 @@ fn view(content: &Content) -> ShowView<'_> {
         hold_ms: content.hold_ms,
         wait_ms: content.wait_ms,
         metadata: &content.metadata,
+        incomplete: content.incomplete_jobs(),
         tables: content
             .tables
             .iter()
@@ -103,6 +106,7 @@ pub(crate) async fn run(
 ) -> Result<ExitCode, CtlError> {
     let content = patience::manifest(global, target, name).await?;
     let view = view(&content);
+    super::warn_incomplete(view.name, &view.incomplete);
     if global.output == Output::Json {
         output::json(&view)?;
         return Ok(ExitCode::SUCCESS);
@@ -135,7 +139,8 @@ pub(crate) async fn run(
             ["job", "step", "clocks"],
             view.jobs.iter().map(|job| {
                 let clocks: Vec<String> = job.clocks.iter().map(u64::to_string).collect();
-                [job.name.to_owned(), job.step.to_string(), clocks.join(" ")]
+                let mark = if view.incomplete.iter().any(|it| it == job.name) { " (incomplete)" } else { "" };
+                [job.name.to_owned(), format!("{}{mark}", job.step), clocks.join(" ")]
             }),
         ))?;
     }

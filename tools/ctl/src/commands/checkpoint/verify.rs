@@ -23,6 +23,8 @@ struct VerifyView<'a> {
     bytes: u64,
     tables: Vec<TableView<'a>>,
     problems: &'a [String],
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -33,7 +35,7 @@ struct TableView<'a> {
     digest: &'a str,
 }
 
-fn view<'a>(name: &'a CheckpointName, found: &'a Verified) -> VerifyView<'a> {
+fn view<'a>(name: &'a CheckpointName, found: &'a Verified, incomplete: Vec<String>) -> VerifyView<'a> {
     let table = |table: &'a evershard_checkpoint::verify::VerifiedTable| TableView {
         name: &table.name,
         rows: table.rows,
@@ -47,6 +49,7 @@ fn view<'a>(name: &'a CheckpointName, found: &'a Verified) -> VerifyView<'a> {
         bytes: found.bytes,
         tables: found.tables.iter().map(table).collect(),
         problems: &found.problems,
+        incomplete,
     }
 }
 
@@ -61,7 +64,7 @@ pub(crate) async fn run(
     bar.set_style(progress::style("{bar:40} {bytes} of {total_bytes}{speed_bytes}"));
     let found = verify(target, &content, |bytes| bar.set_position(bytes)).await;
     bar.finish_and_clear();
-    let view = view(name, &found);
+    let view = view(name, &found, content.incomplete_jobs());
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table => {
@@ -91,5 +94,6 @@ pub(crate) async fn run(
     if global.output == Output::Table {
         eprintln!("checkpoint {name} is intact: {} files, {}", found.files, bytes(found.bytes));
     }
+    super::warn_incomplete(view.name, &view.incomplete);
     Ok(ExitCode::SUCCESS)
 }

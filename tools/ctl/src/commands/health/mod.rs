@@ -17,8 +17,8 @@ Exit codes:
      stalled or dead jobs
   1  degraded: a node is down, not ready or displaced by another server; a link fails, or a client needs a relay;
      a certificate has expired; a disk is low or stalled; a group has too few live voters; a schedule, its prune
-     or the archive fails or has made no progress for 30 s; a checkpoint waits for a stalled worker; or a
-     namespace is at its byte quota
+     or the archive fails or has made no progress for 30 s; a move, repair, split or drain has made none for
+     60 s; a checkpoint waits for a stalled worker; or a namespace is at its byte quota
   3  unavailable: a shard or the meta group has no leader with a live majority, a shard lacks a table after an
      unsafe recovery, or no node answers
      denied: the credentials were refused, so the cluster's state is unknown

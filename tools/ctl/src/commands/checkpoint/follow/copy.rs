@@ -87,7 +87,9 @@ impl<'a> ClusterCopy<'a> {
             worker.client().admin().confirmed_routing().await?;
         let last_number = listed.iter().map(|table| table.number).max().unwrap_or(0);
         let source = hash_of(url.trim_end_matches('/'));
-        let mut cursor = Cursor { last_number, recovery_epoch, source, ..Cursor::default() };
+        let incomplete =
+            content.incomplete_jobs().iter().map(|job| crc32fast::hash(job.as_bytes())).collect();
+        let mut cursor = Cursor { last_number, recovery_epoch, source, incomplete, ..Cursor::default() };
         let wanted: BTreeMap<&str, Option<TableDefinition>> =
             followed(content).map(|table| (&table.name[..], table.decode().ok().map(as_copy))).collect();
         let (mut tables, mut adopted, mut spared) = (BTreeMap::new(), Vec::new(), Vec::new());

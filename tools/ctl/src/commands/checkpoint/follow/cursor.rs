@@ -1,7 +1,7 @@
 //! What a follower stores in its job's cursor.
 //!
 //! ```text
-//! <last number> <recovery epoch> <token> <source> <copies, as 3-9,12> <table being created>
+//! <last number> <recovery epoch> <token> <source> <copies, as 3-9,12> <table being created> <incomplete jobs>
 //! ```
 //!
 //! Releases up to 0.3.0 wrote and read only the first three words.
@@ -12,6 +12,8 @@ use std::fmt;
 use evershard_checkpoint::follow::Token;
 use evershard_checkpoint::hash::FileHash;
 use evershard_proto::limits::TABLES_MAX;
+
+const INCOMPLETE_MAX: usize = 256;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor {
@@ -26,6 +28,8 @@ pub(super) struct Cursor {
     pub(super) copies: BTreeSet<u32>,
     /// The hash of the name of a table whose creation may have succeeded without its number being saved.
     pub(super) creating: Option<FileHash>,
+    /// The CRC-32 of each name of a job whose layers the copy lacks. Only `est.load` reads it, to name the cause.
+    pub(super) incomplete: Vec<u32>,
 }
 
 impl Cursor {
@@ -58,9 +62,11 @@ impl fmt::Display for Cursor {
         let copies = Vec::from_iter(numbers.chunk_by(|one, next| next - one == 1).map(range)).join(",");
         let [source, creating] =
             [self.source, self.creating].map(|hash| hash.map(|hash| hash.to_string()).unwrap_or_default());
+        let incomplete =
+            Vec::from_iter(self.incomplete.iter().take(INCOMPLETE_MAX).map(u32::to_string)).join(",");
         write!(
             out,
-            "{} {} {} {source} {copies} {creating}",
+            "{} {} {} {source} {copies} {creating} {incomplete}",
             self.last_number, self.recovery_epoch, self.token
         )
     }
