@@ -67,7 +67,12 @@ delta-on-any-history evershard-simulator::histories operator::backups_do_not_joi
 archive-never-forks evershard-simulator::histories operator::a_replay_after_a_rollback_follows_the_new_history
 owned-by-name evershard-simulator::histories operator::a_job_keeps_the_checkpoints_of_its_namesake
 schedule-without-lease evershard-simulator::histories operator::a_drill_leaves_the_original_checkpoints_alone
-ordered-by-clock evershard-simulator::histories operator::checkpoints_keep_their_order_when_the_clock_steps"
+ordered-by-clock evershard-simulator::histories operator::checkpoints_keep_their_order_when_the_clock_steps
+returned-replica-blocks evershard-simulator::histories operator::a_volume_that_returns_during_its_repair_ends_the_repair
+refusal-wears-off evershard-simulator::histories operator::a_second_history_is_refused_through_a_crash_loop
+replaced-server-stays evershard-simulator::histories operator::a_frozen_server_exits_although_its_replacement_is_down
+idle-copy-holds-lease evershard-simulator::histories operator::an_idle_copy_leaves_the_schedule_to_its_original
+first-interval-restarts evershard-simulator::histories operator::a_schedule_by_time_makes_its_first_checkpoint_through_restarts"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

@@ -17,6 +17,11 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
+    /// A new disk for one server.
+    pub(crate) fn empty(node: u64, dir: PathBuf) -> Self {
+        Snapshot { nodes: vec![node], dir }
+    }
+
     pub(crate) fn data(&self, node: u64) -> PathBuf {
         self.dir.join(format!("node-{node}/data"))
     }
@@ -73,6 +78,21 @@ impl Cluster {
             }
         }
         Ok(())
+    }
+
+    /// Starts servers that [`Self::copies`] has prepared, with this cluster's servers as their peers.
+    pub(crate) fn start_replacements(&self, replacements: &Cluster) -> Result<(), ChaosError> {
+        let own = replacements.own()?;
+        for (node, server) in replacements.nodes().into_iter().zip(own.all()) {
+            let process = server.start(&*own.shape.host, &self.endpoints())?;
+            self.network.iter().for_each(|network| network.belongs_to(process, COPIES_FROM + node));
+        }
+        Ok(())
+    }
+
+    /// From now until its next start, it is no failure if the server ends by itself.
+    pub(crate) fn allow_exit(&self, node: u64) {
+        self.down.lock().insert(node);
     }
 
     /// Starts an empty cluster of one server and the latest version, with this cluster's flags.

@@ -62,7 +62,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 15] = [
+pub(super) const SIMULATED: [&str; 20] = [
     "crash",
     "power-cut",
     "target-fault",
@@ -70,6 +70,11 @@ pub(super) const SIMULATED: [&str; 15] = [
     "clone-cluster",
     "roll-back-one",
     "roll-back-all",
+    "return-volume",
+    "replace-frozen",
+    "crash-loop",
+    "idle-copy",
+    "live-schedule",
     "redeploy",
     "drill",
     "take-over",
@@ -240,13 +245,38 @@ pub(super) const KINDS: &[Kind] = &[
     kind("roll-back-all", |dice| Operation::Operator(Action::RollBackAll { saves: dice.random.random() })),
     kind("redeploy", |_| Operation::Operator(Action::Redeploy)),
     kind("drill", |_| Operation::Operator(Action::Drill)),
-    kind("take-over", |_| Operation::Operator(Action::TakeOver)),
+    kind("take-over", |dice| Operation::Operator(dice.of(&[Action::TakeOver, Action::TakeOverStopped]))),
     kind("reuse-name", |_| Operation::Operator(Action::ReuseName)),
     kind("step-clock", |dice| {
         Operation::Operator(Action::StepClock {
             node: dice.one_or_all(),
             seconds: dice.of(&[-1, 1]) * dice.of(&[5, 3600, 400 * 86_400]),
         })
+    }),
+    kind("return-volume", |dice| {
+        Operation::Operator(Action::ReturnVolume {
+            node: dice.pick(),
+            after_ms: dice.random.random_range(0..1500),
+        })
+    })
+    .only(is_replicated),
+    kind("replace-frozen", |dice| {
+        Operation::Operator(Action::ReplaceFrozen { node: dice.pick(), is_down: dice.random.random() })
+    })
+    .only(is_replicated),
+    kind("crash-loop", |dice| {
+        // A disk lists its last 64 starts.
+        let (node, starts) = (dice.pick(), dice.of(&[2, 3, 3, 5, 8, 66]));
+        let is_rolled_back = (dice.setup.nodes, dice.setup.replicas) == (3, 3) && dice.random.random();
+        Operation::Operator(if is_rolled_back {
+            Action::TwoHistories { starts }
+        } else {
+            Action::CrashLoop { node, starts }
+        })
+    }),
+    kind("idle-copy", |dice| Operation::Operator(Action::IdleCopy { outage_seconds: dice.of(&[1, 1, 40]) })),
+    kind("live-schedule", |dice| {
+        Operation::Operator(Action::LiveSchedule { is_hourly: dice.random.random() })
     }),
     kind("restore-job", |dice| dice.unattended(Recovery::RestoreJob)),
     kind("fenced-upload", |dice| dice.unattended(Recovery::FencedUpload)),

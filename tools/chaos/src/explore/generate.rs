@@ -3,7 +3,9 @@
 //! Each history uses a small random subset of the kinds, so that the same few meet often and in many orders (swarm
 //! testing: Groce et al., ISSTA 2012). Given the coverage so far, most steps instead aim at pairs that have not met.
 
-use evershard_proto::shard_command::{CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -202,8 +204,9 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         lease_seconds: of(random, &[2, 4, 6]),
         waits_for_dead_workers: random.random_bool(0.4),
         is_compact,
-        cluster_version: is_old
-            .then(|| of(random, &[CLUSTER_VERSION_WHOLE_JOBS, CLUSTER_VERSION_SAFE_BACKUPS])),
+        cluster_version: is_old.then(|| {
+            of(random, &[CLUSTER_VERSION_WHOLE_JOBS, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_IDENTITY])
+        }),
         has_bf16_sums: !is_old && random.random_ratio(1, 3),
         scarcity,
         whole_job_steps: 0,

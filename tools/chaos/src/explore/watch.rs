@@ -29,7 +29,7 @@ pub(super) struct Watch {
     pub(super) joined: BTreeMap<u64, Time>,
     /// When each server last lost its disk.
     pub(super) wiped: BTreeMap<u64, Time>,
-    /// When a copy of a server was last started.
+    /// When a server last ran that its peers must refuse.
     pub(super) last_copy: Option<Time>,
     /// All wall clocks have been right since this time.
     pub(super) clock_wrong_until: Time,

@@ -27,6 +27,21 @@ fn a_rolled_back_disk_does_not_vote() {
 }
 
 #[test]
+fn a_volume_that_returns_during_its_repair_ends_the_repair() {
+    expect_valid(3, &json!({"return-volume": {"node": 2, "after_ms": 0}}));
+}
+
+#[test]
+fn a_frozen_server_exits_although_its_replacement_is_down() {
+    expect_valid(3, &json!({"replace-frozen": {"node": 2, "is_down": true}}));
+}
+
+#[test]
+fn a_second_history_is_refused_through_a_crash_loop() {
+    expect_valid(3, &json!({"two-histories": {"starts": 66}}));
+}
+
+#[test]
 fn an_old_client_does_not_reach_a_new_cluster() {
     expect_valid(1, &json!("redeploy"));
 }
@@ -49,6 +64,17 @@ fn a_drill_leaves_the_original_checkpoints_alone() {
 #[test]
 fn a_schedule_continues_after_a_disaster() {
     expect_valid(1, &json!("take-over"));
+    expect_valid(1, &json!("take-over-stopped"));
+}
+
+#[test]
+fn an_idle_copy_leaves_the_schedule_to_its_original() {
+    expect_valid(1, &json!({"idle-copy": {"outage_seconds": 40}}));
+}
+
+#[test]
+fn a_schedule_by_time_makes_its_first_checkpoint_through_restarts() {
+    expect_valid(1, &json!({"live-schedule": {"is_hourly": true}}));
 }
 
 #[test]

@@ -18,10 +18,10 @@ use crate::explore::turn::Turn;
 
 /// A replica of a replaced group waits this long for the end of the group's archive.
 const ARCHIVE_WAIT: Duration = Duration::from_secs(120);
-/// `health` reports a refused copy for this long.
+/// `health` reports a refused server for this long.
 const COPY_REPORTED_FOR: Duration = Duration::from_secs(60);
 
-/// All servers are ready, no placement work is left, all replicas are current, and `evershardctl health` agrees.
+/// All servers are ready, no placement work is left, all replicas are current and vote, and `evershardctl health` agrees.
 pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
     let (world, since) = (turn.world, turn.world.now());
     let is_current = async || {
@@ -32,21 +32,28 @@ pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
     };
     loop {
         turn.until(is_current).await;
-        await_placement(turn, "placement work to end", is_settled).await;
+        let replicas = await_placement(turn, "placement work to end", is_settled).await.replicas;
+        if let Err(missing) = world.look().await.has_all_voters(replicas as usize) {
+            turn.wait_for(missing).await;
+            continue;
+        }
         let reply = world.ctl(&["health", "--output=json"]).await?;
         let had_copy = world.watch.borrow().last_copy.is_some_and(|at| world.now() < at + COPY_REPORTED_FOR);
-        if reply.is_success() || (had_copy && reports_only_copies(&reply.stdout)) {
+        if reply.is_success() || (had_copy && reports_only_refusals(&reply.stdout)) {
             return Ok(true);
         }
         turn.wait_for(format_args!("health: {}", reply.text())).await;
     }
 }
 
-fn reports_only_copies(health: &str) -> bool {
+fn reports_only_refusals(health: &str) -> bool {
     let health: serde_json::Value = serde_json::from_str(health).unwrap_or_default();
-    let is_copy =
-        |reason: &serde_json::Value| reason.as_str().is_some_and(|it| it.starts_with("a copy of node"));
-    health["reasons"].as_array().is_some_and(|reasons| !reasons.is_empty() && reasons.iter().all(is_copy))
+    let is_refusal = |reason: &serde_json::Value| {
+        reason
+            .as_str()
+            .is_some_and(|it| it.starts_with("a copy of node") || it.contains("the node is refused"))
+    };
+    health["reasons"].as_array().is_some_and(|reasons| !reasons.is_empty() && reasons.iter().all(is_refusal))
 }
 
 /// A cluster that reports healthy serves every table that it lists. Returns the namespaces other than the default one.

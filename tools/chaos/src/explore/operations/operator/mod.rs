@@ -5,11 +5,12 @@
 mod clock;
 mod copies;
 mod moment;
+mod returns;
 mod rollbacks;
 mod schedules;
 mod survivors;
 
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTING_SCHEDULES};
 use serde::{Deserialize, Serialize};
 
 use super::placement::current;
@@ -25,9 +26,16 @@ pub(crate) enum Action {
     CloneCluster,
     RollBackOne { node: u32, restarts: bool },
     RollBackAll { saves: bool },
+    ReturnVolume { node: u32, after_ms: u64 },
+    ReplaceFrozen { node: u32, is_down: bool },
+    CrashLoop { node: u32, starts: u32 },
+    TwoHistories { starts: u32 },
     Redeploy,
     Drill,
     TakeOver,
+    TakeOverStopped,
+    IdleCopy { outage_seconds: u64 },
+    LiveSchedule { is_hourly: bool },
     ReuseName,
     StepClock { node: Option<u32>, seconds: i64 },
 }
@@ -40,12 +48,20 @@ impl Action {
             Self::CopyNodes { node } => copies::expect_refused(turn, node).await,
             Self::CloneCluster => copies::clone_cluster(turn).await,
             Self::RollBackOne { node, restarts } => rollbacks::one(turn, node, restarts).await,
+            Self::ReturnVolume { node, after_ms } => returns::volume(turn, node, after_ms).await,
+            Self::ReplaceFrozen { node, is_down } => returns::frozen(turn, node, is_down).await,
+            Self::CrashLoop { node, starts } => returns::crash_loop(turn, node, starts).await,
+            Self::TwoHistories { starts } => returns::two_histories(turn, starts).await,
+            Self::LiveSchedule { is_hourly } => schedules::live(turn, is_hourly).await,
             Self::Redeploy => rollbacks::redeploy(turn).await,
             // Older cluster versions do not give the guarantees that the others check.
-            _ if !records_identity(turn).await => Ok(false),
+            _ if !has_version(turn, CLUSTER_VERSION_IDENTITY).await => Ok(false),
+            Self::IdleCopy { .. } if !has_version(turn, CLUSTER_VERSION_RESTING_SCHEDULES).await => Ok(false),
+            Self::IdleCopy { outage_seconds } => schedules::idle_copy(turn, outage_seconds).await,
             Self::RollBackAll { saves } => rollbacks::all(turn, saves).await,
             Self::Drill => schedules::drill(turn).await,
-            Self::TakeOver => schedules::take_over(turn).await,
+            Self::TakeOver => schedules::take_over(turn, false).await,
+            Self::TakeOverStopped => schedules::take_over(turn, true).await,
             Self::ReuseName => schedules::reuse_name(turn).await,
             Self::StepClock { node, seconds } => clock::step(turn, node, seconds).await,
         }
@@ -59,6 +75,6 @@ async fn save(turn: &Turn<'_>) -> Outcome {
     target::expect_order(turn).await
 }
 
-async fn records_identity(turn: &Turn<'_>) -> bool {
-    current(turn).await.routing.is_some_and(|routing| routing.cluster_version >= CLUSTER_VERSION_IDENTITY)
+async fn has_version(turn: &Turn<'_>, version: u32) -> bool {
+    current(turn).await.routing.is_some_and(|routing| routing.cluster_version >= version)
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::sleep;
 
 use super::moment::Moment;
@@ -32,6 +33,32 @@ async fn write(turn: &Turn<'_>, round: u64) -> Outcome {
     tables::write_once(turn, Family::Plain.name(), Family::Plain, Change::Push, &ids, number).await
 }
 
+/// Waits until the cluster is whole and has no fault. Returns the power lock, which keeps new ones away.
+pub(super) async fn await_calm(turn: &Turn<'_>) -> OwnedMutexGuard<()> {
+    loop {
+        await_whole(turn).await;
+        let power = turn.world.lock(POWER).await;
+        if turn.world.watch.borrow().faults == 0 {
+            return power;
+        }
+        drop(power);
+        sleep(WRITE_EVERY).await;
+    }
+}
+
+/// As [`await_calm`], once the peers can tell that a snapshot `taken` then is outdated.
+pub(super) async fn await_witnesses(turn: &Turn<'_>, taken: Time) -> Outcome<OwnedMutexGuard<()>> {
+    let world = turn.world;
+    loop {
+        write(turn, 0).await?;
+        sleep(WRITE_EVERY).await;
+        let power = await_calm(turn).await;
+        if world.watch.borrow().last_fault.max(taken) + WITNESSED_FOR < world.now() {
+            return Ok(power);
+        }
+    }
+}
+
 /// Rolls back one disk, to an earlier start if the server `restarts`. None of its current replicas may vote again.
 pub(super) async fn one(turn: &Turn<'_>, pick: u32, restarts: bool) -> Outcome<bool> {
     let world = turn.world;
@@ -45,17 +72,7 @@ pub(super) async fn one(turn: &Turn<'_>, pick: u32, restarts: bool) -> Outcome<b
     }
     let taken = world.now();
     hold(turn, Duration::ZERO).await;
-    // The guarantee needs witnesses, and a majority without this disk.
-    let (power, before) = loop {
-        write(turn, 0).await?;
-        sleep(WRITE_EVERY).await;
-        await_whole(turn).await;
-        let power = world.lock(POWER).await;
-        let watch = world.watch.borrow();
-        if watch.faults == 0 && watch.last_fault.max(taken) + WITNESSED_FOR < world.now() {
-            break (power, world.now());
-        }
-    };
+    let (power, before) = (await_witnesses(turn, taken).await?, world.now());
     let old = world.look().await.voting_replicas(node);
     let faulty = Faulty::new(world);
     world.cluster.roll_back(snapshot).await?;

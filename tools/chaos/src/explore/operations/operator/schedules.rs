@@ -1,19 +1,20 @@
-//! Two jobs of one name whose schedules share a target: a job and its restored copy, or a job and its successor.
+//! Schedules through faults, and two jobs of one name that share a target: a job and its restored copy, or its successor.
 //!
 //! Each schedule saves every step and keeps only its last checkpoint, so a checkpoint's step identifies its job.
 
 use std::time::Duration;
 
-use evershard::{CheckpointSchedule, Client, JobOptions, RestoreOptions, definition};
+use evershard::{CheckpointSchedule, Client, Job, JobOptions, RestoreOptions, definition};
+use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::operations::backups::is_in_the_way;
-use crate::explore::operations::faults::hold;
+use crate::explore::operations::faults::{Faulty, hold};
 use crate::explore::operations::target::listing;
 use crate::explore::operations::tenants::limits::drop_all;
 use crate::explore::turn::Turn;
-use crate::explore::world::connect;
+use crate::explore::world::{POWER, connect};
 
 /// Of the job and its table.
 const NAME: &str = "model";
@@ -23,6 +24,9 @@ const WORKER_LEASE: Duration = Duration::from_secs(600);
 const DRILL_LASTS: Duration = Duration::from_secs(2);
 /// A schedule's lease can pass to another cluster after an outage of this length.
 const LEASE_LOST_AFTER: Duration = Duration::from_secs(25);
+/// Together they outlast a schedule's pause after a failure.
+const RESTARTS_MAX: u32 = 6;
+const RESTART_EVERY: Duration = Duration::from_secs(4);
 
 /// A namespace that only one operation uses.
 struct Project<'a> {
@@ -45,14 +49,16 @@ impl<'a> Project<'a> {
         Ok((cluster, client))
     }
 
+    fn schedule(&self) -> CheckpointSchedule {
+        CheckpointSchedule { url: self.turn.world.url.clone(), every_ms: 0, every_steps: 1, keep_last: 1 }
+    }
+
     /// Creates or continues the job, which must be at step `from`.
     async fn train(&self, client: &Client, from: u64, to: u64) -> Outcome {
         let table = client.create_table(definition::sparse(NAME, 1, definition::sgd(1.0))).await?;
-        let job = client.job(NAME, JobOptions { lease: WORKER_LEASE, ..JobOptions::default() }).await?;
+        let job = open_job(client).await?;
         if from == 0 {
-            let url = self.turn.world.url.clone();
-            job.set_checkpoints(CheckpointSchedule { url, every_ms: 0, every_steps: 1, keep_last: 1 })
-                .await?;
+            job.set_checkpoints(self.schedule()).await?;
         }
         let (mut worker, mut row) = (job.worker(0).await?, [0.0]);
         for step in from..to {
@@ -107,6 +113,59 @@ impl<'a> Project<'a> {
     }
 }
 
+async fn open_job(client: &Client) -> Outcome<Job> {
+    Ok(client.job(NAME, JobOptions { lease: WORKER_LEASE, ..JobOptions::default() }).await?)
+}
+
+/// Keeps a worker in a job during the next steps. Once their faults are over, the job's first step must get a checkpoint,
+/// also from a schedule that `is_hourly` if the meta leader keeps restarting.
+pub(super) async fn live(turn: &Turn<'_>, is_hourly: bool) -> Outcome<bool> {
+    let (project, client) = Project::new(turn).await?;
+    client.create_table(definition::sparse(NAME, 1, definition::sgd(1.0))).await?;
+    let hourly = CheckpointSchedule { every_ms: 3_600_000, every_steps: 0, ..project.schedule() };
+    let job = open_job(&client).await?;
+    job.set_checkpoints(if is_hourly { hourly } else { project.schedule() }).await?;
+    let mut worker = job.worker(0).await?;
+    hold(turn, Duration::ZERO).await;
+    worker.tick(&[]).await?;
+    for _ in 0..RESTARTS_MAX {
+        if !is_hourly || !project.saved().await?.1.is_empty() {
+            break;
+        }
+        sleep(RESTART_EVERY).await;
+        let (world, _power) = (turn.world, turn.world.lock(POWER).await);
+        if let Some(leader) = world.look().await.meta_leader() {
+            let _faulty = Faulty::new(world);
+            world.cluster.kill(leader).await?;
+            world.cluster.start_node(leader).await?;
+        }
+    }
+    project.await_saved(1).await?;
+    worker.leave().await?;
+    project.remove(&client).await;
+    Ok(true)
+}
+
+/// Restores another cluster's job, and leaves it idle while that cluster is down. Its schedule must continue there afterwards.
+pub(super) async fn idle_copy(turn: &Turn<'_>, outage_seconds: u64) -> Outcome<bool> {
+    let (project, copy) = Project::new(turn).await?;
+    let (other, production) = project.start_other_cluster().await?;
+    project.train(&production, 0, 1).await?;
+    project.restore(&copy, 1).await?;
+    turn.begin();
+    other.kill(1).await?;
+    for _ in 0..outage_seconds {
+        sleep(Duration::from_secs(1)).await;
+        turn.progress();
+    }
+    other.start_node(1).await?;
+    project.train(&production, 1, 2).await?;
+    project.await_saved(2).await?;
+    drop((production, other));
+    project.remove(&copy).await;
+    Ok(true)
+}
+
 /// Another cluster restores a running job and trains it further. Only the original may write checkpoints.
 pub(super) async fn drill(turn: &Turn<'_>) -> Outcome<bool> {
     let (world, from) = (turn.world, turn.world.now());
@@ -133,15 +192,21 @@ pub(super) async fn drill(turn: &Turn<'_>) -> Outcome<bool> {
     Ok(is_untouched)
 }
 
-/// Restores the job of a cluster that was killed. Its schedule must continue without a command.
-pub(super) async fn take_over(turn: &Turn<'_>) -> Outcome<bool> {
+/// Restores the job of a cluster that was killed. Its schedule must continue without a command, or if the job
+/// `had_stopped`, once it is set again.
+pub(super) async fn take_over(turn: &Turn<'_>, had_stopped: bool) -> Outcome<bool> {
     let (project, successor) = Project::new(turn).await?;
     let (other, lost) = project.start_other_cluster().await?;
     project.train(&lost, 0, 1).await?;
     project.await_saved(1).await?;
-    drop((lost, other));
+    let worker = if had_stopped { None } else { Some(open_job(&lost).await?.worker(0).await?) };
+    sleep(DRILL_LASTS).await;
+    drop((other, worker, lost));
     turn.begin();
     project.restore(&successor, 1).await?;
+    if had_stopped {
+        open_job(&successor).await?.set_checkpoints(project.schedule()).await?;
+    }
     project.train(&successor, 1, 2).await?;
     project.await_saved(2).await?;
     project.remove(&successor).await;

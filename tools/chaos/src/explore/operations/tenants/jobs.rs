@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use evershard::{CheckpointSchedule, Error, ErrorKind, Table, Worker};
+use evershard::{CheckpointSchedule, Client, Error, ErrorKind, Table, Worker};
+use evershard_proto::v1::JobDescription;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -20,6 +21,7 @@ pub(super) const COUNTED: [u64; 8] = [0, 1, 2, 3, 4, 5, 6, 7];
 /// Too many for the meta log, so the shards log their sums.
 const WIDE_ROWS: u64 = 2400;
 const WIDE_STEPS_MAX: u32 = 10;
+const EVERY_STEPS: u64 = 2;
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +44,7 @@ pub(crate) async fn train(turn: &Turn<'_>, pick: u32, steps: u32, style: Style) 
         job.set_checkpoints(CheckpointSchedule {
             url: world.url.clone(),
             every_ms: 0,
-            every_steps: 2,
+            every_steps: EVERY_STEPS,
             keep_last: 1,
         })
         .await?;
@@ -69,6 +71,34 @@ pub(crate) async fn train(turn: &Turn<'_>, pick: u32, steps: u32, style: Style) 
     }
     worker.leave().await.or_else(|error| run.excuse(error))?;
     Ok(true)
+}
+
+/// If the tenant's job has a schedule, trains until a checkpoint is due, and waits for it.
+pub(super) async fn expect_checkpoint(turn: &Turn<'_>, tenant: &Tenant, client: &Client) -> Outcome {
+    let describe =
+        async || {
+            let mut jobs = client.jobs(None).await?.into_iter();
+            Ok::<_, Error>(jobs.find(|job| {
+                job.definition.iter().flat_map(|it| &it.checkpoints).any(|it| !it.url.is_empty())
+            }))
+        };
+    let Some(before) = describe().await? else { return Ok(()) };
+    train(turn, tenant.number, EVERY_STEPS as u32, Style::default()).await?;
+    loop {
+        let job = describe().await?.unwrap_or_default();
+        let (step, told) = (clock_of(&job), job.scheduled.unwrap_or_default());
+        // A quota can end the training early.
+        if [clock_of(&before), told.step].iter().any(|saved| saved / EVERY_STEPS >= step / EVERY_STEPS) {
+            // For its prune.
+            sleep(Duration::from_secs(1)).await;
+            return Ok(());
+        }
+        turn.wait_for(format_args!("a checkpoint of step {step} in {}: {told:?}", tenant.namespace)).await;
+    }
+}
+
+fn clock_of(job: &JobDescription) -> u64 {
+    job.workers.first().map_or(0, |worker| worker.clock)
 }
 
 struct Run<'a> {

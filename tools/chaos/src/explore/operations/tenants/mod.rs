@@ -17,6 +17,7 @@ pub(super) async fn audit(turn: &Turn<'_>) -> Outcome {
     let used = world.tenants.borrow().used.clone();
     for tenant in used.values() {
         let client = common::open(world, tenant).await?;
+        jobs::expect_checkpoint(turn, tenant, &client).await?;
         tables::read_all(world, tenant, &client).await?;
         tables::check_optimizer(world, tenant, &client).await?;
         backups::audit(turn, tenant).await?;
