@@ -263,7 +263,7 @@ def test_an_incomplete_checkpoint_says_so_and_serves_no_older_layers(binary, tmp
             est.load(serving, name, new_model())
         for words in (
             ["create", "--to", url, "--name=again"],
-            ["export", "dead", "--from", url, "--out", str(tmp_path / "out")],
+            ["export", "dead", "--from", url, "--format=npz", "--out", str(tmp_path / "out")],
             ["diff", "whole", "dead", "--from", url],
             *([command, "dead", "--from", url] for command in ("show", "verify")),
             ["restore", "dead", "--from", url, "--dry-run"],
