@@ -104,7 +104,9 @@ impl Greeter {
         if let Some((witness, _)) = objections.iter().find(|(_, reply)| reply.diverged) {
             let incarnations = self.incarnations.clone();
             let forget = move || Ok(incarnations.forget_start());
-            if let Err(error) = blocking("forgetting a refused start", forget).await? {
+            if !Mutant::RefusalWearsOff.is_on()
+                && let Err(error) = blocking("forgetting a refused start", forget).await?
+            {
                 tracing::warn!(%error, "cannot undo the record of this start");
             }
             return Err(NodeError::Diverged { path: self.config.data.clone(), witness: *witness });

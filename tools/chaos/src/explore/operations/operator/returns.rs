@@ -141,7 +141,8 @@ pub(super) async fn crash_loop(turn: &Turn<'_>, pick: u32, starts: u32) -> Outco
 pub(super) async fn two_histories(turn: &Turn<'_>, starts: u32) -> Outcome<bool> {
     let world = turn.world;
     let _topology = world.lock(TOPOLOGY).await;
-    let (3, &[_, first, second]) = (await_whole(turn).await.replicas, &world.cluster.nodes()[..]) else {
+    let (3, &[witness, first, second]) = (await_whole(turn).await.replicas, &world.cluster.nodes()[..])
+    else {
         return Ok(false);
     };
     let snapshot = |node| world.cluster.snapshot(&[node], world.dir.join(world.unique_name("snapshot")));
@@ -153,10 +154,11 @@ pub(super) async fn two_histories(turn: &Turn<'_>, starts: u32) -> Outcome<bool>
         sleep(NOTICED_WITHIN).await;
         world.cluster.roll_back(disk).await?;
     }
-    for _ in 0..starts {
+    // After its own restart, the witness no longer knows what the replicas had confirmed to it as their leader.
+    for node in std::iter::repeat_n(second, starts as usize).chain([witness, second]) {
         sleep(RUNS_FOR).await;
-        world.cluster.kill(second).await?;
-        world.cluster.start_node(second).await?;
+        world.cluster.kill(node).await?;
+        world.cluster.start_node(node).await?;
     }
     world.cluster.allow_exit(second);
     if !within(EXITS_WITHIN, async || world.cluster.process(second).is_none()).await {
