@@ -2,10 +2,12 @@
 # The main job: several PyTorch workers train a recommender on a 3-node cluster while leaders are killed.
 source "$(dirname "$0")/common.sh"
 
-scripts/setup.sh demo
+WITHOUT_PYTHON=1 scripts/setup.sh demo
 use_rocksdb
 say "building the server, evershardctl and the Python module (development profile)"
-CARGO_INCREMENTAL=0 cargo build "${DEVELOPMENT[@]}" --no-default-features -p evershard -p evershardctl -p evershard-python
+# PyTorch installs while the build leaves a core idle. A pipeline runs both at once, and Ctrl-C reaches both.
+nice -n 19 scripts/setup-python.sh demo >&2 |
+    CARGO_INCREMENTAL=0 cargo build "${DEVELOPMENT[@]}" --no-default-features -p evershard -p evershardctl -p evershard-python
 
 package="$(mktemp -d)"
 trap 'rm -rf "$package"' EXIT

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Installs what is missing for building (always), for `test` and for `demo` (when named). Quick when nothing is.
+# With WITHOUT_PYTHON=1, the caller runs setup-python.sh itself.
 source "$(dirname "$0")/common.sh"
 
 packages=(g++ make pkg-config python3 python3-venv)
@@ -49,4 +50,4 @@ for purpose in "$@"; do
     fi
 done
 
-exec scripts/setup-python.sh "$@"
+[ -n "${WITHOUT_PYTHON:-}" ] || exec scripts/setup-python.sh "$@"
