@@ -179,15 +179,19 @@ impl Greeter {
         let (mut written, mut is_stopping) = (0, false);
         loop {
             let before = std::mem::replace(&mut written, self.storage.log.stats().written_bytes);
-            let this = self.clone();
-            let save = move || this.incarnations.save(&this.config.advertise, written != before, is_stopping);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
-                tracing::debug!(%error, "cannot store the node's progress; retrying");
-            }
+            self.save(written != before, is_stopping).await;
             if is_stopping {
                 return;
             }
             is_stopping = !sleep_unless(&stop, GREET_EVERY).await;
+        }
+    }
+
+    async fn save(&self, has_written: bool, is_stopping: bool) {
+        let (incarnations, address) = (self.incarnations.clone(), self.config.advertise.clone());
+        let save = move || incarnations.save(&address, has_written, is_stopping);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
+            tracing::debug!(%error, "cannot store the node's progress; retrying");
         }
     }
 
@@ -298,10 +302,16 @@ impl Greeter {
         let lost = self.identity.listed().into_iter().filter(|listed| given_up.contains(&listed.replica));
         let recovered = lost.map(|listed| listed.group).collect();
         let witness = Witness { replicas: self.greeting().replicas, acknowledged, given_up, recovered };
+        let is_rolled_back = || peers.read().known.get(&node).is_some_and(|peer| peer.is_rolled_back);
+        let was_rolled_back = is_rolled_back();
         let verdict = peers.write().judge(other, &witness);
         let rebuilt = other.replicas.iter().filter(|it| verdict.rebuild.contains(&it.replica));
         let led = rebuilt.filter(|it| witness.acknowledged.contains_key(&it.replica));
         led.filter_map(|it| self.replicas.raft(it.group)).for_each(|raft| raft.count_forgotten());
+        if is_rolled_back() && !was_rolled_back {
+            // A crash of this node must not lift the refusal.
+            let _ = timeout(ASK_WITHIN, self.save(false, false)).await;
+        }
         verdict
     }
 

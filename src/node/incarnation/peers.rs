@@ -42,7 +42,7 @@ pub struct Peer {
     /// Its earlier disks, the latest last. Each lists only the replicas that the later ones lacked.
     former: Vec<Greeting>,
     /// Its disk has come back in an earlier state.
-    is_rolled_back: bool,
+    pub is_rolled_back: bool,
 }
 
 /// What this node knows first hand when it judges a server.

@@ -42,6 +42,11 @@ fn a_second_history_is_refused_through_a_crash_loop() {
 }
 
 #[test]
+fn a_refusal_survives_a_crash_of_its_witness() {
+    expect_valid(3, &json!({"two-histories": {"starts": 0}}));
+}
+
+#[test]
 fn an_old_client_does_not_reach_a_new_cluster() {
     expect_valid(1, &json!("redeploy"));
 }
