@@ -263,6 +263,22 @@ def test_an_error_inside_a_generator_does_not_pass_for_break(team, tmp_path):
     assert team.jobs()[0]["workers"][0]["clock"] == 1
 
 
+@pytest.mark.parametrize(("options", "steps", "expected"), [({}, 1, [3, 3, 6]), (APART, 2, [4, 4, 6, 10, 12])])
+def test_a_function_with_an_interval_misses_no_multiple(team, tmp_path, options, steps, expected):
+    def script(run, point):
+        with pytest.raises(ValueError, match="every must be at least 1"):
+            run.after_step(print, every=0)
+        run.after_step(lambda: (called.append(run.step), point()), every=3)
+        for ids in run.batches([IDS] * 7):
+            for _ in range(steps):
+                backward(run, ids), step(run)
+
+    called = []
+    for crash_at in (0, None):
+        train(team, tmp_path, "run", script, crash_at, **options)
+    assert called == expected
+
+
 @pytest.mark.parametrize("is_known", {interpreter.IS_KNOWN, False})
 def test_reads_see_the_step_before_a_break_and_an_error_commits_nothing(team, tmp_path, monkeypatch, is_known):
     def script(run, point):

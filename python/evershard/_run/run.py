@@ -96,7 +96,7 @@ class Run:
             `fresh` discards once for each id. The run remembers the last 400.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
-            step later. It needs a `staleness` of 0. A function of `after_step` makes each step wait for its commit.
+            step later. It needs a `staleness` of 0. A step waits for its commit if `after_step` has a function due.
         commit: with ``"manual"``, the script says when a batch is trained, by calling `commit`. Use it if something
             between `batches` and the loop's body reads ahead, such as a prefetcher or a framework.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
@@ -250,12 +250,18 @@ class Run:
             )
         return parts.optimizer
 
-    def after_step(self, function: Callable[[], T]) -> Callable[[], T]:
-        """Calls `function` after each step, when the tables have applied it. A restart may repeat the last call."""
+    def after_step(self, function: Callable[[], T], *, every: int = 1) -> Callable[[], T]:
+        """Calls `function` after each step, when the tables have applied it. A restart may repeat the last call.
+
+        With `every`, it is called only when `step` reaches a multiple of that. With ``overlap=True``, only those steps
+        wait for their commit.
+        """
         self._require_unstarted("after_step()")
         if not callable(function):
             raise TypeError(f"after_step() takes a function without arguments, not a {type(function).__name__}")
-        self._start.after_step.append(function)
+        if operator.index(every) < 1:
+            raise ValueError(f"every must be at least 1, not {every}")
+        self._start.after_step.append((function, operator.index(every)))
         return function
 
     def materialize(self) -> nn.Module:

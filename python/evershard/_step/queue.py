@@ -26,7 +26,7 @@ import numpy as np
 from evershard._step.hooks import Tick
 from evershard._step.threads import Local, Owner, Thread, owner
 from evershard.errors import AlreadyClosed
-from evershard.timing import WAIT_FOR_COMMIT, Span
+from evershard.timing import WAIT_FOR_COMMIT, Span, commit_wait
 
 if TYPE_CHECKING:
     from evershard._evershard import EarlyStep, WorkerHandle
@@ -382,7 +382,7 @@ class Backlog:
         self.run_due()
         for queue in list(self._own.queues) if not keep and self._own.queues else ():
             if not (is_lookup and queue.is_exact):
-                with Span("tick"):
+                with commit_wait() if queue.is_committing else Span("tick"):
                     queue.wait()
                 self._own.queues.discard(queue)
         if not self._threads:

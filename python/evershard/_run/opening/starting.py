@@ -38,7 +38,7 @@ class Start:
     def __init__(self, parts: Parts):
         self._parts = parts
         self.kept: list[Any] = []
-        self.after_step: list[Callable[[], Any]] = []
+        self.after_step: list[tuple[Callable[[], Any], int]] = []
         #: Whether this start continues a stored position, and whether it has added to that.
         self.is_resumed = self.has_committed = False
         self._schedulers: list[Any] = []

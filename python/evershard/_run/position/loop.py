@@ -28,6 +28,7 @@ from evershard._torch.data import Batches, Feed, PartitionDataset, Settings, par
 from evershard.job import Worker
 from evershard.partitions import Partitions
 from evershard.streams import Stream
+from evershard.timing import OTHER, Span
 
 #: More open batches than this are taken for a forgotten commit.
 OPEN_MAX = 4096
@@ -177,11 +178,12 @@ class Loop:
         self._yielded += 1
         for function in self.progress.on_batch:
             function(index, batch)
-        if self.is_threaded:
-            self._save_state()
-        self._open.append(_Open(0 if self.is_leased else loaders.checksum_of(index, batch), [batch]))
-        if not self.is_threaded:
-            self.begin_next()
+        with Span(None if self.is_threaded else OTHER):
+            if self.is_threaded:
+                self._save_state()
+            self._open.append(_Open(0 if self.is_leased else loaders.checksum_of(index, batch), [batch]))
+            if not self.is_threaded:
+                self.begin_next()
         return [batch]
 
     def count(self, batches: int) -> None:

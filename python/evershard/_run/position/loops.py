@@ -21,6 +21,7 @@ from evershard._run.stored.membership import Membership
 from evershard._torch.compat import interpreter
 from evershard._torch.compat.libraries import is_prepared
 from evershard.job import step_of
+from evershard.timing import OTHER, timed
 
 
 class Started(NamedTuple):
@@ -216,6 +217,7 @@ class Loops:
         self._is_in_epoch, self._is_cut = is_in_epoch, False
         return self._loop
 
+    @timed(OTHER)
     def _commit(self, loop: Loop, batches: int) -> None:
         """Counts the oldest open batches, and commits their step if there is one."""
         self._loaded().check_script(True)

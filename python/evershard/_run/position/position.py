@@ -29,8 +29,8 @@ class Position:
     place: Place = (0, 0, -1)
     moment: str = BEFORE
     steps: int = 0
-    #: Whether the functions of `after_step` have yet to run for the last step.
-    is_owed: bool = False
+    #: The steps of the last commit, until the functions of `after_step` have run. Up to 0.5.0 it was a bool.
+    is_owed: int = 0
     #: The loop's batches so far, its start as loaders.py describes it, and the state of its loader.
     batches: int = 0
     start: dict[str, Any] | None = None
@@ -117,9 +117,9 @@ class Position:
 
     def count_steps(self, steps: int, committer: str) -> None:
         """Precedes the tick that commits them."""
-        self.steps, self.is_owed, self.committer = self.steps + steps, steps > 0, committer
+        self.steps, self.is_owed, self.committer = self.steps + steps, steps, committer
 
-    def take_owed(self) -> bool:
-        """Whether the functions of `after_step` must run now."""
-        is_owed, self.is_owed = self.is_owed, False
-        return is_owed
+    def take_owed(self) -> int:
+        """For how many steps the functions of `after_step` must run now."""
+        owed, self.is_owed = self.is_owed, 0
+        return owed

@@ -17,6 +17,7 @@ from evershard._torch.layers import DenseParameters, only_local
 from evershard._torch.optim import Optimizer, own_state
 from evershard._torch.tables import rules
 from evershard.job import Worker, step_of
+from evershard.timing import OTHER, WAIT_FOR_AFTER_STEP, Span
 
 
 class OpenSteps:
@@ -50,7 +51,8 @@ class Progress:
         self._worker, self._objects, self.generators = worker, objects, generators
         self._steps, self._optimizer = steps, steps.optimizer
         self.at = at
-        self.after_step: list[Callable[[], Any]] = []
+        #: Each function with its interval in steps.
+        self.after_step: list[tuple[Callable[[], Any], int]] = []
         #: These get each batch that the script reads, after its index in its loop.
         self.on_batch: list[Callable[[int, Any], None]] = []
         #: These are told whether the optimizer has stepped.
@@ -187,10 +189,15 @@ class Progress:
             self._finish_step()
 
     def _finish_step(self) -> None:
-        if self.at.take_owed() and self.after_step:
-            step_of(self._worker).drain()
-            for function in self.after_step:
-                function()
+        steps, before = self.at.steps, self.at.steps - self.at.take_owed()
+        due = [function for function, every in self.after_step if steps // every > before // every]
+        if due:
+            step = step_of(self._worker)
+            with Span(WAIT_FOR_AFTER_STEP if step.queue.is_committing else OTHER):
+                step.drain()
+            with Span(None):
+                for function in due:
+                    function()
 
 
 def _state_of(one: Any) -> Any:

@@ -23,6 +23,7 @@ from evershard._torch.grad import backward
 from evershard._torch.layers import Rows, members_of
 from evershard._torch.pull import Plan, ahead
 from evershard.job import step_of
+from evershard.timing import OTHER, Span, timed
 
 #: Ids that stay the same are recognized in fewer steps.
 _STEPS_BEFORE_HINT = 3
@@ -140,6 +141,7 @@ class Steps:
         self._is_leased = False
         self._pid = os.getpid()
 
+    @timed(OTHER)
     def begin(self, batch: list[Any], upcoming: Callable[[], list[Any]], can_peek: bool = False) -> None:
         """Starts a step. Its batch and the next one are each in a list, which is empty if they are unknown."""
         settings, workers = self._settings, self._workers()
@@ -189,10 +191,11 @@ class Steps:
         """Waits for the pushes and ticks, and raises their errors."""
         clusters, workers = ((), ()) if self._engine is None else (self._engine.clusters, self._engine.workers)
         self.stop()
-        for cluster in clusters:
-            cluster._deferred.settle()
-        for worker in workers:
-            step_of(worker).drain()
+        with Span(OTHER):
+            for cluster in clusters:
+                cluster._deferred.settle()
+            for worker in workers:
+                step_of(worker).drain()
 
     def _workers(self) -> set[Any]:
         return {member.effective_worker() for member in self._settings.members} - {None}
@@ -238,7 +241,8 @@ class Steps:
 def _preview(upcoming: Callable[[], list[Any]], must_wait: bool) -> list[Any]:
     token = is_patient.set(must_wait)
     try:
-        return upcoming()
+        with Span(None):
+            return upcoming()
     finally:
         is_patient.reset(token)
 

@@ -17,6 +17,7 @@ from torch.autograd.function import BackwardCFunction
 
 from evershard._step.threads import Owner, owner
 from evershard._torch.compat import interpreter, private
+from evershard.timing import OTHER, Span
 
 #: The final callbacks of a pass run one after another, on one thread.
 _thread = threading.local()
@@ -68,7 +69,8 @@ class _Batch:
 
     def finish(self) -> None:
         _thread.batch = None
-        (node, caller), thread = interpreter.enclosing_node(BackwardCFunction), threading.get_ident()
+        with Span(OTHER):
+            (node, caller), thread = interpreter.enclosing_node(BackwardCFunction), threading.get_ident()
         if node is None:
             self.deliver(self.values)
             return

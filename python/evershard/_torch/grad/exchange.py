@@ -28,7 +28,7 @@ from evershard._torch.ranks import world_size
 from evershard._torch.tables import combined, count
 from evershard.errors import LoopWarning
 from evershard.job import Worker, step_of
-from evershard.timing import Span
+from evershard.timing import OTHER, Span, timed
 
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
@@ -214,6 +214,7 @@ class _Track(torch.autograd.Function):
         return tuple(outputs)
 
     @staticmethod
+    @timed(OTHER)
     def backward(ctx: Any, *grads: torch.Tensor | None) -> tuple:
         routes = ctx.routes
         if not [handle for handle in ctx.handles if handle.captured is not None]:

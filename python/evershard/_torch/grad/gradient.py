@@ -20,6 +20,7 @@ from evershard._torch.device import download
 from evershard._torch.grad.accumulate import _added
 from evershard._torch.grad.remote import Remote, Source, View, find, names, replace
 from evershard._torch.tables import Occurrences
+from evershard.timing import OPERATIONS, timed
 
 #: The nominal row count of the gradient of a table that takes any id.
 _ANY_ID = 1 << 40
@@ -112,6 +113,7 @@ class SparseRows(Source):
             return number
         return torch.full(number.shape, number.item(), dtype=number.dtype, device=self._weight.like.device)
 
+    @timed(OPERATIONS)
     def as_tensor(self) -> Gradient:
         """What ``.grad`` returns."""
         return Gradient(self)

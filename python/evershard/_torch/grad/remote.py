@@ -18,6 +18,7 @@ import torch
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
 from evershard.errors import TooLarge
+from evershard.timing import OPERATIONS, timed
 
 MAX_PULL_BYTES = 256 << 20
 REMEDY = (
@@ -171,6 +172,7 @@ class Remote:
 
 
 @eager
+@timed(OPERATIONS)
 def _operate(cls: Any, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     return cls.operate(func, name, tuple(args), kwargs)
 

@@ -25,7 +25,7 @@ from evershard._torch.grad import Tracked, hand_over, track_together
 from evershard._torch.layers import compiled_layers
 from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of
 from evershard._torch.ranks import world_size
-from evershard.timing import Span
+from evershard.timing import OTHER, Span, timed
 
 
 class _Prepared(NamedTuple):
@@ -187,6 +187,7 @@ def _enter(owner: Lookahead, arguments: tuple) -> None:
 
 
 @eager
+@timed(OTHER)
 def _leave(caller: Lookahead, depth: int) -> None:
     for owner, prediction in _state.calls[depth:]:
         owner.plan.update(prediction)

@@ -19,7 +19,7 @@ from evershard._torch.layers.dense import DenseParameters
 from evershard._torch.layers.lookahead import lookup, on_device, take_prepared
 from evershard._torch.layers.rows import Rows, ids_of
 from evershard._torch.pull import Prefetched, ahead
-from evershard.timing import Span
+from evershard.timing import OTHER, Span
 
 _ID_DTYPES = (torch.int64, torch.int32)
 
@@ -286,7 +286,8 @@ def _can_be_sent(weights: torch.Tensor) -> bool:
 
 @eager
 def _forward(module: Any, *arguments: Any) -> torch.Tensor:
-    output = take_prepared(module, arguments[0])
+    with Span(OTHER):
+        output = take_prepared(module, arguments[0])
     if output is not None:
         return output
     with Span("lookup"):

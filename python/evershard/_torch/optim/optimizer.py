@@ -38,6 +38,7 @@ from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
 from evershard.errors import LoopWarning, OptimizerWarning, PerformanceWarning
 from evershard.job import require_current, step_of
+from evershard.timing import OTHER, SET_OPTIONS, Span, timed
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
 _RATE_MIN = float(np.finfo(np.float32).tiny)
@@ -285,6 +286,8 @@ class Optimizer(torch.optim.Optimizer):
                 self._warn_of_own_schedule()
         return loss
 
+    @eager
+    @timed(OTHER)
     def zero_grad(self, set_to_none: bool = _SETS_TO_NONE) -> None:
         """As in PyTorch."""
         # PyTorch would first build each table's `.grad`.
@@ -293,7 +296,8 @@ class Optimizer(torch.optim.Optimizer):
         super().zero_grad(set_to_none)
         if self._local is not None and type(self._local).zero_grad is not torch.optim.Optimizer.zero_grad:
             # A wrapper may know gradients that its groups do not have.
-            self._local.zero_grad()
+            with Span(None):
+                self._local.zero_grad()
         self.has_unpushed_gradients = False
         if self._checks is not None:
             self._checks.after_zero_grad(self)
@@ -490,6 +494,7 @@ class Optimizer(torch.optim.Optimizer):
                     StepGuard.of(worker).expect(ranks)
 
     @eager
+    @timed(OTHER)
     def _push(self) -> None:
         if any(member.table_optimizer is not self for member in self.table_members):
             raise RuntimeError("a newer Optimizer has taken over modules of this one: step the newer one")
@@ -626,15 +631,15 @@ class Optimizer(torch.optim.Optimizer):
             return
         if any(rules.rule_of(weight.table) is None for weight, _ in changed):
             raise ValueError(_UNKNOWN_RATE)
-        if worker is not None:
-            require_current(worker)
-        self._cluster._catalog.mark_scheduled([weight.table for weight, _ in changed])
 
         def publish(weight: _Weight, wanted: tuple) -> None:
             self._cluster._send_optimizer(weight.table, dataclasses.replace(rules.rule_of(weight.table), **wanted[2]))
             weight.published = wanted
 
-        with ThreadPoolExecutor(32) as pool:
+        with Span(SET_OPTIONS), ThreadPoolExecutor(32) as pool:
+            if worker is not None:
+                require_current(worker)
+            self._cluster._catalog.mark_scheduled([weight.table for weight, _ in changed])
             list(pool.map(publish, *zip(*changed)))
 
 
