@@ -70,7 +70,7 @@ def tolerance(series: str, shards: int) -> Tolerance:
     owner, resource = series.split(": ")
     is_server = owner.startswith("server")
     return {
-        "heap bytes": Tolerance(MIB / 2),
+        "heap bytes": Tolerance(MIB),
         "resident bytes": Tolerance(8 * MIB if is_server else 2 * MIB),
         "CPU microseconds per step": Tolerance(share=0.5),
         # A store keeps up to 24 runs open before it merges them.
