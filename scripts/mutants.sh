@@ -50,6 +50,7 @@ step-version-ignored evershard-tests::cluster decided_steps::at_version_7_a_step
 lane-on-two-threads evershard-raft apply_queue::tests::any_thread_takes_any_lane_but_no_lane_runs_twice
 range-sums-every-key evershard-shard apply::step_parts::tests::any_number_of_ranges_gives_the_same_rows_in_the_same_parts
 early-rows-of-one-rank evershard-simulator::histories checks::early_rows_are_those_that_the_step_commits
+step-rate-not-logged evershard-simulator::histories checks::early_rows_are_those_that_the_step_commits
 sections-share-index evershard-tests::cluster many_tables::copies_of_different_ages_are_refreshed_together_from_memory_and_disk
 waiting-push-overtaken evershard-api service::push_order::tests::a_push_waits_only_for_earlier_ones_to_its_shard
 splits-share-number evershard-meta splits::tests::splits_on_different_nodes_run_together_from_version_9

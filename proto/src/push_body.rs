@@ -10,7 +10,8 @@
 //!   payload            count rows, see [`Encoding`]
 //! ```
 //!
-//! All little-endian. `lr` is NaN unless the push overrides the table's learning rate.
+//! All little-endian. `lr` is NaN unless the push overrides the table's learning rate. In a worker's part of a BSP step it
+//! stands for the rate in the table's definition, so the table's schedule still applies, and the section may have no rows.
 //!
 //! Version 2 is laid out as version 1. It says that a section's payload is not f32: a build that applies f32 only must halt
 //! at such an entry, not record a refusal that other replicas do not. A body of f32 alone is of version 1 still.

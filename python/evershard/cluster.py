@@ -14,6 +14,7 @@ from __future__ import annotations
 import multiprocessing.context
 import logging
 import os
+import sys
 import threading
 from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 
@@ -220,16 +221,19 @@ class Cluster:
         return sorted(table["name"] for table in self.routing()["tables"])
 
     def _set_optimizer(self, table: Union[Table, Tensor], optimizer: Optimizer) -> None:
-        self._send_optimizer(table, optimizer)
+        self._connection()
+        self._write_optimizers([(table, optimizer)])
+        self._deferred.forget_rates([table.name])
         self._catalog.set_optimizer(table.name, optimizer)
 
-    def _send_optimizer(self, table: Union[Table, Tensor], optimizer: Optimizer) -> None:
-        native = self._connection()
-        definition = _definition(optimizer)
-        if definition is None:
-            raise TypeError(f"cannot remove the optimizer of {table.name!r}: pass one of the same kind, not None")
-        change = native.set_tensor_optimizer if isinstance(table, Tensor) else native.set_optimizer
-        change(table._in(self, native), definition)
+    def _write_optimizers(self, rules: Sequence[Tuple[Any, Optimizer]], skips_dropped: bool = False) -> None:
+        """Changes the tables' definitions, all at the same time. It waits for no step."""
+        native, definitions = self._unsettled(), []
+        for table, optimizer in rules:
+            if optimizer is None:
+                raise TypeError(f"cannot remove the optimizer of {table.name!r}: pass one of the same kind, not None")
+            definitions.append((table._in(self, native), _definition(optimizer)))
+        native.set_optimizers(definitions, skips_dropped)
 
     def _set_rules(self, table: Table, admission: Optional[Admission], eviction: Optional[Eviction]) -> None:
         native = self._connection()
@@ -243,6 +247,7 @@ class Cluster:
             UnknownTable: there is none of that name.
         """
         self._connection().drop_table(name)
+        self._deferred.forget_rates([name])
         self._catalog.forget(name)
 
     # --- several tables at once -------------------------------------------------------------------------------------
@@ -257,7 +262,7 @@ class Cluster:
         Returns:
             For each table ``float32[*ids.shape, dim]``, for each tensor what its ``pull`` gives.
         """
-        native, flat, shapes = self._connection(), [], []
+        native, flat, shapes = self._settled(), [], []
         for request in requests:
             table, ids = (request, None) if isinstance(request, Tensor) else request
             if isinstance(table, Tensor):
@@ -417,6 +422,7 @@ class Cluster:
                 Drop it first.
         """
         done = self._connection().restore(sandbox.target(str(url)), name, list(tables), shards, replicas, from_namespace)
+        self._deferred.forget_rates(tables)
         return _log_incomplete(done)
 
     def checkpoints(self, url: str) -> List[Dict[str, Any]]:
@@ -478,7 +484,11 @@ class Cluster:
         try:
             if self._pid == os.getpid():
                 self._deferred.settle()
+                # A failing cluster may be the cause of an exception.
+                if isinstance(sys.exc_info()[1], (type(None), SystemExit)):
+                    self._deferred.write_rates()
         finally:
+            self._deferred.forget_rates()
             self._closed = True
             native, self._native = self._native, None
             if native is not None and self._pid == os.getpid():
@@ -515,7 +525,13 @@ class Cluster:
         return Cluster(self._endpoints, **self._options)
 
     def _connection(self) -> _evershard.Connection:
-        """The native connection, once the deferred pushes have ended."""
+        """The native connection, once the deferred pushes have ended and the definitions have the scheduled rates."""
+        native = self._settled()
+        self._deferred.write_rates()
+        return native
+
+    def _settled(self) -> _evershard.Connection:
+        """The same for a call that depends on no learning rate."""
         native = self._unsettled()
         self._deferred.settle()
         return native

@@ -29,6 +29,7 @@ TIMEOUT_SECONDS = 6 * 3600
 
 def run(cluster: Any, *words: str, progress: bool = False, namespace: str | None = None) -> Any:
     """Returns the JSON output of a command, which has the cluster's addresses, namespace and credentials."""
+    cluster._deferred.write_rates()
     variables = {"tls_ca": "EVERSHARD_TLS_CA", "token": "EVERSHARD_TOKEN", "token_file": "EVERSHARD_TOKEN_FILE"}
     given = {variable: str(cluster._options[key]) for key, variable in variables.items() if cluster._options.get(key)}
     hidden = {"EVERSHARD_CONTEXT"}

@@ -15,12 +15,15 @@ Not here: who waits for whom (the servers).
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import os
 import weakref
 from typing import TYPE_CHECKING, Any, Callable, Dict, Optional, Sequence
 
 import numpy as np
 
+from evershard._step.rates import Rate, Rates
 from evershard._step.step import Step
 from evershard.definitions import CheckpointEvery
 from evershard.errors import Fenced, InvalidArgument, NonFiniteGradient, UnknownJob
@@ -111,7 +114,7 @@ class Job:
         Raises:
             UnknownJob: nobody has joined it yet, or it was removed.
         """
-        for job in self.cluster._connection().jobs(self.name):
+        for job in self.cluster._settled().jobs(self.name):
             if job["name"] == self.name:
                 return job
         raise UnknownJob(f"job {self.name!r} does not exist: join it with worker() to create it")
@@ -139,7 +142,8 @@ class Worker:
         self.rank: int = handle.rank
         #: Its fencing epoch: of two that claim the rank, the higher one has it.
         self.epoch: int = handle.epoch
-        self._step = Step(handle, steps_in_flight, job._sums_steps, job._aggregate == "mean", job._on_dead_worker)
+        rates = Rates(functools.partial(_write_rates, job, self.rank, self.epoch))
+        self._step = Step(handle, steps_in_flight, job._sums_steps, job._aggregate == "mean", job._on_dead_worker, rates)
         # The queue's thread does not know the worker, so that forgetting the worker ends it.
         weakref.finalize(self, _stop, weakref.ref(self._step.queue)).atexit = False
 
@@ -203,7 +207,7 @@ class Worker:
         if not isinstance(cursor, (bytes, bytearray, memoryview)):
             # bytes(3) would be three zeros.
             raise TypeError(f"cursor must be bytes, not {cursor!r}: use str(position).encode()")
-        self._step.tick(bytes(cursor), self.job.cluster._deferred)
+        self._step.tick(bytes(cursor), self.job.cluster)
 
     def barrier(self) -> None:
         """Waits until all workers have reached the same barrier.
@@ -240,7 +244,8 @@ class Worker:
 
     def _push_many(self, items: Sequence[tuple], and_wait: bool) -> None:
         cluster, step = self.job.cluster, self._step
-        groups = _groups(cluster, cluster._unsettled() if step.queue.overlaps else cluster._connection(), items)
+        groups = _groups(cluster, cluster._unsettled() if step.queue.overlaps else cluster._settled(), items)
+        step.send_rates(cluster)
         needed_tick, step.needs_tick = step.needs_tick, True
         for group in groups:
             try:
@@ -270,6 +275,7 @@ def push_later(worker: Worker, items: Callable[[], Sequence[tuple]]) -> None:
         for group in _groups(cluster, cluster._unsettled(), items()):
             handle.push_many(group, False)
 
+    worker._step.send_rates(cluster)
     worker._step.needs_tick = True
     worker._step.queue.run(push)
 
@@ -279,6 +285,15 @@ def require_current(worker: Worker) -> None:
     worker._step.queue.drain(goes_on=True)
     if not any((w["rank"], w["epoch"], w["state"]) == (worker.rank, worker.epoch, "live") for w in worker.job.describe()["workers"]):
         raise Fenced(f"{worker!r} no longer has its rank: join the job again")
+
+
+def _write_rates(job: Job, rank: int, epoch: int, rates: list[Rate]) -> None:
+    """A successor has rates of its own, and a restore has brought others."""
+    cluster = job.cluster
+    jobs = [one for one in cluster._unsettled().jobs(job.name) if one["name"] == job.name]
+    if any((w["rank"], w["epoch"]) == (rank, epoch) for one in jobs for w in one["workers"]):
+        rules = [dataclasses.replace(cluster._catalog.get(one.table.name).optimizer, **one.changes) for one in rates]
+        cluster._write_optimizers([(one.table, rule) for one, rule in zip(rates, rules)], skips_dropped=True)
 
 
 def _stop(reference: "weakref.ref[Any]") -> None:

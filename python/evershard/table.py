@@ -67,7 +67,7 @@ class Table:
         checkpointed. A restart, ``assign``, ``remove`` or a failed push can drop one, which loses less than one
         quantization step per value.
         """
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         return Table(self.cluster, self._in(self.cluster, native).with_encoding(encoding), native)
 
     def pull(
@@ -113,7 +113,7 @@ class Table:
         row_shape = shape + (self.dim,)
         if out is not None:
             self._check_out(out, row_shape)
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         target = None if out is None else out.reshape(-1)
         handle = self._in(self.cluster, native)
         rows, exists = native.pull(handle, array, target, with_exists, not create, consistency, bound, node)
@@ -172,7 +172,7 @@ class Table:
 
     def assign(self, ids: Any, values: Any) -> None:
         """Sets the rows' weights to ``values`` ``[*ids.shape, dim]``; optimizer state is kept. Exactly once."""
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         array, rows = self._checked(ids, values)
         native.assign(self._in(self.cluster, native), array, rows)
 
@@ -181,13 +181,13 @@ class Table:
 
         Except with Adam, AdamW and momentum, it counts in a 16-bit row's exported ``steps``.
         """
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         array, rows = self._checked(ids, values)
         native.add(self._in(self.cluster, native), array, rows)
 
     def remove(self, ids: Any) -> None:
         """Removes rows, optimizer state included: they read as initial values again."""
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         native.remove(self._in(self.cluster, native), as_ids(ids)[0])
 
     def clear(self) -> None:
@@ -213,7 +213,7 @@ class Table:
         After a server's restart, it may wait for a replica to count its rows.
         """
         bound = _checked_bound(consistency, max_staleness_ms)
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         return native.size(self._in(self.cluster, native), consistency, bound, node)
 
     def scan(
@@ -233,7 +233,7 @@ class Table:
         Each chunk briefly blocks writes, to read the shard's unflushed rows.
         """
         bound = _checked_bound(consistency, max_staleness_ms)
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         pieces = native.scan(self._in(self.cluster, native), consistency, bound, node)
         while (piece := pieces.next_piece()) is not None:
             ids, values = piece
@@ -278,7 +278,7 @@ class Table:
             raise InvalidArgument(f"k must be from 1 to 16384, not {k}")
         lists = [] if exclude is None else _id_lists(exclude, len(vectors) // self.dim)
         terms = (consistency, _checked_bound(consistency, max_staleness_ms), node)
-        ids, scores = _top_k(self._in(self.cluster, self.cluster._connection()), vectors, k, metric, lists, terms)
+        ids, scores = _top_k(self._in(self.cluster, self.cluster._settled()), vectors, k, metric, lists, terms)
         return ids.reshape(*shape[:-1], k), scores.reshape(*shape[:-1], k)
 
     def export(self, **options: Any) -> Tuple[np.ndarray, np.ndarray]:

@@ -87,7 +87,7 @@ class Tensor:
 
         As for :meth:`evershard.Table.with_encoding`; ``"int8"`` has one scale a block.
         """
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         return Tensor(self.cluster, self._in(self.cluster, native).with_encoding(encoding), native)
 
     def pull(self, out: Optional[np.ndarray] = None) -> np.ndarray:
@@ -137,7 +137,7 @@ class Tensor:
                     evaluate(weights)
         """
         self._check_out(out, self.shape)
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         handle = self._in(self.cluster, native)
         if out.dtype == np.float32:
             return native.pull_if_newer(handle, version, out.reshape(-1))
@@ -222,7 +222,7 @@ class Tensor:
         return int(start), int(stop)
 
     def _pull(self, span: Tuple[int, int], shape: Tuple[int, ...], out: Optional[np.ndarray]) -> np.ndarray:
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         handle, target = self._in(self.cluster, native), None
         if out is not None:
             self._check_out(out, shape)
@@ -243,7 +243,7 @@ class Tensor:
         return handle if encoding is None else handle.with_encoding(encoding), span, self._checked(grad, span)
 
     def _store(self, values: Any, start: int, stop: Optional[int], is_added: bool) -> None:
-        native = self.cluster._connection()
+        native = self.cluster._settled()
         span = self._span(start, stop)
         native.store_tensor(self._in(self.cluster, native), span, self._checked(values, span), is_added)
 

@@ -10,9 +10,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use evershard::{
-    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Credentials, Error, PullOptions,
-    PushOptions, RestoreOptions, ScanOptions, TableDefinition,
+    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Credentials, Error, ErrorKind,
+    PullOptions, PushOptions, RestoreOptions, ScanOptions, TableDefinition,
 };
+use futures_util::stream::{self, StreamExt};
 use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
@@ -20,7 +21,9 @@ use pyo3::types::PyDict;
 use crate::checkpoints;
 use crate::definitions::{self, Kind};
 use crate::errors::{InvalidArgument, Unavailable, exception};
-use crate::parts::{Floats, Ids, OwnedPull, OwnedPush, Rows, Span, consistency_of, new_rows, push_parts};
+use crate::parts::{
+    Floats, Ids, OwnedPull, OwnedPush, Rows, Span, Weights, consistency_of, new_rows, push_parts,
+};
 use crate::pending::PendingPush;
 use crate::process_bound::ProcessBound;
 use crate::routing;
@@ -29,6 +32,9 @@ use crate::scan::ScanHandle;
 use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
 use crate::worker::{self, WorkerHandle};
+
+/// How many tables `set_optimizers` changes at the same time.
+const DEFINITIONS_AT_ONCE: usize = 32;
 
 type Exists<'py> = Bound<'py, PyArray1<bool>>;
 
@@ -140,11 +146,6 @@ impl Connection {
         self.run(py, client.tensor(name)).map(TensorHandle::new)
     }
 
-    fn set_tensor_optimizer(&self, py: Python<'_>, tensor: &TensorHandle, optimizer: Kind) -> PyResult<()> {
-        let optimizer = definitions::optimizer_of(&optimizer)?;
-        self.run(py, tensor.tensor()?.set_optimizer(optimizer)).map(|_| ())
-    }
-
     /// Sets rows of a tensor, or adds to them.
     fn store_tensor<'py>(
         &self,
@@ -165,9 +166,22 @@ impl Connection {
         .map(|_| ())
     }
 
-    fn set_optimizer(&self, py: Python<'_>, table: &TableHandle, optimizer: Kind) -> PyResult<()> {
-        let optimizer = definitions::optimizer_of(&optimizer)?;
-        self.run(py, table.table()?.set_optimizer(optimizer)).map(|_| ())
+    /// Changes several definitions at the same time. All calls have ended when it returns.
+    fn set_optimizers(
+        &self,
+        py: Python<'_>,
+        rules: Vec<(Weights, Kind)>,
+        skips_dropped: bool,
+    ) -> PyResult<()> {
+        let mut calls = Vec::new();
+        for (weights, optimizer) in &rules {
+            calls.push(weights.table()?.set_optimizer(definitions::optimizer_of(optimizer)?));
+        }
+        let is_due = |error: &Error| !(skips_dropped && error.kind() == ErrorKind::UnknownTable);
+        self.run(py, async {
+            let results: Vec<_> = stream::iter(calls).buffered(DEFINITIONS_AT_ONCE).collect().await;
+            results.into_iter().filter_map(Result::err).find(is_due).map_or(Ok(()), Err)
+        })
     }
 
     fn set_rules(

@@ -2,7 +2,7 @@
 //!
 //! Not here: sending it (`connection`, `worker`).
 
-use evershard::{Consistency, Error, PullPart, PushPart};
+use evershard::{Consistency, Error, PullPart, PushPart, Table};
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
@@ -26,6 +26,22 @@ pub(crate) fn new_rows(py: Python<'_>, floats: usize) -> PyResult<Rows<'_>> {
     static EMPTY: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let made = EMPTY.import(py, "numpy", "empty")?.call1((floats, numpy::dtype::<f32>(py)))?;
     Ok(made.cast_into::<PyArray1<f32>>()?)
+}
+
+/// A table or a tensor.
+#[derive(FromPyObject)]
+pub(crate) enum Weights {
+    Table(Py<TableHandle>),
+    Tensor(Py<TensorHandle>),
+}
+
+impl Weights {
+    pub(crate) fn table(&self) -> PyResult<&Table> {
+        match self {
+            Weights::Table(table) => table.get().table(),
+            Weights::Tensor(tensor) => Ok(tensor.get().tensor()?.table()),
+        }
+    }
 }
 
 /// One table's or tensor's part of a push.

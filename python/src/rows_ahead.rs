@@ -23,6 +23,7 @@ type Pull = oneshot::Receiver<(CachedRows, bool)>;
 #[derive(Debug)]
 pub(crate) struct RowsAhead {
     floats: usize,
+    table: ProcessBound<Table>,
     pull: ProcessBound<Mutex<Option<Pull>>>,
 }
 
@@ -30,6 +31,17 @@ impl RowsAhead {
     pub(crate) fn take_pull(&self) -> PyResult<Pull> {
         let pull = self.pull.get()?.lock().unwrap_or_else(PoisonError::into_inner).take();
         pull.ok_or_else(|| InvalidArgument::new_err("these rows were already taken"))
+    }
+
+    /// Takes the pull for further work, whose result goes to the sender.
+    pub(crate) fn extend(&self) -> PyResult<(Pull, oneshot::Sender<(CachedRows, bool)>)> {
+        let (earlier, (sender, pull)) = (self.take_pull()?, oneshot::channel());
+        *self.pull.get()?.lock().unwrap_or_else(PoisonError::into_inner) = Some(pull);
+        Ok((earlier, sender))
+    }
+
+    pub(crate) fn table(&self) -> PyResult<&Table> {
+        self.table.get()
     }
 
     /// Yields a copy without rows at once.
@@ -58,6 +70,7 @@ impl RowsAhead {
             senders.push(sender);
             pulls.push(RowsAhead {
                 floats: ids.len() * table.dim(),
+                table: ProcessBound::new(table.clone()),
                 pull: ProcessBound::new(Mutex::new(Some(pull))),
             });
         }

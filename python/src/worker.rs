@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError};
 use std::thread::ThreadId;
 
 use evershard::local_state::LocalStates;
+use evershard::step_rates::StepRates;
 use evershard::streams::Streams;
 use evershard::{
     Aggregation, DataPass, DeadWorkerPolicy, Encoding, Error, Job, JobDescription, JobOptions,
@@ -25,7 +26,7 @@ use tokio::sync::Mutex;
 use crate::early_step::EarlyStep;
 use crate::errors::{InvalidArgument, exception};
 use crate::local_state::LocalStateHandle;
-use crate::parts::{OwnedPush, push_parts};
+use crate::parts::{OwnedPush, Weights, push_parts};
 use crate::process_bound::ProcessBound;
 use crate::runtime::{transfer, wait};
 use crate::streams::StreamHandle;
@@ -129,6 +130,9 @@ pub(crate) struct WorkerHandle {
     rank: u32,
     #[pyo3(get)]
     epoch: u64,
+    /// Whether the cluster took rates with steps when it joined.
+    #[pyo3(get)]
+    carries_rates: bool,
     /// Beside the worker: a call that waits has that.
     waits_no_more: Arc<AtomicBool>,
     /// It stopped without a word, and can leave no more.
@@ -180,9 +184,10 @@ impl WorkerHandle {
     pub(crate) fn join(py: Python<'_>, job: &Job, rank: u32) -> PyResult<Self> {
         let worker = wait(py, job.worker(rank))?.map_err(|error| exception(py, error))?;
         let (rank, epoch, waits_no_more) = (worker.rank(), worker.epoch(), worker.waits_no_more());
+        let carries_rates = StepRates::are_supported(&worker);
         let (is_abandoned, worker) = (AtomicBool::new(false), ProcessBound::new(Mutex::new(Some(worker))));
         let callers = std::sync::Mutex::default();
-        Ok(WorkerHandle { rank, epoch, waits_no_more, is_abandoned, callers, worker })
+        Ok(WorkerHandle { rank, epoch, carries_rates, waits_no_more, is_abandoned, callers, worker })
     }
 
     /// What the worker knows of itself.
@@ -261,6 +266,15 @@ impl WorkerHandle {
         let floats = items.iter().map(OwnedPush::floats).sum();
         let pushed = if and_wait { transfer(py, floats, push) } else { wait(py, push) };
         pushed?.map_err(|error| exception(py, error))
+    }
+
+    /// Replaces the learning rates that its steps carry.
+    fn set_rates(&self, py: Python<'_>, rates: Vec<(Weights, f32)>) -> PyResult<()> {
+        let worker = self.call()?;
+        let rates =
+            rates.iter().map(|(weights, lr)| Ok((weights.table()?, *lr))).collect::<PyResult<Vec<_>>>()?;
+        wait(py, async { StepRates::set(worker.lock().await.as_mut().ok_or(Error::Closed)?, &rates).await })?
+            .map_err(|error| exception(py, error))
     }
 
     /// Returns the leased `(partition, offset)` if there is one, and whether the pass is finished.

@@ -104,7 +104,7 @@ def test_each_habit_that_waits_for_a_commit_is_named(team, name, tmp_path, patie
         if habit == "wait_for_cluster_use":
             team.tables()
         if habit == "set_options":
-            run.optimizer.table_groups[0]["lr"] *= 0.5
+            run.optimizer.table_groups[0]["weight_decay"] += 0.01
 
     called = []
     with est.Run(team, name, Model(2), es.SGD(lr=0.1), local=Local, overlap=True, directory=tmp_path) as run:

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -129,6 +130,20 @@ def test_only_lookups_see_a_step_before_it_commits(small, name):
     with es.connect(small.endpoints) as other, small.job(name, 1).worker(0) as worker:
         BeforeSending(worker, lambda: gate.acquire(timeout=60))
         assert count(module, worker, after_tick=after_tick) == [0, 1, 2, 3, 4]
+
+
+def test_rows_that_a_run_pulls_ahead_miss_no_write_of_another_client(team, name, tmp_path, patient):  # noqa: F811
+    model, seen = nn.Embedding.from_pretrained(torch.zeros(1, 1), freeze=False), []
+    with est.Run(team, name, model, es.SGD(lr=1), overlap=True, directory=tmp_path) as run, team._another() as other:
+        table = other.table(run.model.table.name)
+        for step, ids in enumerate(run.batches([ROW] * 6)):
+            # The early pull ends meanwhile.
+            time.sleep(0.05)
+            if step % 2:
+                table.add([0], [[10.0]])
+            seen.append(add_one(run.model, run.optimizer, ids))
+            time.sleep(0.02)
+    assert seen == [0, 11, 12, 23, 24, 35]
 
 
 def test_lookups_see_writes_between_steps(small, name, patient):

@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import json
 import os
 import random
 import shutil
@@ -94,6 +95,43 @@ def test_states_come_back_with_their_types(team, tmp_path):
             est.resume(worker, box, directory=tmp_path)
             worker.tick()
     assert same(box.state, state)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_remembered_layout_notices_every_change_between_two_ticks(seed):
+    rng, layout, reused = random.Random(seed), {}, 0
+    state = {"first": torch.ones(1), "model": {name: torch.rand(2, 2) for name in "abc"}, "list": [torch.rand(3)]}
+    state["slots"] = {at: {"step": torch.tensor(1.0), "mean": torch.rand(2, 2)} for at in range(3)}
+    replacements = [
+        lambda one: one.add_(1),
+        lambda one: one + 1,
+        lambda one: one.t(),
+        lambda one: one.view(-1) if one.is_contiguous() else one,
+        lambda one: one.view(torch.int32) if one.dtype == torch.float32 else one.float(),
+        lambda one: one[:1] if one.dim() else one,
+        lambda one: one.set_(one.clone() * 2),
+        lambda one: torch.zeros(rng.randrange(3)),
+    ]
+    for _ in range(300):
+        holder = rng.choice([state, state["model"], state["list"], *state["slots"].values()])
+        keys = range(len(holder)) if isinstance(holder, list) else list(holder)
+        key, change = rng.choice([key for key in keys if torch.is_tensor(holder[key])]), rng.randrange(14)
+        if change < len(replacements):
+            holder[key] = replacements[change](holder[key])
+        elif change < 11 and isinstance(holder, dict):
+            # A key that compares equal to another, a further entry, or only a new order.
+            new = [rng.choice([1, True, 1.0, "x"]), rng.choice("xyz"), key][change - 8]
+            value = holder[key].clone() if change == 9 else holder.pop(key)
+            holder.pop(new, None)
+            holder[new] = value
+        state["model"]["count"] = rng.random()
+        encoder = codec.Encoder(lambda tensor: True, layout)
+        encoded = json.loads(codec.dumps(encoder.encode(state)))
+        sections = [memoryview(b"".join(section.buffers())) for section in encoder.sections]
+        assert same(codec.decode(encoded, sections), state)
+        reused += sum(run is layout.get(offset) for offset, run in encoder.layout.items())
+        layout = encoder.layout
+    assert reused > 300
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -112,6 +112,22 @@ def check_schedules_and_sparse_adam(cluster):
         compare(cluster, train, job=job, rule=es.SparseAdam(lr=0.1))
 
 
+def check_steps_carry_the_rate(cluster):
+    def train(run):
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.5)
+        for step in range(4):
+            run.backward(samples=0 if (step, run.rank) == (2, 0) else 8)
+            run.finish()
+            scheduler.step()
+        results.append(run.weights())
+
+    results = []
+    for job in (None, {"on_dead_worker": "wait"}, {"staleness": 1}):
+        compare(cluster, train, job=job)
+    for weights in results[1:]:
+        torch.testing.assert_close(weights, results[0], rtol=0, atol=0)
+
+
 def check_pushes_that_apply_on_arrival(cluster):
     compare(cluster, accumulate, job={"aggregate": "apart"})
 

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 68] = [
+const NAMES: [(&str, Mutant); 69] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -66,6 +66,7 @@ const NAMES: [(&str, Mutant); 68] = [
     ("lane-on-two-threads", Mutant::LaneOnTwoThreads),
     ("range-sums-every-key", Mutant::RangeSumsEveryKey),
     ("early-rows-of-one-rank", Mutant::EarlyRowsOfOneRank),
+    ("step-rate-not-logged", Mutant::StepRateNotLogged),
     ("sections-share-index", Mutant::SectionsShareIndex),
     ("waiting-push-overtaken", Mutant::WaitingPushOvertaken),
     ("splits-share-number", Mutant::SplitsShareNumber),
@@ -191,6 +192,8 @@ pub enum Mutant {
     RangeSumsEveryKey,
     /// Rows that are pulled before their step commits have only the first rank's gradients.
     EarlyRowsOfOneRank,
+    /// A step's sum is logged without the learning rate that its workers sent.
+    StepRateNotLogged,
     /// All tables of a pull are compared with the log index of its first table.
     SectionsShareIndex,
     /// A push does not wait for the earlier pushes of its stream to its shard.

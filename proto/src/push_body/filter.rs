@@ -7,7 +7,7 @@ use crate::key::id_of;
 
 impl PushBody<'_> {
     /// The rows whose keys are in `keys`, in the same order and with the same bytes. Sections without such rows are
-    /// dropped, so the result may be empty. A clear applies to every range.
+    /// dropped, so the result may be empty. A clear applies to every range, and so does a section that has only a rate.
     #[must_use]
     pub fn rows_in(&self, keys: &RangeInclusive<u64>) -> PushBodyBuilder {
         let mut builder = PushBodyBuilder::new(0);
@@ -18,7 +18,7 @@ impl PushBody<'_> {
             }
             let (rows, kept): (Vec<usize>, Vec<u64>) =
                 section.keys().enumerate().filter(|(_, key)| keys.contains(key)).unzip();
-            if rows.is_empty() {
+            if rows.is_empty() && (section.count() > 0 || section.lr.is_none()) {
                 continue;
             }
             let counts: Vec<u32> =
@@ -89,6 +89,14 @@ mod tests {
             }
         }
         builder.finish(1, 2, 3)
+    }
+
+    #[test]
+    fn a_rate_without_rows_belongs_to_every_range() {
+        let mut builder = PushBodyBuilder::new(0);
+        builder.section(1, Operation::Gradient, Encoding::F32, 4, Some(0.5), &[]);
+        let bytes = builder.finish(1, 2, 3);
+        assert_eq!(PushBody::parse(&bytes).expect("valid").rows_in(&(7..=7)).finish(1, 2, 3), bytes);
     }
 
     #[test]

@@ -114,7 +114,7 @@ def start(
     except BaseException:
         store.close()
         raise
-    keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer)
+    keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates)
     slots = worker.steps_in_flight + 2
     tracker = Tracker(kept, team, copier, keeper, clock, slots, attached is None)
     step.hooks.add(Slot.STATE, tracker)

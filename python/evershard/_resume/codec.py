@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import collections
 import functools
+import itertools
+import json
+import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -11,14 +14,15 @@ import numpy as np
 import torch
 
 from evershard._resume import devices
+from evershard._resume.layout import Layout, Rendered, Run, belongs_to_run, flatten
 from evershard._torch.compat import local_state
 from evershard._torch.compat.private import is_dtensor
 
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
-_PLAIN = {type(None), bool, int, float, str}
-#: By address and length. A view keeps its memory alive, so no other tensor can have that address.
-Views = dict[tuple[int, int], np.ndarray]
+_PLAIN, _DICT, _TEXT = {type(None), bool, int, float, str}, {dict}, {str}
+#: Stands for rendered text while the rest is dumped. No string of a state equals it.
+_MARK = secrets.token_hex(16)
 
 
 class Section:
@@ -26,8 +30,10 @@ class Section:
 
     def __init__(self) -> None:
         self.parts: list[np.ndarray | torch.Tensor] = []
-        #: The encoded value of each part, with its offset and section. An array names only the first section.
+        #: In the second section: the encoded value of each part, with its offset. An array names only the first section.
         self.values: list[list[Any]] = []
+        #: The bytes of each part, if an earlier tick has found them.
+        self.views: list[np.ndarray | None] = []
         self.size = 0
 
     def add(self, part: np.ndarray | torch.Tensor, size: int, value: list[Any]) -> list[Any]:
@@ -35,30 +41,25 @@ class Section:
         value[4 if value[0] == "tensor" else 3] = self.size
         self.parts.append(part)
         self.values.append(value)
+        self.views.append(None)
         self.size += size
         return value
 
-    def buffers(self, views: Views | None = None) -> list[np.ndarray]:
-        """The parts' bytes. Those in CPU memory are not copied, and `views` keeps them for the next call."""
-        views = {} if views is None else views
-        earlier, buffers = dict(views), []
-        views.clear()
-        for part in self.parts:
-            if isinstance(part, torch.Tensor) and _is_viewable(part):
-                key = (part.data_ptr(), part.numel())
-                views[key] = earlier[key] if key in earlier else part.detach().numpy().reshape(-1).view(np.uint8)
-                buffers.append(views[key])
-            else:
-                buffers.append(_bytes_of(part))
-        return buffers
+    def buffers(self) -> list[np.ndarray]:
+        """The parts' bytes. Those in CPU memory are not copied."""
+        return [_bytes_of(part) if view is None else view for part, view in zip(self.parts, self.views)]
 
 
 class Encoder:
-    """Turns values into JSON values. Tensors that `is_common` accepts go to the first section, others to the second."""
+    """Turns values into JSON values. Tensors that `is_common` accepts go to the first section, others to the second.
 
-    def __init__(self, is_common: Callable[[torch.Tensor], bool]):
+    With the `layout` of an `earlier` encoder, even an empty one, the result has `Rendered` parts and needs `dumps`.
+    """
+
+    def __init__(self, is_common: Callable[[torch.Tensor], bool], earlier: Layout | None = None):
         self.sections = (Section(), Section())
-        self._is_common = is_common
+        self.layout: Layout = {}
+        self._is_common, self._earlier = is_common, earlier
 
     def encode(self, value: Any) -> Any:
         kind = type(value)
@@ -66,19 +67,15 @@ class Encoder:
             return value
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
-        if kind is dict and {*map(type, value)} == {str} and _PLAIN.issuperset(map(type, value.values())):
+        if kind is dict and _PLAIN.issuperset(map(type, value.values())) and _TEXT.issuperset(map(type, value)):
             return value
         if isinstance(value, dict):
             name = kind.__name__ if kind in _MAPPINGS.values() else "dict"
-            # Schedulers of older PyTorch list their methods, which the loading object has already.
-            items = [
-                (key, one) if type(key) in _PLAIN and type(one) in _PLAIN else (self.encode(key), self.encode(one))
-                for key, one in value.items()
-                if not (callable(one) and hasattr(one, "__name__"))
-            ]
+            items = [*value.items()] if _has_plain_dicts(value) else self._entries([*value], [*value.values()])
             return [name, items, self.encode(getattr(value, local_state.METADATA, None))]
         if kind in _SEQUENCES.values():
-            return [kind.__name__, [self.encode(one) for one in value]]
+            is_plain = _PLAIN.issuperset(map(type, value))
+            return [kind.__name__, list(value) if is_plain else self._entries(None, list(value))]
         if kind is collections.deque:
             return ["deque", [self.encode(one) for one in value], value.maxlen]
         if kind is bytes:
@@ -112,6 +109,48 @@ class Encoder:
                 rest.add(buffer, len(buffer), old.values[at])
         self.sections = (common, rest)
 
+    def _entries(self, keys: list[Any] | None, values: list[Any]) -> list[Any]:
+        """The items of a dict, or without keys those of a list."""
+        if self._earlier is None:
+            return self._each(keys, values)
+        entries, start = [], 0
+        for is_run, flags in itertools.groupby(map(belongs_to_run, values)):
+            part = slice(start, start := start + len(list(flags)))
+            entries += (self._run if is_run else self._each)(keys and keys[part], values[part])
+        return entries
+
+    def _each(self, keys: list[Any] | None, values: list[Any]) -> list[Any]:
+        if keys is None:
+            return [self.encode(one) for one in values]
+        # Schedulers of older PyTorch list their methods, which the loading object has already.
+        return [
+            (key, one) if type(key) in _PLAIN and type(one) in _PLAIN else (self.encode(key), self.encode(one))
+            for key, one in zip(keys, values)
+            if not (callable(one) and hasattr(one, "__name__"))
+        ]
+
+    def _run(self, keys: list[Any] | None, values: list[Any]) -> list[Any]:
+        """Only the first section's offsets are final, so only its runs are remembered."""
+        common, earlier, flat = self.sections[0], self._earlier, flatten(keys, values)
+        if earlier is None or flat is None or not all(map(self._is_common, flat[0])):
+            return self._each(keys, values)
+        (tensors, signature), offset, first = flat, common.size, len(common.parts)
+        run = earlier.get(offset)
+        if run is not None and run.signature == signature:
+            common.parts += tensors
+            common.views += run.views
+            common.size += run.size
+        else:
+            self._earlier = None
+            try:
+                text = Rendered(dumps(self._each(keys, values))[1:-1])
+            finally:
+                self._earlier = earlier
+            views = common.views[first:] = [_bytes_of(one) if _is_viewable(one) else None for one in tensors]
+            run = Run(signature, text, views, common.size - offset)
+        self.layout[offset] = run
+        return [run.text]
+
     def _tensor(self, tensor: torch.Tensor) -> list[Any]:
         if type(tensor) is not torch.Tensor and is_dtensor(tensor):
             whole: Any = tensor.detach()
@@ -128,6 +167,28 @@ class Encoder:
         section = 0 if self._is_common(tensor) else 1
         value = ["tensor", str(tensor.dtype), tuple(tensor.shape), section, 0, tensor.device.type]
         return self.sections[section].add(tensor, tensor.numel() * tensor.element_size(), value)
+
+
+def dumps(encoded: Any) -> str:
+    """The JSON of an encoded value."""
+    rendered: list[str] = []
+
+    def mark(part: Rendered) -> str:
+        rendered.append(part.text)
+        return _MARK
+
+    pieces = json.dumps(encoded, separators=(",", ":"), default=mark).split(f'"{_MARK}"')
+    return "".join(itertools.chain(*zip(pieces, rendered), pieces[len(rendered) :]))
+
+
+def _has_plain_dicts(mapping: dict[Any, Any]) -> bool:
+    """Whether its items are their own encoding, as those of a module's metadata are."""
+    flat, values = itertools.chain.from_iterable, mapping.values()
+    return (
+        _DICT.issuperset(map(type, values))
+        and _PLAIN.issuperset(map(type, itertools.chain(mapping, flat(map(dict.values, values)))))
+        and _TEXT.issuperset(map(type, flat(values)))
+    )
 
 
 def decode(
@@ -206,7 +267,7 @@ def _dtype(name: str) -> torch.dtype:
 
 
 def _is_viewable(tensor: torch.Tensor) -> bool:
-    return tensor.dtype is torch.float32 and tensor.is_cpu and tensor.numel() > 1 and tensor.is_contiguous()
+    return tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_complex() or tensor.is_neg())
 
 
 def _bytes_of(part: np.ndarray | torch.Tensor) -> np.ndarray:

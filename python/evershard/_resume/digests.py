@@ -39,7 +39,7 @@ def digest_of(buffers: Sequence[Any]) -> bytes:
 def digest_later(section: Section) -> Callable[[], bytes]:
     """Hashes a copy of the section's present values in the background. The result waits for that digest."""
     own, staging = Section(), devices.Staging()
-    own.parts[:] = section.parts
+    own.parts[:], own.views[:] = section.parts, section.views
     late = set(staging.start(own.parts))
     buffers = [one if at in late else one.copy() for at, one in enumerate(own.buffers())]
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from evershard._resume import sigterm
 from evershard._resume.copies import Copies
 from evershard._resume.store import Store
+from evershard._step.rates import Rates
 from evershard._step.threads import AtExit, Thread
 from evershard.errors import AlreadyClosed, EvershardError, Fenced, JobAborted, LocalStateLost, StateWarning, UnknownJob
 
@@ -33,9 +34,11 @@ class Keeper:
         runs: the current run and the one that it continues.
         turn: 0 for the rank that uploads. The others do so only if that has not happened in time.
         is_writer: whether this process owns the host's copies.
+        rates: those of the worker, which a checkpoint's definitions must have.
     """
 
-    def __init__(self, store: Store, copies: Copies, runs: tuple[str, str], turn: int, is_writer: bool):
+    def __init__(self, store: Store, copies: Copies, runs: tuple[str, str], turn: int, is_writer: bool, rates: Rates):
+        self._rates = rates
         self._store, self._copies, self.runs, self._turn, self._is_writer = store, copies, runs, turn, is_writer
         self._signal_store = store.another()
         self._pid = os.getpid()
@@ -166,6 +169,7 @@ class Keeper:
         while not self._stopped.is_set():
             try:
                 if self._store.handle.wait_until_wanted(self._store.rank):
+                    self._rates.write()
                     clock, record = self._store.read()
                     self._upload(self._store, record.run_of(clock) or "", clock)
                     self._stopped.wait(_POLL_SECONDS)

@@ -24,8 +24,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume import devices, placement
-from evershard._resume.codec import Encoder, Views, decode, layouts_of
+from evershard._resume.codec import Encoder, decode, layouts_of
 from evershard._resume.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
+from evershard._resume.layout import Layout
 from evershard._resume.snapshot import Snapshot, framed
 from evershard._resume.state import State
 from evershard._resume.team import Team
@@ -81,7 +82,7 @@ class Objects:
         self.on_doubt: Callable[[], bool] = bool
         self._saves = 0
         self._late_digest: Callable[[], bytes] | None = None
-        self._views: Views = {}
+        self._layout: Layout = {}
         self._common_staging, self._rest_staging = devices.Staging(), devices.Staging()
         groups = (group for one in objects if isinstance(one, torch.optim.Optimizer) for group in one.param_groups)
         tensors = [*(p for module in modules for p in module.parameters()), *(p for g in groups for p in g["params"])]
@@ -108,8 +109,8 @@ class Objects:
         tick = tick or Tick()
         is_behind = tick.is_behind
         replicated = self._replicated() if team.size > 1 else None
-        encoder = Encoder(lambda tensor: replicated is None or tensor.data_ptr() in replicated)
-        tree = self._encode(encoder)
+        encoder = Encoder(lambda tensor: replicated is None or tensor.data_ptr() in replicated, self._layout)
+        tree, self._layout = self._encode(encoder), encoder.layout
         common, rest = encoder.sections
         # DDP overwrites buffers with those of its first rank, so they do not matter for a resize.
         sent = {buffer.data_ptr() for ddp in self.ddps if ddp.broadcast_buffers for buffer in ddp.buffers()}
@@ -133,7 +134,7 @@ class Objects:
                 if len(buffer) >= _COMPARED_BYTES_MIN and (takes_arrays or rest.values[at][0] == "tensor")
             }
             if shares:
-                common.parts[:] = common.buffers(self._views)
+                common.parts[:] = common.buffers()
             own = [
                 common.size.to_bytes(DIGEST_BYTES, "little"),
                 digest_of(common.buffers() if is_checked else []),
@@ -164,13 +165,14 @@ class Objects:
         versions = [b"".join(parts)] * team.size if is_equal else team.gather(b"".join(parts))
         if not (is_writer or shares):
             return State()
-        late = self._common_staging.start(common.parts, takes_snapshot=True) if is_behind else []
+        is_late = is_behind and any(view is None for view in common.views)
+        late = self._common_staging.start(common.parts, takes_snapshot=True) if is_late else []
         distinct = {version: at for at, version in enumerate(dict.fromkeys(versions))}
         sizes = [common.size, *map(len, distinct)]
         header = {"ranks": [distinct[one] for one in versions], "differ": differ, "sizes": sizes}
         buffers = [
             np.frombuffer(framed(header), np.uint8),
-            *common.buffers(None if shares else self._views),
+            *common.buffers(),
             *(np.frombuffer(one, np.uint8) for one in distinct),
         ]
         return State(buffers, {1 + at for at in late}, functools.partial(devices.wait, self._common_staging), shares)

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._resume.codec import Encoder, decode
+from evershard._resume.codec import Encoder, decode, dumps
 
 
 class Snapshot:
@@ -58,7 +58,7 @@ def unpack(data: bytes) -> Any:
 
 
 def framed(value: Any) -> bytes:
-    text = json.dumps(value, separators=(",", ":")).encode()
+    text = dumps(value).encode()
     return len(text).to_bytes(8, "little") + text
 
 

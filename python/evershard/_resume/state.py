@@ -10,6 +10,8 @@ import numpy as np
 
 #: NumPy releases the GIL, unlike a memoryview. Beside a pipeline's threads, getting it back outlasts a smaller copy.
 _RELEASING_BYTES_MIN = 256 << 10
+#: Copying smaller buffers twice costs less than handling each of them.
+_JOINED_BYTES_MAX = 4 << 10
 
 
 class State:
@@ -27,8 +29,17 @@ class State:
         wait: Callable[[], None] = lambda: None,
         is_everywhere: bool = False,
     ):
-        self._buffers, self.late, self.wait, self.is_everywhere = buffers, late, wait, is_everywhere
-        self._starts = [0, *itertools.accumulate(map(len, buffers))]
+        self.wait, self.is_everywhere = wait, is_everywhere
+        self._buffers: list[np.ndarray] = []
+        self.late: set[int] = set()
+        apart = [at for at, one in enumerate(buffers) if len(one) >= _JOINED_BYTES_MAX or at in late]
+        for before, at in zip([-1, *apart], [*apart, len(buffers)]):
+            if at > before + 1:
+                self._buffers.append(np.frombuffer(b"".join(buffers[before + 1 : at]), np.uint8))  # type: ignore[arg-type]
+            if at in late:
+                self.late.add(len(self._buffers))
+            self._buffers += buffers[at : at + 1]
+        self._starts = [0, *itertools.accumulate(map(len, self._buffers))]
         self.size = self._starts[-1]
 
     def copy(self, body: np.ndarray, block: slice, is_late: bool = False) -> None:

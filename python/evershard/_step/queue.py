@@ -15,17 +15,19 @@ other use of the cluster waits for it first, so a program cannot tell those call
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
 from evershard._step.hooks import Tick
-from evershard._step.threads import Local, Owner, Thread, owner
-from evershard.errors import AlreadyClosed
+from evershard._step.rates import Rates
+from evershard._step.threads import AtExit, Local, Owner, Thread, owner
+from evershard.errors import AlreadyClosed, EvershardError
 from evershard.timing import WAIT_FOR_COMMIT, Span, commit_wait
 
 if TYPE_CHECKING:
@@ -51,6 +53,8 @@ class StepQueue:
         #: Whether no lookup may miss the last tick, and what pulls its result while it is in flight.
         self.is_exact = False
         self.early_step: EarlyStep | None = None
+        #: Whether `announce` has made `early_step` for the open step.
+        self._is_announced = False
         self._may_commit = threading.Event()
         #: While they do, from their first tick on: the clock once all ticks are over.
         self.clock_ahead: int | None = None
@@ -105,6 +109,14 @@ class StepQueue:
             self.drain(goes_on=True)
             self.handle.push_many(group, and_wait)
 
+    def set_rates(self, rates: list[tuple[Any, float]]) -> None:
+        """For the pushes from now on."""
+        if self._is_always_behind or self.overlaps:
+            self.run(lambda handle: handle.set_rates(rates))
+        else:
+            self.drain(goes_on=True)
+            self.handle.set_rates(rates)
+
     def run(self, call: Call) -> None:
         """Has the thread make any other call, in its turn."""
         self._add(call)
@@ -119,6 +131,15 @@ class StepQueue:
         elif not self._is_always_behind:
             self.drain(goes_on=True)
 
+    def announce(self) -> EarlyStep | None:
+        """Follows `prepare_tick`, if the step gets no more pushes even when its tick fails."""
+        if not (self.is_behind and any(self.exact_overlaps)) or self.overlaps or self._unreported is not None:
+            return None
+        self.early_step, self._is_announced = self.handle.early_step(), True
+        if self.early_step is not None:
+            self.early_step.announce()
+        return self.early_step
+
     def tick(self, cursor: bytes, tick: Tick) -> int | None:
         """Ends the step. Returns the new clock, or None if the tick may still be in flight."""
         # A first tick may advance the clock by more than 1, so a pipeline waits for it.
@@ -131,8 +152,11 @@ class StepQueue:
             self.clock_ahead = clock if self.overlaps or any(self.exact_overlaps) else None
             return clock
         progress, calls = tick.progress, tick.before_sending
-        self.early_step, self.is_exact = None, any(self.exact_overlaps) and not self.overlaps
-        early = self.handle.early_step() if self.is_exact else None
+        early = announced = self.early_step if self._is_announced else None
+        self.early_step, self._is_announced = announced, False
+        self.is_exact = any(self.exact_overlaps) and not self.overlaps
+        if self.is_exact and announced is None:
+            early = self.handle.early_step()
         may_commit = self._may_commit = threading.Event()
 
         def send(handle: WorkerHandle) -> None:
@@ -143,7 +167,7 @@ class StepQueue:
             handle.tick(cursor, progress)
 
         self._release_holds()
-        if self._add(send, cursor) and early is not None:
+        if self._add(send, cursor) and early is not None and announced is None:
             # Only now is it certain that the step gets no more pushes.
             self.early_step = early
             early.announce()
@@ -317,6 +341,12 @@ def _copied(value: Any) -> Any:
     return type(value)(_copied(part) for part in value) if isinstance(value, (list, tuple)) else value
 
 
+def _write_at_exit(rates: Rates) -> None:
+    # A failing cluster may be why the program exits. A restart has the rates in its own state.
+    with contextlib.suppress(EvershardError):
+        rates.write()
+
+
 class PendingPush(Protocol):
     def done(self) -> bool: ...
 
@@ -334,6 +364,9 @@ class Backlog:
         self._own = Local(queues=weakref.WeakSet, due=list)
         #: An exact tick waits only for other processes, so the lookups of all threads follow it.
         self._exact: tuple[weakref.ref[StepQueue], ...] = ()
+        #: The rates that the workers' steps carry, while the worker exists or a definition lacks one.
+        self._rates: weakref.WeakSet[Rates] = weakref.WeakSet()
+        self._unwritten: dict[Rates, AtExit] = {}
         self._lock = threading.Lock()
 
     @property
@@ -365,6 +398,29 @@ class Backlog:
         self._threads[push] = owner()
         if is_staged:
             self._staged = push
+
+    def add_rates(self, rates: Rates) -> None:
+        """Follows a change of them."""
+        if rates not in self._unwritten:
+            self._rates.add(rates)
+            self._unwritten[rates] = AtExit(functools.partial(_write_at_exit, rates))
+
+    def write_rates(self) -> None:
+        """Brings the tables' definitions up to date."""
+        for rates in list(self._unwritten):
+            rates.write()
+            if at_exit := self._unwritten.pop(rates, None):
+                at_exit.cancel()
+            # Another thread may have changed one meanwhile.
+            if not rates.are_written:
+                self.add_rates(rates)
+
+    def forget_rates(self, names: Sequence[str] | None = None) -> None:
+        """These definitions are about to be replaced. Without names, none will be written any more."""
+        for rates in list(self._rates) if names else ():
+            rates.drop(names or ())
+        while names is None and self._unwritten:
+            self._unwritten.popitem()[1].cancel()
 
     def before_next_use(self, call: Callable[[], None]) -> None:
         """Has this thread's next `settle` or `run_due` make the call."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from evershard._step.hooks import Hooks, Tick
-from evershard._step.queue import EXIT_SECONDS, FAILURE_SECONDS, Backlog, StepQueue
+from evershard._step.queue import EXIT_SECONDS, FAILURE_SECONDS, StepQueue
+from evershard._step.rates import Rates
 from evershard.timing import Span
 
 if TYPE_CHECKING:
-    from evershard._evershard import WorkerHandle
+    from evershard._evershard import EarlyStep, WorkerHandle
 
 
 class GradientHolder(Protocol):
@@ -33,12 +35,17 @@ class TickRanks(Protocol):
 class Step:
     """The open step of one worker. It does not refer to the worker, but keeps its lease."""
 
-    def __init__(self, handle: WorkerHandle, steps_in_flight: int, is_summed: bool, is_mean: bool, on_dead_worker: str):
+    def __init__(
+        self, handle: WorkerHandle, steps_in_flight: int, is_summed: bool, is_mean: bool, on_dead_worker: str, rates: Rates
+    ):
         self.hooks = Hooks()
         self.queue = StepQueue(handle, steps_in_flight)
         #: Whether the job applies the pushes of all workers together when they have ticked, and averages them.
         self.is_summed, self.is_mean = is_summed, is_mean
         self.on_dead_worker = on_dead_worker
+        self.rates = rates
+        #: Set by a loop that pushes no more after a failed tick: starts pulling the step's result while the hooks run.
+        self.pull_ahead: Callable[[EarlyStep], None] | None = None
         #: The clock at which the worker joined.
         self.first_clock: int = handle.clock
         self.has_left = self.is_abandoned = False
@@ -69,6 +76,15 @@ class Step:
         """Waits for the pushes and ticks in flight, and raises their error."""
         self.queue.drain()
 
+    def send_rates(self, cluster: Any) -> None:
+        """Precedes each push and tick."""
+
+        def send(rates: list[tuple[Any, float]]) -> None:
+            native = cluster._unsettled()
+            self.queue.set_rates([(table._in(cluster, native), rate) for table, rate in rates])
+
+        self.rates.send(send)
+
     def before_lookup(self) -> None:
         """For a lookup with gradients, while `awaits_lookup`."""
         self.awaits_lookup = False
@@ -80,18 +96,31 @@ class Step:
         for hook in self.hooks.in_order:
             hook.before_stale_lookup()
 
-    def tick(self, cursor: bytes, backlog: Backlog) -> None:
+    def tick(self, cursor: bytes, cluster: Any) -> None:
         with Span("tick"):
             for hook in self.hooks.in_order:
                 hook.check_tick()
+            self.rates.before_tick(has_pushed=self.needs_tick or not self.is_summed)
+            self.send_rates(cluster)
             self.needs_tick, tick = True, Tick(self.queue.is_behind, any(self.queue.exact_overlaps))
-            self.queue.prepare_tick(backlog)
-            for hook in self.hooks.in_order:
-                hook.before_tick(tick)
+            self.queue.prepare_tick(cluster._deferred)
+            self._run_hooks(tick)
             clock = self.queue.tick(cursor, tick)
             self.needs_tick, self.awaits_lookup = False, True
             self.stepped.clear()
             self.hooks.after_tick(clock)
+
+    def _run_hooks(self, tick: Tick) -> None:
+        early = None if self.pull_ahead is None else self.queue.announce()
+        try:
+            if early is not None and self.pull_ahead is not None:
+                self.pull_ahead(early)
+            for hook in self.hooks.in_order:
+                hook.before_tick(tick)
+        except BaseException:
+            if early is not None:
+                early.cancel()
+            raise
 
     def barrier(self) -> None:
         for hook in self.hooks.in_order:
@@ -103,6 +132,7 @@ class Step:
         for hook in self.hooks.in_order:
             hook.check_leave()
         self.drain()
+        self.rates.write()
         for hook in self.hooks.in_order:
             hook.before_leave()
         self.queue.finish()

@@ -199,11 +199,8 @@ impl StepHandler {
             self.writes.check_part(tenant, (&replica, term), body, (worker.job, request.resent))
         });
         let body = replica.confirm_refusal(term, body).await?;
-        if body.sections().any(|section| section.operation != Operation::Gradient || section.lr.is_some()) {
-            return Err(invalid(
-                "a push in a synchronous (BSP) step must contain only gradients and cannot override the \
-                 learning rate",
-            ));
+        if body.sections().any(|section| section.operation != Operation::Gradient) {
+            return Err(invalid("a push in a synchronous (BSP) step must contain only gradients"));
         }
         let place = body.seq.checked_sub(1).and_then(|place| u32::try_from(place).ok());
         let place =

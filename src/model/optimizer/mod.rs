@@ -145,11 +145,17 @@ impl Optimizer {
         }
     }
 
+    /// What the table's schedule makes of the rate `base` at a step.
+    #[must_use]
+    pub fn scheduled(&self, base: f32, step: u64) -> f32 {
+        self.schedule.rate(base, step)
+    }
+
     /// Gets the rule ready for the rows of one push: `lr` replaces the table's learning rate when given, else that is
     /// scheduled by `step`, the clock of the push.
     #[must_use]
     pub fn stepper(&self, lr: Option<f32>, step: u64) -> Stepper {
-        let lr = lr.unwrap_or_else(|| self.schedule.rate(self.learning_rate(), step));
+        let lr = lr.unwrap_or_else(|| self.scheduled(self.learning_rate(), step));
         let lr = match self.rule {
             Rule::SparseAdam(rule) => adam::corrected_rate(&rule, lr, step),
             _ => lr,

@@ -36,8 +36,8 @@ impl Preview<'_> {
         let (keys, sums): (Vec<_>, Vec<_>) =
             keys.enumerate().filter_map(|(position, key)| Some((key, (position, find(key)?)))).unzip();
         let (headers, mut floats) = self.copy_rows(schema, &keys)?;
-        let mut update =
-            RowUpdate::of_step(schema, step::policy_for_sums(schema), self.arithmetic, self.step);
+        let (policy, lr) = (step::policy_for_sums(schema), self.sum.rate(schema.number()));
+        let mut update = RowUpdate::of_step(schema, policy, self.arithmetic, self.step, lr);
         let mut scratch = RowUpdateScratch::default();
         for (at, row) in floats.chunks_exact_mut(shape.floats()).enumerate() {
             let (position, (gradient, occurrences)) = sums[at];

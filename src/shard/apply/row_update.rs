@@ -90,8 +90,9 @@ impl<'a> RowUpdate<'a> {
         policy: NonFinite,
         arithmetic: Arithmetic,
         step: u64,
+        lr: Option<f32>,
     ) -> Self {
-        let stepper = schema.optimizer().map(|optimizer| optimizer.stepper(None, step).with(arithmetic));
+        let stepper = schema.optimizer().map(|optimizer| optimizer.stepper(lr, step).with(arithmetic));
         let (operation, shape, happened) = (Operation::Gradient, schema.shape(), RowUse::at(0, 0, 0));
         RowUpdate { operation, schema, shape, policy, index: 0, arithmetic, stepper, happened }
     }

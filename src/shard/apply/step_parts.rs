@@ -11,6 +11,7 @@ use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, STEP_BODY_BYTES_HARD_MAX};
 use evershard_proto::push_body::{
     Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
 };
+use evershard_storage::mutants::Mutant;
 use half::bf16;
 
 use super::step_sum::{EqualRanges, NonFiniteStepEvent, StepSum, TableSum};
@@ -59,6 +60,12 @@ impl StepParts {
         let later = &self.tables[self.tables.partition_point(|(number, _)| *number < table)..];
         let ranges = &later[..later.partition_point(|(number, _)| *number == table)];
         move |key| ranges.iter().find_map(|(_, range)| range.find(key))
+    }
+
+    /// The rate that the step brings for a table that it changes.
+    pub(super) fn rate(&self, table: u32) -> Option<f32> {
+        let at = self.tables.binary_search_by_key(&table, |(number, _)| *number).ok()?;
+        self.tables[at].1.lr
     }
 
     /// Sets `values` to a row's sum as apply will decode it.
@@ -142,11 +149,12 @@ impl StepParts {
             keys.push(table.keys[*place as usize]);
             occurrences.extend(table.occurrences.get(*place as usize));
         }
-        let (number, TableSum { dim, .. }) = &self.tables[rows[0].0 as usize];
+        let (number, TableSum { dim, lr, .. }) = &self.tables[rows[0].0 as usize];
+        let lr = lr.filter(|_| !Mutant::StepRateNotLogged.is_on());
         let mut payload = if occurrences.is_empty() {
-            body.section(*number, Operation::Gradient, self.encoding, *dim as u32, None, keys)
+            body.section(*number, Operation::Gradient, self.encoding, *dim as u32, lr, keys)
         } else {
-            body.counted_section(*number, self.encoding, *dim as u32, None, keys, occurrences)
+            body.counted_section(*number, self.encoding, *dim as u32, lr, keys, occurrences)
         };
         for run in rows.chunk_by(|(at, place), next| (*at, place + 1) == *next) {
             let (at, first) = run[0];
@@ -172,7 +180,7 @@ mod tests {
     use evershard_proto::encoding::decode_row;
     use evershard_proto::key::key_of;
     use evershard_proto::push_body::PushBody;
-    use evershard_proto::v1::{NonFinitePolicy, TableDefinition};
+    use evershard_proto::v1::{NonFinitePolicy, Optimizer, Sgd, TableDefinition, optimizer};
 
     use super::*;
 
@@ -236,6 +244,32 @@ mod tests {
             }
         }
         rows
+    }
+
+    #[test]
+    fn a_table_has_the_rate_of_the_lowest_rank_that_names_one() {
+        let rate = |table, lr| {
+            let mut builder = PushBodyBuilder::new(0);
+            builder.section(table, Operation::Gradient, Encoding::F32, DIM, Some(lr), &[]);
+            builder.finish(0, 1, 0)
+        };
+        let schemas = [1, 2, 3].map(|number| {
+            let sgd = Optimizer { kind: Some(optimizer::Kind::Sgd(Sgd { lr: 1.0 })), ..Default::default() };
+            let definition =
+                TableDefinition { name: "t".into(), dim: DIM, optimizer: Some(sgd), ..Default::default() };
+            (number, Arc::new(TableSchema::new(number, &definition).expect("valid")))
+        });
+        let row = [(7, [1.0, 1.0])];
+        let contributions = [
+            vec![part(1, &row), part(2, &row)],
+            vec![rate(1, 0.5), rate(3, 0.5)],
+            vec![rate(1, 0.25), part(1, &[(8, [1.0, 1.0])])],
+        ];
+        let sum = sum_in(3, &contributions, None, &schemas.into());
+        assert_eq!([1, 2].map(|table| sum.rate(table)), [Some(0.5), None]);
+        let body = cut(&sum, 1, 0..1).remove(0);
+        let sections = PushBody::parse_step(&body).expect("our own").sections();
+        assert_eq!(Vec::from_iter(sections.map(|one| (one.table, one.lr))), [(1, Some(0.5)), (2, None)]);
     }
 
     #[test]

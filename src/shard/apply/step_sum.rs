@@ -4,6 +4,7 @@
 //! - contributions are added in the order they are given (by rank), a contributor's parts in their order, in f32, beginning with
 //!   the first value itself: the same contributions give the same bits, whoever adds them;
 //! - a sum covers one of several key ranges, so that ranges can be summed in parallel without changing a bit;
+//! - a table's learning rate is the first one that a contribution names, and otherwise that of its definition;
 //! - occurrences of an id are added over contributors, where its table counts them;
 //! - each table's policy for values that are not finite is applied to the gradients before they are added, as it is to a push.
 //!
@@ -74,6 +75,8 @@ impl Hasher for KeyHasher {
 #[derive(Debug, Default)]
 pub(super) struct TableSum {
     pub(super) dim: usize,
+    /// The step's own rate, after the table's schedule.
+    pub(super) lr: Option<f32>,
     /// Of the first keys. The others are added when a section may repeat one.
     places: HashMap<u64, u32, BuildHasherDefault<KeyHasher>>,
     /// In order of first appearance.
@@ -124,8 +127,8 @@ impl StepSum {
             contributions.iter().enumerate().flat_map(|(at, parts)| parts.iter().map(move |p| (at, p)));
         for (contributor, part) in parts {
             let bytes = read(part)?;
-            for section in PushBody::parse_with_keys(&bytes, &mut keys).map_err(io::Error::other)?.sections()
-            {
+            let body = PushBody::parse_with_keys(&bytes, &mut keys).map_err(io::Error::other)?;
+            for section in body.sections() {
                 let (table, dim) = (section.table, section.dim);
                 let Some(schema) = schemas.get(&table).filter(|schema| schema.dim() == dim) else { continue };
                 // Under `Reject`, a push with such values was refused.
@@ -144,11 +147,12 @@ impl StepSum {
                 }
                 let own = sum.tables.entry(table).or_default();
                 own.dim = dim as usize;
+                own.lr = own.lr.or_else(|| Some(schema.optimizer()?.scheduled(section.lr?, body.clock)));
                 // Ids ascend strictly, so a table's first section of them is its own sum.
                 let is_plain = is_finite && section.has_ids() && section.encoding == Encoding::F32;
                 if is_whole && is_plain && own.keys.is_empty() {
                     own.copy(&section, schema);
-                } else {
+                } else if section.count() > 0 {
                     let is_own = |key| is_whole || ranges.number_of(key) == number;
                     own.add(&section, (schema, is_finite), is_own, &mut values);
                 }

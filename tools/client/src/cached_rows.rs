@@ -21,13 +21,15 @@ pub struct CachedRows {
     /// only for one recovery epoch and table number.
     indexes: Arc<BTreeMap<u64, u64>>,
     valid_for: (u64, u32),
+    /// If `rows` have the result of a step that may not have committed: the indexes that it was computed from.
+    pub(crate) early: Option<Arc<BTreeMap<u64, u64>>>,
 }
 
 impl CachedRows {
     /// Pulls nothing yet.
     #[must_use]
     pub fn new(table: Table, ids: Vec<u64>) -> Self {
-        CachedRows { table, ids, rows: Vec::new(), indexes: Arc::default(), valid_for: (0, 0) }
+        CachedRows { table, ids, rows: Vec::new(), indexes: Arc::default(), valid_for: (0, 0), early: None }
     }
 
     /// Makes the rows equal to what [`Table::pull`] would return now, and returns how many were transferred. Rows that do
@@ -64,7 +66,8 @@ impl CachedRows {
     }
 }
 
-/// `copies` are of one client, and not empty. They cannot be refreshed again after a call with `after_step`.
+/// `copies` are of one client, and not empty. A call with `after_step` keeps their indexes, so the next one
+/// transfers the step's rows again.
 pub(crate) fn refresh_together<'a>(
     copies: &'a mut [&mut CachedRows],
     after_step: AfterStep,
@@ -75,7 +78,8 @@ pub(crate) fn refresh_together<'a>(
             let epoch = inner.routing.recovery_epoch();
             let (mut used, mut wanted, mut outputs) = (Vec::new(), Vec::new(), Vec::new());
             for copy in copies.iter_mut() {
-                let CachedRows { table, ids, rows, indexes, valid_for } = &mut **copy;
+                let CachedRows { table, ids, rows, indexes, valid_for, early } = &mut **copy;
+                *early = None;
                 let number = table.number();
                 if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
                     *indexes = Arc::default();
@@ -96,7 +100,12 @@ pub(crate) fn refresh_together<'a>(
             };
             if inner.routing.recovery_epoch() == epoch {
                 let indexes = Arc::new(std::mem::take(&mut pulled.indexes));
-                copies.iter_mut().for_each(|copy| copy.indexes = Arc::clone(&indexes));
+                for copy in copies {
+                    match after_step {
+                        Some(_) => copy.early = Some(Arc::clone(&indexes)),
+                        None => copy.indexes = Arc::clone(&indexes),
+                    }
+                }
                 return Ok(pulled);
             }
         }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_proto::checksum;
-use evershard_proto::push_body::{PushBody, checksum_of, renumbered};
+use evershard_proto::push_body::{PushBody, PushBodyBuilder, checksum_of, renumbered};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{
@@ -27,12 +27,14 @@ use evershard_proto::v1::{
 use futures_util::future::BoxFuture;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
 use crate::Error;
 use crate::context::Inner;
 use crate::group_call::{GroupCall, To};
 use crate::push::{Content, PushOptions, PushReceipt, pack_for_step};
 use crate::routing_cache::{META_GROUP, RoutingCache, RoutingTable};
+use crate::step_rates::StepRates;
 
 /// How long a leader is asked to wait until a step is applied.
 const WAIT_MS: u32 = 500;
@@ -50,6 +52,9 @@ struct Part {
 struct Kept {
     step: u64,
     pushes: u64,
+    /// The push that has the step's learning rates.
+    rates: Option<u64>,
+    sending_rates: Option<JoinHandle<()>>,
     /// By group, in the order of the pushes.
     parts: BTreeMap<u64, Vec<Part>>,
 }
@@ -87,6 +92,21 @@ impl Kept {
             }
         }
         Ok(())
+    }
+
+    fn add(&mut self, messages: impl IntoIterator<Item = (u64, PushBodyBuilder)>) -> u64 {
+        self.pushes += 1;
+        for (group, builder) in messages {
+            let of_group = self.parts.entry(group).or_default();
+            let body = builder.finish(0, of_group.len() as u64 + 1, self.step);
+            of_group.push(Part { push: self.pushes, body });
+        }
+        self.pushes
+    }
+
+    fn withdraw(&mut self, push: u64) {
+        self.parts.values_mut().for_each(|parts| parts.retain(|part| part.push != push));
+        self.renumber();
     }
 
     /// The parts of one push, with their groups.
@@ -137,7 +157,7 @@ pub(crate) struct Begun {
 impl Begun {
     fn withdraw(&mut self) {
         if !std::mem::replace(&mut self.is_settled, true) {
-            self.contribution.withdraw(self.push);
+            self.contribution.kept.lock().withdraw(self.push);
         }
     }
 }
@@ -165,16 +185,50 @@ impl Contribution {
     ) -> BoxFuture<'a, Result<Begun, Error>> {
         Box::pin(async move {
             let (messages, receipt) = pack_for_step(inner, contents, options).await?;
-            let mut kept = self.kept.lock();
-            kept.pushes += 1;
-            let (push, step) = (kept.pushes, kept.step);
-            for (group, builder) in messages {
-                let of_group = kept.parts.entry(group).or_default();
-                let body = builder.finish(0, of_group.len() as u64 + 1, step);
-                of_group.push(Part { push, body });
-            }
+            let push = self.kept.lock().add(messages);
             Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
         })
+    }
+
+    /// Gives every shard the step's learning rates, unless the step has some and they are not new. They are never withdrawn: a
+    /// leader that has not taken them gets them when the step ends.
+    pub(crate) async fn set_rates(
+        &self,
+        inner: &Arc<Inner>,
+        rates: &StepRates,
+        are_new: bool,
+    ) -> Result<(), Error> {
+        let has_rates = self.kept.lock().rates.is_some();
+        if (has_rates && !are_new) || (!has_rates && rates.is_empty()) {
+            return Ok(());
+        }
+        let deadline = inner.deadline();
+        let table = inner.routing.table(deadline).await?;
+        let bodies = |group| rates.bodies().into_iter().map(move |body| (group, body));
+        let mut kept = self.kept.lock();
+        if let Some(earlier) = kept.rates {
+            kept.withdraw(earlier);
+        }
+        let push = kept.add(table.shards.iter().flat_map(|shard| bodies(shard.group)));
+        kept.rates = Some(push);
+        let (own, parts, client) = (self.clone(), kept.of_push(push), Arc::clone(inner));
+        let sending = async move {
+            join_all(
+                parts.into_iter().map(|(group, body)| own.send(&client, group, (body, false), deadline)),
+            )
+            .await;
+        };
+        kept.sending_rates = Some(inner.tasks.spawn(sending));
+        Ok(())
+    }
+
+    /// Waits until the rates were sent, so that the end of the step does not overtake them.
+    pub(crate) async fn settle_rates(&self) {
+        let sending = self.kept.lock().sending_rates.take();
+        if let Some(sending) = sending {
+            // It ends by its deadline, or with the client.
+            let _ = sending.await;
+        }
     }
 
     /// What there is for each shard of `table`. `None` if other groups have parts, because the table is out of date.
@@ -194,9 +248,10 @@ impl Contribution {
         (listed == kept.parts.values().map(Vec::len).sum::<usize>()).then_some(shards)
     }
 
-    /// True when nothing is kept.
+    /// True when no gradients are kept.
     pub(crate) fn is_empty(&self) -> bool {
-        self.kept.lock().parts.values().all(Vec::is_empty)
+        let kept = self.kept.lock();
+        kept.parts.values().flatten().all(|part| Some(part.push) == kept.rates)
     }
 
     /// Another step: the same content for it, or nothing yet.
@@ -205,13 +260,8 @@ impl Contribution {
         kept.step = step;
         if !with_content {
             kept.parts.clear();
+            kept.rates = None;
         }
-        kept.renumber();
-    }
-
-    fn withdraw(&self, push: u64) {
-        let mut kept = self.kept.lock();
-        kept.parts.values_mut().for_each(|parts| parts.retain(|part| part.push != push));
         kept.renumber();
     }
 
@@ -422,7 +472,7 @@ impl Begun {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
+    use evershard_proto::push_body::{Encoding, Operation};
     use evershard_proto::v1::{Routing, ShardDescription};
 
     fn body(key: u64) -> PushBodyBuilder {
@@ -478,7 +528,7 @@ mod tests {
             kept.parts.entry(9).or_default().push(Part { push, body });
         }
         assert_eq!(keys(&contribution, 9), [(1, 4, 10), (2, 4, 20), (3, 4, 30)]);
-        contribution.withdraw(2);
+        contribution.kept.lock().withdraw(2);
         assert_eq!(keys(&contribution, 9), [(1, 4, 10), (2, 4, 30)]);
         contribution.move_to(5, true);
         assert_eq!(keys(&contribution, 9), [(1, 5, 10), (2, 5, 30)]);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use evershard_proto::key::id_of;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{AnnounceStepRequest, AnnouncedParts, WorkerIdentity};
@@ -14,7 +15,8 @@ use futures_util::future::join_all;
 
 use crate::cached_rows::refresh_together;
 use crate::group_call::{GroupCall, To};
-use crate::{CachedRows, Client, Error, Worker};
+use crate::pull::{PullOptions, Wanted, pull_each};
+use crate::{CachedRows, Client, Error, Table, Worker};
 
 /// A shard that has not heard the announcement by then answers pulls after the commit.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
@@ -78,15 +80,44 @@ impl EarlyStep {
         })
     }
 
+    /// Starts on the work of [`EarlyStep::pull`] before the rows are needed. That call reports any error that lasts.
+    /// Returns whether a shard has waited for the commit.
+    pub async fn pull_ahead(&self, copies: &mut [CachedRows]) -> bool {
+        let after = Some((self.worker, self.step));
+        !copies.is_empty()
+            && refresh_together(&mut Vec::from_iter(copies), after).await.is_ok_and(|pulled| pulled.waited)
+    }
+
+    /// The log index of each shard now, which it reports with one row of `table`.
+    ///
+    /// # Errors
+    /// As [`crate::Table::pull`].
+    pub async fn indexes(&self, table: &Table) -> Result<BTreeMap<u64, u64>, Error> {
+        let inner = &self.client.inner;
+        let routing = inner.routing.table(inner.deadline()).await?;
+        let ids = Vec::from_iter(routing.shards.iter().map(|shard| id_of(table.number(), shard.range_start)));
+        let wanted = [Wanted::all((table.number(), table.name()), table.dim(), &ids)];
+        Ok(pull_each(inner, &wanted, PullOptions::default(), |_, _, _| {}).await?.indexes)
+    }
+
     /// Returns the rows of each copy after the step, and whether a shard has waited for the commit. It transfers only what the
     /// copies lack. The worker must tick meanwhile, because shards that cannot know the result answer when they have applied it.
     ///
+    /// What was pulled ahead is used if it misses no write up to the `indexes`.
+    ///
     /// # Errors
     /// As [`crate::Table::pull`]; FENCED. The copies must be of one client.
-    pub async fn pull(&self, mut copies: Vec<CachedRows>) -> Result<(Vec<Vec<f32>>, bool), Error> {
-        let after = Some((self.worker, self.step));
+    pub async fn pull(
+        &self,
+        mut copies: Vec<CachedRows>,
+        indexes: &BTreeMap<u64, u64>,
+    ) -> Result<(Vec<Vec<f32>>, bool), Error> {
+        let is_current = |(group, index): (&u64, &u64)| indexes.get(group).is_some_and(|now| now <= index);
+        let is_due =
+            |copy: &&mut CachedRows| copy.early.as_ref().is_none_or(|then| !then.iter().all(is_current));
+        let mut due = Vec::from_iter(copies.iter_mut().filter(is_due));
         let waited =
-            !copies.is_empty() && refresh_together(&mut Vec::from_iter(&mut copies), after).await?.waited;
+            !due.is_empty() && refresh_together(&mut due, Some((self.worker, self.step))).await?.waited;
         Ok((copies.into_iter().map(CachedRows::into_rows).collect(), waited))
     }
 }

@@ -65,6 +65,8 @@ pub mod services;
 mod session;
 mod stats;
 #[doc(hidden)]
+pub mod step_rates;
+#[doc(hidden)]
 pub mod streams;
 mod table;
 mod tensor;

@@ -408,6 +408,7 @@ impl Table {
             counts,
             continues: false,
             urgent: None,
+            rate: None,
         }
     }
 }

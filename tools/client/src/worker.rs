@@ -37,7 +37,8 @@ use crate::contribution::{Contribution, Progress};
 use crate::error::Refusal;
 use crate::job_call::{call, call_within};
 use crate::parts::{self, Prepared};
-use crate::push::{self, Content, PushOptions, PushReceipt};
+use crate::push::{self, PushOptions, PushReceipt};
+use crate::step_rates::StepRates;
 use crate::{Error, PullPart, PushPart, Table};
 use meeting::{Meeting, Position, WAIT_MS};
 use renewal::renew;
@@ -56,6 +57,7 @@ pub struct Worker {
     cursor: Bytes,
     /// What is pushed, in a job that sums its steps.
     pub(crate) contribution: Option<Contribution>,
+    pub(crate) rates: StepRates,
     /// The cursor of a summed step whose end was begun: what is pushed then would be in no step.
     ending: Option<Position>,
     /// What was begun, and may be recorded, although its end was not heard of.
@@ -93,6 +95,7 @@ impl Worker {
             barriers: joined.barriers,
             cursor: joined.cursor,
             contribution: sums.then(|| Contribution::new(identity, joined.clock)),
+            rates: StepRates::default(),
             ending: None,
             meeting: None,
             pushed_before: 0,
@@ -187,12 +190,10 @@ impl Worker {
         self.check()?;
         let pushed = async {
             let prepared = Prepared::all(parts)?;
-            let contents: Vec<Content<'_>> =
-                prepared.iter().map(|part| part.content(self.options())).collect();
+            let contents = StepRates::contents(self, &prepared).await?;
             let inner = &self.client.inner;
             match &self.contribution {
                 Some(contribution) => {
-                    self.check_open()?;
                     contribution.begin(inner, &contents, self.options()).await?.wait(inner.clone()).await
                 }
                 None => push::begin(inner, &contents, self.options()).await?.wait().await,
@@ -219,14 +220,12 @@ impl Worker {
     pub async fn push_parts_begin(&mut self, parts: &[PushPart<'_>]) -> Result<(), Error> {
         self.check()?;
         let prepared = Prepared::all(parts)?;
-        let contents: Vec<Content<'_>> = prepared.iter().map(|part| part.content(self.options())).collect();
+        let contents = StepRates::contents(self, &prepared).await?;
         let ids: Vec<u64> = contents.iter().flat_map(|content| content.ids.iter().copied()).collect();
         let inner = &self.client.inner;
         // A task settles it, so that a tick that is given up half-way loses nothing of what it waited for.
         let settled = if let Some(contribution) = &self.contribution {
-            self.check_open()?;
-            let begun = contribution.begin(inner, &contents, self.options()).await?;
-            let settling = begun.wait(inner.clone());
+            let settling = contribution.begin(inner, &contents, self.options()).await?.wait(inner.clone());
             inner.tasks.spawn(async move { settling.await.map_err(|error| error.of_begun_push(ids)) })
         } else {
             let settling = push::begin(inner, &contents, self.options()).await?.wait();
@@ -238,7 +237,7 @@ impl Worker {
 
     /// # Errors
     /// INVALID when the end of a summed step was begun and not heard of.
-    fn check_open(&self) -> Result<(), Error> {
+    pub(crate) fn check_open(&self) -> Result<(), Error> {
         match self.ending {
             None => Ok(()),
             Some(_) => Err(Error::invalid("the previous tick was not confirmed: tick again before you push")),
@@ -297,6 +296,7 @@ impl Worker {
         }
         let position = Position { cursor: Bytes::copy_from_slice(cursor), progress };
         if let Some(contribution) = self.contribution.clone() {
+            contribution.settle_rates().await;
             return self.end_summed_step(&contribution, position).await;
         }
         self.come_to(Meeting::Step(position)).await
@@ -311,12 +311,8 @@ impl Worker {
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let inner = self.client.inner.clone();
-            if self.ending.is_none()
-                && inner
-                    .routing
-                    .known()
-                    .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS)
-            {
+            let version = inner.routing.known().map(|table| table.routing.cluster_version);
+            if self.ending.is_none() && version >= Some(CLUSTER_VERSION_ELASTIC_JOBS) {
                 self.ending = Some(position.clone());
                 if contribution
                     .finish(&inner, self.arrival(&position, false))

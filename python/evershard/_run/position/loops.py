@@ -20,6 +20,7 @@ from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.membership import Membership
 from evershard._torch.compat import interpreter
 from evershard._torch.compat.libraries import is_prepared
+from evershard._torch.pull import ahead
 from evershard.job import step_of
 from evershard.timing import OTHER, timed
 
@@ -132,6 +133,8 @@ class Loops:
         habits = started.habits
         driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
         try:
+            # A failed commit ends the run.
+            step_of(self._member.join()).pull_ahead = ahead.pull_ahead
             loop.start(self._member.join(), loop.place[1] if self._is_in_epoch else None)
             if self._agreement is not None:
                 self._agreement.begin_loop()
@@ -244,6 +247,7 @@ class Loops:
         loop.progress.commit(loop.place, BROKEN, is_forced)
         if self._overlaps:
             step_of(self._member.join()).drain()
+        self._member.cluster._deferred.write_rates()
         if self._agreement is not None:
             self._agreement.end_loop(is_exhausted=False)
 

@@ -15,6 +15,7 @@ from torch import nn
 from evershard._resume.snapshot import pack
 from evershard._run.stored.layers import plain_key
 from evershard._torch.compat import libraries
+from evershard._torch.grad import Handle
 from evershard.errors import StateWarning
 
 
@@ -28,7 +29,7 @@ class ScriptChanges:
         self._values, self._initial, self._schedulers, self._local = values, dict(values), schedulers, local
         roots = list(enumerate(one for one in objects if isinstance(one, nn.Module)))
         self._named = {f"{at}.{plain_key(key)}": one for at, root in roots for key, one in root.named_parameters()}
-        self._trained = {key: one.requires_grad for key, one in self._named.items()}
+        self._trained = dict(zip(self._named, self._are_trained()))
         modules = ((f"{at}.{plain_key(key)}", one) for at, root in roots for key, one in root.named_modules())
         self._training = {key: one for key, one in modules if one.training}
         self.optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
@@ -40,6 +41,9 @@ class ScriptChanges:
         #: A metric that collects its samples in lists makes each commit slower, so the script must ask for it.
         kept = {id(one) for _, root in roots[1:] for one in root.modules()}
         self._unasked = {key for key, one in self._metrics.items() if id(one) not in kept and _has_lists(one)}
+
+    def _are_trained(self) -> list[bool]:
+        return [one.is_trained if type(one) is Handle else one.requires_grad for one in self._named.values()]
 
     def has_value(self, value: Any) -> bool:
         return any(one is value for one in self._values.values())
@@ -57,12 +61,12 @@ class ScriptChanges:
         return self._groups[1]
 
     def state_dict(self) -> dict[str, Any]:
-        values, named = self._values, self._named
+        values = self._values
         metrics = {"metrics": self._metric_states()} if self._metrics else {}
         return {
             "values": values,
             "is_initial": {key: values.get(key) is one for key, one in self._initial.items()},
-            "trained": {key: not was for key, was in self._trained.items() if named[key].requires_grad != was},
+            "trained": {key: now for (key, was), now in zip(self._trained.items(), self._are_trained()) if now != was},
             "evaluating": [key for key, one in self._training.items() if not one.training],
             "groups": self.groups(),
             "first_counts": self._first_counts,

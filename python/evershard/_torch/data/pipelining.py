@@ -196,6 +196,8 @@ class Steps:
                 cluster._deferred.settle()
             for worker in workers:
                 step_of(worker).drain()
+            for cluster in clusters:
+                cluster._deferred.write_rates()
 
     def _workers(self) -> set[Any]:
         return {member.effective_worker() for member in self._settings.members} - {None}

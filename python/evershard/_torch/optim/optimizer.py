@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import secrets
 import warnings
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Literal
 
 import numpy as np
@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._step.rates import Rate
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
 from evershard._torch.grad import (
@@ -41,7 +42,7 @@ from evershard.job import require_current, step_of
 from evershard.timing import OTHER, SET_OPTIONS, Span, timed
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
-_RATE_MIN = float(np.finfo(np.float32).tiny)
+_RATE_MIN, _RATE_MAX = float(np.finfo(np.float32).tiny), float(np.finfo(np.float32).max)
 #: With more ranks, averaging without sharding warns.
 _UNSHARDED_RANKS_MAX = 8
 #: The default of ``zero_grad()``, which changed in PyTorch 2.
@@ -558,8 +559,7 @@ class Optimizer(torch.optim.Optimizer):
 
         def prepare() -> None:
             items[:], changed = self._plan(worker, factor, ranks.pending)
-            if ranks.is_first:
-                self._publish(worker, changed)
+            self._publish(worker, changed, ranks.is_first)
             self._cluster._catalog.scheduled.update(weight.table.name for weight, _ in changed)
 
         rates = [float(group.get("lr", 0)) for group in self.param_groups[: self._own_groups]]
@@ -596,7 +596,7 @@ class Optimizer(torch.optim.Optimizer):
                     raise ValueError(f"the learning rate of {table.name!r} must be at least 0, not {rate}")
                 if rate == 0 and isinstance(rule, FTRL):
                     continue
-                # A worker's push carries no rate, so the rate goes into the table's definition too.
+                # In a job, the rate belongs to the table's definition, or to the steps that stand in for that.
                 if worker is not None:
                     changes = {**changes, "lr": max(rate, _RATE_MIN)}
             if (changes or is_scheduled) and weight.published != (wanted := (worker, table.number, changes)):
@@ -625,22 +625,47 @@ class Optimizer(torch.optim.Optimizer):
             )
         return None
 
-    def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]]) -> None:
-        """Writes the options that the groups have changed into the tables' definitions."""
+    def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]], writes: bool = True) -> None:
+        """Puts the options that the groups have changed into effect. Without `writes`, another rank has the definitions."""
         if not changed:
             return
         if any(rules.rule_of(weight.table) is None for weight, _ in changed):
             raise ValueError(_UNKNOWN_RATE)
-
-        def publish(weight: _Weight, wanted: tuple) -> None:
-            self._cluster._send_optimizer(weight.table, dataclasses.replace(rules.rule_of(weight.table), **wanted[2]))
+        rest = changed if worker is None else _carry_rates(worker, changed, writes)
+        self._cluster._deferred.forget_rates([weight.table.name for weight, _ in rest])
+        if rest and writes:
+            with Span(SET_OPTIONS):
+                if worker is not None:
+                    require_current(worker)
+                self._cluster._settled()
+                self._cluster._catalog.mark_scheduled([weight.table for weight, _ in rest])
+                new = [(one.table, dataclasses.replace(rules.rule_of(one.table), **wanted[2])) for one, wanted in rest]
+                self._cluster._write_optimizers(new)
+        for weight, wanted in changed:
             weight.published = wanted
 
-        with Span(SET_OPTIONS), ThreadPoolExecutor(32) as pool:
-            if worker is not None:
-                require_current(worker)
-            self._cluster._catalog.mark_scheduled([weight.table for weight, _ in changed])
-            list(pool.map(publish, *zip(*changed)))
+
+def _carry_rates(worker: Any, changed: list[tuple[_Weight, tuple]], writes: bool) -> list[tuple[_Weight, tuple]]:
+    """Has the worker's steps carry each rate that is its table's only change. Returns the other changes."""
+    step, cluster, rest = step_of(worker), worker.job.cluster, []
+    if writes and not step.handle.carries_rates:
+        return changed
+    for weight, wanted in changed:
+        table, earlier, rate = weight.table, weight.published, wanted[2].get("lr", math.inf)
+        is_alone = earlier is not None and (*earlier[:2], {**earlier[2], "lr": rate}) == wanted
+        # Outside a summed step, a push's rate would replace the table's own schedule.
+        has_schedule = not step.is_summed and getattr(rules.rule_of(table), "schedule", None) is not None
+        if not (is_alone and rate <= _RATE_MAX and table.name in cluster._catalog.scheduled) or has_schedule:
+            rest.append((weight, wanted))
+        # One rank's rates hold for a whole summed step.
+        elif writes or not step.is_summed:
+            if table.name not in step.rates:
+                # The steps in flight use the definition, which may change at any time from now on.
+                step.queue.drain(goes_on=True)
+            step.rates.carry(Rate(table, wanted[2], is_written=not writes))
+    if writes and len(rest) < len(changed):
+        cluster._deferred.add_rates(step.rates)
+    return rest
 
 
 def current_optimizers(objects: Iterable[object]) -> list[Optimizer]:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 import torch
 
-from evershard._evershard import PendingPush, RowsAhead
+from evershard._evershard import EarlyStep, PendingPush, RowsAhead
 from evershard._step.threads import Lane, Local, Task
 from evershard._torch.device import Distinct, find_distinct, gather
 from evershard._torch.pull.early import read as read_early
@@ -346,6 +346,16 @@ def read_settled(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Dis
             for at, values in zip(late, cluster.pull_many([parts[at][:2] for at in late]) if late else ()):
                 rows[at] = values
     return rows
+
+
+def pull_ahead(step: EarlyStep) -> None:
+    """Asks for the next batch's rows as this step leaves them."""
+    batch = state.engines[-1].upcoming if state.engines else None
+    if batch is not None and batch.task is not None and batch.task.done() and batch.task.exception() is None:
+        started = [found.ahead for found in batch.found.values() if found.ahead is not None]
+        # A pull after a step goes to one cluster.
+        if started and len(state.engines[-1].clusters) == 1:
+            step.pull_ahead(started)
 
 
 def discard_carried() -> None:

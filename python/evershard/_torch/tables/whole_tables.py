@@ -27,7 +27,7 @@ _copies: dict[weakref.ref, _Copy] = {}
 
 def read_whole(owner: Any, table: Any, count: int, max_bytes: int) -> np.ndarray:
     """A new array of the first `count` rows. The copies of this process then total at most `max_bytes`."""
-    native = table.cluster._connection()
+    native = table.cluster._settled()
     key, terms = weakref.ref(owner, _forget), (native, table.number, count)
     copy = _copies.pop(key, None)
     if copy is None or copy.terms != terms:

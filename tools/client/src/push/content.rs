@@ -32,6 +32,8 @@ pub(crate) struct Content<'a> {
     pub(crate) continues: bool,
     /// If given, the rows of all other ids are sent in a second stage.
     pub(crate) urgent: Option<&'a [u64]>,
+    /// A learning rate for this table alone.
+    pub(crate) rate: Option<f32>,
 }
 
 impl Content<'_> {

@@ -40,6 +40,9 @@ use crate::push_lane::{MessageContent, ReadBack, Settled, Submission, Unsent};
 use crate::residuals::Residuals;
 use crate::routing_cache::RoutingTable;
 
+/// A worker waits for its step's push, so from this size on a second thread packs half of it.
+const HALVED_BYTES_MIN: usize = 1 << 20;
+
 /// How to push.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct PushOptions {
@@ -256,8 +259,16 @@ pub(crate) async fn pack_for_step(
     options: PushOptions,
 ) -> Result<(Vec<(u64, PushBodyBuilder)>, PushReceipt), Error> {
     let deadline = inner.deadline();
-    check_whole(inner, contents, options).await?;
-    let (messages, rows) = pack_checked(inner, contents, options, deadline).await?;
+    let is_safe = check_whole(inner, contents, options).await?;
+    let bytes: usize = contents.iter().map(|content| size_of_val(content.values)).sum();
+    let is_divisible = contents.len() > 1 && !contents.iter().any(Content::touches_residuals);
+    let (messages, rows) = if is_safe && is_divisible && bytes >= HALVED_BYTES_MIN {
+        let routing = inner.routing.table(deadline).await?;
+        contents.iter().try_for_each(|content| routing.check_table(content.table, content.name))?;
+        packing::pack_in_halves(contents, &routing, |found| inner.reports.tell(found))?
+    } else {
+        pack_checked(inner, contents, options, deadline).await?
+    };
     let receipt = PushReceipt { messages: messages.len(), rows };
     Ok((messages.into_iter().map(|message| (message.group, message.builder)).collect(), receipt))
 }

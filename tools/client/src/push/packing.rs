@@ -12,6 +12,8 @@
 //!
 //! Not here: the sum of an id's rows (`row_sum`), its encoding (`row_encoder`).
 
+use std::panic::resume_unwind;
+
 use evershard_proto::key::key_of;
 use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, PUSH_TABLES_MAX};
 use evershard_proto::push_body::{
@@ -129,6 +131,41 @@ pub(super) fn pack(
     Ok((messages, rows))
 }
 
+/// Packs the two halves of a push on a thread each. It must be certain to succeed, and must not touch residuals.
+pub(super) fn pack_in_halves(
+    contents: &[Content<'_>],
+    routing: &RoutingTable,
+    reports: impl Fn(Found),
+) -> Result<(Vec<Packed>, usize), Error> {
+    let pack_half = |half: &[Content<'_>]| {
+        let mut found = Found::default();
+        pack(half, routing, None, &mut Residuals::new(0), &mut found).map(|packed| (packed, found))
+    };
+    let mut left = contents.iter().map(|content| content.values.len()).sum::<usize>() / 2;
+    let fits =
+        |content: &&Content<'_>| left.checked_sub(content.values.len()).map(|rest| left = rest).is_some();
+    let (first, second) = contents.split_at(contents.iter().take_while(fits).count().max(1));
+    let halves = std::thread::scope(|scope| {
+        let helper = std::thread::Builder::new().spawn_scoped(scope, || pack_half(first));
+        let own = pack_half(second);
+        [
+            helper.map_or_else(
+                |_| pack_half(first),
+                |helper| helper.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            ),
+            own,
+        ]
+    });
+    let (mut messages, mut rows) = (Vec::new(), 0);
+    for half in halves {
+        let ((packed, count), found) = half?;
+        messages.extend(packed);
+        rows += count;
+        reports(found);
+    }
+    Ok((messages, rows))
+}
+
 /// Packs one part as a message of its own. Not for int8, whose residuals it does not keep.
 pub(super) fn pack_part(
     content: &Content<'_>,
@@ -186,6 +223,7 @@ fn fill(
 ) -> Result<(), Error> {
     let content = encoder.content;
     let (table, operation, dim, encoding) = (content.table, content.operation, content.dim, content.encoding);
+    let lr = content.rate.or(lr);
     let mut came: Vec<u32> = Vec::new();
     if is_counted(content) {
         came.extend(distinct.iter().map(|d| occurrences(content, batch, *d)));

@@ -160,6 +160,7 @@ mod tests {
                 let content = Content {
                     continues: false,
                     urgent: None,
+                    rate: None,
                     table: 1,
                     name: "t",
                     dim: 2,

@@ -5,11 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use evershard::early_step::EarlyStep;
+use evershard::step_rates::StepRates;
 use evershard::streams::{SourcePartition, StreamPartition, Streams, SyncStreamRequest};
 use evershard::{
     Client, DataPass, DeadWorkerPolicy, Encoding, Error, ErrorKind, JobOptions, PartitionProgress, Table,
     Worker,
 };
+use evershard_proto::shard_command::CLUSTER_VERSION_STEP_RATES;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -148,7 +150,9 @@ pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool
         _ => before,
     };
     let (era, has_replaced, early_rows) = (world.era.get(), Cell::new(false), Cell::new(0));
-    let mut run = Run { turn, job, plan, workers: before, table, samples, era, has_replaced, early_rows };
+    let has_rates = world.client().routing().await?.cluster_version >= CLUSTER_VERSION_STEP_RATES;
+    let mut run =
+        Run { turn, job, plan, workers: before, table, samples, era, has_rates, has_replaced, early_rows };
     if workers != before {
         job.open(turn, &world.client(), before).await?;
         run.workers = workers;
@@ -177,6 +181,8 @@ struct Run<'a> {
     table: Table,
     samples: Rc<RefCell<Samples>>,
     era: u64,
+    /// Whether its steps carry a learning rate.
+    has_rates: bool,
     /// Whether a worker has died or lost its lease.
     has_replaced: Cell<bool>,
     early_rows: Cell<usize>,
@@ -285,7 +291,7 @@ impl Run<'_> {
             return Ok(Stepped::Died);
         }
         if !ids.is_empty() {
-            let gradients = encode(&ids, self.table.dim(), -1.0);
+            let gradients = encode(&ids, self.table.dim(), -1.0 / self.set_rate(&mut member.worker).await?);
             self.samples.borrow_mut().begin_push(&ids, now());
             let limit = if death == Some(Point::InPush) { last_moments / 4 } else { Duration::MAX };
             if let Ok(pushed) = timeout(limit, member.worker.push(&self.table, &ids, &gradients)).await {
@@ -330,6 +336,17 @@ impl Run<'_> {
             self.turn.progress();
         }
         Ok(if death.is_some() { Stepped::Died } else { Stepped::Alive })
+    }
+
+    /// Gives the step a power of two as its rate, which the gradients undo. The gradients of a BSP worker that comes too late
+    /// join the next step, so that rate changes only if the job waits.
+    async fn set_rate(&self, worker: &mut Worker) -> Result<f32, Error> {
+        if !self.has_rates {
+            return Ok(1.0);
+        }
+        let may_change = self.job.mode != Mode::Bsp || self.turn.world.setup.waits_for_dead_workers;
+        let rate = [0.5, 2.0, 0.25, 4.0, 0.125][if may_change { worker.clock() as usize % 5 } else { 0 }];
+        StepRates::set(worker, &[(&self.table, rate)]).await.map(|()| rate)
     }
 
     /// The first `own` ids are the worker's. The early rows of a peer are void if that was replaced.

@@ -21,7 +21,14 @@ pub(super) async fn beside<T>(
             copy.refresh().await.ok()?;
         }
         sleep(Duration::from_millis(number % 5 * 2)).await;
-        tokio::join!(step.announce(), step.pull(vec![copy])).1.ok()?.0.pop()
+        let mut copies = vec![copy];
+        let rows = async {
+            if number % 7 < 4 {
+                step.pull_ahead(&mut copies).await;
+            }
+            step.pull(copies, &step.indexes(table).await?).await
+        };
+        tokio::join!(step.announce(), rows).1.ok()?.0.pop()
     };
     let mut tick = pin!(async {
         sleep(Duration::from_millis(number % 3 * 15)).await;

@@ -12,6 +12,7 @@ fn more_tables_than_a_message_takes_go_in_several() {
     let content = |table| Content {
         continues: false,
         urgent: None,
+        rate: None,
         table,
         name: "t",
         dim: 1,
@@ -56,6 +57,7 @@ fn gradients<'a>(ids: &'a [u64], values: &'a [f32], encoding: Encoding) -> Conte
     Content {
         continues: false,
         urgent: None,
+        rate: None,
         table: 1,
         name: "t",
         dim,
@@ -173,6 +175,7 @@ fn each_section_is_named_for_itself_and_the_last_value_of_an_id_counts() {
     let of = |table, operation, ids, values| Content {
         continues: false,
         urgent: None,
+        rate: None,
         table,
         operation,
         counts: false,
@@ -229,6 +232,7 @@ fn a_table_that_counts_is_told_how_often_each_id_came() {
     let content = |counts, non_finite, values| Content {
         continues: false,
         urgent: None,
+        rate: None,
         table: 1,
         name: "t",
         dim: 1,
@@ -264,6 +268,7 @@ fn a_push_with_a_sum_beyond_the_range_is_refused_whole() {
         let content = Content {
             continues: false,
             urgent: None,
+            rate: None,
             table: 1,
             name: "t",
             dim: 1,
@@ -318,6 +323,7 @@ fn decoded_and_found(
     let content = Content {
         continues: false,
         urgent: None,
+        rate: None,
         table: 1,
         name: "t",
         dim: 2,
@@ -429,6 +435,7 @@ fn a_refused_push_leaves_residuals_as_they_were_and_values_end_them() {
     let content = Content {
         continues: false,
         urgent: None,
+        rate: None,
         table: 1,
         name: "t",
         dim: 2,
