@@ -10,15 +10,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use evershard::{
-    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Credentials, Error, ErrorKind,
-    PullOptions, PushOptions, RestoreOptions, ScanOptions, TableDefinition,
+    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Credentials, Error, PullOptions,
+    PushOptions, RestoreOptions, ScanOptions, TableDefinition,
 };
-use futures_util::stream::{self, StreamExt};
 use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-use crate::checkpoints;
 use crate::definitions::{self, Kind};
 use crate::errors::{InvalidArgument, Unavailable, exception};
 use crate::parts::{
@@ -26,15 +24,12 @@ use crate::parts::{
 };
 use crate::pending::PendingPush;
 use crate::process_bound::ProcessBound;
-use crate::routing;
 use crate::runtime::{transfer, wait};
 use crate::scan::ScanHandle;
 use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
 use crate::worker::{self, WorkerHandle};
-
-/// How many tables `set_optimizers` changes at the same time.
-const DEFINITIONS_AT_ONCE: usize = 32;
+use crate::{checkpoints, optimizers, routing};
 
 type Exists<'py> = Bound<'py, PyArray1<bool>>;
 
@@ -166,22 +161,8 @@ impl Connection {
         .map(|_| ())
     }
 
-    /// Changes several definitions at the same time. All calls have ended when it returns.
-    fn set_optimizers(
-        &self,
-        py: Python<'_>,
-        rules: Vec<(Weights, Kind)>,
-        skips_dropped: bool,
-    ) -> PyResult<()> {
-        let mut calls = Vec::new();
-        for (weights, optimizer) in &rules {
-            calls.push(weights.table()?.set_optimizer(definitions::optimizer_of(optimizer)?));
-        }
-        let is_due = |error: &Error| !(skips_dropped && error.kind() == ErrorKind::UnknownTable);
-        self.run(py, async {
-            let results: Vec<_> = stream::iter(calls).buffered(DEFINITIONS_AT_ONCE).collect().await;
-            results.into_iter().filter_map(Result::err).find(is_due).map_or(Ok(()), Err)
-        })
+    fn set_optimizers(&self, py: Python<'_>, rules: Vec<(Weights, Kind)>, is_lenient: bool) -> PyResult<()> {
+        self.run(py, optimizers::set_all(&rules, is_lenient)?)
     }
 
     fn set_rules(

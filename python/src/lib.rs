@@ -17,6 +17,7 @@ mod errors;
 mod kept_rows;
 mod local_state;
 mod lookups;
+mod optimizers;
 mod parts;
 mod pending;
 mod process_bound;

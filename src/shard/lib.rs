@@ -31,6 +31,7 @@ pub mod warm_up;
 
 mod machine;
 mod options;
+mod overlap;
 mod preload;
 mod recent_keys;
 mod recovery;

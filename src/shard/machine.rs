@@ -24,10 +24,9 @@ use parking_lot::{Mutex, MutexGuard};
 use super::options::ShardOptions;
 use super::recovery::{self, Backlog, PendingCleanup};
 use super::scrubber::ScrubWaker;
-use super::snapshot;
 use super::warm_up::{self, WarmUp};
 use super::warm_up_pacer::{ApplyCounts, WarmUpPacer};
-use super::work::Work;
+use super::{overlap::Overlap, snapshot, work::Work};
 use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::read::{Marks, ReadError, Reader};
 use crate::state::{
@@ -53,6 +52,7 @@ pub struct ShardMachine {
     waits_for_flush: AtomicBool,
     pub(crate) backlog: Mutex<Backlog>,
     pub(crate) work: Work,
+    pub overlap: Overlap,
     non_finite_events: NonFiniteJournal,
     pub(super) awaited_cuts: AwaitedCuts,
     pub(super) local_scans: AtomicU64,
@@ -108,6 +108,7 @@ impl ShardMachine {
             waits_for_flush: AtomicBool::new(false),
             backlog: Mutex::default(),
             work: Work::default(),
+            overlap: Overlap::default(),
             non_finite_events: NonFiniteJournal::default(),
             awaited_cuts: AwaitedCuts::default(),
             local_scans: AtomicU64::new(0),
@@ -331,26 +332,22 @@ impl ShardMachine {
     fn wait_for_room(&self) {
         const PAUSE: Duration = Duration::from_millis(2);
         const PATIENCE: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_secs(10) };
-        if !self.rows.budget().is_exhausted() {
+        let (budget, shard) = (self.rows.budget(), self.identity.shard);
+        if !budget.is_exhausted() {
             self.waits_in_vain.store(false, Ordering::Relaxed);
             return;
         }
         // Once a wait was in vain, more of them would only stall the shards that share this thread.
         let since = Instant::now();
         let has_failed = || self.waits_in_vain.load(Ordering::Relaxed);
-        while self.rows.budget().is_exhausted()
-            && self.is_mostly_dirty()
-            && since.elapsed() < PATIENCE
-            && !has_failed()
-        {
+        while budget.is_exhausted() && self.is_mostly_dirty() && since.elapsed() < PATIENCE && !has_failed() {
             self.waits_for_flush.store(true, Ordering::Relaxed);
             std::thread::sleep(PAUSE);
         }
         self.waits_for_flush.store(false, Ordering::Relaxed);
         if since.elapsed() >= PATIENCE && !PATIENCE.is_zero() {
             self.waits_in_vain.store(true, Ordering::Relaxed);
-            let (used, limit) = (self.rows.budget().used(), self.rows.budget().limit());
-            let shard = self.identity.shard;
+            let (used, limit) = (budget.used(), budget.limit());
             tracing::warn!(
                 shard,
                 used,
@@ -368,9 +365,8 @@ impl ShardMachine {
     /// Whether memory is full, and waiting for a flush of this replica was in vain. Until one succeeds, a leader must take no pushes and a
     /// follower no entries, or memory would grow without end.
     pub fn lacks_room(&self) -> bool {
-        self.waits_in_vain.load(Ordering::Relaxed)
-            && self.rows.budget().is_exhausted()
-            && self.is_mostly_dirty()
+        let is_in_vain = self.waits_in_vain.load(Ordering::Relaxed);
+        is_in_vain && self.rows.budget().is_exhausted() && self.is_mostly_dirty()
     }
 
     fn is_mostly_dirty(&self) -> bool {
@@ -466,6 +462,10 @@ impl StateMachine for ShardMachine {
         if let Some(prefetches) = &self.prefetches {
             prefetches.hint(&self.rows, command);
         }
+    }
+
+    fn is_awaited_on_followers(&self, command: &Bytes) -> bool {
+        self.overlap.ends_step(command, self.rows.applied())
     }
 
     fn has_room(&self) -> bool {

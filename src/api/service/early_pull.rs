@@ -70,6 +70,7 @@ impl EarlyPulls<'_> {
             self.steps.check_worker(&self.service.tenant, parts.group, &worker)?;
             let is_applied = replica.machine.step_progress(worker.job).is_some_and(|known| known.has(step));
             if let Some(workers) = workers.filter(|_| !is_applied) {
+                replica.machine.overlap.note(replica.reader.applied());
                 replica.steps.announce(term, &worker, step, *parts, workers);
             }
             Ok(())
