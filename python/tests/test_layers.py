@@ -28,8 +28,8 @@ ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py"]
 RUN_FOLDERS = ["stored", "ranks", "position", "weights", "opening", "run", "trainers"]
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
-CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_set_optimizer", "_settled", "_source", "_unsettled", "_write_optimizers"}
-CLIENT_INTERFACE |= {"_wait_for_urgent_rows"}
+CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_set_optimizer", "_settled", "_source", "_unsettled"}
+CLIENT_INTERFACE |= {"_wait_for_urgent_rows", "_write_optimizers"}
 
 
 def import_graph(package):

@@ -95,28 +95,31 @@ def test_other_programs_see_the_scheduled_rate(team, name, tmp_path, monkeypatch
     monkeypatch.setattr(rates, "WRITE_EVERY_STEPS", 3 if way == "steps" else 1000)
     url = (tmp_path / "target").as_uri()
     options = {"checkpoints": es.CheckpointEvery(url, steps=4)} if way == "checkpoint" else {}
-    with contextlib.suppress(SystemExit), team._another() as own:
-        with est.Run(own, name, nn.Embedding(1, 1), es.SGD(lr=1), directory=tmp_path, overlap=True, **options) as run:
-            (table,) = (one for one in own.tables() if not one.startswith("evershard."))
-            scheduler = halving(run.optimizer, 3)
-            for step, ids in enumerate(run.batches([ROW] * (4 if way == "end" else 50))):
-                if step == 4:
-                    if way == "use":
-                        own.routing()
-                    if way == "push":
-                        with pytest.warns(es.OptimizerWarning, match="scheduler set last"):
-                            own.table(table).push([1], [[-1.0]])
-                        assert own.table(table).pull([1]).item() == 0.125
-                    if way == "exit":
-                        raise SystemExit
-                    if way == "checkpoint":
-                        add_one(run.model, run.optimizer, ids)
-                        until(lambda: team.checkpoints(url))
-                    assert defined(team, table) == ((1, 0) if way == "break" else (0.125, 1))
-                    break
-                add_one(run.model, run.optimizer, ids)
-                scheduler.step()
-            assert defined(team, table) == (0.125, 1)
+    with (
+        contextlib.suppress(SystemExit),
+        team._another() as own,
+        est.Run(own, name, nn.Embedding(1, 1), es.SGD(lr=1), directory=tmp_path, overlap=True, **options) as run,
+    ):
+        (table,) = (one for one in own.tables() if not one.startswith("evershard."))
+        scheduler = halving(run.optimizer, 3)
+        for step, ids in enumerate(run.batches([ROW] * (4 if way == "end" else 50))):
+            if step == 4:
+                if way == "use":
+                    own.routing()
+                if way == "push":
+                    with pytest.warns(es.OptimizerWarning, match="scheduler set last"):
+                        own.table(table).push([1], [[-1.0]])
+                    assert own.table(table).pull([1]).item() == 0.125
+                if way == "exit":
+                    raise SystemExit
+                if way == "checkpoint":
+                    add_one(run.model, run.optimizer, ids)
+                    until(lambda: team.checkpoints(url))
+                assert defined(team, table) == ((1, 0) if way == "break" else (0.125, 1))
+                break
+            add_one(run.model, run.optimizer, ids)
+            scheduler.step()
+        assert defined(team, table) == (0.125, 1)
     if way == "checkpoint":
         team.table(table).set_optimizer(es.SGD(lr=7))
         team.restore(url, team.checkpoints(url)[0]["name"])

@@ -30,7 +30,7 @@ class Section:
 
     def __init__(self) -> None:
         self.parts: list[np.ndarray | torch.Tensor] = []
-        #: In the second section: the encoded value of each part, with its offset. An array names only the first section.
+        #: In the second section: each part's encoded value, with its offset. An array names only the first section.
         self.values: list[list[Any]] = []
         #: The bytes of each part, if an earlier tick has found them.
         self.views: list[np.ndarray | None] = []

@@ -1,6 +1,6 @@
 """Remembers how the tensors of a state were encoded, so that the next tick only has to see that they are the same.
 
-A *run* is adjacent tensors of a dict or list, or adjacent dicts of tensors: a module's weights, or an optimizer's slots.
+A *run* is adjacent tensors of a dict or list, or adjacent dicts of tensors: a module's weights or an optimizer's slots.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Run(NamedTuple):
     #: Everything that `text` and `views` depend on, except the run's offset.
     signature: tuple[Any, ...]
     text: Rendered
-    #: The bytes of each tensor that has them in CPU memory. A view keeps its memory, so no other tensor gets that address.
+    #: The bytes of each tensor that is in CPU memory. A view keeps its memory, so no other tensor gets that address.
     views: list[np.ndarray | None]
     size: int
 

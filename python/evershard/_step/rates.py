@@ -1,7 +1,7 @@
 """The learning rates that a worker's steps carry, so that a scheduler need not rewrite the tables' definitions.
 
-A definition catches up before any use of the cluster that could depend on it, and at regular steps. Steps decide that and
-clocks do not, so no result depends on timing.
+A definition catches up before any use of the cluster that could depend on it, and at regular steps. Steps decide that
+and clocks do not, so no result depends on timing.
 """
 
 from __future__ import annotations

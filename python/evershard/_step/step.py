@@ -36,7 +36,13 @@ class Step:
     """The open step of one worker. It does not refer to the worker, but keeps its lease."""
 
     def __init__(
-        self, handle: WorkerHandle, steps_in_flight: int, is_summed: bool, is_mean: bool, on_dead_worker: str, rates: Rates
+        self,
+        handle: WorkerHandle,
+        steps_in_flight: int,
+        is_summed: bool,
+        is_mean: bool,
+        on_dead_worker: str,
+        rates: Rates,
     ):
         self.hooks = Hooks()
         self.queue = StepQueue(handle, steps_in_flight)

@@ -33,8 +33,8 @@ use crate::Error;
 use crate::context::Inner;
 use crate::group_call::{GroupCall, To};
 use crate::push::{Content, PushOptions, PushReceipt, pack_for_step};
+use crate::rates::Rates;
 use crate::routing_cache::{META_GROUP, RoutingCache, RoutingTable};
-use crate::step_rates::StepRates;
 
 /// How long a leader is asked to wait until a step is applied.
 const WAIT_MS: u32 = 500;
@@ -195,7 +195,7 @@ impl Contribution {
     pub(crate) async fn set_rates(
         &self,
         inner: &Arc<Inner>,
-        rates: &StepRates,
+        rates: &Rates,
         are_new: bool,
     ) -> Result<(), Error> {
         let has_rates = self.kept.lock().rates.is_some();

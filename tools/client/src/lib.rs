@@ -54,6 +54,7 @@ mod paths;
 mod pull;
 mod push;
 mod push_lane;
+mod rates;
 mod replica_call;
 mod residuals;
 #[doc(hidden)]

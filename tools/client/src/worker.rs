@@ -1,5 +1,4 @@
 //! A worker of a job: an incarnation of a rank, with a lease, a clock and a cursor.
-//!
 //! Its pushes use its own sessions. Once another takes its rank or its lease ends, shards refuse them, and its calls fail with FENCED.
 //!
 //! Invariants:
@@ -7,8 +6,6 @@
 //! - the clock here is that of the last tick that was answered: a tick whose answer was lost is made again as it was;
 //! - in a job that sums its steps (staleness 0), what is pushed is kept until its step is over, and sent again to leaders that
 //!   lost it.
-//!
-//! Not here: who waits for whom (the servers), steps that are not summed, and barriers (`meeting`), jobs themselves (`job`).
 
 mod meeting;
 mod renewal;
@@ -38,7 +35,7 @@ use crate::error::Refusal;
 use crate::job_call::{call, call_within};
 use crate::parts::{self, Prepared};
 use crate::push::{self, PushOptions, PushReceipt};
-use crate::step_rates::StepRates;
+use crate::rates::Rates;
 use crate::{Error, PullPart, PushPart, Table};
 use meeting::{Meeting, Position, WAIT_MS};
 use renewal::renew;
@@ -57,7 +54,7 @@ pub struct Worker {
     cursor: Bytes,
     /// What is pushed, in a job that sums its steps.
     pub(crate) contribution: Option<Contribution>,
-    pub(crate) rates: StepRates,
+    pub(crate) rates: Rates,
     /// The cursor of a summed step whose end was begun: what is pushed then would be in no step.
     ending: Option<Position>,
     /// What was begun, and may be recorded, although its end was not heard of.
@@ -95,7 +92,7 @@ impl Worker {
             barriers: joined.barriers,
             cursor: joined.cursor,
             contribution: sums.then(|| Contribution::new(identity, joined.clock)),
-            rates: StepRates::default(),
+            rates: Rates::default(),
             ending: None,
             meeting: None,
             pushed_before: 0,
@@ -190,7 +187,7 @@ impl Worker {
         self.check()?;
         let pushed = async {
             let prepared = Prepared::all(parts)?;
-            let contents = StepRates::contents(self, &prepared).await?;
+            let contents = self.contents(&prepared).await?;
             let inner = &self.client.inner;
             match &self.contribution {
                 Some(contribution) => {
@@ -203,6 +200,13 @@ impl Worker {
             Ok(receipt) => Ok(receipt),
             Err(error) => Err(self.judge(error).await),
         }
+    }
+
+    async fn contents<'a>(&self, parts: &'a [Prepared<'_>]) -> Result<Vec<push::Content<'a>>, Error> {
+        let Some(contribution) = &self.contribution else { return Ok(self.rates.contents(parts)) };
+        self.check_open()?;
+        contribution.set_rates(&self.client.inner, &self.rates, false).await?;
+        Ok(Rates::default().contents(parts))
     }
 
     /// Begins a push as part of this step; [`Worker::tick`] waits for it.
@@ -220,7 +224,7 @@ impl Worker {
     pub async fn push_parts_begin(&mut self, parts: &[PushPart<'_>]) -> Result<(), Error> {
         self.check()?;
         let prepared = Prepared::all(parts)?;
-        let contents = StepRates::contents(self, &prepared).await?;
+        let contents = self.contents(&prepared).await?;
         let ids: Vec<u64> = contents.iter().flat_map(|content| content.ids.iter().copied()).collect();
         let inner = &self.client.inner;
         // A task settles it, so that a tick that is given up half-way loses nothing of what it waited for.

@@ -69,10 +69,10 @@ def pipeline(
 
     With ``staleness=1`` in a BSP job, a lookup that was not pulled early reads current rows: in a loop's first step, in
     a new pipeline's second, for ids that are not predicted, and for `DenseParameters`. ``worker.clock``,
-    ``worker.cursor``, ``barrier()``, ``leave()``, the end of the loop, a changed rate, a sharded ``step()`` and any use
-    of the cluster wait for the last step. A step is durable once one of these, or the next ``tick()``, has returned. If
-    it fails, every later call raises: rejoin, and continue from the job's clock. The pipeline waits up to 300 s for a
-    ``DataLoader``'s workers, and then warns and reads current rows until they catch up.
+    ``worker.cursor``, ``barrier()``, ``leave()``, the end of the loop, a changed option, a sharded ``step()`` and any
+    use of the cluster wait for the last step. A step is durable once one of these, or the next ``tick()``, has
+    returned. If it fails, every later call raises: rejoin, and continue from the job's clock. The pipeline waits up to
+    300 s for a ``DataLoader``'s workers, and then warns and reads current rows until they catch up.
 
     Args:
         model: contains the embedding modules.

@@ -626,7 +626,7 @@ class Optimizer(torch.optim.Optimizer):
         return None
 
     def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]], writes: bool = True) -> None:
-        """Puts the options that the groups have changed into effect. Without `writes`, another rank has the definitions."""
+        """Puts the groups' changed options into effect. Without `writes`, another rank writes the definitions."""
         if not changed:
             return
         if any(rules.rule_of(weight.table) is None for weight, _ in changed):
