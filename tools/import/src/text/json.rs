@@ -63,8 +63,25 @@ fn members(record: &Record) -> io::Result<Vec<(String, &RawValue)>> {
         Ok(Members(members)) => Ok(members),
         Err(error) if error.is_eof() && record.line == 1 => Err(io::Error::other(JSON_DOCUMENT)),
         Err(error) => Err(stray(record).unwrap_or_else(|| {
-            record.error(format!("is not a valid JSON object at column {}", error.column()))
+            let (column, cause) = (error.column(), cause(&record.bytes, error.column()).unwrap_or_default());
+            record.error(format!("is not a valid JSON object at column {column}{cause}"))
         })),
+    }
+}
+
+/// The common mistake, if any, at the byte where parsing stopped. `column` counts from 1.
+fn cause(line: &[u8], column: usize) -> Option<&'static str> {
+    let (before, rest) = line.split_at_checked(column.checked_sub(1)?)?;
+    if rest.starts_with(b"NaN") {
+        Some(": it has NaN, which JSON does not allow: remove the row, or give it numbers")
+    } else if rest.starts_with(b"Infinity") {
+        Some(": it has Infinity, which JSON does not allow: remove the row, or give it finite numbers")
+    } else if rest.trim_ascii() == b","
+        || (before.trim_ascii_end().ends_with(b",") && b"]}".contains(rest.first()?))
+    {
+        Some(": it has a trailing comma: remove it")
+    } else {
+        None
     }
 }
 
