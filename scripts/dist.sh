@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes the wheel, the sdist and a tarball of the wheel's binaries to dist/.
+# Writes the wheel, the sdist and a tarball of the wheel's binaries to dist/, with their checksums.
 # PGO=0 skips the two further builds that optimize the server with a profile.
 source "$(dirname "$0")/common.sh"
 
@@ -38,5 +38,6 @@ tar -C "$scratch" --owner=0 --group=0 -czf "$out/$name.tar.gz" "$name"
 
 large="$(find "$out" -type f -size +60000000c -printf '%f (%s bytes) ')"
 [ -z "$large" ] || fail "larger than 60 MB: $large"
+(cd "$out" && sha256sum evershard-* > SHA256SUMS)
 mv "$out" dist
 du --apparent-size --si dist/*

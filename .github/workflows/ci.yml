@@ -40,7 +40,7 @@ jobs:
 
   wheel:
     runs-on: ubuntu-22.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
       # For the glibc 2.28 sysroot and LLVM's profile tool.
@@ -59,3 +59,28 @@ jobs:
           name: dist
           path: dist/
           if-no-files-found: error
+
+  release:
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [test, wheel]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+      TAG: ${{ github.ref_name }}
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+      - name: Check the packages against their checksums and the tag
+        run: |
+          sha256sum --check --strict SHA256SUMS
+          ls "evershard-${TAG#v}"-*.whl "evershard-${TAG#v}"-*linux*.tar.gz
+      - name: Attach them to the tag's release
+        run: |
+          gh release view "$TAG" > /dev/null ||
+            gh release create "$TAG" --verify-tag --title "Evershard ${TAG#v}" --notes "See CHANGELOG.md."
+          gh release upload "$TAG" --clobber evershard-* SHA256SUMS
