@@ -82,7 +82,7 @@ def timed(name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
 def timings(*, reset: bool = False) -> dict[str, dict[str, float]]:
     """The ``calls`` and ``seconds`` of each part of a step, since the process started or the last `reset`.
 
-    Together they are about nine tenths of the time that a step spends in Evershard. No time is counted twice, and a
+    Together they are the time that a step spends in Evershard, to within 10%. No time is counted twice, and a
     pipeline's background threads are left out.
 
     | Key | Time spent |
@@ -96,7 +96,7 @@ def timings(*, reset: bool = False) -> dict[str, dict[str, float]]:
     | ``wait_for_commit`` | With ``overlap=True``, waiting for a step whose result was not available early |
     | ``wait_for_after_step`` | Waiting for a commit, because a function of ``run.after_step`` is due |
     | ``wait_for_cluster_use`` | Waiting for a commit, because the loop uses the cluster for more than lookups |
-    | ``set_options`` | Writing a changed learning rate or option to the tables, which also waits for the commit |
+    | ``set_options`` | Writing changed options to the tables' definitions, which can wait for the commit |
     | ``operations`` | PyTorch's operations on the tables and their gradients, such as clipping |
     | ``other`` | The rest, such as checks and keeping the loop's position |
 

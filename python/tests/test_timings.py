@@ -1,5 +1,6 @@
 """`est.timings()` accounts for a step, and names the habits that wait for a commit."""
 
+import collections
 import signal
 import statistics
 import time
@@ -13,6 +14,7 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
+from evershard import timing
 
 PACKAGE = str(Path(es.__file__).parent)
 #: The package wraps PyTorch's clipping, which a plain program would run too.
@@ -41,11 +43,17 @@ class Local(torch.optim.Adam):
         super().zero_grad()
 
 
+def is_known(code):
+    """PyTorch's wrapper of the local optimizer's `step` is the user's, although the package calls it."""
+    return code is Local.step.__code__ or (code.co_name != "_sample" and code.co_filename.startswith(KNOWN))
+
+
 class Sampler:
     """Adds up the time in which the package's frames are above the user's, from a timer's signals."""
 
     def __init__(self):
         self.seconds, self._last = 0.0, time.perf_counter()
+        self.outside_spans = collections.Counter()
 
     def __enter__(self):
         self._handler = signal.signal(signal.SIGALRM, self._sample)
@@ -59,12 +67,14 @@ class Sampler:
         # A native call delays the handler until it returns or calls back. The handler can also interrupt itself.
         if frame.f_lineno == frame.f_code.co_firstlineno:
             frame = frame.f_back
-        while frame and (frame.f_code.co_name == "_sample" or not frame.f_code.co_filename.startswith(KNOWN)):
+        while frame and not is_known(frame.f_code):
             frame = frame.f_back
         now = time.perf_counter()
         before, self._last = self._last, now
-        if frame is not None and frame.f_code.co_filename not in USERS:
+        if frame is not None and frame.f_code.co_filename.startswith(PACKAGE):
             self.seconds += now - before
+            if timing._thread.name is None:
+                self.outside_spans[frame.f_code.co_name, frame.f_lineno] += now - before
 
 
 def validate():
@@ -94,8 +104,7 @@ def test_the_parts_add_up_to_the_time_in_the_package(team, name, tmp_path, overl
         run.after_step(validate, every=1 if is_scheduled else 100)
         with sampler:
             train(run, 10 if is_scheduled else 30, end_step)
-    # Alone it is about 0.95, and less beside other tests.
-    assert 0.75 <= statistics.median(shares[3:]) <= 1.15
+    assert 0.9 <= statistics.median(shares[3:]) <= 1.1, sampler.outside_spans.most_common(8)
 
 
 @pytest.mark.parametrize("habit", [None, *HABITS])
