@@ -6,7 +6,10 @@ docs/internals/benchmarks.md says how to install them. Evershard has three repli
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
 `speed` runs the `--cases`. Those named `run` use `est.Run`: by default, with `overlap=True`, or one step stale. With
-`-state` they also keep `--state-mb` of local state. The others use the lower layer. Ratios are within one invocation.
+`-state` they also keep `--state-mb` of local state. Those named `usual` have Adam, small dense layers, a scheduler
+and clipping. The others use the lower layer. Ratios are within one invocation.
+
+`habits` compares tiny steps with those of plain PyTorch, less the sleep, as a loop gains a scheduler and clipping.
 
 `resume` compares the step of a BSP job with and without `est.resume` of 10 MB, in alternating runs.
 
@@ -27,6 +30,7 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import cli
+import habits
 import monitor
 import numpy as np
 import ranks
@@ -65,7 +69,8 @@ LOOPS = {
     "stale-bsp": Loop(True, 1),
 }
 RUNS = [f"run{mode}{state}" for mode in ("", "-overlap", "-stale") for state in ("", "-state")]
-SPEED_CASES = ["fbgemm", "torchrec", *RUNS, *LOOPS]
+USUAL = ["usual", "usual-overlap"]
+SPEED_CASES = ["fbgemm", "torchrec", *USUAL, *RUNS, *LOOPS]
 
 
 class Times(NamedTuple):
@@ -88,6 +93,15 @@ class Model(nn.Module):
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         return torch.cat([table(column) for table, column in zip(self.tables, ids.T)], 1)
+
+
+class UsualModel(Model):
+    def __init__(self) -> None:
+        super().__init__(layers=0)
+        self.head = habits.small_layers()
+
+    def forward(self, ids: torch.Tensor) -> torch.Tensor:
+        return self.head(super().forward(ids).view(len(ids), -1, habits.DIM).sum(1))
 
 
 def converted(cluster: Any, args: cli.Args) -> nn.Module:
@@ -168,14 +182,21 @@ def run_step(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args
         return measure(job.model, steps, endings, monitor.pids(cluster), args)
 
 
+def usual_step(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Times:
+    options: dict[str, Any] = {"local": torch.optim.Adam, "device": args.device, "overlap": "overlap" in case}
+    with est.Run(cluster, case, UsualModel(), es.Adam(), **options) as job:
+        endings = habits.endings("usual", job.model, job.optimizer)
+        return measure(job.model, job.batches(loader), endings, monitor.pids(cluster), args)
+
+
 def speed_of(case: str, loader: list[torch.Tensor], args: cli.Args) -> Times:
     if case == "fbgemm":
         return measure(fused_kernel(), loader, [], [], args)
     if case == "torchrec":
         return torchrec_step(loader, args)
     with system.local(3) as cluster:
-        if case in RUNS:
-            return run_step(case, cluster, loader, args)
+        if case in RUNS or case in USUAL:
+            return (run_step if case in RUNS else usual_step)(case, cluster, loader, args)
         return train(converted(cluster, args), cluster, LOOPS[case], loader, args)
 
 
@@ -192,9 +213,12 @@ def speed(args: cli.Args) -> None:
     for case, run in found.items():
         bare = found.get(case.removesuffix("-state")) if "state" in case else None
         row = [case, *(f"{one:.1f}" if one else "" for one in run[:4])]
-        row += [f"{peer.step / run.step:.2f}", f"{run.thread_cpu / peer.thread_cpu:.2f}"] if peer else ["", ""]
+        row.append(f"{args.accelerator_ms / run.step:.2f}")
+        # The peers have Adagrad and no dense layers.
+        ratios = (peer.step / run.step, run.thread_cpu / peer.thread_cpu) if peer and case not in USUAL else (0, 0)
+        row += [f"{one:.2f}" if one else "" for one in ratios]
         rows.append([*row, f"{run.step / bare.step:.2f}" if bare else "", f"{run.waits:g}" * ("overlap" in case)])
-    times = ["step ms", "thread CPU ms", "worker CPU ms", "server CPU ms"]
+    times = ["step ms", "thread CPU ms", "worker CPU ms", "server CPU ms", "accelerator's share"]
     print(report.table(["case", *times, "speed ratio", "thread ratio", "step over stateless", "wait_for_commit"], rows))
 
 
@@ -240,7 +264,7 @@ def options(add: cli.Add) -> None:
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
     add("--device", default="cpu", help="of the model in `speed` and `resume`, such as cuda")
     add("--steps", type=cli.count, help="timed steps of each case (default: 200, and 100 for `ranks`)")
-    add("--only", choices=["speed", "resume", "ranks"], help="run one of the parts")
+    add("--only", choices=["speed", "habits", "resume", "ranks"], help="run one of the parts")
     add("--cases", nargs="+", choices=SPEED_CASES, metavar="CASE", help=f"run only these: {', '.join(SPEED_CASES)}")
     add("--state-mb", type=cli.count, default=120, help="local state of the cases that end in -state")
     add("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
@@ -260,5 +284,7 @@ def run(args: cli.Args) -> None:
     for case in (speed, resume):
         if args.only in (None, case.__name__):
             case(args)
+    if args.only == "habits" or (args.only is None and args.device == "cpu"):
+        habits.run(args.steps)
     if args.only == "ranks" or (args.only is None and args.device == "cpu"):
         ranks.run(SIZES, rank_steps)

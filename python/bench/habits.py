@@ -1,0 +1,76 @@
+"""The `habits` part of `make bench-training`: what `est.Run(overlap=True)` adds to a step of a usual loop.
+
+The batches are tiny, so this is the fixed cost of a step. Each case also runs in plain PyTorch.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import report
+import system_evershard as system
+import torch
+from torch import nn
+
+import evershard as es
+import evershard.torch as est
+
+#: Each has the habits of the one before: Adam; a new rate at each step; clipping and a running loss.
+CASES = ["layers", "scheduled", "usual"]
+TABLES, ROWS, DIM, BATCH = 26, 500, 8, 64
+ACCELERATOR_SECONDS = 0.02
+WARM_UP = 20
+
+
+def small_layers() -> nn.Module:
+    """96 tensors that cost Python's time and hardly any arithmetic, as they would on an accelerator."""
+    return nn.Sequential(*(nn.Linear(DIM, DIM) for _ in range(48)))
+
+
+class Model(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.tables = nn.ModuleList(nn.Embedding(ROWS, DIM) for _ in range(TABLES))
+        self.layers = small_layers()
+
+    def forward(self, ids: torch.Tensor) -> torch.Tensor:
+        return self.layers(torch.stack([table(column) for table, column in zip(self.tables, ids.T)]).sum(0))
+
+
+def endings(case: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> list[Callable[[], object]]:
+    """The calls after a backward pass."""
+    calls: list[Callable[[], object]] = [optimizer.step, optimizer.zero_grad]
+    if case != "layers":
+        calls.append(torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999).step)
+    return [lambda: nn.utils.clip_grad_norm_(model.parameters(), 1e-3), *calls] if case == "usual" else calls
+
+
+def step_ms(case: str, model: nn.Module, optimizer: Any, batches: Iterable[torch.Tensor], state: Any) -> float:
+    """The median step, less the sleep."""
+    calls, ends = endings(case, model, optimizer), []
+    for ids in batches:
+        loss = model(ids).square().mean()
+        time.sleep(ACCELERATOR_SECONDS)
+        loss.backward()
+        if case == "usual":
+            state["loss"] = 0.9 * state.get("loss", 0) + 0.1 * loss.item()
+        for call in calls:
+            call()
+        ends.append(time.perf_counter())
+    steps = [end - start for start, end in zip(ends[WARM_UP:], ends[WARM_UP + 1 :])]
+    return 1e3 * (statistics.median(steps) - ACCELERATOR_SECONDS)
+
+
+def run(steps: int) -> None:
+    data, rows = [torch.randint(ROWS, (BATCH, TABLES)) for _ in range(WARM_UP + 1 + steps)], []
+    with system.local(3) as cluster:
+        for case in CASES:
+            model = Model()
+            plain = step_ms(case, model, torch.optim.Adam(model.parameters()), data, {})
+            with est.Run(cluster, case, Model(), es.Adam(), local=torch.optim.Adam, overlap=True) as job:
+                own = step_ms(case, job.model, job.optimizer, job.batches(data), job.state)
+            rows.append([case, f"{plain:.1f}", f"{own:.1f}", f"{own / plain:.2f}"])
+    print(report.table(["case", "plain ms", "Run ms", "ratio"], rows))
