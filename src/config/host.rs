@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 use std::path::Path;
 
-/// What a node needs besides rows and the block cache: the log cache, buffers and the program.
+/// What a node needs besides rows: the log cache, buffers and the program.
 const OVERHEAD_BYTES: u64 = 512 << 20;
 const BUDGET_MIN: u64 = 64 << 20;
 /// Assumed if the system does not report its memory.
@@ -26,7 +26,7 @@ impl HostShare {
         HostShare { memory_bytes: memory / nodes, cores: cores / nodes as usize }
     }
 
-    /// Leaves 40 % for the block cache, requests in flight and the page cache.
+    /// Leaves 40 % for the stores' indexes, requests in flight and the page cache.
     pub(super) fn memory_budget(self) -> u64 {
         (self.memory_bytes.saturating_sub(OVERHEAD_BYTES) / 5 * 3).max(BUDGET_MIN)
     }

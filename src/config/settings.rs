@@ -137,7 +137,7 @@ settings! { |host|
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     memory_budget: u64 = host.memory_budget(),
-    /// Size of the node's stores above which cold rows are read in batches that bypass the page cache
+    /// Size of the node's stores above which cold reads are batched, and they and compaction bypass the page cache
     /// [default: half the RAM or cgroup limit].
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
@@ -152,7 +152,8 @@ settings! { |host|
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     log_hold_bytes: u64 = 2 << 30,
-    /// Do not flush a replicated shard that is all in memory until its log has this multiple of its rows' bytes (0: disabled)
+    /// Do not flush a replicated shard until its log has this multiple of its rows' bytes in memory, or four times
+    /// that if it has rows on disk (0: disabled)
     /// [default: 2, or 0 with --restart-seconds or a shorter --flush-interval-ms].
     #[arg(long, value_name = "N")]
     flush_log_factor: u32 = 2,

@@ -40,6 +40,9 @@ pub(crate) struct PendingCleanup {
     pub(crate) obsolete_bytes: Option<u64>,
     /// By how many bytes the live rows had grown since opening, as of the last flush.
     pub(crate) growth: i64,
+    /// The store's size when that estimate was last updated, and whether a compaction was running that it leaves out.
+    pub(crate) disk_bytes: u64,
+    pub(crate) was_reclaiming: bool,
 }
 
 /// The obsolete bytes of a store as of its last flush. Unlike [`PendingCleanup`], it can be read during a flush.
@@ -50,6 +53,8 @@ pub(crate) struct Backlog {
     pub(crate) started: u64,
     /// The store is due for another compaction, although the last one has not ended.
     pub(crate) is_late: bool,
+    /// The flush policy lets the store grow further before it is compacted.
+    pub(crate) has_disk_room: bool,
 }
 
 impl PendingCleanup {

@@ -24,8 +24,6 @@ const PUSHED_A_CYCLE: usize = 200_000;
 const CYCLES: u64 = 60;
 const READ_AT_ONCE: usize = 256;
 const READS: usize = 2_000;
-/// Small against the table: reads are those of a cold tier.
-const CACHE_BYTES: usize = 32 << 20;
 
 const CHANGES: &[Change] = &[
     ("as set", |_| ()),
@@ -47,8 +45,7 @@ fn main() -> Result<(), Error> {
     let rows: u64 = arguments.next().map_or(Ok(1_000_000), |rows| rows.parse())?;
     let only = arguments.next().unwrap_or_default();
     println!(
-        "{rows} rows of {FLOATS} floats, {CYCLES} flushes of what {PUSHED_A_CYCLE} pushes of Zipf 1.05 changed, a cache of {} MiB",
-        CACHE_BYTES >> 20
+        "{rows} rows of {FLOATS} floats, {CYCLES} flushes of what {PUSHED_A_CYCLE} pushes of Zipf 1.05 changed"
     );
     println!("reads: {READ_AT_ONCE} rows at once, uniform, present or absent; thousand rows/s");
     println!(
@@ -65,7 +62,7 @@ fn main() -> Result<(), Error> {
 }
 
 fn measure(name: &str, change: fn(&mut RocksOptions), rows: u64, folder: &Path) -> Result<(), Error> {
-    let mut options = RocksOptions { block_cache_bytes: CACHE_BYTES, ..RocksOptions::default() };
+    let mut options = RocksOptions::default();
     change(&mut options);
     let shared = RocksShared::new(options)?;
     let identity = ReplicaIdentity { cluster: "bench".into(), node: 1, group: 1, shard: 0, replica: 1 };

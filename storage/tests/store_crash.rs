@@ -191,10 +191,11 @@ fn small_state(index: u64) -> Bytes {
 }
 
 fn shared() -> RocksShared {
-    let options = RocksOptions { block_cache_bytes: 1 << 20, ..RocksOptions::default() };
+    let options = RocksOptions { direct_reads_above_bytes: 0, ..RocksOptions::default() };
     // What compaction writes comes at any time: where calls are counted there is none.
     let level_0_files = if std::env::var(NO_COMPACTION).is_ok() { 100 } else { options.level_0_files };
-    RocksShared::new(RocksOptions { level_0_files, ..options }).unwrap()
+    RocksShared::new(RocksOptions { level_0_files, level_0_files_if_large: level_0_files, ..options })
+        .unwrap()
 }
 
 fn identity(replica: u64) -> ReplicaIdentity {

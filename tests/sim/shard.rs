@@ -77,8 +77,7 @@ impl Shared {
             (SUMS, (keys(SUMS, SUM_IDS), SUM_DIM)),
             (CELLS, (keys(CELLS, CELL_IDS), CELL_DIM)),
         ]);
-        let options =
-            RocksOptions { block_cache_bytes: 8 << 20, background_threads: 1, ..Default::default() };
+        let options = RocksOptions { background_threads: 1, ..Default::default() };
         Self {
             rocks: RocksShared::new(options).expect("RocksDB has an environment"),
             model: Arc::new(Mutex::new(Model::new(tables))),

@@ -1,4 +1,4 @@
-//! Reads the cold rows of one pull on several threads, because each thread has only one disk read in flight.
+//! Reads the cold rows of one pull on several threads. Each has one disk read in flight, or for a large store, a batch of one table.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,6 +12,8 @@ use super::read_pool::{ReadPool, ReadPoolError};
 
 /// Fewer keys are not worth another thread.
 const PART_KEYS_MIN: usize = 32;
+/// The same where a thread submits its reads together.
+const BATCH_KEYS: usize = 256;
 /// Per table, as far as the pool has threads.
 const PARTS_MAX: usize = 8;
 
@@ -24,6 +26,8 @@ pub(super) async fn read<R: Send + 'static>(
 ) -> Result<Result<R, ReadError>, ReadPoolError> {
     let (keys, pull) = (pull.0.iter().map(ColdPull::len).sum::<usize>(), Arc::new(pull));
     let parts = (keys / PART_KEYS_MIN).min((PARTS_MAX * pull.0.len()).min(pool.threads().max(PARTS_MAX)));
+    let is_batched = pull.0.first().is_some_and(ColdPull::is_batched);
+    let parts = if is_batched { parts.min(pull.0.len().max(keys / BATCH_KEYS)) } else { parts };
     let mut fetches = Vec::new();
     if parts >= 2 {
         for part in 0..parts {

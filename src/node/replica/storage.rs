@@ -36,16 +36,15 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
     let open_files = (open_files::raise_limit() / 4).clamp(defaults.open_files_per_replica.into(), 4096);
     let is_large = bytes_under(&config.data.join("replicas")) > config.direct_reads_above_bytes;
     RocksOptions {
-        // Row reads do not fill it. Each flush adds two blocks that nothing reads, so a larger one looks like a leak.
-        block_cache_bytes: 64 << 10,
         background_threads: (config.apply_threads / 2).clamp(1, 32) as u8,
         // With filters in memory, another run costs a read little, and a merge costs a whole copy of the shard.
         level_0_files: 24,
+        level_0_files_if_large: 80,
         open_files_per_replica: open_files as u16,
         run_file_bytes_max: file_bytes.max(defaults.run_file_bytes_max),
         file_bytes,
         compaction_bytes_per_s: config.compaction_bytes_per_s,
-        // Files are opened on first use, so the replay after a restart would not know yet that the stores are large.
+        // Otherwise the first stores would be opened as small ones.
         direct_reads_above_bytes: if is_large { 0 } else { config.direct_reads_above_bytes },
         ..defaults
     }

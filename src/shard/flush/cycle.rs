@@ -63,6 +63,7 @@ pub fn flush_replica(
         return Ok(None);
     }
     settle_absent(machine, &mut cleanup)?;
+    space::count_merges(machine, &mut cleanup);
     let wants_rewrite = space::prepare_rewrite(machine, &cleanup);
     if !wants_rewrite {
         space::reclaim(machine, &mut cleanup);
@@ -95,6 +96,7 @@ pub fn flush_replica(
 pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<Option<u64>, ShardError> {
     let Some(mut cleanup) = machine.try_lock_cleanup() else { return Ok(None) };
     let Some(noted) = note_cold(machine, &cleanup) else { return Ok(None) };
+    space::count_merges(machine, &mut cleanup);
     let mut cycle = Cycle { machine, noted, tombstones: Vec::new() };
     match cycle.spill(log) {
         Ok(bytes) => {
@@ -116,7 +118,8 @@ pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<O
     }
 }
 
-/// Chooses the rows of a spill, if they are between a half and seven eighths of the dirty ones.
+/// Chooses the rows of a spill: the least used dirty ones, and at least an eighth of those in memory. `None` if that is nearly all
+/// dirty rows.
 fn note_cold(machine: &ShardMachine, cleanup: &PendingCleanup) -> Option<Noted> {
     let _between_entries = machine.lock_applier();
     let state = machine.lock_state();
@@ -128,15 +131,18 @@ fn note_cold(machine: &ShardMachine, cleanup: &PendingCleanup) -> Option<Noted> 
     }
     let (position, tables) = (state.position?, Vec::from_iter(state.metadata.schemas.keys().copied()));
     let mut set = machine.rows().write();
-    let dirty: u64 = set.tables().values().map(Table::dirty_rows).sum();
+    let (mut by_uses, mut resident) = ([0; 4], 0);
+    for table in set.tables().values() {
+        by_uses.iter_mut().zip(table.dirty_by_uses()).for_each(|(sum, rows)| *sum += rows);
+        resident += table.resident();
+    }
+    let below = |uses: u8| by_uses[..uses.into()].iter().sum::<u64>();
+    let uses =
+        (1..4).find(|uses| below(*uses) > resident / 8).filter(|uses| 8 * below(*uses) <= 7 * below(4))?;
     let cold: u64 =
-        tables.iter().filter_map(|number| Some(set.table_mut(*number)?.table.begin_cold_flush())).sum();
-    if cold == 0 || !(dirty / 2..=dirty - dirty / 8).contains(&cold) {
-        for number in &tables {
-            if let Some(entry) = set.table_mut(*number) {
-                entry.table.abort_flush();
-            }
-        }
+        tables.iter().filter_map(|number| Some(set.table_mut(*number)?.table.begin_cold_flush(uses))).sum();
+    // All of them are tombstones.
+    if cold == 0 {
         return None;
     }
     Some(Noted {

@@ -20,7 +20,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use super::meter::{Counters, Meter};
-use super::pacer::{self, Paced};
+use super::pacer::{self, Dirtying, Paced};
 use super::policy::{self, Backlog, Decision, DiskShare, Limits, Node};
 use super::{DurableIndex, flush_replica, spill_replica};
 use crate::{ShardMachine, status, warm_up};
@@ -64,6 +64,7 @@ struct Shared {
     roused: Condvar,
     limits: Limits,
     disk: Box<dyn Fn() -> DiskShare + Send + Sync>,
+    dirtying: Mutex<Dirtying>,
 }
 
 #[derive(Default)]
@@ -110,7 +111,13 @@ impl Flusher {
         limits: Limits,
         disk: Box<dyn Fn() -> DiskShare + Send + Sync>,
     ) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared { state: Mutex::default(), roused: Condvar::new(), limits, disk });
+        let shared = Arc::new(Shared {
+            state: Mutex::default(),
+            roused: Condvar::new(),
+            limits,
+            disk,
+            dirtying: Mutex::default(),
+        });
         let flusher = Flusher { shared, threads: Mutex::default() };
         for _ in 0..limits.apply_threads.div_ceil(4) {
             let shared = Arc::clone(&flusher.shared);
@@ -257,20 +264,32 @@ fn run(shared: &Shared) {
 
 /// One round: whoever is due has a turn.
 fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
-    let Some(budget) = replicas.first().map(|replica| replica.machine.rows().budget()) else { return };
+    let Some(first) = replicas.first() else { return };
+    let (budget, stores) = (first.machine.rows().budget(), first.machine.store().shared());
     let mut backlogs: Vec<_> = replicas.iter().map(|replica| replica.backlog(false)).collect();
-    let rate = pacer::rate(backlogs.iter().map(|backlog| backlog.dirty_bytes).sum(), shared.limits.interval);
-    let mut looked_at = Instant::now();
+    let (mut looked_at, dirty_bytes) =
+        (Instant::now(), backlogs.iter().map(|backlog| backlog.dirty_bytes).sum());
+    let rate = pacer::rate(dirty_bytes, shared.limits.interval);
+    let is_late = replicas.iter().any(|replica| replica.machine.backlog.lock().is_late);
+    let pace = shared
+        .dirtying
+        .lock()
+        .compaction_pace(looked_at, dirty_bytes)
+        .filter(|_| stores.is_large() && !is_late);
     while !shared.is_out_of_time() {
         let node = Node {
             limits: shared.limits,
             disk: (shared.disk)(),
             memory_used: budget.used(),
             memory_limit: budget.limit().unwrap_or(u64::MAX),
+            stored_bytes: stores.stored_bytes(),
+            time_per_read: stores.time_per_read(),
             is_stopping: shared.is_stopping(),
         };
+        stores.pause().set_pace(pace.filter(|_| node.has_disk_room()));
         let Some(decision) = policy::next(&node, &backlogs) else { return };
         let replica = &replicas[decision.replica];
+        replica.machine.backlog.lock().has_disk_room = stores.is_large() && node.has_disk_room();
         if replica.begin() {
             let failed = replica.flush(shared, decision, rate);
             replica.state.lock().removed |= failed;
@@ -349,6 +368,7 @@ impl Replica {
                 let row_bytes = dirty_bytes.checked_div(dirty_rows).unwrap_or(0).max(1);
                 self.meter.lock().spilled(counters, dirty_rows.min(bytes / row_bytes));
                 metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => "flush").increment(bytes);
+                shared.dirtying.lock().flushed(bytes);
                 return false;
             }
             Ok(None) => flush_replica(&self.machine, &log),
@@ -365,6 +385,7 @@ impl Replica {
                 tracing::debug!(group, index, rows = report.rows, bytes = report.bytes, cause = ?decision.cause, "flushed");
                 metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => "flush")
                     .increment(report.bytes);
+                shared.dirtying.lock().flushed(report.bytes);
                 (self.on_flushed)();
                 false
             }

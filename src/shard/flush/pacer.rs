@@ -6,8 +6,9 @@
 //!   interval. So it makes no burst that the log's syncs wait behind, and still ends in time.
 //! - A flush that is late (dirty rows that fill their part of the memory, or a long log behind the last flush): no pause.
 //!
-//! Not here: when a cycle is due (`policy`), what it writes (`cycle`). Compaction has a limit of its own
-//! (`evershard_storage::rocks`).
+//! The compaction of large stores keeps to a multiple of the rate at which rows get dirty, for the same reason.
+//!
+//! Not here: when a cycle is due (`policy`), what it writes (`cycle`).
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,38 @@ const RATE_MIN: f64 = (16 << 20) as f64;
 /// The rate at which `dirty` bytes are written within half of `interval`, in bytes a second.
 pub(super) fn rate(dirty: u64, interval: Duration) -> f64 {
     (dirty as f64 / (interval.as_secs_f64() / 2.0).max(0.001)).max(RATE_MIN)
+}
+
+/// Compaction writes about as much as flushes do. This many times their rate ends it in a fraction of its cycle.
+const COMPACTION_FACTOR: f64 = 4.0;
+/// Below this many dirty bytes a second, nobody is disturbed.
+const QUIET_RATE: f64 = (64 << 10) as f64;
+/// How far the average of that rate looks back.
+const MEMORY: Duration = Duration::from_secs(5);
+
+/// The rate at which a node's rows get dirty.
+#[derive(Debug, Default)]
+pub(super) struct Dirtying {
+    /// When it looked last, and the bytes that had been dirty by then.
+    last: Option<(Instant, u64)>,
+    flushed_bytes: u64,
+    rate: f64,
+}
+
+impl Dirtying {
+    pub(super) fn flushed(&mut self, bytes: u64) {
+        self.flushed_bytes += bytes;
+    }
+
+    /// The bytes a second that compaction should write, unless there is no reason to wait.
+    pub(super) fn compaction_pace(&mut self, now: Instant, dirty_bytes: u64) -> Option<u64> {
+        let total = self.flushed_bytes + dirty_bytes;
+        if let Some((then, before)) = self.last.replace((now, total)) {
+            let (seconds, memory) = ((now - then).as_secs_f64(), MEMORY.as_secs_f64());
+            self.rate = (self.rate * memory + total.saturating_sub(before) as f64) / (memory + seconds);
+        }
+        (self.rate >= QUIET_RATE).then(|| (COMPACTION_FACTOR * self.rate).max(RATE_MIN) as u64)
+    }
 }
 
 /// What a step took, and how long to pause after it.
@@ -144,6 +177,21 @@ mod tests {
         assert_eq!(rate(512 << 20, 2000 * MS), (512 << 20) as f64);
         assert_eq!(rate(1 << 20, 2000 * MS), RATE_MIN);
         assert!(rate(u64::MAX, Duration::ZERO).is_finite());
+    }
+
+    #[test]
+    fn compaction_follows_the_flushes_and_runs_freely_without_them() {
+        let (mut dirtying, began) = (Dirtying::default(), Instant::now());
+        let mut pace_after = |seconds: std::ops::Range<u32>, bytes_per_s: u64| {
+            let look = |second| {
+                dirtying.flushed(bytes_per_s);
+                dirtying.compaction_pace(began + 1000 * MS * second, 1 << 30)
+            };
+            seconds.map(look).fold(None, |_, pace| pace.map(|pace| pace.div_ceil(1 << 20)))
+        };
+        assert_eq!(pace_after(0..60, 20 << 20), Some(80));
+        assert_eq!(pace_after(60..120, 1 << 20), Some(16));
+        assert_eq!(pace_after(120..180, 0), None);
     }
 
     /// A log that is busy all the time.

@@ -16,16 +16,20 @@ const FEW_SECONDS: f64 = 0.005;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// What a replay spends besides the measured apply time: reading a byte of log, handling an entry, finding a row in the
-/// store, and reading a row of a table that does not fit in memory.
+/// store, and reading a row of a table that does not fit in memory, until that has been measured.
 const BYTE_SECONDS: f64 = 1e-9;
 const ENTRY_SECONDS: f64 = 12e-6;
 const ROW_SECONDS: f64 = 6e-6;
 const COLD_ROW_SECONDS: f64 = 60e-6;
+/// The CPU time of a read.
+const READ_SECONDS: f64 = 15e-6;
 /// Flushes compete with the copy of a replica, so a replay may take this many times longer while one is built.
 const LONGER_WHILE_BUILDING: f64 = 3.0;
 
 /// With fewer voters, a shard is unavailable while one of them replays.
 const LONG_LOG_VOTERS: usize = 3;
+/// A flush of a shard that does not fit in memory writes most of what does, so its log grows this many times longer.
+const COLD_LOG_FACTOR: f64 = 4.0;
 /// An entry counts as at least this much log, because each one takes memory.
 const ENTRY_BYTES_MIN: u64 = 1024;
 
@@ -72,8 +76,35 @@ pub(super) struct Node {
     pub(super) disk: DiskShare,
     pub(super) memory_used: u64,
     pub(super) memory_limit: u64,
+    /// The size of all stores.
+    pub(super) stored_bytes: u64,
+    /// How long the disk takes for a cold row while it reads many, if that is known.
+    pub(super) time_per_read: Option<Duration>,
     /// It is about to exit, and applies nothing more.
     pub(super) is_stopping: bool,
+}
+
+impl Node {
+    /// Whether compactions may start late and run slowly: the stores can grow by a fifth, and then be copied once.
+    pub(super) fn has_disk_room(&self) -> bool {
+        self.disk.spare >= self.stored_bytes / 5 * 4
+    }
+
+    /// The time that a flush would save a restart. Before the long log of a resident shard is replayed, all rows are loaded in one
+    /// scan.
+    fn replay_seconds(&self, replica: &Backlog, is_long: bool) -> f64 {
+        let rows = if is_long && replica.is_resident { 0 } else { replica.resident_rows + replica.cold_rows };
+        let reads = replica.cold_rows.min(rows.saturating_sub(replica.new_rows)) as f64;
+        let work = replica.apply_time.as_secs_f64()
+            + replica.log_bytes as f64 * BYTE_SECONDS
+            + replica.entries as f64 * ENTRY_SECONDS
+            + rows as f64 * ROW_SECONDS
+            + reads * self.time_per_read.map_or(COLD_ROW_SECONDS - ROW_SECONDS, |_| READ_SECONDS);
+        // Rows are read ahead of that work. The threads that replay share the disk.
+        let disk = reads * self.time_per_read.unwrap_or_default().as_secs_f64();
+        let seconds = work.max(disk * self.limits.apply_threads as f64);
+        if replica.is_building && !is_long { seconds / LONGER_WHILE_BUILDING } else { seconds }
+    }
 }
 
 /// A replica at one moment. Amounts are since its last flush.
@@ -172,7 +203,11 @@ pub(super) fn next(node: &Node, replicas: &[Backlog]) -> Option<Decision> {
         may_spill: !replica.is_resident
             && !replica.has_failed
             && (load.dirty_share()..node.limits.dirty_bytes).contains(&replica.dirty_bytes)
-            && !is_near(&spilled, &[Cause::Replay, Cause::Disk, Cause::Removed]),
+            && if load.has_long_log(replica) {
+                cause == Cause::Dirty
+            } else {
+                !is_near(&spilled, &[Cause::Replay, Cause::Disk, Cause::Removed])
+            },
     })
 }
 
@@ -197,7 +232,7 @@ impl<'a> Load<'a> {
         // Flushing the others does not help a replica whose flushes fail.
         for replica in all.iter().filter(|replica| !replica.has_failed) {
             let is_long = load.has_long_log(replica);
-            load.replay[usize::from(is_long)] += replay_seconds(replica, is_long);
+            load.replay[usize::from(is_long)] += node.replay_seconds(replica, is_long);
             load.log_bytes += replica.log_bytes as f64;
             // All rows are rewritten once a third of them is dirty.
             load.flush_bytes = load.flush_bytes.max((3 * replica.dirty_bytes).min(replica.row_bytes) as f64);
@@ -209,14 +244,14 @@ impl<'a> Load<'a> {
     /// Whether the replica trades a slow restart, during which the others serve, for few writes.
     fn has_long_log(&self, replica: &Backlog) -> bool {
         let Node { limits, memory_used, memory_limit, .. } = self.node;
-        // Only flushed rows can leave memory, so there must be room for every replica to keep growing.
+        // Only flushed rows can leave memory, so there must be room for every replica to keep growing. One that has rows on disk
+        // makes room by spilling.
         let expected = memory_used.saturating_add(2 * replica.new_bytes * self.replicas as u64);
         limits.log_factor > 0
             && replica.voters >= LONG_LOG_VOTERS
-            && replica.is_resident
             && replica.row_bytes >= limits.long_log_row_bytes
             && replica.idle < limits.interval.saturating_mul(INTERVALS_MAX)
-            && expected <= memory_limit / 16 * 15
+            && (!replica.is_resident || expected <= memory_limit / 16 * 15)
     }
 
     /// Only the cause that sets the replica's cycle shifts it.
@@ -231,9 +266,10 @@ impl<'a> Load<'a> {
     fn ratio_at(&self, replica: &Backlog, cause: Cause, phase: f64) -> f64 {
         let (limits, is_long) = (&self.node.limits, self.has_long_log(replica));
         if self.node.is_stopping {
-            let is_worthwhile = replica.log_bytes >= FEW_BYTES || replay_seconds(replica, false) >= 0.1;
+            let is_worthwhile =
+                replica.log_bytes >= FEW_BYTES || self.node.replay_seconds(replica, false) >= 0.1;
             return if cause == Cause::Replay && is_worthwhile {
-                1.0 + replay_seconds(replica, false)
+                1.0 + self.node.replay_seconds(replica, false)
             } else {
                 0.0
             };
@@ -246,11 +282,13 @@ impl<'a> Load<'a> {
             Cause::Age => replica.age.as_secs_f64() / self.allowed_age(replica, nearest),
             Cause::Log if is_long => {
                 let used = replica.log_bytes.max(replica.entries * ENTRY_BYTES_MIN);
-                used as f64 / (replica.row_bytes as f64 * f64::from(limits.log_factor) * nearest)
+                let factor =
+                    f64::from(limits.log_factor) * if replica.is_resident { 1.0 } else { COLD_LOG_FACTOR };
+                used as f64 / (replica.row_bytes as f64 * factor * nearest)
             }
             Cause::Log => 0.0,
             Cause::Replay => {
-                let used = replay_seconds(replica, is_long);
+                let used = self.node.replay_seconds(replica, is_long);
                 let allowed = if is_long { limits.long_replay } else { limits.replay }.as_secs_f64();
                 let of_node = (self.replay[usize::from(is_long)], allowed * limits.apply_threads as f64);
                 // One thread replays a replica.
@@ -258,13 +296,22 @@ impl<'a> Load<'a> {
             }
             Cause::Disk => self.disk_ratio(replica, shortened),
             Cause::Removed => {
-                let used = replica.tombstone_bytes.max(if is_long { replica.shrunk_bytes } else { 0 });
+                let used = replica.tombstone_bytes.max(if is_long && replica.is_resident {
+                    replica.shrunk_bytes
+                } else {
+                    0
+                });
                 used as f64 / (replica.row_bytes / 4).max(FEW_BYTES) as f64
             }
             Cause::Dirty if replica.waits_for_memory => f64::INFINITY,
             Cause::Dirty => {
-                let allowed = limits.dirty_bytes.min(if is_long { u64::MAX } else { self.dirty_share() });
-                replica.dirty_bytes as f64 / allowed.max(1) as f64
+                let allowed = match (is_long, replica.is_resident) {
+                    (true, true) => u64::MAX,
+                    // The rest makes room for other rows while a spill runs.
+                    (true, false) => self.dirty_share().max(replica.row_bytes / 4 * 3),
+                    (false, _) => self.dirty_share(),
+                };
+                replica.dirty_bytes as f64 / allowed.min(limits.dirty_bytes).max(1) as f64
             }
         }
     }
@@ -292,7 +339,8 @@ impl<'a> Load<'a> {
     fn allowed_age(&self, replica: &Backlog, shift: f64) -> f64 {
         let interval = self.node.limits.interval.as_secs_f64();
         let round = interval * (self.replicas / ROUTINE_FLUSHES_PER_INTERVAL) as f64;
-        let intervals = if replay_seconds(replica, false) < FEW_SECONDS { QUIET_INTERVALS } else { 1 };
+        let intervals =
+            if self.node.replay_seconds(replica, false) < FEW_SECONDS { QUIET_INTERVALS } else { 1 };
         let at_rest = (interval * f64::from(intervals)).max((replica.took * REST).as_secs_f64()).max(round);
         if replica.idle >= self.node.limits.interval {
             return at_rest;
@@ -307,16 +355,4 @@ impl<'a> Load<'a> {
         let free = limit.saturating_sub(self.node.memory_used);
         (limit / parts.max(16)).max(limit.min(free.saturating_mul(2)) / parts.max(2))
     }
-}
-
-/// The time that a flush would save a restart. Before a long log is replayed, all rows are loaded in one scan.
-fn replay_seconds(replica: &Backlog, is_long: bool) -> f64 {
-    let rows = if is_long { 0 } else { replica.resident_rows + replica.cold_rows };
-    let read = replica.cold_rows.min(rows.saturating_sub(replica.new_rows));
-    let seconds = replica.apply_time.as_secs_f64()
-        + replica.log_bytes as f64 * BYTE_SECONDS
-        + replica.entries as f64 * ENTRY_SECONDS
-        + (rows - read) as f64 * ROW_SECONDS
-        + read as f64 * COLD_ROW_SECONDS;
-    if replica.is_building && !is_long { seconds / LONGER_WHILE_BUILDING } else { seconds }
 }

@@ -3,8 +3,8 @@
 //! If all rows of a replica are in memory, the flush can write all of them and discard the older files. This *rewrite*
 //! is chosen when a third of the rows is dirty, or when the store is due for compaction. No other flush runs beside it,
 //! so it needs less disk space than a compaction under load. All other stores rely on RocksDB's compaction, which is
-//! started here when 40 % of a store is obsolete. If it is that obsolete again before the compaction ends, pushes are
-//! slowed until then.
+//! started here when nearly half of a store is obsolete, or 40 % if the disk is short. If it is that obsolete again before the
+//! compaction ends, pushes are slowed until then.
 
 use evershard_storage::table::Table;
 
@@ -29,7 +29,7 @@ pub(super) fn prepare_rewrite(machine: &ShardMachine, cleanup: &PendingCleanup) 
     let on_disk = machine.store().metrics().disk_bytes;
     let obsolete = cleanup.obsolete_bytes.unwrap_or(0);
     // After this flush, if its rows are not new.
-    let is_due = obsolete >= on_disk / 4 && is_due(obsolete + dirty, on_disk + dirty);
+    let is_due = obsolete >= on_disk / 4 && is_due(obsolete + dirty, on_disk + dirty, false);
     let kept_above = machine.lock_state().metadata.kept_above;
     let slots: Vec<(u32, u32)> = {
         let set = machine.rows().read();
@@ -83,11 +83,24 @@ pub(super) fn count_run(machine: &ShardMachine, cleanup: &mut PendingCleanup, ru
     });
     cleanup.obsolete_bytes = Some((before + run_bytes).saturating_add_signed(cleanup.growth - growth));
     cleanup.growth = growth;
+    cleanup.disk_bytes = machine.store().disk_bytes();
+}
+
+/// Accounts for RocksDB's own merges since the last run: what the store has lost was obsolete.
+pub(super) fn count_merges(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
+    // In this order, so that the end of a compaction that `reclaim` has counted is not taken for a merge.
+    let (is_reclaiming, now) = (machine.store().is_reclaiming(), machine.store().disk_bytes());
+    let freed = std::mem::replace(&mut cleanup.disk_bytes, now).saturating_sub(now);
+    // A rewrite of resident rows is cheaper than further merges.
+    if !cleanup.was_reclaiming && machine.rows().may_lack_rows() {
+        cleanup.obsolete_bytes = cleanup.obsolete_bytes.map(|obsolete| obsolete.saturating_sub(freed));
+    }
+    cleanup.was_reclaiming = is_reclaiming;
 }
 
 /// Accounts for a committed rewrite, which leaves nothing obsolete but its tombstones.
 pub(super) fn count_rewrite(cleanup: &mut PendingCleanup, tombstones: usize, growth: i64) {
-    cleanup.obsolete_bytes = Some(tombstones as u64 * STORED_HEAD_BYTES);
+    (cleanup.obsolete_bytes, cleanup.disk_bytes) = (Some(tombstones as u64 * STORED_HEAD_BYTES), 0);
     cleanup.growth = growth;
 }
 
@@ -96,13 +109,15 @@ pub(super) fn count_rewrite(cleanup: &mut PendingCleanup, tombstones: usize, gro
 pub(super) fn reclaim(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
     let (store, obsolete) = (machine.store(), cleanup.obsolete_bytes.unwrap_or(0));
     store.delete_obsolete_files();
-    let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.metrics().disk_bytes);
+    let has_room = machine.backlog.lock().has_disk_room;
+    let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.disk_bytes(), has_room);
     let has_started = is_due && store.reclaim_space();
     let mut backlog = machine.backlog.lock();
     backlog.is_late = is_due && !has_started && obsolete >= LATE_BYTES_MIN;
     backlog.waiting = obsolete;
     if has_started {
         (backlog.waiting, backlog.started, cleanup.obsolete_bytes) = (0, obsolete, Some(0));
+        cleanup.was_reclaiming = true;
     }
 }
 
@@ -113,7 +128,7 @@ pub(super) fn backlog(machine: &ShardMachine) -> u64 {
     backlog.waiting + if is_reclaiming { backlog.started } else { 0 }
 }
 
-/// Whether a store of `stored` bytes should be rid of its `obsolete` ones now.
-fn is_due(obsolete: u64, stored: u64) -> bool {
-    obsolete >= stored / 5 * 2
+/// Whether a store of `stored` bytes should be rid of its `obsolete` ones now. Only the former include the files' padding.
+fn is_due(obsolete: u64, stored: u64, has_room: bool) -> bool {
+    obsolete >= stored / 100 * if has_room { 48 } else { 40 }
 }

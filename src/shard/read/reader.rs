@@ -261,6 +261,12 @@ impl ColdPull {
         self.absent.keys.is_empty()
     }
 
+    /// Whether one thread can have all of its reads in flight.
+    #[must_use]
+    pub fn is_batched(&self) -> bool {
+        self.rows.store().reads_in_batches()
+    }
+
     /// Reads the rows and puts them in their places in what the pull appended to; brings them to memory. Blocks on the disk.
     ///
     /// # Errors

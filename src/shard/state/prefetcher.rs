@@ -30,6 +30,8 @@ const KEYS_AT_ONCE: usize = 1024;
 /// After a prefetch of this many keys that found no row, this many hints are skipped.
 const NEW_KEYS_MIN: usize = 256;
 const HINTS_SKIPPED: u64 = 32;
+/// After a hint of as many keys that were all in memory, as on a leader whose workers have just pulled them.
+const HINTS_SKIPPED_IF_HOT: u64 = 8;
 
 struct Hint {
     rows: Weak<Rows>,
@@ -142,22 +144,30 @@ fn run(hints: &Receiver<Hint>) {
             None => PushBody::parse_without_checksum(&hint.command),
         };
         let Ok(body) = parsed else { continue };
+        let (mut asked, mut lacking) = (0, 0);
         // Assigned rows are mostly new, and apply would have to look for each of those again.
         for section in body.sections().filter(|section| !section.operation.overwrites()) {
             keys.clear();
             keys.extend(section.keys());
-            fetch(&rows, section.table, &keys, &mut fetched);
+            (asked, lacking) =
+                (asked + keys.len(), lacking + fetch(&rows, section.table, &keys, &mut fetched));
+        }
+        if asked >= NEW_KEYS_MIN / 2 && lacking == 0 {
+            rows.cold_counts().skip_hints(HINTS_SKIPPED_IF_HOT);
         }
     }
 }
 
-fn fetch(rows: &Rows, table: u32, keys: &[u64], fetched: &mut Fetched) {
+/// Returns how many keys memory lacked.
+fn fetch(rows: &Rows, table: u32, keys: &[u64], fetched: &mut Fetched) -> usize {
+    let mut lacking = 0;
     for keys in keys.chunks(KEYS_AT_ONCE) {
         let Some((absent, shape)) = cold::absent(rows, table, keys) else { continue };
+        lacking += absent.keys.len();
         fetched.clear();
         if cold::fetch(rows, table, shape, &absent.keys, fetched).is_err() {
             // It was reported; apply will meet it.
-            return;
+            break;
         }
         // During a bulk load, apply looks for the same new ids at the same time.
         if absent.keys.len() >= NEW_KEYS_MIN && fetched.len() == 0 {
@@ -166,4 +176,5 @@ fn fetch(rows: &Rows, table: u32, keys: &[u64], fetched: &mut Fetched) {
         // What apply read meanwhile was not prefetched in time, and does not count.
         rows.cold_counts().add_prefetched(cold::take_in(rows, &absent, fetched));
     }
+    lacking
 }

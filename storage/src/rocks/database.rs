@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
 use rocksdb::checkpoint::Checkpoint;
-use rocksdb::{DB, IngestExternalFileOptions, ReadOptions};
+use rocksdb::{DB, DBPinnableSlice, IngestExternalFileOptions, ReadOptions};
 
-use super::batch;
 use super::dead_rows::Dead;
 use super::durable;
 use super::error::{StoreError, misses_file};
+use super::locate::Located;
 use super::meta_record::MetaRecord;
 use super::open::{Access, FAMILY, Open, open_whole};
 use super::options::RocksShared;
@@ -42,6 +42,8 @@ pub(super) struct Database {
     retired: AtomicBool,
     /// How often files were dropped, which can uncover older rows.
     drops: AtomicU64,
+    /// The size that `shared` was told last.
+    counted_bytes: AtomicU64,
 }
 
 impl Database {
@@ -56,7 +58,7 @@ impl Database {
         dead.set_replayed_to(record.state.replayed_to());
         let opened = open_whole(&path, shared, access, &dead, record)?;
         let open = RwLock::new(Some(opened));
-        Ok(Self {
+        let database = Self {
             path,
             shared: shared.clone(),
             open,
@@ -65,22 +67,42 @@ impl Database {
             compacted_before: AtomicU64::new(0),
             retired: AtomicBool::new(false),
             drops: AtomicU64::new(0),
-        })
+            counted_bytes: AtomicU64::new(0),
+        };
+        database.count_bytes();
+        Ok(database)
+    }
+
+    fn count_bytes(&self) {
+        let now = self.number("rocksdb.live-sst-files-size");
+        self.shared.resize(self.counted_bytes.swap(now, Ordering::Relaxed), now);
+    }
+
+    /// Whether it was opened before the stores were large, and a reopening would interrupt nothing now.
+    pub(super) fn may_reopen_as_large(&self) -> bool {
+        self.shared.is_large()
+            && self.open.read_recursive().as_ref().is_some_and(|open| !open.is_large)
+            && !(self.scans.is_locked()
+                || self.is_compacting()
+                || self.number("rocksdb.num-running-compactions") > 0)
+    }
+
+    /// Whether a lookup's reads are submitted together.
+    pub(super) fn reads_in_batches(&self) -> bool {
+        self.open.try_read_recursive().is_some_and(|open| open.as_ref().is_some_and(|open| open.is_direct))
     }
 
     /// Closes and opens the folder: what RocksDB needs after an error of its own (a full disk), which it does not forget
     /// otherwise. Waits for readers, but not for one that takes long, as a checkpoint's does: other replicas are to be flushed
     /// meanwhile. On a disk that is still full rows can be read, and nothing else, until the next try.
     ///
-    /// Reads by key follow one another without a gap, and would keep it out for ever: the next ones wait for it ([`Database::db_in_turn`]).
+    /// Reads by key follow one another without a gap, and would keep it out for ever: the next ones wait for it.
     /// Not while a scan runs, or they would wait in vain.
-    pub(super) fn reopen(&self, record: &MetaRecord) -> Result<(), StoreError> {
+    /// Returns false if it is still in use.
+    pub(super) fn reopen(&self, record: &MetaRecord) -> Result<bool, StoreError> {
         let no_scans = self.scans.try_write_for(READERS_END_WITHIN);
         let open = no_scans.as_ref().and_then(|_| self.open.try_write_for(READERS_END_WITHIN));
-        let Some(mut open) = open else {
-            let message = "it is still in use by a reader".to_owned();
-            return Err(StoreError::Rocks { path: self.path.clone(), doing: "be reopened", message });
-        };
+        let Some(mut open) = open else { return Ok(false) };
         if let Some(closed) = open.take() {
             self.compacted_before.fetch_add(closed.compacted_bytes(), Ordering::Relaxed);
         }
@@ -95,7 +117,7 @@ impl Database {
                 return Err(error);
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// A record with this `replay_from` is durable: tombstones at or below it are not needed any more.
@@ -126,20 +148,14 @@ impl Database {
 
     /// Recursively: a reader may read again, also while a reopening waits.
     fn db(&self) -> Result<MappedRwLockReadGuard<'_, DB>, StoreError> {
-        self.opened(self.open.read_recursive())
-    }
-
-    /// The same for a moment, behind a reopening that waits. Who holds another guard waits in vain then, and goes on when that gives up.
-    fn db_in_turn(&self) -> Result<MappedRwLockReadGuard<'_, DB>, StoreError> {
-        self.opened(self.open.read())
+        Ok(MappedRwLockReadGuard::map(self.opened(self.open.read_recursive())?, |open| &*open.db))
     }
 
     fn opened<'a>(
         &'a self,
         open: RwLockReadGuard<'a, Option<Open>>,
-    ) -> Result<MappedRwLockReadGuard<'a, DB>, StoreError> {
-        let open = RwLockReadGuard::try_map(open, Option::as_ref);
-        open.map(|open| MappedRwLockReadGuard::map(open, |open| &*open.db)).map_err(|_| StoreError::Rocks {
+    ) -> Result<MappedRwLockReadGuard<'a, Open>, StoreError> {
+        RwLockReadGuard::try_map(open, Option::as_ref).map_err(|_| StoreError::Rocks {
             path: self.path.clone(),
             doing: "answer",
             message: "it was closed after an error and could not be opened again".to_owned(),
@@ -173,6 +189,7 @@ impl Database {
         // With a snapshot held every run gets a sequence number, also one whose keys are new: see `MetaRecord::sequence`.
         let _held = db.snapshot();
         db.ingest_external_file_opts(&options, files.to_vec()).map_err(self.error("ingest a run"))?;
+        self.count_bytes();
         Ok(db.latest_sequence_number())
     }
 
@@ -212,10 +229,8 @@ impl Database {
     ) -> Result<(), StoreError> {
         let _scan = self.scans.read_recursive();
         let (db, drops) = (self.db()?, self.drops.load(Ordering::SeqCst));
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
         // A seek reads a block of every run, and a lookup only one. So this is for rows that changed since it opened.
-        let mut pinned = db.raw_iterator_opt(options);
+        let mut pinned = db.raw_iterator();
         opened();
         let mut old = Vec::new();
         let mut visit = |table, key, row: Option<(RowHeader, &[f32])>| {
@@ -267,33 +282,48 @@ impl Database {
         mut found: impl FnMut(usize, Option<(RowHeader, &[f32])>),
     ) -> Result<(), StoreError> {
         const BATCH: usize = 256;
-        let mut floats = Vec::new();
+        let (mut floats, mut values) = (Vec::new(), Vec::new());
         for (batch, keys) in keys.chunks(BATCH).enumerate() {
-            // Anew for each batch: a reopening waits for no more than that.
-            let db = self.db_in_turn()?;
-            let Some(family) = db.cf_handle(FAMILY) else {
-                return Err(StoreError::corrupt(&self.path, "no default column family"));
-            };
+            // Anew for each batch, and behind a reopening that waits. Who holds another guard waits in vain then, and goes on when
+            // that gives up.
+            let open = self.opened(self.open.read())?;
             let bytes: Vec<[u8; DiskKey::ROW_BYTES]> =
                 keys.iter().map(|&key| DiskKey::Row { table, key }.to_bytes()).collect();
-            // A row that is read stays in memory, so its block is rarely needed again.
-            let mut options = ReadOptions::default();
-            options.fill_cache(false);
-            let lookup = |keys: &[_]| db.batched_multi_get_cf_opt(&family, keys, false, &options);
-            let is_direct = batch::open_bytes() > self.shared.options().direct_reads_above_bytes;
-            let values = if is_direct { batch::look_up(&bytes, lookup) } else { lookup(&bytes) };
-            for (offset, (value, &key)) in values.into_iter().zip(keys).enumerate() {
-                let position = batch * BATCH + offset;
-                match value.map_err(|error| self.read_error(&error))? {
-                    Some(value) => {
-                        let header = self.decode(table, key, &value, &mut floats)?;
-                        found(position, Some((header, &floats)));
-                    }
-                    None => found(position, None),
-                }
+            values.clear();
+            let located = match open.view(&self.path, &self.shared) {
+                Some(view) => view.get(&bytes, &mut values, self.shared.read_time()),
+                None => vec![Located::Unknown; keys.len()],
+            };
+            let unknown = Vec::from_iter(
+                bytes.iter().zip(&located).filter(|(_, it)| **it == Located::Unknown).map(|(key, _)| key),
+            );
+            let mut asked =
+                if unknown.is_empty() { Vec::new() } else { self.ask(&open.db, unknown)? }.into_iter();
+            for (offset, (located, &key)) in located.into_iter().zip(keys).enumerate() {
+                let answer = if located == Located::Unknown { asked.next().flatten() } else { None };
+                let value = if let Located::Value(place) = located {
+                    Some(&values[place])
+                } else {
+                    answer.as_deref()
+                };
+                let header = value.map(|value| self.decode(table, key, value, &mut floats)).transpose()?;
+                found(batch * BATCH + offset, header.map(|header| (header, &floats[..])));
             }
         }
         Ok(())
+    }
+
+    /// Has RocksDB look up keys.
+    fn ask<'a>(
+        &self,
+        db: &'a DB,
+        keys: Vec<&[u8; DiskKey::ROW_BYTES]>,
+    ) -> Result<Vec<Option<DBPinnableSlice<'a>>>, StoreError> {
+        let family = db
+            .cf_handle(FAMILY)
+            .ok_or_else(|| StoreError::corrupt(&self.path, "no default column family"))?;
+        let values = db.batched_multi_get_cf(&family, keys, false).into_iter();
+        values.map(|value| value.map_err(|error| self.read_error(&error))).collect()
     }
 
     fn decode(
@@ -348,6 +378,8 @@ impl Database {
 
     /// RocksDB leaves the inputs of a compaction until its next one if a read or an ingestion was using them.
     pub(super) fn delete_obsolete_files(&self) -> Result<(), StoreError> {
+        self.count_bytes();
+        self.refresh_view();
         if self.number("rocksdb.obsolete-sst-files-size") == 0 {
             return Ok(());
         }
@@ -356,6 +388,19 @@ impl Database {
         db.disable_file_deletions()
             .and_then(|()| db.enable_file_deletions())
             .map_err(self.error("delete files"))
+    }
+
+    /// The memory of the files' directories.
+    pub(super) fn directory_bytes(&self) -> u64 {
+        let view = self.open.read_recursive().as_ref().and_then(|open| open.view.lock().clone());
+        view.map_or(0, |view| view.memory_bytes())
+    }
+
+    /// Closes the files that compaction has replaced since the last lookup, which frees their space.
+    pub(super) fn refresh_view(&self) {
+        if let Some(open) = self.open.read_recursive().as_ref().filter(|open| open.view.lock().is_some()) {
+            open.view(&self.path, &self.shared);
+        }
     }
 
     /// Whether a compaction failed since the folder was opened last.
@@ -400,10 +445,9 @@ impl Database {
     }
 }
 
-/// For reading in order, once: past the cache, with readahead.
+/// For reading in order, with readahead.
 fn scan_options(table: Option<(u32, u64)>) -> ReadOptions {
     let mut options = ReadOptions::default();
-    options.fill_cache(false);
     options.set_verify_checksums(true);
     options.set_readahead_size(1 << 20);
     options.set_total_order_seek(true);
@@ -418,6 +462,7 @@ fn scan_options(table: Option<(u32, u64)>) -> ReadOptions {
 impl Drop for Database {
     fn drop(&mut self) {
         drop(self.open.get_mut().take());
+        self.count_bytes();
         if self.retired.load(Ordering::Acquire)
             && let Err(error) = durable::remove_directory(&self.path)
         {

@@ -71,7 +71,7 @@ impl CompactionFilterFactory for DeadRows {
         // In this order: what is kept is told before a record is that no longer needs the rest.
         let replayed_to = replayed_to.load(Ordering::Acquire);
         let forgotten_to = replayed_to.min(kept_above.load(Ordering::Acquire));
-        Filter { forgotten_to, floors: Arc::clone(&floors.read()), pause: self.1.clone() }
+        Filter { forgotten_to, floors: Arc::clone(&floors.read()), pause: self.1.clone(), unpaid: 0 }
     }
 
     fn name(&self) -> &CStr {
@@ -86,6 +86,8 @@ pub(super) struct Filter {
     forgotten_to: u64,
     floors: Floors,
     pause: Pause,
+    /// Bytes since the last pause.
+    unpaid: usize,
 }
 
 impl Filter {
@@ -98,7 +100,8 @@ impl Filter {
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        self.pause.throttle();
+        self.unpaid += key.len() + value.len();
+        self.pause.throttle(&mut self.unpaid);
         let is_old = tombstone_version(value).is_some_and(|version| version <= self.forgotten_to);
         if is_old || (!self.floors.is_empty() && self.is_cleared(key, value)) {
             // RocksDB leaves a deletion in its place where older files may have the row.

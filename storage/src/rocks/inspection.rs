@@ -15,9 +15,6 @@ use super::state::{FlushedState, ReplicaIdentity};
 use crate::disk::ReadOnlyDisk;
 use crate::table::RowHeader;
 
-/// Enough to read a store once, block by block.
-const CACHE_BYTES: usize = 8 << 20;
-
 /// A store that is looked at.
 pub struct StoreInspection {
     record: MetaRecord,
@@ -43,8 +40,7 @@ impl StoreInspection {
         let database = if record.is_blank() && !is_made {
             None
         } else {
-            let options = RocksOptions { block_cache_bytes: CACHE_BYTES, ..RocksOptions::default() };
-            Some(Database::open(path, &RocksShared::new(options)?, Access::Read, &record)?)
+            Some(Database::open(path, &RocksShared::new(RocksOptions::default())?, Access::Read, &record)?)
         };
         Ok(StoreInspection { record, database })
     }

@@ -14,7 +14,7 @@ pub struct StoreMetrics {
     pub level_0_files: u64,
     /// Bytes of the runs that are not yet merged into the oldest one.
     pub compaction_pending_bytes: u64,
-    /// Memory that is not the shared cache.
+    /// Memory of its memtables, indexes and filters.
     pub memory_bytes: u64,
     /// Bytes that compaction has written since the store was opened or installed.
     pub compacted_bytes: u64,
@@ -28,7 +28,8 @@ impl StoreMetrics {
             level_0_files: database.level_0_files(),
             compaction_pending_bytes: database.unmerged_bytes(),
             memory_bytes: database.number("rocksdb.cur-size-all-mem-tables")
-                + database.number("rocksdb.estimate-table-readers-mem"),
+                + database.number("rocksdb.estimate-table-readers-mem")
+                + database.directory_bytes(),
             compacted_bytes: database.compacted_bytes(),
         }
     }

@@ -14,7 +14,6 @@
 //!
 //! Not here: rows in memory (`table`), the log (`log`), what the shard metadata holds (the server).
 
-mod batch;
 mod database;
 mod dead_rows;
 mod durable;
@@ -22,11 +21,13 @@ mod error;
 mod folder;
 mod inspection;
 mod install;
+mod locate;
 mod meta_record;
 mod metrics;
 mod open;
 mod options;
 mod pause;
+mod read_time;
 mod rewrite;
 mod run;
 mod state;

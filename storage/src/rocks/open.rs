@@ -10,8 +10,10 @@ use rocksdb::{DB, Options};
 
 use super::dead_rows::Dead;
 use super::error::{StoreError, misses_file};
+use super::locate::{View, open_direct};
 use super::meta_record::MetaRecord;
 use super::options::RocksShared;
+use crate::keyspace::ReplicaFile;
 
 /// The column family that rows are in.
 pub(super) const FAMILY: &str = "default";
@@ -33,9 +35,33 @@ pub(super) struct Open {
     pub(super) compacting: Mutex<Option<JoinHandle<()>>>,
     /// The options it was opened with: they hold its counters.
     pub(super) options: Options,
+    /// Whether these are those of large stores, and whether they use direct I/O.
+    pub(super) is_large: bool,
+    pub(super) is_direct: bool,
+    /// The files as the last lookup saw them.
+    pub(super) view: Mutex<Option<Arc<View>>>,
 }
 
 impl Open {
+    /// The current files. `None` if RocksDB must do all lookups, because it can close files and there are too many.
+    pub(super) fn view(&self, path: &Path, shared: &RocksShared) -> Option<Arc<View>> {
+        // Read first, so that the files are at least as new.
+        let version = self.db.property_int_value("rocksdb.current-super-version-number").ok()??;
+        // Closing a deleted file takes long, so this outlives the lock.
+        let earlier;
+        let (mut view, is_direct) = (self.view.lock(), shared.is_large());
+        if view.as_ref().is_none_or(|view| view.version < version || view.is_direct != is_direct) {
+            earlier = view.take();
+            let files = self
+                .db
+                .live_files()
+                .ok()
+                .filter(|files| files.len() <= shared.options().open_files_per_replica.into())?;
+            *view = Some(Arc::new(View::new(path, files, (version, is_direct), earlier.as_deref())));
+        }
+        view.clone()
+    }
+
     pub(super) fn compacted_bytes(&self) -> u64 {
         self.options.get_ticker_count(Ticker::CompactWriteBytes)
     }
@@ -87,8 +113,10 @@ fn open_folder(
             "missing, or not a RocksDB folder, though the meta record names it",
         ));
     }
+    let is_large = shared.is_large();
+    let is_direct = is_large && open_direct(&path.with_file_name(ReplicaFile::Meta.to_string())).is_some();
     // By name, so that batched reads have a handle; it is the only family there is.
-    let options = shared.database(access == Access::Create, dead);
+    let options = shared.database(access == Access::Create, dead, (is_large, is_direct));
     let families = [(FAMILY, options.clone())];
     let db = match access {
         Access::Read => DB::open_cf_with_opts_for_read_only(&options, path, families, false),
@@ -101,5 +129,12 @@ fn open_folder(
         // A bit of CURRENT names another MANIFEST; one that was cut names files that a compaction has replaced since.
         StoreError::corrupt(path, format_args!("a file is gone that CURRENT or {manifest} names: {error}"))
     })?;
-    Ok(Open { db: Arc::new(db), compacting: Mutex::default(), options })
+    Ok(Open {
+        db: Arc::new(db),
+        compacting: Mutex::default(),
+        options,
+        is_large,
+        is_direct,
+        view: Mutex::default(),
+    })
 }

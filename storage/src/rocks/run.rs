@@ -112,7 +112,7 @@ impl<'store> RunWriter<'store> {
         self.dropped.clear();
     }
 
-    /// Loads the finished files into the page cache, which RocksDB's writer evicts them from.
+    /// Loads the finished files of a small store into the page cache, which RocksDB's writer evicts them from.
     pub fn expect_reads(&mut self) {
         self.is_read_soon = true;
     }
@@ -171,7 +171,12 @@ impl<'store> RunWriter<'store> {
         }
         for file in &self.files {
             durable::sync_file(file)?;
-            if self.is_read_soon {
+            if self.store.shared().is_large() {
+                // Nothing reads it from there.
+                if let Ok(file) = std::fs::File::open(file) {
+                    crate::disk::forget_cached(&file, 0, 0);
+                }
+            } else if self.is_read_soon {
                 crate::disk::read_ahead(file);
             }
         }

@@ -163,8 +163,7 @@ impl ReplicaStore {
     }
 
     /// Calls `found` with every row and tombstone, in (table, key) order, until it says to stop; a tombstone has no floats.
-    /// `opened` is called once what is to be seen is settled: what is committed after it is not seen. Verifies checksums, and
-    /// leaves the block cache as it was.
+    /// `opened` is called once what is to be seen is settled: what is committed after it is not seen. Verifies checksums.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] naming the row, [`StoreError::Rocks`].
@@ -371,10 +370,24 @@ impl ReplicaStore {
         StoreMetrics::of(&self.database())
     }
 
-    /// Memory that the indexes and filters of the open files take.
+    /// Memory that the indexes and filters of the open files take, in RocksDB and in their directories.
     #[must_use]
     pub fn index_bytes(&self) -> u64 {
-        self.database().number("rocksdb.estimate-table-readers-mem")
+        let database = self.database();
+        database.refresh_view();
+        database.number("rocksdb.estimate-table-readers-mem") + database.directory_bytes()
+    }
+
+    /// Bytes of the files that count.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.database().number("rocksdb.live-sst-files-size")
+    }
+
+    /// Whether one thread can have all reads of [`ReplicaStore::get_many`] in flight. Does not block.
+    #[must_use]
+    pub fn reads_in_batches(&self) -> bool {
+        self.current.read().database.reads_in_batches()
     }
 
     /// What it shares with the node's other stores.
@@ -403,15 +416,18 @@ impl ReplicaStore {
         rocks_path(&self.directory, generation)
     }
 
-    /// Opens RocksDB anew when it has failed: until then it reads at the most.
+    /// Opens RocksDB anew when it has failed: until then it reads at the most. The options of large stores need that too.
     fn reopen_after_failure(&self, changes: &mut Changes) -> Result<(), StoreError> {
-        if changes.reopen {
-            let (record, database) = {
-                let current = self.current.read();
-                (current.record.clone(), Arc::clone(&current.database))
-            };
-            database.reopen(&record)?;
-            changes.reopen = false;
+        let database = self.database();
+        if changes.reopen || database.may_reopen_as_large() {
+            let record = self.current.read().record.clone();
+            if database.reopen(&record).inspect_err(|_| changes.reopen = true)? {
+                changes.reopen = false;
+            } else if changes.reopen {
+                let (path, message) =
+                    (self.rocks_path(record.generation), "it is still in use by a reader".to_owned());
+                return Err(StoreError::Rocks { path, doing: "be reopened", message });
+            }
         }
         Ok(())
     }

@@ -164,6 +164,17 @@ impl Dirty {
         self.flushing.len()
     }
 
+    /// Calls `found` with each number in `current`.
+    pub(super) fn each_current(&self, mut found: impl FnMut(u32)) {
+        for (first, word) in (0..).step_by(WORD_BITS as usize).zip(&self.current.words) {
+            let mut rest = word.load(Relaxed);
+            while rest != 0 {
+                found(first + rest.trailing_zeros());
+                rest &= rest - 1;
+            }
+        }
+    }
+
     /// Calls `found` with each number in `flushing` from `first`, reading at most the words of `numbers_max` numbers.
     /// Answers where to go on; `None` at the end.
     pub(super) fn flushing_from(

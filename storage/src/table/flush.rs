@@ -59,12 +59,23 @@ impl Table {
         self.dirty.begin()
     }
 
-    /// Begins a flush of only the dirty rows that are hardly used, so that they can leave memory. Tombstones stay dirty.
-    pub fn begin_cold_flush(&mut self) -> u64 {
+    /// How many dirty rows have each use count.
+    #[must_use]
+    pub fn dirty_by_uses(&self) -> [u64; 4] {
+        let mut rows = [0; 4];
+        self.dirty.each_current(|number| rows[usize::from(self.residency.uses(number))] += 1);
+        rows
+    }
+
+    /// Begins a flush of only the dirty rows with fewer `uses`, so that they can leave memory. Tombstones stay dirty. The clock's hand
+    /// skips dirty rows, so this ages them as that many of its turns would.
+    pub fn begin_cold_flush(&mut self, uses: u8) -> u64 {
         let Table { dirty, residency, arena, census, .. } = self;
         let is_tombstone = |number| arena.head(Slot::from_number(number)).header().is_tombstone();
         dirty.begin_some(|number| {
-            residency.uses(number) < 2 && !(census.tombstones > 0 && is_tombstone(number))
+            let own = residency.uses(number);
+            residency.age(number, own.min(uses));
+            own < uses && !(census.tombstones > 0 && is_tombstone(number))
         })
     }
 

@@ -114,6 +114,14 @@ impl Residency {
         self.uses.get(byte).map_or(0, |uses| uses.load(Relaxed) >> shift & USES_MAX)
     }
 
+    /// Lowers a slot's count by this much, which it has.
+    pub(super) fn age(&self, number: u32, by: u8) {
+        let (byte, shift) = place(number);
+        if let Some(uses) = self.uses.get(byte) {
+            uses.fetch_sub(by << shift, Relaxed);
+        }
+    }
+
     /// Takes one off the count of a slot; answers whether it was 0.
     fn pass(&mut self, number: u32) -> bool {
         let (byte, shift) = place(number);

@@ -21,6 +21,8 @@ const NODE: Node = Node {
     disk: DiskShare { total: 2048 * GIB, spare: 1024 * GIB },
     memory_used: 0,
     memory_limit: 256 * GIB,
+    stored_bytes: 0,
+    time_per_read: None,
     is_stopping: false,
 };
 
@@ -185,6 +187,41 @@ fn waiting_entries_come_first_and_age_comes_last() {
         (Backlog { age: 600 * SECOND, ..slow(0) }, Backlog { waits_for_memory: true, ..slow(0) });
     assert_eq!(settle(&NODE, &mut [old, slow(11), waiting, slow(50), slow(1)]), [2, 3, 1, 0]);
     assert_eq!(cause(&NODE, Backlog { is_building: true, ..slow(29) }), None);
+}
+
+#[test]
+fn a_replicated_cold_shard_spills_until_its_log_is_long() {
+    let node = Node { memory_used: GIB, memory_limit: GIB, ..NODE };
+    let cold = Backlog {
+        is_resident: false,
+        age: 600 * SECOND,
+        log_bytes: 7 * GIB,
+        dirty_bytes: GIB / 2,
+        ..flushed(3)
+    };
+    let decide = |replica| next(&node, &[replica]).map(|decision| (decision.cause, decision.may_spill));
+    assert_eq!(decide(Backlog { shrunk_bytes: GIB, ..cold }), None);
+    assert_eq!(decide(Backlog { dirty_bytes: GIB, ..cold }), Some((Cause::Dirty, true)));
+    assert_eq!(decide(Backlog { log_bytes: 8 * GIB, ..cold }), Some((Cause::Log, false)));
+    assert_eq!(decide(Backlog { cold_rows: 2_500_000, ..cold }), Some((Cause::Replay, false)));
+}
+
+#[test]
+fn a_cold_row_costs_a_replay_what_the_disk_takes() {
+    let rows_max = |micros: Option<u64>| {
+        let node = Node { time_per_read: micros.map(Duration::from_micros), ..NODE };
+        (1..).find(|rows| {
+            cause(&node, Backlog { is_resident: false, cold_rows: rows * 10_000, ..flushed(1) }).is_some()
+        })
+    };
+    assert_eq!([None, Some(0), Some(12), Some(300)].map(rows_max), [17, 48, 42, 2].map(Some));
+}
+
+#[test]
+fn a_disk_that_was_sized_for_earlier_compactions_gets_them() {
+    // When 40 % is obsolete the stores take 1.7 times the rows, and a disk has 2.5 times that.
+    let node = |spare| Node { stored_bytes: 170 * GIB, disk: DiskShare { spare, ..NODE.disk }, ..NODE };
+    assert_eq!([80 * GIB, 140 * GIB].map(|spare| node(spare).has_disk_room()), [false, true]);
 }
 
 #[test]

@@ -195,8 +195,9 @@ fn rows_that_the_disk_does_not_give_back_are_named_and_no_damage() {
     let store = ReplicaStore::create(&directory, &identity(1), &shared).unwrap();
     flush(&store, 1, &[(1, 1, 1.0)]);
     drop(store);
-    // A cache of its own: nothing of the file is in it but what says where the rows are.
-    let (store, _) = ReplicaStore::open(&directory, &identity(1), &self::shared()).unwrap();
+    let (store, _) = ReplicaStore::open(&directory, &identity(1), &shared).unwrap();
+    // A lookup opens the file once more.
+    store.get_many(1, &[1], |_, _| {}).unwrap();
     let rocks = directory.join("rocks-0000000000000001");
     let file = names(&rocks).into_iter().find(|name| name.ends_with(".sst")).unwrap();
     lose_sectors_of(&rocks.join(&file));

@@ -1,16 +1,14 @@
 //! Ids that were never seen cost no reads: the bloom filters answer for them.
 
-use rocksdb::statistics::Ticker;
-
 use super::*;
 
 const KEYS: u64 = 1000;
 const RUNS: u64 = 3;
 
-/// Data blocks that were looked up so far, in the cache or on disk.
-fn blocks(store: &ReplicaStore) -> u64 {
-    let database = store.database();
-    database.ticker(Ticker::BlockCacheDataHit) + database.ticker(Ticker::BlockCacheDataMiss)
+/// The reads of this thread so far.
+fn blocks() -> u64 {
+    let counts = fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse().ok()).unwrap()
 }
 
 /// One at a time, so that no two share a block; how many are there.
@@ -31,17 +29,13 @@ fn absent_ids_cost_no_data_block() {
     for index in 1..=RUNS {
         flush(&store, index, &rows);
     }
-    let before = blocks(&store);
+    let before = blocks();
     assert_eq!(present(&store, (0..KEYS).map(|key| 2 * key)), KEYS);
-    let after_present = blocks(&store);
+    let after_present = blocks();
     assert!(after_present - before >= KEYS, "{} blocks: they are not counted", after_present - before);
 
-    let useful = || store.database().ticker(Ticker::BloomFilterUseful);
-    let useful_before = useful();
     assert_eq!(present(&store, (0..KEYS - 1).map(|key| 2 * key + 1)), 0);
     // A filter is wrong at most once in a hundred times.
-    let (asked, read) = ((KEYS - 1) * RUNS, blocks(&store) - after_present);
+    let (asked, read) = ((KEYS - 1) * RUNS, blocks() - after_present);
     assert!(read <= asked / 20, "{read} blocks looked up for {asked} answers of filters");
-    let useful = useful() - useful_before;
-    assert!(useful >= asked - asked / 20, "filters kept {useful} of {asked} lookups away");
 }

@@ -1,10 +1,10 @@
 //! The store from outside: round trips, order, overwrites; what all tests share.
 
-mod batches;
 mod damage;
 mod filters;
 mod full_disk;
 mod inspection;
+mod located;
 mod snapshots;
 
 use std::fs;
@@ -18,7 +18,7 @@ use super::*;
 use crate::table::RowHeader;
 
 fn shared() -> RocksShared {
-    RocksShared::new(RocksOptions { block_cache_bytes: 4 << 20, ..RocksOptions::default() }).unwrap()
+    RocksShared::new(RocksOptions::default()).unwrap()
 }
 
 fn identity(replica: u64) -> ReplicaIdentity {
