@@ -6,6 +6,9 @@ time. Figures per node are for the node with the most shards. Times are in ms.
 
 With overlap, the ranks wait for the push, its sum and an early pull of the changed rows. The commit, and after it the
 pull of the next batch, run behind the computation, and count only where they outlast it.
+
+If the rows exceed `memory_gb`, memory keeps the most recently used ones. The others are *cold*: a leader reads them
+for the pull, and a follower before it applies the step.
 """
 
 from __future__ import annotations
@@ -30,6 +33,14 @@ LOG_DISK_SHARE = 1 / 4
 RESTART_SECONDS, REPLAY_BYTES_PER_S, REPLAY_BYTES_PER_ROW = 10, 320 * MIB, 2048
 #: A store is rewritten when 40% of it is obsolete, so a flushed byte causes 1.5 more.
 WRITES_PER_FLUSHED_BYTE = 2.5
+#: For a shard with cold rows: its log over its rows in memory, and the share of those that may be dirty, by long log.
+COLD_LOG_OVER_ROWS, COLD_DIRTY_SHARE = 8, {True: 3 / 4, False: 1 / 2}
+#: Its store is compacted when this share is obsolete. With more runs than this, RocksDB merges the newer ones before.
+COLD_OBSOLETE_SHARE, COLD_RUNS = 0.48, 80
+#: The CPU time in which a replay reads a row.
+READ_SECONDS = 15e-6
+#: Indexes and filters per live row, on average over a compaction cycle.
+INDEX_BYTES_PER_ROW = 7
 
 THREAD_KINDS = ("runtime", "read", "apply", "log")
 #: CPU time by kind of server thread.
@@ -60,6 +71,8 @@ class Costs:
     #: With overlap, to announce a step and pull its result: of one rank, and of one shard's leader for all ranks.
     rank_early: float = 0.0
     early: Cpu = field(default_factory=dict)
+    #: To read one cold row.
+    cold_row: Cpu = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -78,6 +91,8 @@ class Estimate:
     phases: dict[str, Limits]
     #: The time that a whole step's work takes on a resource, flushes included.
     totals: Limits
+    #: Rows that a node reads from its disk.
+    reads_per_step: float
     #: Bytes per node.
     log_per_step: float
     flushes_per_step: float
@@ -144,27 +159,59 @@ def replicas_per_node(job: Job) -> int:
     return math.ceil(job.shards * job.replicas / job.nodes)
 
 
+def resident_share(job: Job) -> float:
+    """The share of a replica's rows that are in memory."""
+    budget, rows = job.memory_gb * 1e9, replicas_per_node(job) * job.rows / job.shards
+    if not budget or budget >= rows * job.row_bytes:
+        return 1.0
+    return (budget - min(max(0.0, rows * INDEX_BYTES_PER_ROW - budget / 8), budget / 2)) / (rows * job.row_bytes)
+
+
+def cold_rows(job: Job) -> float:
+    """The rows that a replica reads from its disk per step."""
+    if (share := resident_share(job)) == 1:
+        return 0.0
+    ids = Popularity.zipf(job.table_rows, job.zipf)
+    return job.tables * ids.misses(job.ranks * job.batch, share * job.table_rows) / job.shards
+
+
 def flush_cycle(job: Job) -> tuple[float, float]:
     """The bytes that a replica logs from one flush to the next, and those that it flushes and compacts for them."""
     ids, hosted = Popularity.zipf(job.table_rows, job.zipf), replicas_per_node(job)
     shard_bytes = job.rows / job.shards * job.row_bytes
     step_bytes = traffic(job).logged_by_shard * logged_row_bytes(job)
 
+    is_long, share = job.replicas >= 3 and not job.restart_seconds, resident_share(job)
+
     def dirty_rows(log: float) -> float:
         return job.tables * ids.distinct(log / step_bytes * job.ranks * job.batch) / job.shards
 
-    if job.replicas >= 3 and not job.restart_seconds:
-        log = min(LOG_OVER_ROWS * shard_bytes, LOG_DISK_SHARE * job.disk_gb * 1e9 / hosted)
-        log = min(log, LONG_REPLAY_SECONDS * REPLAY_BYTES_PER_S * min(1, pool_threads(job.cores) / hosted))
-    else:
-        of_replica = (job.restart_seconds or RESTART_SECONDS) * REPLAY_BYTES_PER_S
-        of_node = min(of_replica * pool_threads(job.cores), LOG_DISK_SHARE * job.disk_gb * 1e9)
-        allowed = min(of_replica, of_node / hosted)
-        low, log = 0.0, allowed
-        for _ in range(40):
-            middle = (low + log) / 2
-            low, log = (middle, log) if middle + REPLAY_BYTES_PER_ROW * dirty_rows(middle) < allowed else (low, middle)
-    return log, min(shard_bytes, WRITES_PER_FLUSHED_BYTE * dirty_rows(log) * job.row_bytes)
+    def replay_bytes(log: float) -> float:
+        """The time of a replay, as the bytes that it could replay meanwhile."""
+        if share == 1:
+            return log + (0 if is_long else REPLAY_BYTES_PER_ROW * dirty_rows(log))
+        rows = max(dirty_rows(log), log / step_bytes * reads)
+        work = log + rows * (REPLAY_BYTES_PER_ROW + READ_SECONDS * REPLAY_BYTES_PER_S)
+        return max(work, rows * pool_threads(job.cores) / job.disk_reads_per_s * REPLAY_BYTES_PER_S)
+
+    seconds, reads = LONG_REPLAY_SECONDS if is_long else job.restart_seconds or RESTART_SECONDS, cold_rows(job)
+    allowed = seconds * REPLAY_BYTES_PER_S * min(1, pool_threads(job.cores) / hosted)
+    low, log = 0.0, min(allowed, LOG_DISK_SHARE * job.disk_gb * 1e9 / hosted)
+    if is_long:
+        log = min(log, (LOG_OVER_ROWS if share == 1 else COLD_LOG_OVER_ROWS * share) * shard_bytes)
+    for _ in range(40):
+        middle = (low + log) / 2
+        low, log = (middle, log) if replay_bytes(middle) < allowed else (low, middle)
+    if share == 1:
+        return log, min(shard_bytes, WRITES_PER_FLUSHED_BYTE * dirty_rows(log) * job.row_bytes)
+
+    # Per table. Once the dirty rows fill their share of memory, each further one makes another spill.
+    draws, kept = log / step_bytes * job.ranks * job.batch, COLD_DIRTY_SHARE[is_long] * share * job.table_rows
+    run = min(ids.distinct(draws), kept)
+    spilled = max(0.0, draws - ids.draws_for(kept)) * ids.misses(1, kept)
+    obsolete = COLD_OBSOLETE_SHARE / (1 - COLD_OBSOLETE_SHARE)
+    merged = max(0.0, 1 - COLD_RUNS * run / (obsolete * job.table_rows))
+    return log, (run + spilled) * job.tables / job.shards * job.row_bytes * (1 + 1 / obsolete + merged)
 
 
 def combined(*terms: tuple[float, Cpu]) -> Cpu:
@@ -203,6 +250,9 @@ class Hardware:
     def disk(self, node_bytes: float) -> Limits:
         return {"disk writes": node_bytes * (self.job.nodes if self.is_shared else 1) / self.job.disk_mb_per_s / 1e3}
 
+    def reads(self, node_rows: float) -> Limits:
+        return {"disk reads": node_rows * (self.job.nodes if self.is_shared else 1) / self.job.disk_reads_per_s * 1e3}
+
 
 def estimate(job: Job, costs: Costs, is_shared: bool = False) -> Estimate:
     on, rows, hosted = Hardware(job, is_shared), traffic(job), replicas_per_node(job)
@@ -216,13 +266,15 @@ def estimate(job: Job, costs: Costs, is_shared: bool = False) -> Estimate:
     pulled, pushed = rows.pulled_by_rank * 4 * job.dim, rows.pushed_by_rank * (4 * job.dim + ID_BYTES)
     entry = rows.logged_by_shard * logged_row_bytes(job)
     log, sent, received = entry * (led + followed), entry * led * (job.replicas - 1), entry * followed
-    pull, receive = combined((led, costs.pull)), combined((led, costs.receive))
-    commit = combined((led, costs.leader), (followed, costs.follower))
+    cold = cold_rows(job)
+    pull, receive = combined((led, costs.pull), (led * cold, costs.cold_row)), combined((led, costs.receive))
+    commit = combined((led, costs.leader), (followed, costs.follower), (followed * cold, costs.cold_row))
     # A group's entries apply in sequence.
     one_replica = {"one shard's apply": costs.leader.get("apply", 0.0)}
     ticks = {"runtime": costs.ticks / (job.nodes if is_shared else 1)}
 
     phases = {"Pull": on.cpu(pull, costs.rank_pull) | on.network(ranks_served * pulled, pulled)}
+    phases["Pull"] |= on.reads(led * cold)
     if job.is_bsp:
         phases["Push"] = on.cpu(receive, costs.rank_push) | on.network(ranks_served * pushed, pushed)
         phases["Ticks"] = on.cpu(ticks, costs.rank_tick)
@@ -254,15 +306,17 @@ def estimate(job: Job, costs: Costs, is_shared: bool = False) -> Estimate:
     work = combined((1, pull), (1, receive), (1, commit), (1, ticks), (flushes / 1e6, {"flush": costs.flush_per_mb}))
     of_rank = costs.rank_pull + costs.rank_push + costs.rank_tick + rank_early
     totals = on.cpu(combined((1, work), (1, early)), of_rank) | on.disk(log + flushes)
+    totals |= on.reads((led + followed) * cold)
     totals |= on.network(max(ranks_served * pulled + sent, ranks_served * pushed + received))
 
     # The bounds of docs/operations/sizing.md.
     shard_bytes = job.rows / job.shards * job.row_bytes
-    budget = hosted * (shard_bytes + 1024 * job.tables)
+    budget = job.memory_gb * 1e9 if cold else hosted * (shard_bytes + 1024 * job.tables)
     memory = 1.2 * budget + (500 + 512 + 512) * MIB
     return Estimate(
         phases,
         totals,
+        reads_per_step=(led + followed) * cold,
         log_per_step=log,
         flushes_per_step=flushes,
         rows=budget,

@@ -49,6 +49,8 @@ class Job:
     rtt_ms: float = number(0.1, 0, 1e4, "round-trip time")
     disk_gb: float = number(2000, 1, 1e7, "size of a node's disk")
     disk_mb_per_s: float = number(2000, 1, 1e6, "its sustained write rate")
+    disk_reads_per_s: float = number(500_000, 1, 1e9, "its rate of random reads of 4 KiB")
+    memory_gb: float = number(0, 0, 1e6, "a node's memory_budget; 0 keeps all rows in memory")
     restart_seconds: int = number(0, 0, 3600, "the server setting; 0 if it is not set")
 
     def __post_init__(self) -> None:

@@ -1,7 +1,7 @@
 """Measures tables of many times the memory budget: `make bench-large`.
 
-table    load, step, restart, trainer and checkpoint times of one node with 30 M rows and a budget of 2 GiB
-cycle    the step rate on that table until compaction has written twice its size, which covers a whole cycle
+cycle    steps on 30 M rows with a budget of 2 GiB, over a whole compaction cycle, with one and with three replicas
+table    load, step, restart, trainer and checkpoint times of one such node, just after the load
 move     a 2.5 GiB shard with three replicas moves under two pushing threads
 reshape  a 6 GiB shard with one replica moves, then splits, under two pushing threads
 bytes    disk space per row of 64 with row-wise Adagrad, by dtype
@@ -19,17 +19,21 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 import cli
+import job_model
 import monitor
 import numpy as np
 import runner
+import slices
 import system_evershard as system
 import usage
+from job_shape import Job
 from workload import Workload, values
 
 import evershard as es
@@ -110,15 +114,22 @@ def new_id_cpu(cluster: es.LocalCluster, workload: Workload, steps: int = 200) -
     return 1e3 * (usage.cpu_seconds(monitor.pids(cluster)) - before) / steps
 
 
-def large_workload(args: cli.Args) -> Workload:
+def large_workload(args: cli.Args, replicas: int = 1) -> Workload:
     if args.rows < 5 * LOAD_BATCH:
         raise cli.UsageError(f"--rows must be at least {5 * LOAD_BATCH}")
-    return Workload(rows=fitting_rows(args.rows, copies=2.8))
+    return Workload(rows=fitting_rows(args.rows, copies=2.8 * replicas))
+
+
+def budget_of(large: Workload) -> int:
+    return 2 * GIB * large.rows // 30_000_000
 
 
 @contextmanager
-def loaded(large: Workload) -> Iterator[es.LocalCluster]:
-    with system.local(1, server_args=["--memory-budget", str(2 * GIB * large.rows // 30_000_000)]) as cluster:
+def loaded(large: Workload, replicas: int = 1) -> Iterator[es.LocalCluster]:
+    """A smaller table stands for a large one, so it also bypasses the page cache."""
+    budget = str(budget_of(large))
+    direct = patch.dict(os.environ, EVERSHARD_DIRECT_READS_ABOVE_BYTES=budget)
+    with direct, system.local(replicas, server_args=["--memory-budget", budget]) as cluster:
         rates = load(system.create_tables(cluster, large)[0], large.rows)
         fifths = ", ".join(f"{rate / 1e3:.0f}" for rate in rates)
         print(f"load of {large.rows:,} rows: slowest over first fifth {min(rates) / rates[0]:.2f} ({fifths} k rows/s)")
@@ -153,7 +164,7 @@ def table(args: cli.Args) -> None:
         cached = cached_share(cluster.dir)
         steps = system.measure(cluster, large, "step", 1, args.seconds)
         print(
-            f"steps for {args.seconds:g} s: {steps['batches_per_s'] / small['batches_per_s']:.2f} of the rate "
+            f"first {args.seconds:g} s: {steps['batches_per_s'] / small['batches_per_s']:.2f} of the rate "
             f"in memory ({steps['batches_per_s']:.0f} against {small['batches_per_s']:.0f} steps/s, "
             f"server CPU {steps['server_cpu_ms']:.1f} against {small['server_cpu_ms']:.1f} ms per step)"
         )
@@ -183,27 +194,68 @@ def table(args: cli.Args) -> None:
         print(f"incremental checkpoint over the base: {increment / base:.3f} ({increment:.1f} s against {base:.0f} s)")
 
 
+def large_files(cluster: es.LocalCluster) -> set[Path]:
+    """Those of the first node's stores."""
+    found = set()
+    for parent, _, names in os.walk(cluster.dir / "node-1/data/replicas"):
+        for path in (Path(parent, name) for name in names if name.endswith(".sst")):
+            with suppress(FileNotFoundError):
+                found |= {path} if path.stat().st_size > 1 << 20 else set()
+    return found
+
+
+def await_cycle(cluster: es.LocalCluster) -> int:
+    """Waits until compaction has replaced all present files. Returns the most that the first node's stores took."""
+    old, peak, deadline = large_files(cluster), 0, time.monotonic() + CYCLE_SECONDS_MAX
+    while old & large_files(cluster):
+        if time.monotonic() > deadline:
+            raise SystemExit(f"no compaction cycle has ended in {CYCLE_SECONDS_MAX} s: use fewer --rows")
+        peak = max(peak, usage.disk_bytes(cluster.dir / "node-1/data/replicas"))
+        time.sleep(0.5)
+    return peak
+
+
+def print_calculator_error(large: Workload, replicas: int, reads: float, written: float) -> None:
+    """Compares the rows that a shard's leader reads per step, and the bytes that a node flushes and compacts."""
+    job = Job(rows=large.rows, tables=1, ranks=1, mode="plain", shards=8, nodes=replicas, replicas=replicas)
+    disk = shutil.disk_usage(tempfile.gettempdir()).total
+    job = replace(job, memory_gb=budget_of(large) / 1e9, cores=len(os.sched_getaffinity(0)), disk_gb=disk / 1e9)
+    cycle_log, cycle_writes = job_model.flush_cycle(job)
+    step_log = job.shards * job_model.traffic(job).logged_by_shard * job_model.logged_row_bytes(job)
+    for name, computed, measured in (
+        ("cold rows", job.shards * job_model.cold_rows(job), reads),
+        ("kB flushed and compacted", step_log * cycle_writes / cycle_log / 1e3, written / 1e3),
+    ):
+        print(f"  {name} per step: {measured:.0f}; the calculator has {computed:.0f} ({computed / measured - 1:+.0%})")
+
+
 def cycle(args: cli.Args) -> None:
-    large, (small, _) = large_workload(args), in_memory(args.seconds / 10)
-    with loaded(large) as cluster, runner.running(partial(system.client, cluster.endpoints, large, "step")) as steps:
-        start, before = time.monotonic(), monitor.metrics(cluster)
-        compacted, backlog, slowest = 0.0, 0.0, float("inf")
-        while compacted < 2 * large.live_bytes and time.monotonic() < start + CYCLE_SECONDS_MAX:
-            slowest = min(slowest, steps.rate(*runner.idle(args.seconds / 20)))
-            now = monitor.metrics(cluster)
-            compacted = now.get(COMPACTED, 0) - before.get(COMPACTED, 0)
-            backlog = max(backlog, now["compaction_pending_bytes"])
-        end = time.monotonic()
-        rate, written = steps.rate(start, end), monitor.write_amplification(before, now)
-        spans = np.arange(start, end - args.seconds / 3, args.seconds / 3)
-        course = ", ".join(f"{steps.rate(at, at + args.seconds / 3):.0f}" for at in spans)
-    print(
-        f"steps for {end - start:.0f} s, in which compaction wrote {compacted / large.live_bytes:.2f} of the table: "
-        f"{rate / small['batches_per_s']:.2f} of the rate in memory ({rate:.0f} against {small['batches_per_s']:.0f} "
-        f"steps/s; {slowest:.0f} in the slowest {args.seconds / 20:g} s); backlog up to {backlog / GIB:.1f} GiB"
-    )
-    print(f"  steps/s in each {args.seconds / 3:g} s: {course}")
-    print("  written per pushed byte:", ", ".join(f"{part} {ratio:.2f}" for part, ratio in written.items()))
+    for replicas in args.replicas:
+        large = large_workload(args, replicas)
+        with system.local(replicas) as cluster:
+            system.fill(cluster, Workload())
+            small = system.measure(cluster, Workload(), "step", 1, args.seconds / 10)
+        with loaded(large, replicas) as cluster:
+            with runner.running(partial(system.client, cluster.endpoints, large, "step")) as steps:
+                grown: dict[str, float] = {}
+                # A merge of the load's files can replace them all, long before half of the store is obsolete.
+                while slices.written(grown, "flush") < 0.9 * replicas * large.live_bytes:
+                    pids, start, before = monitor.pids(cluster), time.monotonic(), monitor.metrics(cluster)
+                    cpu, peak = usage.cpu_seconds(pids), await_cycle(cluster)
+                    cpu, end = usage.cpu_seconds(pids) - cpu, time.monotonic()
+                    grown = {name: value - before.get(name, 0.0) for name, value in monitor.metrics(cluster).items()}
+                rate = steps.rate(start, end)
+            restart = system.restart(cluster, large)
+        count = rate * (end - start)
+        cpu_ms, stored = 1e3 * cpu / count, slices.written(grown, "flush", "compaction")
+        print(
+            f"R={replicas}, a whole cycle of {end - start:.0f} s: {rate / small['batches_per_s']:.2f} of the rate in "
+            f"memory ({rate:.0f} against {small['batches_per_s']:.0f} steps/s), and "
+            f"{cpu_ms / small['server_cpu_ms']:.1f} times the server CPU ({cpu_ms:.1f} ms per step)"
+        )
+        print(f"  flushed and compacted per logged byte: {stored / slices.written(grown, 'log'):.2f}")
+        print(f"  peak disk over live rows: {peak / large.live_bytes:.2f}; restart after SIGKILL: {restart:.1f} s")
+        print_calculator_error(large, replicas, grown["pull_cold_rows_total"] / count, stored / count / replicas)
 
 
 @contextmanager
@@ -271,10 +323,11 @@ def workers(args: cli.Args) -> None:
 
 
 def options(add: cli.Add) -> None:
-    add("--rows", type=cli.count, default=30_000_000, help="rows in table; the budget scales with them")
+    add("--rows", type=cli.count, default=30_000_000, help="rows in cycle and table; the budget scales with them")
+    add("--replicas", type=int, nargs="+", choices=[1, 3], default=[1, 3], help="of cycle")
     add("--seconds", type=cli.positive, default=300, help="length of the steps in table")
     add("--runs", type=cli.count, default=3, help="runs of workers")
     add("--baseline", type=Path, metavar="PROGRAM", help="also run table and workers on this server")
 
 
-CASES = {"table": table, "cycle": cycle, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}
+CASES = {"cycle": cycle, "table": table, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}

@@ -33,6 +33,19 @@ class Popularity:
         with np.errstate(divide="ignore"):
             return float(np.diff(self.edges) @ -np.expm1(draws * np.log1p(-self.chances)))
 
+    def draws_for(self, distinct: float) -> float:
+        """The number of draws that are expected to have so many different ids."""
+        low, high = 0.0, 200.0
+        for _ in range(60):
+            middle = (low + high) / 2
+            low, high = (middle, high) if self.distinct(np.expm1(middle)) < distinct else (low, middle)
+        return float(np.expm1(low))
+
+    def misses(self, draws: float, cached: float) -> float:
+        """The different ids among `draws` that are not among the `cached` most recently drawn ones."""
+        earlier = self.draws_for(cached)
+        return self.distinct(earlier + draws) - self.distinct(earlier)
+
     def sampler(self, rng: np.random.Generator) -> Sampler:
         return Sampler(self.edges, np.cumsum(np.diff(self.edges) * self.chances), rng)
 

@@ -17,6 +17,7 @@ one-rank       CPU time of one rank's step
 one-shard      CPU time of one shard with three replicas, under all ranks
 apply-threads  how many of a node's eight apply threads work
 flushes        bytes flushed and compacted per logged byte, for a replicated shard in memory
+cold-reads     CPU time per row that a pull reads from disk, and the rate of those reads
 resends        how often a plain push to a busy shard is sent
 
 The keys of --job, with their defaults:

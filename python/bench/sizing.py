@@ -32,8 +32,6 @@ from usage import MIB
 
 #: The default job of `check`.
 SMALL_JOB = Job(rows=1_000_000, tables=8, ranks=4, mode="bsp", shards=6, nodes=3)
-#: The slices that give the calculation's costs.
-COST_SLICES = ("one-rank", "one-shard", "flushes")
 #: A rank of `check` draws so many batches in advance, so that drawing does not count as a step's work.
 BATCHES = 128
 
@@ -71,6 +69,11 @@ def run_slices(names: Sequence[str], job: Job, args: cli.Args) -> dict[str, Resu
     return results
 
 
+def cost_slices(job: Job) -> list[str]:
+    """The slices that give the calculation's costs."""
+    return ["one-rank", "one-shard", "flushes", *["cold-reads"] * (job_model.resident_share(job) < 1)]
+
+
 def costs_of(results: dict[str, Result]) -> Costs:
     def cost(figure: object) -> float:
         if not isinstance(figure, (int, float)) or not 0 <= figure < float("inf"):
@@ -95,6 +98,7 @@ def costs_of(results: dict[str, Result]) -> Costs:
         flush_per_mb=cost(results["flushes"]["cpu_ms_per_mb"]),
         rank_early=cost(rank.get("early", 0)),
         early={kind: cost(ms) for kind, ms in shard.get("early_ms", {}).items()},
+        cold_row={kind: cost(us) / 1e3 for kind, us in results.get("cold-reads", {}).get("us_per_row", {}).items()},
     )
 
 
@@ -103,13 +107,13 @@ def saved_costs(path: Path, job: Job) -> Costs:
     load = job.load() | ({"overlap": job.overlap} if job.overlaps else {})
 
     def fits(line: Result) -> bool:
-        keys = ["dim", "optimizer"] if line["case"] == "flushes" else list(load)
+        keys = ["dim", "optimizer"] if line["case"] in ("flushes", "cold-reads") else list(load)
         return all(line["job"].get(key) == load[key] for key in keys)
 
     try:
         lines = [json.loads(line) for line in path.read_text("utf-8-sig").splitlines() if line.strip()]
         results = {line["case"]: line for line in lines if fits(line)}
-        if missing := [name for name in COST_SLICES if name not in results]:
+        if missing := [name for name in cost_slices(job) if name not in results]:
             raise cli.UsageError(
                 f"--from-json {path} has no {missing[0]} slice for {words_of(load)}: "
                 "measure it with --json instead"
@@ -123,7 +127,7 @@ def saved_costs(path: Path, job: Job) -> Costs:
 
 def costs_for(job: Job, args: cli.Args) -> Costs:
     require_writable(args)
-    return saved_costs(args.from_json, job) if args.from_json else costs_of(run_slices(COST_SLICES, job, args))
+    return saved_costs(args.from_json, job) if args.from_json else costs_of(run_slices(cost_slices(job), job, args))
 
 
 def describe(job: Job, estimate: Estimate) -> str:
@@ -148,6 +152,11 @@ def describe(job: Job, estimate: Estimate) -> str:
         f"or {gb(estimate.memory_for_default_budget)} with the default budget",
         f"disk per node: up to {gb(disk)}: {gb(estimate.stores)} of stores and {gb(estimate.log)} of log",
     ]
+    if estimate.reads_per_step:
+        lines.append(
+            f"cold rows: memory holds {job_model.resident_share(job):.1%} of the rows, "
+            f"and a node reads {estimate.reads_per_step:,.0f} per step"
+        )
     if estimate.behind:
         lines.append(
             f"overlap: a step waits for {estimate.waited_ms:.1f} ms, and computation can hide "
@@ -224,6 +233,8 @@ def require_fit(job: Job, words: Sequence[str]) -> None:
     for word in words:
         if word.startswith(("cores", "disk_", "network_", "rank_", "rtt_")):
             raise cli.UsageError(f"--job {word}: check runs on this machine's hardware; use size for other hardware")
+    if job.memory_gb:
+        raise cli.UsageError("--job memory_gb: check is too short for a compaction cycle; use make bench-large")
     if job.mode == "sharded":
         raise cli.UsageError("--job mode=sharded: the ranks of check exchange no gradients; use bsp or plain")
     if job.replicas != min(3, job.nodes):

@@ -6,13 +6,16 @@ Without overlap, they use only the API of 0.3.0.
 from __future__ import annotations
 
 import inspect
+import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from multiprocessing.pool import ThreadPool
 from statistics import fmean, median
 from typing import Any
+from unittest.mock import patch
 
 import job_model
 import monitor
@@ -50,6 +53,8 @@ STEP_BYTES_MAX = 1024 * MIB
 CONNECTIONS = 8
 #: The rows of the shard in `flushes`, and its log per second: slow enough for timed flushes to act as on a large one.
 FLUSHED_SHARD_BYTES, FLUSHED_LOG_BYTES_PER_S = 24 * MIB, 2.5 * MIB
+#: The table of `cold_reads`, and its pulls.
+COLD_TABLE_BYTES, COLD_PULLS = 512 * MIB, 100
 
 #: A rank's distinct ids in each table.
 Batch = Sequence[np.ndarray]
@@ -360,6 +365,30 @@ def flushes(job: Job) -> Result:
     }
 
 
+def cold_reads(job: Job) -> Result:
+    """What a pull pays for each row that is not in memory, with 1 in 16 of a table's rows there."""
+    rows, rng = COLD_TABLE_BYTES // job.row_bytes, np.random.default_rng(0)
+    budget, batch = str(COLD_TABLE_BYTES // 16), max(1, min(4096, rows // 128))
+    direct = patch.dict(os.environ, EVERSHARD_DIRECT_READS_ABOVE_BYTES=budget)
+    with direct, system.local(1, 1, server_args=["--memory-budget", budget]) as cluster:
+        (table,) = create_tables(cluster, replace(job, tables=1))
+        fill([table], rows, job.dim)
+        monitor.settle(cluster)
+        meter, counted = Meter(cluster), monitor.metrics(cluster).get("pull_cold_rows_total", 0.0)
+        batches = [rng.choice(rows, batch, replace=False) for _ in range(COLD_PULLS)]
+        seconds: list[float] = []
+
+        def pull(wanted: list[np.ndarray]) -> Used:
+            return meter.measure(lambda: seconds.extend(runner.timed(partial(table.pull, ids))[1] for ids in wanted))
+
+        cold, warm = pull(batches).by_kind(), pull(batches[-1:] * COLD_PULLS).by_kind()
+        read = monitor.metrics(cluster)["pull_cold_rows_total"] - counted
+    return {
+        "us_per_row": {kind: round(max(0.0, cold[kind] - warm[kind]) * 1e3 / read, 3) for kind in cold},
+        "reads_per_s": round(read / max(sum(seconds[:COLD_PULLS]) - sum(seconds[COLD_PULLS:]), 1e-6)),
+    }
+
+
 def resends(_job: Job) -> Result:
     """How often a plain push is sent when 128 clients push 256 KiB to one shard at once: four times its bound."""
     clients, rounds, ids = 128, 3, np.arange(1024)
@@ -383,4 +412,6 @@ def resends(_job: Job) -> Result:
         return {"clients": clients, "times_sent": round((received() - start - in_turn) / rounds / in_turn, 3)}
 
 
-ALL = {run.__name__.replace("_", "-"): run for run in (one_rank, one_shard, apply_threads, flushes, resends)}
+ALL = {
+    run.__name__.replace("_", "-"): run for run in (one_rank, one_shard, apply_threads, flushes, cold_reads, resends)
+}

@@ -133,6 +133,7 @@ def test_flushes_limit_the_step_when_the_disk_cannot_keep_up() -> None:
 def test_the_log_between_flushes_follows_the_settings() -> None:
     shard_bytes = 3.7e9 * 544 / 128
     assert flush_cycle(Job()) == (2 * shard_bytes, shard_bytes)
+    assert flush_cycle(Job(memory_gb=200)) == flush_cycle(Job())
     assert flush_cycle(Job(disk_gb=480))[0] == 120e9 / 12
     for job in (Job(restart_seconds=10), Job(replicas=1)):
         log, written = flush_cycle(job)
@@ -146,6 +147,34 @@ def test_memory_and_disk_per_node() -> None:
     assert found.memory_for_default_budget == pytest.approx(rows / 0.6, rel=1e-2)
     assert (found.stores, found.log) == pytest.approx((2.25 * rows + rows / 12, 2 * rows))
     assert "exceeds disk_gb=400" in sizing.describe(Job(disk_gb=400), found)
+
+
+def test_misses_agree_with_a_cache_of_the_most_recent_ids() -> None:
+    ids, cache, missed = Popularity.zipf(20_000, 1.05), {}, []
+    sampler = ids.sampler(np.random.default_rng(0))
+    for _ in range(400):
+        drawn = sampler.distinct(200).tolist()
+        missed.append(sum(not cache.pop(one, False) for one in drawn))
+        cache = dict([*cache.items(), *dict.fromkeys(drawn, True).items()][-2000:])
+    assert ids.misses(200, 2000) == pytest.approx(np.mean(missed[100:]), rel=0.03)
+
+
+def test_cold_rows_cost_reads_on_every_replica_and_writes() -> None:
+    # A node has 6 of the 8 shards, and a fifth of their rows in memory, so 1600 of a shard's 2000 rows are cold.
+    job = replace(ROUND, memory_gb=0.75 * ROUND.row_bytes * 200, disk_reads_per_s=100_000)
+    found = estimate(job, replace(FREE, cold_row={"read": 0.01}))
+    assert found.reads_per_step == pytest.approx(6 * 1600)
+    assert (found.phases["Pull"]["disk reads"], found.phases["Pull"]["read threads"]) == pytest.approx((32, 8))
+    assert (found.step_ms, found.bottleneck) == (pytest.approx(96), "disk reads")
+    # Each changed row is flushed and compacted, and the many small runs are merged before that.
+    assert found.flushes_per_step == pytest.approx(6 * 2000 * job.row_bytes * (2 + 52 / 48), rel=1e-3)
+    assert "memory holds 20.0% of the rows, and a node reads 9,600 per step" in sizing.describe(job, found)
+
+
+def test_a_long_log_saves_writes_of_a_cold_table() -> None:
+    job = Job(memory_gb=25)
+    long, short = (estimate(replace(job, restart_seconds=seconds), FREE).flushes_per_step for seconds in (0, 10))
+    assert estimate(Job(), FREE).flushes_per_step < long < short / 1.3
 
 
 def test_only_whole_flush_cycles_are_counted() -> None:
@@ -187,6 +216,8 @@ def test_saved_slices_serve_another_cluster(tmp_path: Path, capsys: pytest.Captu
         ("size --from-json {dir}/good --job overlap=yes", "overlap=yes: measure it"),
         ("one-shard --job shards=1", "a slice is limited"),
         ("check --job rows=1e11", "GB of memory"),
+        ("check --job memory_gb=0.1", "use make bench-large"),
+        ("size --from-json {dir}/good --job memory_gb=10", "has no cold-reads slice"),
         ("check --job cores=64", "this machine's hardware"),
         ("size --json {dir}/no/file", "No such file"),
         ("size --from-json {dir}/missing", "No such file"),
