@@ -36,7 +36,7 @@ WRITES_PER_FLUSHED_BYTE = 2.5
 #: For a shard with cold rows: its log over its rows in memory, and the share of those that may be dirty, by long log.
 COLD_LOG_OVER_ROWS, COLD_DIRTY_SHARE = 8, {True: 3 / 4, False: 1 / 2}
 #: Its store is compacted when this share is obsolete. With more runs than this, RocksDB merges the newer ones before.
-COLD_OBSOLETE_SHARE, COLD_RUNS = 0.48, 80
+COLD_OBSOLETE_SHARE, COLD_RUNS = 0.52, 80
 #: The CPU time in which a replay reads a row.
 READ_SECONDS = 15e-6
 #: Indexes and filters per live row, on average over a compaction cycle.

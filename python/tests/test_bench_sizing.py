@@ -167,7 +167,7 @@ def test_cold_rows_cost_reads_on_every_replica_and_writes() -> None:
     assert (found.phases["Pull"]["disk reads"], found.phases["Pull"]["read threads"]) == pytest.approx((32, 8))
     assert (found.step_ms, found.bottleneck) == (pytest.approx(96), "disk reads")
     # Each changed row is flushed and compacted, and the many small runs are merged before that.
-    assert found.flushes_per_step == pytest.approx(6 * 2000 * job.row_bytes * (2 + 52 / 48), rel=1e-3)
+    assert found.flushes_per_step == pytest.approx(6 * 2000 * job.row_bytes * (2 + 48 / 52), rel=1e-3)
     assert "memory holds 20.0% of the rows, and a node reads 9,600 per step" in sizing.describe(job, found)
 
 

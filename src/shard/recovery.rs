@@ -43,6 +43,8 @@ pub(crate) struct PendingCleanup {
     /// The store's size when that estimate was last updated, and whether a compaction was running that it leaves out.
     pub(crate) disk_bytes: u64,
     pub(crate) was_reclaiming: bool,
+    /// A compaction of the whole store was started since it was opened.
+    pub(crate) has_reclaimed: bool,
 }
 
 /// The obsolete bytes of a store as of its last flush. Unlike [`PendingCleanup`], it can be read during a flush.

@@ -3,13 +3,17 @@
 //! If all rows of a replica are in memory, the flush can write all of them and discard the older files. This *rewrite*
 //! is chosen when a third of the rows is dirty, or when the store is due for compaction. No other flush runs beside it,
 //! so it needs less disk space than a compaction under load. All other stores rely on RocksDB's compaction, which is
-//! started here when nearly half of a store is obsolete, or 40 % if the disk is short. If it is that obsolete again before the
+//! started here when half of a store is obsolete, or 40 % if the disk is short. If it is that obsolete again before the
 //! compaction ends, pushes are slowed until then.
 
 use evershard_storage::table::Table;
 
+use super::policy::phase;
 use crate::{PendingCleanup, ShardMachine, status};
 
+/// The obsolete share at which a store is compacted, and a large one on a disk with room.
+const OBSOLETE_PERCENT: u64 = 40;
+const LARGE_OBSOLETE_PERCENT: u64 = 52;
 /// Below this size, compacting a store is cheaper than creating a new one.
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
 /// Less is not worth a compaction.
@@ -29,7 +33,7 @@ pub(super) fn prepare_rewrite(machine: &ShardMachine, cleanup: &PendingCleanup) 
     let on_disk = machine.store().metrics().disk_bytes;
     let obsolete = cleanup.obsolete_bytes.unwrap_or(0);
     // After this flush, if its rows are not new.
-    let is_due = obsolete >= on_disk / 4 && is_due(obsolete + dirty, on_disk + dirty, false);
+    let is_due = obsolete >= on_disk / 4 && is_due(obsolete + dirty, on_disk + dirty, OBSOLETE_PERCENT);
     let kept_above = machine.lock_state().metadata.kept_above;
     let slots: Vec<(u32, u32)> = {
         let set = machine.rows().read();
@@ -110,14 +114,16 @@ pub(super) fn reclaim(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
     let (store, obsolete) = (machine.store(), cleanup.obsolete_bytes.unwrap_or(0));
     store.delete_obsolete_files();
     let has_room = machine.backlog.lock().has_disk_room;
-    let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.disk_bytes(), has_room);
+    let shard = (!cleanup.has_reclaimed).then_some(machine.identity().shard);
+    let percent = if has_room { large_percent(shard) } else { OBSOLETE_PERCENT };
+    let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.disk_bytes(), percent);
     let has_started = is_due && store.reclaim_space();
     let mut backlog = machine.backlog.lock();
     backlog.is_late = is_due && !has_started && obsolete >= LATE_BYTES_MIN;
     backlog.waiting = obsolete;
     if has_started {
         (backlog.waiting, backlog.started, cleanup.obsolete_bytes) = (0, obsolete, Some(0));
-        cleanup.was_reclaiming = true;
+        (cleanup.was_reclaiming, cleanup.has_reclaimed) = (true, true);
     }
 }
 
@@ -129,6 +135,23 @@ pub(super) fn backlog(machine: &ShardMachine) -> u64 {
 }
 
 /// Whether a store of `stored` bytes should be rid of its `obsolete` ones now. Only the former include the files' padding.
-fn is_due(obsolete: u64, stored: u64, has_room: bool) -> bool {
-    obsolete >= stored / 100 * if has_room { 48 } else { 40 }
+fn is_due(obsolete: u64, stored: u64, percent: u64) -> bool {
+    obsolete >= stored / 100 * percent
+}
+
+/// The obsolete share at which a large store is compacted. All shards fill at one rate, so their first cycles have different
+/// lengths. Otherwise all would be at their largest together.
+fn large_percent(first_cycle_of: Option<u32>) -> u64 {
+    LARGE_OBSOLETE_PERCENT - first_cycle_of.map_or(0, |shard| (24.0 * phase(shard, 0, 1)) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_compactions_of_a_nodes_shards_are_spread() {
+        assert_eq!([0, 1, 2, 3, 4, 5, 6, 7].map(Some).map(large_percent), [52, 38, 47, 32, 41, 50, 36, 45]);
+        assert_eq!(large_percent(None), 52);
+    }
 }
