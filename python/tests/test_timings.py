@@ -15,10 +15,12 @@ from torch import nn
 import evershard as es
 import evershard.torch as est
 from evershard import timing
+from evershard._torch.compat import patches
+from evershard._torch.grad import empty_steps
 
 PACKAGE = str(Path(es.__file__).parent)
-#: The package wraps PyTorch's clipping, which a plain program would run too.
-USERS = (__file__, nn.utils.clip_grad.__file__)
+#: The package wraps PyTorch's backward pass, clipping and schedulers, which a plain program would run too.
+USERS = (__file__, torch.autograd.__file__, nn.utils.clip_grad.__file__, torch.optim.lr_scheduler.__file__)
 KNOWN = (PACKAGE, *USERS)
 HABITS = ("wait_for_after_step", "wait_for_cluster_use", "set_options")
 
@@ -98,6 +100,8 @@ def test_the_parts_add_up_to_the_time_in_the_package(team, name, tmp_path, overl
         if is_scheduled:
             scheduler.step()
 
+    # Any loop over leased data installs this wrapper for the rest of the process.
+    patches.wrap("backward", empty_steps._backward)
     sampler, shares = Sampler(), []
     with est.Run(team, name, Model(), es.SGD(lr=1e-3), local=Local, overlap=overlap, directory=tmp_path) as run:
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.99) if is_scheduled else None
