@@ -37,6 +37,8 @@ _numbers = itertools.count(1)
 # For clusters that lose no node: fewer heartbeats while idle, and no elections on a busy machine.
 CALM = ["--heartbeat-ms", "200", "--election-min-ms", "1000", "--election-max-ms", "1500"]
 PORTS_PER_PROCESS = 24
+#: These take a minute or more. If they began last, the other processes would be idle meanwhile.
+LONG_FILES = ("test_torch_device.py", "test_torch_weight.py", "test_whole_job.py", "test_torch_sharded.py")
 
 
 def pytest_configure(config):
@@ -47,7 +49,7 @@ def pytest_configure(config):
 def pytest_collection_modifyitems(items):
     """Runs the files that use `cluster` last, because its nodes also take CPU time while they are idle."""
     late = {item.path for item in items if "cluster" in item.fixturenames}
-    items.sort(key=lambda item: item.path in late)
+    items.sort(key=lambda item: (item.path in late, item.path.name not in LONG_FILES))
 
 
 def pytest_collection_finish():
