@@ -1,6 +1,6 @@
 """Measures tables of many times the memory budget: `make bench-large`.
 
-cycle    steps on 30 M rows with a budget of 2 GiB, over a whole compaction cycle, with one and with three replicas
+cycle    steps on 30 M rows with a budget of 2 GiB, over whole compaction cycles, with one and with three replicas
 table    load, step, restart, trainer and checkpoint times of one such node, just after the load
 move     a 2.5 GiB shard with three replicas moves under two pushing threads
 reshape  a 6 GiB shard with one replica moves, then splits, under two pushing threads
@@ -229,6 +229,29 @@ def print_calculator_error(large: Workload, replicas: int, reads: float, written
         print(f"  {name} per step: {measured:.0f}; the calculator has {computed:.0f} ({computed / measured - 1:+.0%})")
 
 
+def measure_cycle(
+    cluster: es.LocalCluster, steps: runner.Timeline, large: Workload, replicas: int, small: runner.Result
+) -> None:
+    grown: dict[str, float] = {}
+    # A merge of the load's files can replace them all, long before half of the store is obsolete.
+    while slices.written(grown, "flush") < 0.9 * replicas * large.live_bytes:
+        pids, start, before = monitor.pids(cluster), time.monotonic(), monitor.metrics(cluster)
+        cpu, peak = usage.cpu_seconds(pids), await_cycle(cluster)
+        cpu, end = usage.cpu_seconds(pids) - cpu, time.monotonic()
+        grown = {name: value - before.get(name, 0.0) for name, value in monitor.metrics(cluster).items()}
+    rate = steps.rate(start, end)
+    count = rate * (end - start)
+    cpu_ms, stored = 1e3 * cpu / count, slices.written(grown, "flush", "compaction")
+    print(
+        f"R={replicas}, a whole cycle of {end - start:.0f} s: {rate / small['batches_per_s']:.2f} of the rate in "
+        f"memory ({rate:.0f} against {small['batches_per_s']:.0f} steps/s), and "
+        f"{cpu_ms / small['server_cpu_ms']:.1f} times the server CPU ({cpu_ms:.1f} ms per step)"
+    )
+    print(f"  flushed and compacted per logged byte: {stored / slices.written(grown, 'log'):.2f}")
+    print(f"  peak disk over live rows: {peak / large.live_bytes:.2f}")
+    print_calculator_error(large, replicas, grown["pull_cold_rows_total"] / count, stored / count / replicas)
+
+
 def cycle(args: cli.Args) -> None:
     for replicas in args.replicas:
         large = large_workload(args, replicas)
@@ -237,25 +260,9 @@ def cycle(args: cli.Args) -> None:
             small = system.measure(cluster, Workload(), "step", 1, args.seconds / 10)
         with loaded(large, replicas) as cluster:
             with runner.running(partial(system.client, cluster.endpoints, large, "step")) as steps:
-                grown: dict[str, float] = {}
-                # A merge of the load's files can replace them all, long before half of the store is obsolete.
-                while slices.written(grown, "flush") < 0.9 * replicas * large.live_bytes:
-                    pids, start, before = monitor.pids(cluster), time.monotonic(), monitor.metrics(cluster)
-                    cpu, peak = usage.cpu_seconds(pids), await_cycle(cluster)
-                    cpu, end = usage.cpu_seconds(pids) - cpu, time.monotonic()
-                    grown = {name: value - before.get(name, 0.0) for name, value in monitor.metrics(cluster).items()}
-                rate = steps.rate(start, end)
-            restart = system.restart(cluster, large)
-        count = rate * (end - start)
-        cpu_ms, stored = 1e3 * cpu / count, slices.written(grown, "flush", "compaction")
-        print(
-            f"R={replicas}, a whole cycle of {end - start:.0f} s: {rate / small['batches_per_s']:.2f} of the rate in "
-            f"memory ({rate:.0f} against {small['batches_per_s']:.0f} steps/s), and "
-            f"{cpu_ms / small['server_cpu_ms']:.1f} times the server CPU ({cpu_ms:.1f} ms per step)"
-        )
-        print(f"  flushed and compacted per logged byte: {stored / slices.written(grown, 'log'):.2f}")
-        print(f"  peak disk over live rows: {peak / large.live_bytes:.2f}; restart after SIGKILL: {restart:.1f} s")
-        print_calculator_error(large, replicas, grown["pull_cold_rows_total"] / count, stored / count / replicas)
+                for _ in range(args.cycles):
+                    measure_cycle(cluster, steps, large, replicas, small)
+            print(f"restart after SIGKILL: {system.restart(cluster, large):.1f} s")
 
 
 @contextmanager
@@ -325,6 +332,7 @@ def workers(args: cli.Args) -> None:
 def options(add: cli.Add) -> None:
     add("--rows", type=cli.count, default=30_000_000, help="rows in cycle and table; the budget scales with them")
     add("--replicas", type=int, nargs="+", choices=[1, 3], default=[1, 3], help="of cycle")
+    add("--cycles", type=cli.count, default=2, help="of cycle; in the first, most shards compact early")
     add("--seconds", type=cli.positive, default=300, help="length of the steps in table")
     add("--runs", type=cli.count, default=3, help="runs of workers")
     add("--baseline", type=Path, metavar="PROGRAM", help="also run table and workers on this server")
