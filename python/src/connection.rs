@@ -471,6 +471,11 @@ impl Connection {
         Ok(all)
     }
 
+    /// That of `stats`, for callers that ask at each lookup.
+    fn messages_acked(&self) -> PyResult<u64> {
+        Ok(self.client.get()?.stats(false).messages_acked)
+    }
+
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         let client = self.client.get()?;
         wait(py, client.close())

@@ -8,6 +8,7 @@ use evershard::early_step;
 use numpy::PyArray1;
 use pyo3::prelude::*;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::parts::{Ids, Rows};
 use crate::process_bound::ProcessBound;
@@ -92,13 +93,16 @@ impl EarlyStep {
     }
 
     /// The rows of each request, and whether they waited for the commit. After `None`, the caller waits for the tick and pulls
-    /// again, which also reports any error that lasts.
+    /// again, which also reports any error that lasts. `meanwhile` is called while the rows are on their way.
+    #[pyo3(signature = (requests, meanwhile=None))]
     fn pull<'py>(
         &self,
         py: Python<'py>,
         requests: Vec<Wanted<'py>>,
+        meanwhile: Option<Bound<'py, PyAny>>,
     ) -> PyResult<Option<(Vec<Rows<'py>>, bool)>> {
-        let (step, mut pulls) = (self.step.get()?, Vec::with_capacity(requests.len()));
+        let (step, mut pulls) = (self.step.get()?.clone(), Vec::with_capacity(requests.len()));
+        let ahead = self.ahead.get().cloned();
         let mut probed = None;
         for request in requests {
             pulls.push(match request {
@@ -122,9 +126,18 @@ impl EarlyStep {
                 copies.push(pull.await.ok()?.0);
             }
             let (rows, waited) = step.pull(copies, &indexes).await.ok()?;
-            Some((rows, waited || self.ahead.get().is_some_and(|waited| waited.load(Ordering::Relaxed))))
+            Some((rows, waited || ahead.is_some_and(|waited| waited.load(Ordering::Relaxed))))
         };
-        let pulled = wait(py, self.unless_cancelled(pull))?.flatten();
+        let pull = self.unless_cancelled(pull);
+        let pulled = if let Some(meanwhile) = meanwhile {
+            // Dropping the set ends the pull, as after an exception.
+            let mut tasks = JoinSet::new();
+            wait(py, async { drop(tasks.spawn(pull)) })?;
+            meanwhile.call0()?;
+            wait(py, tasks.join_next())?.and_then(Result::ok).flatten().flatten()
+        } else {
+            wait(py, pull)?.flatten()
+        };
         let array = |rows| PyArray1::from_vec(py, rows);
         Ok(pulled.map(|(rows, waited)| (rows.into_iter().map(array).collect(), waited)))
     }

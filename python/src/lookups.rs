@@ -4,7 +4,7 @@
 //! which reuses them from step to step.
 
 use numpy::ndarray::ArrayView2;
-use numpy::{PyArray1, PyReadonlyArray1, PyReadonlyArray2};
+use numpy::{PyArray1, PyReadonlyArray1, PyReadonlyArray2, PyReadwriteArray1};
 use pyo3::prelude::*;
 use rustc_hash::FxHashMap;
 
@@ -65,9 +65,7 @@ impl Pooling<'_> {
     /// Returns a buffer and where the outputs start in it.
     fn pool(&self, rows: &[f32]) -> (Vec<f32>, usize) {
         let count = self.bounds.map_or(self.inverse.len(), |bounds| bounds.len() - 1);
-        let mut outputs = Vec::<f32>::with_capacity(count * self.dim + ALIGNMENT / 4);
-        let start = outputs.as_ptr().align_offset(ALIGNMENT);
-        outputs.resize(start, 0.0);
+        let (mut outputs, start) = aligned(count * self.dim);
         for number in 0..count {
             let mut parts = self.places(number).map(|place| &rows[place..][..self.dim]);
             let at = outputs.len();
@@ -82,6 +80,22 @@ impl Pooling<'_> {
         }
         (outputs, start)
     }
+
+    fn fill(&self, rows: &[f32], outputs: &mut [f32]) {
+        for (number, output) in outputs.chunks_exact_mut(self.dim).enumerate() {
+            if let Some(place) = self.places(number).next() {
+                output.copy_from_slice(&rows[place..][..self.dim]);
+            }
+        }
+    }
+}
+
+/// A buffer with room for `length` more floats, and where they start.
+fn aligned(length: usize) -> (Vec<f32>, usize) {
+    let mut buffer = Vec::<f32>::with_capacity(length + ALIGNMENT / 4);
+    let start = buffer.as_ptr().align_offset(ALIGNMENT);
+    buffer.resize(start, 0.0);
+    (buffer, start)
 }
 
 /// The gradient of each lookup's rows.
@@ -172,6 +186,31 @@ impl Lookups {
         let outputs: Vec<_> =
             py.detach(|| all.into_iter().map(|(pooling, rows)| pooling.pool(rows)).collect());
         Ok(outputs.into_iter().map(|(buffer, start)| (PyArray1::from_vec(py, buffer), start)).collect())
+    }
+
+    /// As `pool`, for outputs of these many floats, which are zero until `fill`.
+    #[staticmethod]
+    fn zeros(py: Python<'_>, lengths: Vec<usize>) -> Vec<(Rows<'_>, usize)> {
+        let zeros = |length: usize| {
+            let (mut buffer, start) = aligned(length);
+            buffer.resize(start + length, 0.0);
+            (PyArray1::from_vec(py, buffer), start)
+        };
+        lengths.into_iter().map(zeros).collect()
+    }
+
+    /// Copies the rows of each lookup without bags into its output from `zeros`.
+    #[staticmethod]
+    fn fill<'py>(
+        py: Python<'py>,
+        mut lookups: Vec<(OwnedPooling<'py>, Floats<'py>, PyReadwriteArray1<'py, f32>)>,
+    ) -> PyResult<()> {
+        let mut all = Vec::with_capacity(lookups.len());
+        for (pooling, rows, outputs) in &mut lookups {
+            all.push((pooling.borrowed()?, rows.as_slice()?, outputs.as_slice_mut()?));
+        }
+        py.detach(|| all.into_iter().for_each(|(pooling, rows, outputs)| pooling.fill(rows, outputs)));
+        Ok(())
     }
 
     /// The gradient of each lookup's rows, given that of its outputs.

@@ -25,6 +25,7 @@ import evershard.torch as est
 from evershard import ctl
 from evershard._step import queue
 from evershard._step.hooks import Hook, Slot
+from evershard._torch.device import Outputs
 from evershard._torch.grad import exchange
 from evershard.job import step_of
 
@@ -130,6 +131,53 @@ def test_only_lookups_see_a_step_before_it_commits(small, name):
     with es.connect(small.endpoints) as other, small.job(name, 1).worker(0) as worker:
         BeforeSending(worker, lambda: gate.acquire(timeout=60))
         assert count(module, worker, after_tick=after_tick) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_outputs_that_are_made_before_their_rows_arrive_are_filled_or_dropped(
+    team,  # noqa: F811
+    name,
+    tmp_path,
+    monkeypatch,
+    patient,
+    is_interrupted,
+):
+    class Two(nn.Module):
+        def __init__(self, label):
+            super().__init__()
+            self.plain = nn.Embedding(6, 3)
+            table = team.create_table(label, 3, es.SGD(lr=0.1))
+            table.assign(torch.arange(6), torch.randn(6, 3))
+            self.padded = est.Embedding(table=table, padding_idx=2)
+
+        def forward(self, ids):
+            return torch.cat([self.plain(ids), self.padded(ids)])
+
+    def interrupt(outputs, rows):
+        early.append(len(outputs._missing))
+        if is_interrupted and len(early) % 2:
+            raise KeyboardInterrupt
+        fill(outputs, rows)
+
+    def train(overlap):
+        torch.manual_seed(0)
+        label, seen = f"{name}-{overlap}", []
+        with est.Run(team, label, Two(f"{label}-2"), es.SGD(lr=0.1), overlap=overlap, directory=tmp_path) as job:
+            for ids in job.batches([torch.randint(6, (9,)) for _ in range(6)]):
+                try:
+                    rows = job.model(ids)
+                except KeyboardInterrupt:
+                    rows = job.model(ids)
+                rows.sin().sum().backward()
+                job.optimizer.step()
+                job.optimizer.zero_grad()
+                seen.append(rows.detach())
+        return torch.stack(seen)
+
+    expected, early, fill = train(False), [], Outputs.fill
+    monkeypatch.setattr(Outputs, "fill", interrupt)
+    assert torch.equal(train(True), expected)
+    assert early.count(2) >= 4
 
 
 def test_rows_that_a_run_pulls_ahead_miss_no_write_of_another_client(team, name, tmp_path, patient):  # noqa: F811

@@ -53,10 +53,11 @@ class Section:
 class Encoder:
     """Turns values into JSON values. Tensors that `is_common` accepts go to the first section, others to the second.
 
+    Without `is_common`, all go to the first.
     With the `layout` of an `earlier` encoder, even an empty one, the result has `Rendered` parts and needs `dumps`.
     """
 
-    def __init__(self, is_common: Callable[[torch.Tensor], bool], earlier: Layout | None = None):
+    def __init__(self, is_common: Callable[[torch.Tensor], bool] | None, earlier: Layout | None = None):
         self.sections = (Section(), Section())
         self.layout: Layout = {}
         self._is_common, self._earlier = is_common, earlier
@@ -132,7 +133,7 @@ class Encoder:
     def _run(self, keys: list[Any] | None, values: list[Any]) -> list[Any]:
         """Only the first section's offsets are final, so only its runs are remembered."""
         common, earlier, flat = self.sections[0], self._earlier, flatten(keys, values)
-        if earlier is None or flat is None or not all(map(self._is_common, flat[0])):
+        if earlier is None or flat is None or (self._is_common and not all(map(self._is_common, flat[0]))):
             return self._each(keys, values)
         (tensors, signature), offset, first = flat, common.size, len(common.parts)
         run = earlier.get(offset)
@@ -164,7 +165,7 @@ class Encoder:
             or type(tensor) not in (torch.Tensor, torch.nn.Parameter)
         ):
             raise TypeError(f"a {type(tensor).__name__} of {tensor.dtype} and {tensor.layout} cannot be saved")
-        section = 0 if self._is_common(tensor) else 1
+        section = 0 if self._is_common is None or self._is_common(tensor) else 1
         value = ["tensor", str(tensor.dtype), tuple(tensor.shape), section, 0, tensor.device.type]
         return self.sections[section].add(tensor, tensor.numel() * tensor.element_size(), value)
 
@@ -177,7 +178,7 @@ def dumps(encoded: Any) -> str:
         rendered.append(part.text)
         return _MARK
 
-    pieces = json.dumps(encoded, separators=(",", ":"), default=mark).split(f'"{_MARK}"')
+    pieces = json.dumps(encoded, separators=(",", ":"), default=mark, check_circular=False).split(f'"{_MARK}"')
     return "".join(itertools.chain(*zip(pieces, rendered), pieces[len(rendered) :]))
 
 

@@ -109,7 +109,7 @@ class Objects:
         tick = tick or Tick()
         is_behind = tick.is_behind
         replicated = self._replicated() if team.size > 1 else None
-        encoder = Encoder(lambda tensor: replicated is None or tensor.data_ptr() in replicated, self._layout)
+        encoder = Encoder(None if replicated is None else lambda tensor: tensor.data_ptr() in replicated, self._layout)
         tree, self._layout = self._encode(encoder), encoder.layout
         common, rest = encoder.sections
         # DDP overwrites buffers with those of its first rank, so they do not matter for a resize.

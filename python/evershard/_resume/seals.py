@@ -30,7 +30,9 @@ def blocks_of(size: int) -> list[slice]:
 def sum_of(block: np.ndarray) -> int:
     # An even number of equal words can add up to 0.
     end = max((len(block) // _ROW_BYTES - 1) | 1, 0) * _ROW_BYTES
-    folded = zlib.crc32(block[:end].reshape(-1, _ROW_BYTES).view("<u8").sum(0).data) if end else 0
+    if end <= _ROW_BYTES:
+        return zlib.crc32(block.data)
+    folded = zlib.crc32(block[:end].reshape(-1, _ROW_BYTES).view("<u8").sum(0).data)
     return zlib.crc32(block[end:].data, folded)
 
 

@@ -11,6 +11,7 @@ from evershard._torch.device.inputs import WHOLE, Axes, Inputs, Path, attributes
 from evershard._torch.device.operands import Operands
 from evershard._torch.device.pooling import (
     Distinct,
+    Outputs,
     Pooling,
     find_distinct,
     gather,

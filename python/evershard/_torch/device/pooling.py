@@ -94,6 +94,26 @@ def _pooled(lookups: Sequence[tuple[Pooling, np.ndarray]]) -> list[torch.Tensor]
     ]
 
 
+class Outputs:
+    """Those of lookups of flat ids without bags, made before their rows have arrived. They are valid after `fill`."""
+
+    def __init__(self, poolings: Sequence[Pooling]):
+        self.tensors: list[Any] = [one.found.gathered for one in poolings]
+        missing = {at: one for at, one in enumerate(poolings) if self.tensors[at] is None}
+        self._missing: list[tuple[Pooling, np.ndarray]] = []
+        buffers = Lookups.zeros([len(one.inverse) * one.dim for one in missing.values()])
+        for (at, pooling), (buffer, start) in zip(missing.items(), buffers):
+            self._missing.append((pooling, flat := buffer[start:]))
+            self.tensors[at] = torch.from_numpy(flat.reshape(-1, pooling.dim))
+        for one in poolings:
+            one.found.gathered = None
+
+    def fill(self, rows: dict[int, np.ndarray]) -> None:
+        """`rows` has those of each `Distinct`, by its ``id()``."""
+        if self._missing:
+            Lookups.fill([(pooling, rows[id(pooling.found)].reshape(-1), flat) for pooling, flat in self._missing])
+
+
 def pool(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[torch.Tensor]:
     """The output of each lookup, given its distinct rows."""
     made = iter(_pooled([(pooling, rows.numpy()) for pooling, rows in lookups if pooling.found.gathered is None]))

@@ -142,13 +142,11 @@ def _send(requests: Sequence[Request], training: Sequence[bool], values: list) -
     return operands
 
 
-def track_together(requests: Sequence[Request]) -> list[Tracked]:
-    """Gives the gathered outputs of lookups that are still to come one autograd node."""
+def track_together(requests: Sequence[Request], values: list[torch.Tensor]) -> list[Tracked]:
+    """Gives the outputs of lookups that are still to come one autograd node."""
     routes: list[_Route | None] = [None] * len(requests)
     found: list[Any] = [request.found for request in requests]
-    outputs = _Track.apply(routes, [one.gathered for one in found], *[request.handle for request in requests])
-    for one in found:
-        one.gathered = None
+    outputs = _Track.apply(routes, values, *[request.handle for request in requests])
     # With a node of its own, an output's hooks run only if it has a gradient. It is not a view.
     own = [unsafe_view(output, (len(one.inverse), one.table.dim)) for one, output in zip(found, outputs)]
     return list(zip(requests, own, itertools.repeat(routes), itertools.count()))

@@ -20,7 +20,7 @@ import torch
 from torch import nn
 
 from evershard._torch.compat.private import eager, is_under_compile, untraced
-from evershard._torch.device import Distinct, Operands, Path, gather
+from evershard._torch.device import Distinct, Operands, Outputs, Path, gather
 from evershard._torch.grad import Tracked, hand_over, track_together
 from evershard._torch.layers import compiled_layers
 from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of
@@ -212,21 +212,26 @@ def _pull(wanted: list[Key], prediction: Prediction | None = None) -> None:
         found, engine = ahead.claim(keys, reads_now=True), ahead.engine_of(cluster)
         ahead.settle(cluster, found)
         writes = ahead.write_count(cluster)
-        rows = ahead.read_settled(cluster, [(one.table, one.ids, one) for one in found])
-        _state.pulled.update(zip(keys, zip(found, rows, itertools.repeat(writes))))
-        gather(zip([module for module, _ in keys], found, rows))
         # DDP takes every input of a node for used, and an expected lookup may never come.
-        if prediction and len(keys) > 1 and engine is not None and torch.is_grad_enabled() and not world_size():
-            _prepare(keys, found, prediction)
+        prepares = prediction and len(keys) > 1 and engine is not None and torch.is_grad_enabled() and not world_size()
+        prepare = functools.cache(functools.partial(_prepare, keys, found, prediction)) if prepares else None
+        rows = ahead.read_settled(cluster, [(one.table, one.ids, one) for one in found], prepare)
+        prepared: dict[Key, _Prepared] = {}
+        if prepare is not None:
+            prepared, outputs = prepare()
+            outputs.fill(dict(zip(map(id, found), rows)))
+        _state.pulled.update(zip(keys, zip(found, rows, itertools.repeat(writes))))
+        gather((key[0], one, own) for key, one, own in zip(keys, found, rows) if key not in prepared)
+        _state.prepared.update(prepared)
+        _state.modules.update([module for module, _ in prepared])
 
 
-def _prepare(keys: list[Key], found: list[Distinct], prediction: Prediction) -> None:
-    gathered = [(key, one) for key, one in zip(keys, found) if one.gathered is not None]
-    trained = [(key, one) for key, one in gathered if key[0].weight_handle.is_trained]
-    # The module may have changed since another thread gathered its output.
+@timed(OTHER)
+def _prepare(keys: list[Key], found: list[Distinct], prediction: Any) -> tuple[dict[Key, _Prepared], Outputs]:
+    """Needs no rows, so it can run while they are pulled."""
+    trained = [(key, one) for key, one in zip(keys, found) if not key[0].has_bags and key[0].weight_handle.is_trained]
     requests = {key: request for key, one in trained if (request := key[0]._expected_request(one)) and request.pooling}
-    if requests:
-        expected = prediction.expected()
-        for key, tracked in zip(requests, track_together(list(requests.values()))):
-            _state.prepared[key] = _Prepared(key, tracked, key[0]._request_terms(), prediction, expected[key])
-        _state.modules.update([module for module, _ in requests])
+    outputs, expected = Outputs([request.pooling for request in requests.values()]), prediction.expected()
+    tracked = zip(requests, track_together(list(requests.values()), outputs.tensors) if requests else ())
+    prepared = {key: _Prepared(key, one, key[0]._request_terms(), prediction, expected[key]) for key, one in tracked}
+    return prepared, outputs

@@ -19,6 +19,7 @@ import torch
 from evershard._evershard import EarlyStep, PendingPush, RowsAhead
 from evershard._step.threads import Lane, Local, Task
 from evershard._torch.device import Distinct, find_distinct, gather
+from evershard._torch.pull.early import Meanwhile, Part
 from evershard._torch.pull.early import read as read_early
 from evershard._torch.pull.methods import Methods
 from evershard._torch.pull.prediction import Key, Plan, Prediction, ids_in, key_of
@@ -287,7 +288,7 @@ def claim(keys: Sequence[Key], reads_now: bool = False) -> list[Distinct]:
 
 def write_count(cluster: Any) -> int | None:
     """For `is_stale`, just before rows are read."""
-    return None if getattr(engine_of(cluster), "staleness", 0) else cluster.stats()["messages_acked"]
+    return None if getattr(engine_of(cluster), "staleness", 0) else cluster._unsettled().messages_acked()
 
 
 def is_stale(module: Reader, found: Distinct, writes: int | None) -> bool:
@@ -299,7 +300,7 @@ def is_stale(module: Reader, found: Distinct, writes: int | None) -> bool:
     # Any other write would have settled this push first.
     if found.urgent_in is not None and found.urgent_in is cluster._deferred.staged:
         return False
-    if writes == cluster.stats()["messages_acked"] and not cluster._deferred.pending:
+    if writes == cluster._unsettled().messages_acked() and not cluster._deferred.pending:
         return False
     return not getattr(module.effective_worker(), "steps_in_flight", 0)
 
@@ -317,16 +318,16 @@ def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
     cluster._deferred.settle(0 if engine is None else engine.staleness, is_lookup=True)
 
 
-def read(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[torch.Tensor]:
+def read(cluster: Any, parts: Sequence[Part]) -> list[torch.Tensor]:
     """The rows of each table's ids, or each whole tensor."""
     settle(cluster, [found for _, _, found in parts])
     return [torch.from_numpy(rows) for rows in read_settled(cluster, parts)]
 
 
-def read_settled(cluster: Any, parts: Sequence[tuple[Any, np.ndarray | None, Distinct | None]]) -> list[np.ndarray]:
-    """As `read`, after `settle`."""
+def read_settled(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | None = None) -> list[np.ndarray]:
+    """As `read`, after `settle`. It may call `meanwhile` while the rows are on their way."""
     rows: list[Any] = [None] * len(parts)
-    early, late, uncommitted = {}, [], read_early(cluster, parts)
+    early, late, uncommitted = {}, [], read_early(cluster, parts, meanwhile)
     for at, (table, ids, found) in enumerate(parts):
         if at in uncommitted:
             rows[at] = uncommitted[at]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,15 +13,19 @@ from evershard.timing import WAIT_FOR_COMMIT, Span
 
 #: A table, its ids or None for a whole tensor, and their lookup.
 Part = tuple[Any, "np.ndarray | None", "Distinct | None"]
+Meanwhile = Callable[[], object]
 
 
-def read(cluster: Any, parts: Sequence[Part]) -> dict[int, np.ndarray]:
-    """The rows of those parts that lack them, by position. If there are none, no exact step is in flight any more."""
+def read(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | None = None) -> dict[int, np.ndarray]:
+    """The rows of those parts that lack them, by position. If there are none, no exact step is in flight any more.
+
+    It may call `meanwhile` while the rows are on their way.
+    """
     queues = cluster._deferred.committing()
     wanted = {at: part for at, part in enumerate(parts) if part[2] is None or part[2].rows is None} if queues else {}
     if not wanted:
         return {}
-    rows = _pull(cluster, queues[0], list(wanted.values())) if len(queues) == 1 else None
+    rows = _pull(cluster, queues[0], list(wanted.values()), meanwhile) if len(queues) == 1 else None
     if rows is None:
         with Span(WAIT_FOR_COMMIT):
             for queue in queues:
@@ -29,7 +33,7 @@ def read(cluster: Any, parts: Sequence[Part]) -> dict[int, np.ndarray]:
     return dict(zip(wanted, rows or ()))
 
 
-def _pull(cluster: Any, queue: StepQueue, parts: list[Part]) -> list[np.ndarray] | None:
+def _pull(cluster: Any, queue: StepQueue, parts: list[Part], meanwhile: Meanwhile | None) -> list[np.ndarray] | None:
     step, native = queue.early_step, cluster._unsettled()
     if step is None or any(ids is None or (found is not None and found.terms) for _, ids, found in parts):
         return None
@@ -41,7 +45,7 @@ def _pull(cluster: Any, queue: StepQueue, parts: list[Part]) -> list[np.ndarray]
         else:
             requests.append((table._in(cluster, native), np.ascontiguousarray(ids)))
     with Span("pull") as span:
-        pulled = step.pull(requests)
+        pulled = step.pull(requests, meanwhile)
         if pulled is not None and pulled[1]:
             span.name = WAIT_FOR_COMMIT
     return None if pulled is None else [flat.reshape(-1, part[0].dim) for flat, part in zip(pulled[0], parts)]
