@@ -65,7 +65,9 @@ impl Pooling<'_> {
     /// Returns a buffer and where the outputs start in it.
     fn pool(&self, rows: &[f32]) -> (Vec<f32>, usize) {
         let count = self.bounds.map_or(self.inverse.len(), |bounds| bounds.len() - 1);
-        let (mut outputs, start) = aligned(count * self.dim);
+        let mut outputs = Vec::<f32>::with_capacity(count * self.dim + ALIGNMENT / 4);
+        let start = outputs.as_ptr().align_offset(ALIGNMENT);
+        outputs.resize(start, 0.0);
         for number in 0..count {
             let mut parts = self.places(number).map(|place| &rows[place..][..self.dim]);
             let at = outputs.len();
@@ -83,19 +85,12 @@ impl Pooling<'_> {
 
     fn fill(&self, rows: &[f32], outputs: &mut [f32]) {
         for (number, output) in outputs.chunks_exact_mut(self.dim).enumerate() {
-            if let Some(place) = self.places(number).next() {
-                output.copy_from_slice(&rows[place..][..self.dim]);
+            match self.places(number).next() {
+                Some(place) => output.copy_from_slice(&rows[place..][..self.dim]),
+                None => output.fill(0.0),
             }
         }
     }
-}
-
-/// A buffer with room for `length` more floats, and where they start.
-fn aligned(length: usize) -> (Vec<f32>, usize) {
-    let mut buffer = Vec::<f32>::with_capacity(length + ALIGNMENT / 4);
-    let start = buffer.as_ptr().align_offset(ALIGNMENT);
-    buffer.resize(start, 0.0);
-    (buffer, start)
 }
 
 /// The gradient of each lookup's rows.
@@ -188,18 +183,7 @@ impl Lookups {
         Ok(outputs.into_iter().map(|(buffer, start)| (PyArray1::from_vec(py, buffer), start)).collect())
     }
 
-    /// As `pool`, for outputs of these many floats, which are zero until `fill`.
-    #[staticmethod]
-    fn zeros(py: Python<'_>, lengths: Vec<usize>) -> Vec<(Rows<'_>, usize)> {
-        let zeros = |length: usize| {
-            let (mut buffer, start) = aligned(length);
-            buffer.resize(start + length, 0.0);
-            (PyArray1::from_vec(py, buffer), start)
-        };
-        lengths.into_iter().map(zeros).collect()
-    }
-
-    /// Copies the rows of each lookup without bags into its output from `zeros`.
+    /// As `pool`, for lookups without bags whose outputs exist already.
     #[staticmethod]
     fn fill<'py>(
         py: Python<'py>,

@@ -155,6 +155,8 @@ def test_outputs_that_are_made_before_their_rows_arrive_are_filled_or_dropped(
 
     def interrupt(outputs, rows):
         early.append(len(outputs._missing))
+        for _, memory in outputs._missing:
+            memory.fill(7)
         if is_interrupted and len(early) % 2:
             raise KeyboardInterrupt
         fill(outputs, rows)

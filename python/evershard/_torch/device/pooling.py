@@ -99,14 +99,12 @@ class Outputs:
 
     def __init__(self, poolings: Sequence[Pooling]):
         self.tensors: list[Any] = [one.found.gathered for one in poolings]
-        missing = {at: one for at, one in enumerate(poolings) if self.tensors[at] is None}
         self._missing: list[tuple[Pooling, np.ndarray]] = []
-        buffers = Lookups.zeros([len(one.inverse) * one.dim for one in missing.values()])
-        for (at, pooling), (buffer, start) in zip(missing.items(), buffers):
-            self._missing.append((pooling, flat := buffer[start:]))
-            self.tensors[at] = torch.from_numpy(flat.reshape(-1, pooling.dim))
-        for one in poolings:
+        for at, one in enumerate(poolings):
             one.found.gathered = None
+            if self.tensors[at] is None:
+                self.tensors[at] = torch.empty(len(one.inverse), one.dim, dtype=torch.float32, device="cpu")
+                self._missing.append((one, self.tensors[at].numpy().reshape(-1)))
 
     def fill(self, rows: dict[int, np.ndarray]) -> None:
         """`rows` has those of each `Distinct`, by its ``id()``."""
