@@ -42,9 +42,9 @@ class Model(nn.Module):
 
 def endings(case: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> list[Callable[[], object]]:
     """The calls after a backward pass."""
-    calls: list[Callable[[], object]] = [optimizer.step, optimizer.zero_grad]
-    if case != "layers":
-        calls.append(torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999).step)
+    # A scheduler replaces the optimizer's `step`, so it comes first.
+    schedulers = [] if case == "layers" else [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)]
+    calls: list[Callable[[], object]] = [optimizer.step, optimizer.zero_grad, *(one.step for one in schedulers)]
     return [lambda: nn.utils.clip_grad_norm_(model.parameters(), 1e-3), *calls] if case == "usual" else calls
 
 

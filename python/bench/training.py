@@ -277,6 +277,7 @@ def run(args: cli.Args) -> None:
     args.only, args.cases = "speed" if args.cases else args.only, args.cases or SPEED_CASES
     print(f"PyTorch {torch.__version__}")
     torch.set_num_threads(1)
+    warnings.filterwarnings("ignore", "Adam with these options updates only the rows of each batch")
     rank_steps, args.steps = args.steps or 100, args.steps or 200
     if args.auc:
         accuracy(args.auc, args.seeds)
