@@ -24,7 +24,7 @@ def test_each_headline_figure_is_in_its_section_of_the_measurements() -> None:
     page = (ROOT / "docs/reference/performance.md").read_text(encoding="utf-8")
     sections = {text.partition("\n")[0].lower().replace(" ", "-"): text for text in page.split("\n## ")}
     rows = re.findall(r"^\| .*", README.partition("## Performance")[2].partition("\n## ")[0], re.MULTILINE)[1:]
-    sources = ["training", "throughput", "large-tables", "failover"]
+    sources = ["training", "training", "throughput", "large-tables", "failover"]
     assert len(rows) == len(sources)
     numbers = re.compile(r"\d+(?:\.\d+)*").findall
     for row, anchor in zip(rows, sources):
