@@ -50,7 +50,8 @@ _DDP = ("torch.nn.parallel", "DistributedDataParallel")
 _SCHEDULERS = "torch.optim.lr_scheduler"
 PATCHES = {
     "scale loss": Patch("torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp", "GradScaler", "scale"),
-    # ``clip_grad_norm_`` calls the first, also in a program that imported it before this package.
+    # ``clip_grad_norm_`` calls the first two, also in a program that imported it before this package.
+    "total norm": Patch("torch.nn.utils.clip_grad", "", "_get_total_norm", (2, 6)),
     "clip": Patch("torch.nn.utils.clip_grad", "", "_clip_grads_with_norm_", (2, 6)),
     "clip by norm": Patch("torch.nn.utils", "", "clip_grads_with_norm_", (2, 6)),
     "add group": Patch("torch.optim", "Optimizer", "add_param_group"),

@@ -29,6 +29,7 @@ SINCE = {
     "_forward_hooks_always_called": (2, 1),
     "_fsdp_wrapped_module": (2, 0),
     "_get_obj_in_tls": (2, 1),
+    "_get_total_norm": (2, 6),
     "_in_order": (2, 6),
     "_is_key_in_tls": (2, 1),
     "_opt_called": (2, 4),

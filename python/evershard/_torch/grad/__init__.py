@@ -4,10 +4,10 @@ A `Member` has weights on the cluster, each represented by a `Handle`. `run` tur
 autograd node. When the backward pass has succeeded, the gradients go to the member's `TableOptimizer`, or to `send`.
 """
 
-from evershard._torch.grad import backward, empty_steps, local_layers, local_optimizers
+from evershard._torch.grad import backward, clipping, empty_steps, local_layers, local_optimizers
 from evershard._torch.grad.accumulate import Accumulating, Accumulation, send
 from evershard._torch.grad.exchange import Request, Tracked, hand_over, loss_scaling, pull, run, track_together
-from evershard._torch.grad.gradient import SparseRows, clip_with_one_read
+from evershard._torch.grad.gradient import SparseRows
 from evershard._torch.grad.handle import Handle, materializing
 from evershard._torch.grad.member import NO_CONTEXT, GradientSource, Member, TableOptimizer, TableRun
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, Source

@@ -6,8 +6,9 @@ The rows stay on the host. The gradient reports the model's device, and so do th
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -15,7 +16,7 @@ import numpy as np
 import torch
 
 from evershard._step.threads import Task
-from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_compiling, is_dtensor
+from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_dtensor
 from evershard._torch.device import download
 from evershard._torch.grad.accumulate import _added
 from evershard._torch.grad.remote import Remote, Source, View, find, names, replace
@@ -98,10 +99,15 @@ class SparseRows(Source):
     def stored(self) -> tuple[np.ndarray, np.ndarray]:
         """The distinct ids and their rows, which include every row that is not zero."""
         values = self.values.float().numpy()
-        if values[-1].any() and len(self.ids) < self.shape[0]:
+        if np.count_nonzero(values[-1]) and len(self.ids) < self.shape[0]:
             ids = self.span(0, self.shape[0])
             return ids, self.read(ids, False).float().numpy()
         return self.ids, values[:-1]
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether the rows of all other ids are known to be zero."""
+        return self.values.dtype is torch.float32 and not np.count_nonzero(self.values.numpy()[-1])
 
     @property
     def is_on_device(self) -> bool:
@@ -251,13 +257,12 @@ class Gradient(View):
 _clipping: ContextVar[dict] = ContextVar("clipping")
 
 
-def clip_with_one_read(original: Any, *args: Any, **kwargs: Any) -> Any:
-    """Wraps clipping, which scales all tables by one factor that nothing else can reach. Other scalars may change."""
-    if is_compiling():
-        return original(*args, **kwargs)
+@contextlib.contextmanager
+def reading_scalars_once() -> Iterator[None]:
+    """For a block in which the scalar operands do not change."""
     token = _clipping.set({})
     try:
-        return original(*args, **kwargs)
+        yield
     finally:
         _clipping.reset(token)
 

@@ -15,7 +15,7 @@ from evershard._torch.grad import (
     REMEDY,
     Remote,
     backward,
-    clip_with_one_read,
+    clipping,
     local_layers,
     local_optimizers,
     loss_scaling,
@@ -36,8 +36,9 @@ def install() -> None:
         return
     wrappers: dict[str, Any] = {
         "scale loss": _record_scale,
-        "clip": clip_with_one_read,
-        "clip by norm": clip_with_one_read,
+        "total norm": clipping.norm_of_rows,
+        "clip": clipping.scale_rows,
+        "clip by norm": clipping.scale_rows,
         "add group": _add_local_parameters,
         "load optimizer": _load_plain_state,
         "step scheduler": _step_all_groups,
