@@ -277,7 +277,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_a_parser_panic(
+        fn fuzz_table_blocks(
             noise in prop::collection::vec(prop_oneof![0..24_u8, any::<u8>(), Just(0xff)], 0..200),
             (rows, key) in (0..40_u8, 0..90_u128),
             damage in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 0..4),
