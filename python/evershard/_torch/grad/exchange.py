@@ -32,7 +32,7 @@ from evershard.timing import OTHER, Span, timed
 
 #: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
 loss_scaling = threading.Event()
-#: Fewer gradients are not worth summing on two threads.
+#: Between overlapped steps, fewer gradients are not worth waking a second thread.
 HALVED_FLOATS_MIN = 1 << 19
 _calls = itertools.count()
 
@@ -266,14 +266,19 @@ def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: D
     engine = ahead.engine_of(requests[0].table.cluster) if requests and not world_size() else None
     if engine is None or [one for one in requests if one.member.table_optimizer is None or one.handle.hooks]:
         return None
+    # Between two overlapped steps, the training thread has nothing else to do.
+    is_idle = any(engine.workers.values()) and not grads.copied
+    is_small = sum(map(torch.numel, originals)) < HALVED_FLOATS_MIN
+    if is_idle and is_small and all(one.pooling for one in requests):
+        sums = _sums(requests, grads)
+        return PendingSums(None, None, lambda: sums)
     on_host = [grad for grad in originals if grad.is_cpu] if grads.copied else originals
     memory = private_memory(on_host) if on_host else []
     if memory is None:
         return None
     # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
     check = engine.writer.submit(_are_finite, memory, grads) if engine.staleness else None
-    if any(engine.workers.values()) and not grads.copied and sum(map(torch.numel, originals)) >= HALVED_FLOATS_MIN:
-        # Between two overlapped steps, the training thread has nothing else to do.
+    if is_idle and not is_small:
         half = len(requests) // 2
         first = engine.writer.submit(_sums, requests, grads, slice(half))
         return PendingSums(first, check, lambda: _sums(requests, grads, slice(half, None)))

@@ -158,18 +158,19 @@ class PendingSums:
     """The gradients of one backward pass, while another thread sums them.
 
     Args:
+        sums: None if `rest` has all of them.
         check: whether they are finite; None if their push does not start in the background.
         rest: computes the sums that follow those of the task, in the thread that would otherwise wait.
     """
 
-    def __init__(self, sums: Task, check: Task | None, rest: Callable[[], list[np.ndarray]] = list):
+    def __init__(self, sums: Task | None, check: Task | None, rest: Callable[[], list[np.ndarray]] = list):
         self._sums, self._check, self._rest = sums, check, rest
         self._rows: list[np.ndarray] | None = None
 
     def rows(self) -> list[np.ndarray]:
         if self._rows is None:
             rest = self._rest()
-            self._rows, self._rest = self._sums.result() + rest, list
+            self._rows, self._rest = ([] if self._sums is None else self._sums.result()) + rest, list
         return self._rows
 
     def passes_check(self) -> bool:
