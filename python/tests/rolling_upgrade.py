@@ -21,6 +21,8 @@ from evershard.local import free_ports
 
 NODES, SPARES, ROWS, DIM = (1, 2, 3), (4, 5, 6), 2000, 8
 SUM = {"optimizer": es.SGD(lr=1.0), "initializer": es.Zeros()}
+#: Twice the smallest memory budget.
+COLD_ROWS, COLD_DIM = 64_000, 128
 
 
 def wait_until(condition, what):
@@ -54,6 +56,12 @@ class Servers:
                 return connection.getresponse().status == 200
 
         wait_until(responds, f"{path} of node {node}")
+
+    def metric(self, node, name, label=""):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.ports[node] + 1, timeout=5)) as connection:
+            connection.request("GET", "/metrics")
+            lines = connection.getresponse().read().decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(f"evershard_{name}") and label in line)
 
     def ctl(self, server, *arguments):
         command = [server.with_name("evershardctl"), "--endpoints", self.endpoints, "--output=json", *arguments]
@@ -145,14 +153,50 @@ def upgrade(servers, load, old, new):
         check(f"node {node} replaced")
 
 
-def main(old, new, directory):
+def exchange_snapshots(servers, load, old, new):
+    """Rebuilds a new node from an old leader, and an old one from a new leader. Each then serves rows from disk."""
+    with es.connect(servers.endpoints) as cluster:
+        table, ids = cluster.create_table("cold", dim=COLD_DIM, **SUM), np.arange(COLD_ROWS)
+        random, sums = np.random.default_rng(1), np.zeros((COLD_ROWS, COLD_DIM), np.float32)
+        for node, spare, binary in ((1, 4, new), (2, 5, old), (3, 6, new)):
+            for part in np.array_split(random.permutation(ids), 32):
+                grads = random.integers(-3, 4, (len(part), COLD_DIM)).astype(np.float32)
+                table.push(part, grads)
+                sums[part] -= grads
+            servers.start(spare, binary, f"--peers={servers.endpoints}")
+            servers.wait_for(spare, "/readyz")
+            servers.endpoints += f",{servers.urls[spare]}"
+            servers.ctl(new, "shard", "transfer-leader", "0", f"--to={spare - 1}")
+            servers.ctl(new, "shard", "move", "0", f"--from={node}", f"--to={spare}")
+            servers.ctl(new, "shard", "transfer-leader", "0", f"--to={spare}")
+            load.advance()
+            for part in np.array_split(ids, 32):
+                np.testing.assert_array_equal(table.pull(part), sums[part])
+            sent = servers.metric(spare - 1, "snapshot_bytes_total", '"sent"')
+            cold = servers.metric(spare, "pull_cold_rows_total")
+            assert sent > sums.nbytes / 2 and cold > COLD_ROWS / 4, (sent, cold)
+            assert all(shard["equal"] for shard in servers.ctl(new, "scrub")["shards"])
+            way = "old to new" if binary == new else "new to old"
+            print(f"{way}: a snapshot of {sent / 1e6:.0f} MB, exact sums with {cold:.0f} rows from disk", flush=True)
+
+
+def on_old_cluster(steps, old, new, directory, shards):
+    directory.mkdir()
     with contextlib.closing(Servers(directory)) as servers:
         for node in NODES:
             servers.start(node, old)
         members = [f"--node={node}={servers.urls[node]}" for node in NODES]
-        servers.ctl(old, "cluster", "init", "--shards=4", *members)
+        servers.ctl(old, "cluster", "init", f"--shards={shards}", *members)
         with contextlib.closing(Load(servers.endpoints)) as load:
-            upgrade(servers, load, old, new)
+            steps(servers, load, old, new)
+
+
+def main(old, new, directory):
+    on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4)
+    if os.environ.get("RELEASE", "0.5.0") == "0.5.0":
+        os.environ.update(EVERSHARD_MEMORY_BUDGET="16MiB", EVERSHARD_DIRECT_READS_ABOVE_BYTES="1MiB")
+        os.environ.update(EVERSHARD_LOG_RETAIN_BYTES="64KiB", EVERSHARD_AUTO_BALANCE="false")
+        on_old_cluster(exchange_snapshots, old, new, directory / "snapshots", shards=1)
 
 
 if __name__ == "__main__":
