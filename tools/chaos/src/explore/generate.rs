@@ -99,6 +99,11 @@ pub(super) fn generate(
     history
 }
 
+/// Whether the tables of this seed's simulated history exceed memory.
+pub(super) fn is_scarce(seed: u64) -> bool {
+    draw_setup(&mut StdRng::seed_from_u64(seed), true).scarcity.is_some()
+}
+
 /// Whether the simulated history of this seed starts from an aged cluster.
 pub(super) fn is_aged(seed: u64) -> bool {
     seed % 20 >= 17
@@ -237,7 +242,8 @@ mod tests {
         let exceeds =
             |setup: &Setup| setup.scarcity.is_some_and(|it| setup.bulk_rows << 10 >= 4 * it.memory_bytes);
         assert!((160..240).contains(&histories.iter().filter(|history| exceeds(&history.setup)).count()));
-        for History { setup, steps, .. } in &histories {
+        for History { seed, setup, steps } in &histories {
+            assert_eq!(is_scarce(*seed), exceeds(setup));
             assert_eq!(
                 setup.cluster_version.is_some(),
                 steps.iter().any(|step| step.kind == "raise-version")

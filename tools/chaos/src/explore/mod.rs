@@ -157,7 +157,11 @@ impl<'a> Exploration<'a> {
 
     async fn run(&mut self) -> Result<(), ChaosError> {
         let (args, settings, began) = (self.args, self.settings.clone(), Instant::now());
-        let mut numbers = 0..args.histories.unwrap_or(if self.saved.is_some() { 1 } else { u64::MAX });
+        let count = args.histories.unwrap_or(if self.saved.is_some() { 1 } else { u64::MAX });
+        let first_seed = self.report.seed;
+        let mut numbers = (0..u64::MAX)
+            .filter(|number| !args.scarce || generate::is_scarce(first_seed.wrapping_add(*number)))
+            .take(usize::try_from(count).unwrap_or(usize::MAX));
         let (mut running, mut lanes) =
             (FuturesUnordered::new(), Vec::from_iter(0..usize::from(args.parallel)));
         loop {

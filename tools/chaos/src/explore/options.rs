@@ -32,6 +32,9 @@ pub(crate) struct ExploreArgs {
     /// Start every simulated history from an aged cluster, instead of 3 in 20.
     #[arg(long, requires = "simulate", conflicts_with = "history")]
     pub(super) aged: bool,
+    /// Run only the simulated histories whose tables exceed memory, which are 1 in 3.
+    #[arg(long, requires = "simulate", conflicts_with = "history")]
+    pub(super) scarce: bool,
     /// Start new histories for this long [default: 5, or no limit with --histories].
     #[arg(long, value_name = "M")]
     pub(super) minutes: Option<f64>,
