@@ -147,7 +147,9 @@ def test_what_cannot_move_stays_local(small, name):
 
 def test_what_cannot_work_names_the_alternative(small, name):
     ours, _ = pair(small, name)
-    tools = [torch.jit.script, torch.fx.symbolic_trace, lambda model: torch.jit.trace(model, batch(0))]
+    tools = [torch.fx.symbolic_trace]
+    if hasattr(torch.jit, "script"):
+        tools += [torch.jit.script, lambda model: torch.jit.trace(model, batch(0))]
     if hasattr(torch, "export"):
         tools.append(lambda model: torch.export.export(model, (batch(0),)))
     for tool in tools:

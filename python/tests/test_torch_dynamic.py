@@ -107,11 +107,15 @@ def test_an_unbounded_model_is_materialized_with_its_ids(small, name):
     )
     assert plain.item.rows is plain.history.rows and not hasattr(plain.item, "weight")
     saved = io.BytesIO()
-    torch.jit.save(torch.jit.script(plain), saved)
-    saved.seek(0)
+    if hasattr(torch.jit, "script"):
+        torch.jit.save(torch.jit.script(plain), saved)
+        standalone = torch.jit.load(io.BytesIO(saved.getvalue()))
+    else:
+        torch.export.save(torch.export.export(plain, (hashed(0),)), saved)
+        standalone = torch.export.load(io.BytesIO(saved.getvalue())).module()
     expected = [model(hashed(seed)) for seed in range(3)]
     model.item.table.clear()
-    for copy in (plain, pickle.loads(pickle.dumps(plain)), torch.jit.load(saved)):
+    for copy in (plain, pickle.loads(pickle.dumps(plain)), standalone):
         torch.testing.assert_close([copy(hashed(seed)) for seed in range(3)], expected)
     assert not plain.item(torch.tensor([1, -(2**63), 2**63 - 1])).any()
 

@@ -27,6 +27,8 @@ def test_ranks_have_the_cpus_result_and_few_waits(small, name, tmp_path):
     if traffic is None and torch.get_device_module(DEVICE).device_count() < 2:
         pytest.skip("this needs two devices")
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(sys.path)}
+    # PyTorch's flight recorder cannot attach to the simulated process group.
+    environment["TORCH_FR_BUFFER_SIZE"] = "0"
     command = [sys.executable, __file__, small.endpoints[0], name, tmp_path]
     ranks = [subprocess.Popen([*command, rank], env=environment) for rank in "01"]
     try:

@@ -69,7 +69,7 @@ def materialize(model: nn.Module) -> nn.Module:
     An embedding without ``num_embeddings`` keeps the rows that exist: ``rows[i]`` belongs to ``ids[i]``. It takes the
     same ids as before, and reads all others as zeros.
     ``ids`` is in ascending ``int64`` order, and ``rows`` ends with two rows of zeros, for the padding and for unknown
-    ids. ``torch.jit.script`` makes a copy of such a module that loads without Evershard.
+    ids. ``torch.export`` or ``torch.jit.script`` makes a copy of such a module that loads without Evershard.
 
     Raises:
         ValueError: a module overrides an embedding's ``forward``, or its ``forward`` was replaced by a function that
