@@ -72,7 +72,7 @@ class Run:
 
 
 def compare(cluster, train, atol=0.0, **options):
-    """Both modes must give the same weights, and `train` the same result."""
+    """Both modes must give the same weights, which it returns, and `train` the same result."""
     results = []
     for mode in (True, "sharded"):
         run = Run(cluster, mode, **options)
@@ -80,6 +80,7 @@ def compare(cluster, train, atol=0.0, **options):
         results.append([train(run) or [], run.weights()])
         assert not torch.equal(before["item.weight"], results[-1][1]["item.weight"])
     torch.testing.assert_close(*results, rtol=10 * atol, atol=atol, equal_nan=True)
+    return results[0][1]
 
 
 def accumulate(run):
@@ -113,19 +114,23 @@ def check_schedules_and_sparse_adam(cluster):
 
 
 def check_steps_carry_the_rate(cluster):
-    def train(run):
-        scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.5)
-        for step in range(4):
-            run.backward(samples=0 if (step, run.rank) == (2, 0) else 8)
-            run.finish()
-            scheduler.step()
-        results.append(run.weights())
+    def linear(run, samples):
+        ids = batch(next(run.seeds))[:samples]
+        (run.net.user(ids).sum() - run.net.item(ids).sum() + run.net.flag(ids % 2).sum()).backward()
 
-    results = []
-    for job in (None, {"on_dead_worker": "wait"}, {"staleness": 1}):
-        compare(cluster, train, job=job)
-    for weights in results[1:]:
-        torch.testing.assert_close(weights, results[0], rtol=0, atol=0)
+    def weights_after(backward, job):
+        def train(run):
+            scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.5)
+            for step in range(4):
+                backward(run, samples=0 if (step, run.rank) == (2, 0) else 8)
+                run.finish()
+                scheduler.step()
+
+        return compare(cluster, train, job=job)
+
+    # With staleness, a lookup may miss another rank's last push, so there the gradient must not depend on the rows.
+    for backward, job in ((Run.backward, {"on_dead_worker": "wait"}), (linear, {"staleness": 1})):
+        torch.testing.assert_close(weights_after(backward, job), weights_after(backward, None), rtol=0, atol=0)
 
 
 def check_pushes_that_apply_on_arrival(cluster):
