@@ -80,7 +80,25 @@ impl Entries {
     /// # Errors
     /// As [`Entries::next`].
     pub async fn until_ms(&self) -> Result<u64, ArchiveError> {
-        Ok(self.archive.reach(self.next).await?.max(self.until_ms))
+        let mut until_ms = self.archive.reach(self.next).await?.max(self.until_ms);
+        if until_ms > 0 {
+            return Ok(until_ms);
+        }
+        // A reader that began at the last archived entry has not read the segment that dates it.
+        let last = self.next - 1;
+        let is_own = |entry: &Entry| self.before.0.is_none_or(|term| term == entry.term);
+        let listed = self.archive.list(last, None).await?;
+        for found in listed.iter().filter(|found| found.kind == SegmentKind::Entries && found.last == last) {
+            match self.archive.read(found).await {
+                Ok(segment) if segment.entry(last).is_some_and(is_own) => {
+                    until_ms = until_ms.max(segment.until_ms);
+                }
+                Err(ArchiveError::Target(error)) if error.is_temporary() => return Err(error.into()),
+                // A replay does not need its entries, and a prune may have deleted it.
+                _ => {}
+            }
+        }
+        Ok(until_ms)
     }
 
     /// How far the group's clock was behind the wall clock just before the next entry, if the archive says. It also

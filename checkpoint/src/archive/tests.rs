@@ -95,6 +95,22 @@ async fn segments_may_overlap_come_twice_and_in_any_order() {
 }
 
 #[tokio::test]
+async fn a_reader_that_begins_at_the_end_reaches_the_reported_time() {
+    let (_home, archive) = archive();
+    for segment in [segment(5, 13), segment(14, 26), Segment { until_ms: 99_000, ..state(26) }] {
+        archive.put(&Segment { lag_ms: Some(0), ..segment }).await.expect("put");
+    }
+    assert_eq!(archive.end_after(13).await.expect("known"), (26, 26_001));
+    for mut entries in [archive.entries(26, entry(26).term), archive.entries_after(26)] {
+        assert!(entries.next().await.expect("read").is_none());
+        assert_eq!(entries.until_ms().await.expect("known"), 26_001);
+    }
+    for (why, index, term) in [("entries follow", 25, entry(25).term), ("another history", 26, 9)] {
+        assert_eq!(archive.entries(index, term).until_ms().await.expect("read"), 0, "{why}");
+    }
+}
+
+#[tokio::test]
 async fn what_is_missing_is_named() {
     let (_home, archive) = archive();
     assert_eq!(read(&mut archive.entries(4, 1)).await.expect("nothing yet"), Vec::<u64>::new());
