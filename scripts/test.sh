@@ -23,13 +23,19 @@ if [ -z "${TMPDIR:-}" ] && free="$(findmnt -nb -o AVAIL -O rw,nonoexec /dev/shm 
     export TMPDIR=/dev/shm
 fi
 say "other Rust tests, with files in ${TMPDIR:-/tmp} (after $SECONDS s)"
-cargo nextest run "${WORKSPACE[@]}" -E "not ($on_disk)"
+untimed='binary(=simulation) or (package(evershard-meta) and test(/^decisions::/))'
+cargo nextest run "${WORKSPACE[@]}" -E "not ($on_disk or $untimed)"
 if [ -s "$scratch/skipped" ]; then
     say "skipped on this machine:"
     sort -u "$scratch/skipped" | sed 's/^/  /' >&2
 fi
 
-say "Python tests (after $SECONDS s)"
+say "Python tests, simulations and model checks (after $SECONDS s)"
 use_development_package "$scratch"
-"$VENV/bin/python" -m pytest -q -rfEs --durations 10 -n 3 --dist loadfile python/tests
+# The latter two use no real clock, so they can take what the Python tests leave of the cores. Ctrl-C reaches a whole pipeline.
+status=0
+nice -n 15 cargo nextest run "${WORKSPACE[@]}" --profile background -E "$untimed" > "$scratch/untimed" 2>&1 |
+    "$VENV/bin/python" -m pytest -q -rfEs --durations 10 -n 3 --dist loadfile python/tests || status=$?
+cat "$scratch/untimed" >&2
+[ "$status" -eq 0 ] || fail "tests failed: see the two summaries above"
 say "all passed in $SECONDS s"
