@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 69] = [
+const NAMES: [(&str, Mutant); 72] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -83,6 +83,9 @@ const NAMES: [(&str, Mutant); 69] = [
     ("replaced-server-stays", Mutant::ReplacedServerStays),
     ("idle-copy-holds-lease", Mutant::IdleCopyHoldsLease),
     ("first-interval-restarts", Mutant::FirstIntervalRestarts),
+    ("failover-loses-step", Mutant::FailoverLosesStep),
+    ("snapshot-unverified", Mutant::SnapshotUnverified),
+    ("absence-holds-nothing", Mutant::AbsenceHoldsNothing),
 ];
 
 /// A known bug.
@@ -226,6 +229,12 @@ pub enum Mutant {
     IdleCopyHoldsLease,
     /// Each meta leader waits a whole interval before a schedule's first checkpoint.
     FirstIntervalRestarts,
+    /// The first step that a shard applies under a new leader changes no row.
+    FailoverLosesStep,
+    /// A snapshot is installed without a check of its blocks.
+    SnapshotUnverified,
+    /// The log is purged although an absent voter still needs it.
+    AbsenceHoldsNothing,
 }
 
 impl Mutant {

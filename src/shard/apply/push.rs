@@ -35,6 +35,8 @@ pub(super) struct PushScratch {
     pub(super) non_finite_events: NonFiniteEvents,
     /// Keys of a body that has ids: computed once, looked at several times.
     keys: Vec<u64>,
+    /// Used only by the mutant `failover-loses-step`.
+    pub(super) last_step_term: Option<u64>,
 }
 
 /// Applies one push.

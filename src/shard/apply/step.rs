@@ -16,6 +16,7 @@ use evershard_proto::push_body::{Operation, PushBody};
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
 use evershard_raft::state_machine::Halt;
+use evershard_storage::mutants::Mutant;
 
 use super::Target;
 use super::push::{PushScratch, change_section};
@@ -98,7 +99,9 @@ pub(super) fn apply(
     scratch.non_finite_events.begin();
     let Ok(body) = PushBody::parse_step(body) else { return Ok(CommandOutcome::Malformed) };
     let scope = target.rows.scope();
-    for section in body.sections().filter(|section| section.operation == Operation::Gradient) {
+    let is_lost = Mutant::FailoverLosesStep.is_on()
+        && scratch.last_step_term.replace(target.term).is_some_and(|term| term != target.term);
+    for section in body.sections().filter(|section| section.operation == Operation::Gradient && !is_lost) {
         let Some(schema) = schemas.get(&section.table) else { continue };
         let table_step = target.table_step(schema, Writer::Job(job), step);
         if check_section(body.version, &section, schema, &scope).is_err() {
