@@ -41,7 +41,8 @@ impl Action {
 }
 
 impl ErrorKind {
-    /// There is no wildcard, so a new kind does not compile until it has an action.
+    /// What a client should do after an error of this kind. The match has no wildcard, so every new kind must
+    /// be given an action.
     #[must_use]
     pub fn action(self) -> Action {
         match self {

@@ -3,7 +3,7 @@
 use crate::v1::{JobDescription, StreamPartition};
 
 impl StreamPartition {
-    /// Offsets that are not trained yet.
+    /// The number of offsets that have not been trained yet.
     #[must_use]
     pub fn lag(&self) -> u64 {
         self.end.saturating_sub(self.offset)
@@ -17,7 +17,8 @@ impl JobDescription {
         self.stream.iter().map(StreamPartition::lag).reduce(u64::saturating_add)
     }
 
-    /// By rank: the lag that a worker could train now, which leaves out what it holds back. Empty without a stream.
+    /// For each rank, the lag that its worker could train now, which excludes its `held_back`. Empty without
+    /// a stream.
     #[must_use]
     pub fn ready_lags(&self) -> Vec<u64> {
         if self.stream.is_empty() {
@@ -32,7 +33,8 @@ impl JobDescription {
         lags.iter().zip(&self.workers).map(|(lag, worker)| lag.saturating_sub(worker.held_back)).collect()
     }
 
-    /// The same for the whole job, including partitions that no worker holds. The stream is quiet if this is 0.
+    /// The lag that the whole job could train now, including unleased partitions. The stream is idle if this
+    /// is 0.
     #[must_use]
     pub fn ready_lag(&self) -> Option<u64> {
         let unheld = self.stream.iter().filter(|partition| partition.rank.is_none());

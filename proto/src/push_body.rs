@@ -136,18 +136,18 @@ impl Operation {
     }
 }
 
-/// How the payload's floats are encoded.
+/// The encoding of pushed values on the wire and in the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Encoding {
-    /// 4 bytes a value.
+    /// 4 bytes per value.
     #[default]
     F32 = 0,
-    /// 2 bytes a value: the upper half of an f32.
+    /// 2 bytes per value: the upper half of an f32.
     Bf16 = 1,
-    /// 2 bytes a value: IEEE 754 binary16.
+    /// 2 bytes per value: IEEE 754 binary16.
     F16 = 2,
-    /// One f32 scale a row, then 1 byte a value.
+    /// One f32 scale per row, then 1 byte per value.
     Int8 = 3,
 }
 
@@ -155,7 +155,7 @@ impl Encoding {
     /// Every encoding.
     pub const ALL: [Encoding; 4] = [Encoding::F32, Encoding::Bf16, Encoding::F16, Encoding::Int8];
 
-    /// Its name, as users write it.
+    /// The encoding's name in options and messages, such as `bf16`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -48,7 +48,7 @@ pub struct RowsError {
     rows: u64,
 }
 
-/// A tensor's elements, blocks and rows.
+/// How a dense tensor's elements are divided into storage blocks, and into rows along its first dimension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TensorLayout {
     elements: u64,
@@ -60,7 +60,7 @@ impl TensorLayout {
     /// The layout of a shape.
     ///
     /// # Errors
-    /// [`ShapeError`]: over a limit, or without elements.
+    /// [`ShapeError`] if the shape exceeds a limit or has a dimension of size 0.
     pub fn new(shape: &[u64]) -> Result<Self, ShapeError> {
         if shape.len() > TENSOR_RANK_MAX {
             return Err(ShapeError::Rank { rank: shape.len() });
@@ -75,25 +75,25 @@ impl TensorLayout {
         Ok(TensorLayout { elements, rows: shape.first().copied().unwrap_or(1), dim })
     }
 
-    /// All elements; at least 1.
+    /// The total number of elements, at least 1.
     #[must_use]
     pub const fn elements(&self) -> u64 {
         self.elements
     }
 
-    /// Elements a block, padding included.
+    /// The number of elements per block, including padding.
     #[must_use]
     pub const fn dim(&self) -> u32 {
         self.dim
     }
 
-    /// Blocks: their ids are those below.
+    /// The number of blocks. Their ids start at 0.
     #[must_use]
     pub const fn blocks(&self) -> u64 {
         self.elements.div_ceil(self.dim as u64)
     }
 
-    /// Elements of a block that are the tensor's: the rest is padding. None of a block beyond the end.
+    /// The number of elements in `block`, excluding padding. 0 for a block past the end.
     #[must_use]
     pub fn valid(&self, block: u64) -> usize {
         let start = block.saturating_mul(u64::from(self.dim));
@@ -101,22 +101,22 @@ impl TensorLayout {
         self.elements.saturating_sub(start).min(u64::from(self.dim)) as usize
     }
 
-    /// The size of the first dimension; 1 of a tensor without dimensions.
+    /// The size of the first dimension, or 1 for a scalar.
     #[must_use]
     pub const fn rows(&self) -> u64 {
         self.rows
     }
 
-    /// Elements a row.
+    /// The number of elements per row.
     #[must_use]
     pub const fn row_elements(&self) -> u64 {
         self.elements / self.rows
     }
 
-    /// The elements of some rows.
+    /// Converts a range of rows to a range of elements.
     ///
     /// # Errors
-    /// [`RowsError`]: there are fewer, or the end lies before the start.
+    /// [`RowsError`] if the range is reversed or extends past the last row.
     pub fn elements_of(&self, rows: &Range<u64>) -> Result<Range<u64>, RowsError> {
         if rows.start > rows.end || rows.end > self.rows {
             return Err(RowsError { start: rows.start, end: rows.end, rows: self.rows });
@@ -124,7 +124,7 @@ impl TensorLayout {
         Ok(rows.start * self.row_elements()..rows.end * self.row_elements())
     }
 
-    /// The blocks that hold some of these elements.
+    /// The blocks that overlap a range of elements.
     #[must_use]
     pub fn blocks_of(&self, elements: &Range<u64>) -> Range<u64> {
         let dim = u64::from(self.dim);
@@ -134,14 +134,15 @@ impl TensorLayout {
         elements.start / dim..elements.end.div_ceil(dim)
     }
 
-    /// Whether these elements are whole blocks: nobody else's are in them.
+    /// Whether the range covers only complete blocks.
     #[must_use]
     pub fn is_whole_blocks(&self, elements: &Range<u64>) -> bool {
         let is_border = |at: u64| at.is_multiple_of(u64::from(self.dim)) || at == self.elements;
         elements.is_empty() || is_border(elements.start) && is_border(elements.end)
     }
 
-    /// The fewest rows that begin and end with a block, counted from any multiple of as many; all of them at the most.
+    /// The smallest number of rows that fills complete blocks, capped at the tensor's row count. A range of
+    /// rows is block-aligned if each bound is a multiple of this number or the end of the tensor.
     #[must_use]
     pub fn aligned_rows(&self) -> u64 {
         let (mut divisor, mut rest) = (u64::from(self.dim), self.row_elements());

@@ -176,7 +176,7 @@ class Worker:
         self.push_many([_item(table, ids, grads)])
 
     def push_async(self, table: Any, ids: Any, grads: Any = None) -> None:
-        """The same, and returns at once: :meth:`tick` waits for it, and raises what went wrong with it."""
+        """Starts a :meth:`push` without waiting. :meth:`tick` waits for it and raises its errors."""
         self.push_many_async([_item(table, ids, grads)])
 
     def push_many(self, items: Sequence[tuple]) -> None:
@@ -184,7 +184,7 @@ class Worker:
         self._push_many(items, True)
 
     def push_many_async(self, items: Sequence[tuple]) -> None:
-        """The same, and returns at once: :meth:`tick` waits for it, and raises what went wrong with it."""
+        """Starts a :meth:`push_many` without waiting. :meth:`tick` waits for it and raises its errors."""
         self._push_many(items, False)
 
     def tick(self, cursor: bytes = b"") -> None:

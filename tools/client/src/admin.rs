@@ -30,7 +30,8 @@ async fn confirmed(channel: Asked) -> Result<Response<Routing>, Status> {
     asked::admin(channel).get_routing(GetRoutingRequest { confirmed: true }).await
 }
 
-/// Admin calls; cheap to clone. Each asks the nodes in turn until one answers or the deadline is over.
+/// A handle for administrative calls; cheap to clone. A call tries the nodes in turn until one answers or the
+/// deadline passes.
 #[derive(Debug, Clone)]
 pub struct Admin {
     routing: Arc<RoutingCache>,
@@ -47,7 +48,7 @@ impl Admin {
         Instant::now() + self.deadline
     }
 
-    /// The routing table, fresh.
+    /// Fetches the routing table from the cluster.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -74,10 +75,10 @@ impl Admin {
         Ok(self.routing.adopt_confirmed(asked.await?)?.routing.clone())
     }
 
-    /// Creates a table, or finds it as defined.
+    /// Creates a table, or returns the existing one if its definition is the same.
     ///
     /// # Errors
-    /// [`Error::Refused`] with CONFLICT when it exists with another definition.
+    /// [`Error::Refused`] with `Conflict` if the table exists with a different definition.
     pub async fn create_table(&self, definition: TableDefinition) -> Result<TableDescription, Error> {
         self.call("create a table", self.deadline(), |mut client| {
             let request = CreateTableRequest { definition: Some(definition.clone()) };
@@ -86,11 +87,12 @@ impl Admin {
         .await
     }
 
-    /// Gives a table other hyper-parameters; they are in force on every shard when this returns.
+    /// Replaces a table's optimizer settings, and returns when every shard uses them.
     ///
     /// # Errors
-    /// [`Error::Refused`] with CONFLICT for another kind of optimizer or another version than expected, INVALID, UNKNOWN_TABLE;
-    /// [`Error::Unavailable`]: it may be changed or not.
+    /// [`Error::Refused`] with `Conflict` if the kind of optimizer or the expected version differs, `Invalid`
+    /// for invalid settings, or `UnknownTable`. After [`Error::Unavailable`], the change may have taken
+    /// effect.
     pub async fn set_optimizer(&self, request: SetOptimizerRequest) -> Result<TableDescription, Error> {
         self.call("set an optimizer", self.deadline(), |mut client| {
             let request = request.clone();
@@ -99,7 +101,7 @@ impl Admin {
         .await
     }
 
-    /// Gives a table other rules for admission and eviction: see [`crate::Table::set_rules`].
+    /// Replaces a table's admission and eviction rules. See [`crate::Table::set_rules`].
     ///
     /// # Errors
     /// As [`Admin::set_optimizer`].
@@ -111,11 +113,10 @@ impl Admin {
         .await
     }
 
-    /// Drops a table and its rows: the one that had the name when this was called, however often the call has to be
-    /// made again.
+    /// Drops a table and its rows. Internal retries never drop a newer table with the same name.
     ///
     /// # Errors
-    /// [`Error::Refused`] with UNKNOWN_TABLE; [`Error::Unavailable`]: it may be dropped or not.
+    /// [`Error::Refused`] with `UnknownTable`. After [`Error::Unavailable`], the table may have been dropped.
     pub async fn drop_table(&self, name: &str) -> Result<(), Error> {
         let deadline = self.deadline();
         let number = self.ask_to_drop(name, 0, deadline).await?;
@@ -146,7 +147,7 @@ impl Admin {
         })
     }
 
-    /// Digests of all replicas of all shards.
+    /// Computes and compares the digests of every shard's replicas.
     ///
     /// # Errors
     /// [`Error::Unavailable`] when a shard has no leader in time.
@@ -157,10 +158,10 @@ impl Admin {
         .await
     }
 
-    /// Moves a shard's leadership.
+    /// Transfers a shard's leadership to its replica on `to_node`.
     ///
     /// # Errors
-    /// [`Error::Refused`] when the shard has no replica there.
+    /// [`Error::Refused`] if the shard has no replica on that node.
     pub async fn transfer_leader(&self, shard: u32, to_node: u64) -> Result<(), Error> {
         self.call("transfer a leader", self.deadline(), |mut client| async move {
             client.transfer_leader(TransferLeaderRequest { shard, to_node }).await
@@ -169,10 +170,10 @@ impl Admin {
         .map(|_| ())
     }
 
-    /// What one node says of its replicas.
+    /// Returns the status of the node at `address` and of its replicas.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] naming the address; it is asked once.
+    /// [`Error::Unavailable`] if the request fails. It is not retried.
     pub async fn node_status(
         &self,
         address: &str,

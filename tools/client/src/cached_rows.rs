@@ -11,7 +11,8 @@ use crate::bound::Bound;
 use crate::pull::{AfterStep, PullOptions, Pulled, Wanted, pull_each};
 use crate::{Error, Table};
 
-/// The rows of fixed ids. Refresh them early to overlap a pull with other work, and again just before use.
+/// A local copy of the rows for a fixed list of ids. Refresh it early to overlap the pull with other work,
+/// and again just before use to fetch the rows that have changed.
 #[derive(Debug, Clone)]
 pub struct CachedRows {
     table: Table,
@@ -26,7 +27,7 @@ pub struct CachedRows {
 }
 
 impl CachedRows {
-    /// Pulls nothing yet.
+    /// Creates an empty copy. Call [`CachedRows::refresh`] to fill it.
     #[must_use]
     pub fn new(table: Table, ids: Vec<u64>) -> Self {
         CachedRows { table, ids, rows: Vec::new(), indexes: Arc::default(), valid_for: (0, 0), early: None }
@@ -59,7 +60,7 @@ impl CachedRows {
         &self.rows
     }
 
-    /// As [`CachedRows::rows`].
+    /// Consumes the copy and returns its [`CachedRows::rows`].
     #[must_use]
     pub fn into_rows(self) -> Vec<f32> {
         self.rows

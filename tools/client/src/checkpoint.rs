@@ -26,25 +26,25 @@ use crate::options::check_namespace;
 /// For a node to begin: the stream that it opens has no deadline.
 const BEGIN_WITHIN: Duration = Duration::from_secs(30);
 
-/// How a checkpoint is created.
+/// Options for [`crate::Client::checkpoint`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckpointOptions {
-    /// Whatever you want to find again in `evershardctl checkpoint show`.
+    /// Labels to store with the checkpoint. `evershardctl checkpoint show` prints them.
     pub metadata: HashMap<String, String>,
-    /// All rows, although there is a checkpoint to build upon.
+    /// Writes a full checkpoint instead of an incremental one.
     pub base: bool,
-    /// How long to wait for workers to end their step; by default 60 seconds.
+    /// How long to wait for workers to finish their current step. Defaults to 60 seconds.
     pub hold_within: Option<Duration>,
 }
 
-/// How a checkpoint is restored.
+/// Options for [`crate::Client::restore`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// Only these tables, beside everything else; empty: everything.
+    /// Restores only these tables, and leaves other tables and jobs unchanged. If empty, restores everything.
     pub tables: Vec<String>,
-    /// Shards afterwards; 0: as many as now.
+    /// The number of shards after the restore. 0 keeps the current number.
     pub shards: u32,
-    /// Replicas of each afterwards; 0: as many as now.
+    /// The number of replicas per shard after the restore. 0 keeps the current number.
     pub replicas: u32,
 }
 

@@ -30,13 +30,15 @@ use crate::unary::Asker;
 use crate::{ClientOptions, Error, Table, Tensor, endpoints};
 
 impl Client {
-    /// Connects to a cluster through any of its nodes: `http://a:7400,http://b:7400`. Must be called on a tokio runtime,
-    /// which this client's tasks then run on.
+    /// Connects to a cluster. `addresses` lists one or more of its nodes, as in
+    /// `http://a:7400,http://b:7400`. Call this on a Tokio runtime, which then runs the client's background
+    /// tasks.
+    ///
+    /// `https://` addresses use [`Credentials::from_env`]. To pass others, use [`Client::connect_with`].
     ///
     /// # Errors
-    /// [`Error::Refused`] for an address that is none; [`Error::Unavailable`], naming the addresses, when no node answers
-    /// within the deadline. For `https://` addresses see [`Client::connect_with`]; the credentials come from
-    /// [`Credentials::from_env`].
+    /// [`Error::Refused`] for a malformed address or invalid options. [`Error::Unavailable`] if no node
+    /// answers before the deadline.
     pub async fn connect(addresses: &str, options: ClientOptions) -> Result<Self, Error> {
         Self::connect_with(addresses, options, Credentials::from_env()).await
     }
@@ -87,10 +89,11 @@ impl Client {
         Ok(Client { inner: Arc::new(Inner::new(shared, None, tasks, stop)) })
     }
 
-    /// Creates a table, or finds it as defined.
+    /// Creates a sparse table, or opens the existing one if its definition is the same.
     ///
     /// # Errors
-    /// [`Error::Refused`]: CONFLICT when it exists with another definition, INVALID for one that makes no sense.
+    /// [`Error::Refused`] with `Conflict` if the table exists with a different definition, or `Invalid` if
+    /// the definition is invalid.
     pub async fn create_table(&self, definition: TableDefinition) -> Result<Table, Error> {
         if definition.tensor.is_some() {
             return Err(is_tensor(&definition.name));
@@ -98,7 +101,7 @@ impl Client {
         self.create(definition).await
     }
 
-    /// Creates a dense tensor, or finds it as defined.
+    /// Creates a dense tensor, or opens the existing one if its definition is the same.
     ///
     /// # Errors
     /// As [`Client::create_table`].
@@ -109,10 +112,10 @@ impl Client {
         Tensor::new(self.create(definition).await?)
     }
 
-    /// Creates several tensors, those of a model, at the same time.
+    /// Creates or opens several tensors concurrently.
     ///
     /// # Errors
-    /// As [`Client::create_tensor`]: some may be there then.
+    /// As [`Client::create_tensor`]. After an error, some of the tensors may have been created.
     pub async fn create_tensors(&self, definitions: Vec<TableDefinition>) -> Result<Vec<Tensor>, Error> {
         let all = definitions.into_iter().map(|definition| self.create_tensor(definition));
         futures_util::future::try_join_all(all).await
@@ -138,11 +141,12 @@ impl Client {
         })
     }
 
-    /// An existing table.
+    /// Opens an existing sparse table.
     ///
     /// # Errors
-    /// [`Error::Refused`] with UNKNOWN_TABLE; INVALID when it is a dense tensor. [`Error::Unavailable`] when no node knows it, and the
-    /// meta group has no leader in time.
+    /// [`Error::Refused`] with `UnknownTable`, or `Invalid` if the name belongs to a dense tensor.
+    /// [`Error::Unavailable`] if no node knows the table and the meta group has no leader before the
+    /// deadline.
     pub async fn table(&self, name: &str) -> Result<Table, Error> {
         let table = self.find(name).await?;
         if table.definition().tensor.is_some() {
@@ -151,10 +155,10 @@ impl Client {
         Ok(table)
     }
 
-    /// An existing dense tensor.
+    /// Opens an existing dense tensor.
     ///
     /// # Errors
-    /// As [`Client::table`]; INVALID when it is a sparse table.
+    /// As [`Client::table`], but `Invalid` if the name belongs to a sparse table.
     pub async fn tensor(&self, name: &str) -> Result<Tensor, Error> {
         Tensor::new(self.find(name).await?)
     }
@@ -179,7 +183,7 @@ impl Client {
         })
     }
 
-    /// Gives a table other hyper-parameters: [`Table::set_optimizer`] of the table that has the name now.
+    /// Looks up a table by name and calls [`Table::set_optimizer`] on it.
     ///
     /// # Errors
     /// As [`Table::set_optimizer`].
@@ -190,15 +194,17 @@ impl Client {
     /// Drops a table and its rows.
     ///
     /// # Errors
-    /// [`Error::Refused`] with UNKNOWN_TABLE.
+    /// As [`Admin::drop_table`].
     pub async fn drop_table(&self, name: &str) -> Result<(), Error> {
         self.inner.admin.drop_table(name).await
     }
 
-    /// Begins a push to several tables at once: one message a shard where they fit.
+    /// Starts a push to several tables without waiting for the result. Each item is a table, its ids and
+    /// their gradients. The tables share one message per shard if they fit.
     ///
     /// # Errors
-    /// [`Error::Refused`] when lengths do not fit, a value is not finite, or a table is given twice.
+    /// [`Error::Refused`] if lengths do not match, a table rejects a non-finite value, or a table is listed
+    /// twice.
     pub async fn push_many_begin(
         &self,
         pushes: &[(&Table, &[u64], &[f32])],
@@ -231,10 +237,11 @@ impl Client {
         parts::pull_all(&mut parts).await
     }
 
-    /// Begins a push to several tables and tensors at once: one message a shard where they fit.
+    /// Starts a push to several tables and tensors without waiting for the result. The parts share one
+    /// message per shard if they fit.
     ///
     /// # Errors
-    /// [`Error::Refused`] when a part cannot be pushed, or a table or tensor is given twice.
+    /// [`Error::Refused`] if a part is invalid, or a table or tensor is listed twice.
     pub async fn push_parts_begin(
         &self,
         parts: &[PushPart<'_>],
@@ -245,11 +252,11 @@ impl Client {
         push::begin(&self.inner, &contents, options).await
     }
 
-    /// Begins a push in groups, each with options of its own, such as a learning rate; a table or tensor comes once in each. It is one
-    /// push: one handle tells of all of it.
+    /// Starts one push from several groups of parts, each with its own options, such as a learning rate. A
+    /// table or tensor may appear once per group. The handle reports the result of all groups.
     ///
     /// # Errors
-    /// As [`Client::push_parts_begin`]: nothing of any group is sent then.
+    /// As [`Client::push_parts_begin`]. If any group is invalid, nothing is sent.
     pub async fn push_groups_begin(
         &self,
         groups: &[(Vec<PushPart<'_>>, PushOptions)],
@@ -257,8 +264,9 @@ impl Client {
         self.push_staged_begin(groups, &BTreeMap::new()).await
     }
 
-    /// As [`Client::push_groups_begin`], but of the tables whose numbers or origins are in `urgent`, only the listed ids are sent now.
-    /// A trainer lists those of its next batch, and so waits for fewer rows.
+    /// Like [`Client::push_groups_begin`], but in two stages. `urgent` maps a [`Table::number`] or
+    /// [`Table::origin`] to the ids to send now. Tables that it omits are sent now in full. A trainer can
+    /// list its next batch's ids, and so wait for fewer rows.
     ///
     /// The other rows are sent by [`PushHandle::wait_in_stages`]. Await it before the next push to these tables, which would
     /// overtake them. Dropping the handle discards them.
@@ -308,25 +316,28 @@ impl Client {
         parts::pull_all(parts).await
     }
 
-    /// Creates a job, or finds it as defined. A job that differs only in `workers` is resized if its workers have stopped; this waits
-    /// for the leases of killed workers to expire.
+    /// Creates a job, or opens the existing one if its options are the same. If only `workers` differs and
+    /// the job's workers have stopped, this resizes the job. It waits for the leases of killed workers to
+    /// expire first.
     ///
     /// # Errors
-    /// [`Error::Refused`]: CONFLICT when it exists with another definition, INVALID for one that makes no sense.
+    /// [`Error::Refused`] with `Conflict` if the job exists with different options, or `Invalid` if the
+    /// options are invalid.
     pub async fn job(&self, name: &str, options: JobOptions) -> Result<Job, Error> {
         self.job_with_sums(name, options, Encoding::F32).await
     }
 
-    /// As [`Client::job`]. With [`Encoding::Bf16`], the servers round each step's sum before they log and apply it, which
-    /// nearly halves the log and the replication traffic. That needs cluster version 9, and a job that sums its steps.
+    /// Like [`Client::job`], with an encoding for each step's summed gradients. With [`Encoding::Bf16`], the
+    /// servers round the sum before they log and apply it, which nearly halves the log and the replication
+    /// traffic. That needs cluster version 9, and `Sum` or `Mean` aggregation.
     ///
     /// # Errors
-    /// As [`Client::job`]; INVALID for an encoding other than f32 and bf16.
+    /// As [`Client::job`], or `Invalid` for an encoding other than f32 and bf16.
     pub async fn job_with_sums(&self, name: &str, options: JobOptions, sums: Encoding) -> Result<Job, Error> {
         job::create(self, name, options, sums).await
     }
 
-    /// The jobs there are, or the one of a name.
+    /// Describes all jobs in the namespace, or only the one called `name`.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -337,17 +348,20 @@ impl Client {
     /// Removes a job; its workers are fenced. Retries never remove a newer job of the same name.
     ///
     /// # Errors
-    /// [`Error::Refused`]: UNKNOWN_JOB, INVALID for a name that is too long; [`Error::Unavailable`].
+    /// [`Error::Refused`] with `UnknownJob`, or `Invalid` if the name is too long. [`Error::Unavailable`] on
+    /// a timeout.
     pub async fn remove_job(&self, name: &str) -> Result<(), Error> {
         job::remove(&self.inner, name).await
     }
 
-    /// Creates a checkpoint of the client's namespace, exact at one point between two steps of every job. Returns when all of it is at the
-    /// target: `url` is a directory or bucket as every node sees it.
+    /// Creates a consistent checkpoint of the client's namespace, taken while every job is between two steps.
+    /// Returns when it is completely written to `url`, a directory or bucket that every node must be able to
+    /// reach.
     ///
     /// # Errors
-    /// [`Error::Refused`]: CONFLICT when there is one of that name, INVALID for a name or URL; UNAVAILABLE when workers did not end their
-    /// step, or a shard or the target does not answer. There is no checkpoint then.
+    /// [`Error::Refused`] with `Conflict` if the name is taken, or `Invalid` for a bad name or URL. The kind
+    /// is `Unavailable` if workers do not finish their step in time, or a shard or the target does not
+    /// answer. No checkpoint is created in these cases.
     pub async fn checkpoint(
         &self,
         url: &str,
@@ -357,12 +371,15 @@ impl Client {
         checkpoint::create(&self.inner, url, name, options).await
     }
 
-    /// Replaces the namespace's tables and jobs, or some tables, with a checkpoint. Nothing changes until all rows are
-    /// verified. After a full restore, workers must join again and table handles stay valid. After one of some tables,
-    /// open those again to write to them; handles that have only read follow.
+    /// Restores the namespace's tables and jobs, or only [`RestoreOptions::tables`], from a checkpoint.
+    /// Nothing changes until all rows are verified.
+    ///
+    /// After a full restore, workers must join again, and table handles stay valid. After restoring selected
+    /// tables, reopen them to write. Handles that have only read switch to the restored tables automatically.
     ///
     /// # Errors
-    /// [`Error::Refused`]: INVALID, CORRUPT, CONFLICT when the cluster has what the checkpoint has nothing for; UNAVAILABLE.
+    /// [`Error::Refused`] with `Invalid`, `Corrupt` or `Unavailable`. A full restore fails with `Conflict` if
+    /// the namespace has a table or job that the checkpoint lacks.
     pub async fn restore(
         &self,
         url: &str,
@@ -372,7 +389,8 @@ impl Client {
         self.restore_from(None, url, name, options).await
     }
 
-    /// Restores a checkpoint of `namespace` into the client's own, which forks it. `None` is the client's own.
+    /// Forks `namespace` by restoring one of its checkpoints into the client's namespace. With `None`, this
+    /// is the same as [`Client::restore`].
     ///
     /// # Errors
     /// As [`Client::restore`]. The client needs the read role in `namespace`.
@@ -386,7 +404,7 @@ impl Client {
         checkpoint::restore(&self.inner, namespace, url, name, options).await
     }
 
-    /// Nodes, shards, tables and leaders, fresh.
+    /// Fetches the routing table, which lists the nodes, shards, tables and leaders.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -394,19 +412,20 @@ impl Client {
         self.inner.admin.routing().await
     }
 
-    /// Admin calls.
+    /// The handle for administrative calls.
     #[must_use]
     pub fn admin(&self) -> &Admin {
         &self.inner.admin
     }
 
-    /// Counters of this client; `reset_gap` starts the longest gap anew.
+    /// Returns this client's counters. With `reset_gap`, also resets [`StatsSnapshot::longest_gap_us`].
     #[must_use]
     pub fn stats(&self, reset_gap: bool) -> StatsSnapshot {
         self.inner.stats.snapshot(reset_gap)
     }
 
-    /// Ends the client's sessions and tasks, and waits for the tasks. Pushes begun and not awaited may stay unsent.
+    /// Closes the client's sessions, and waits for its background tasks to stop. Pushes that were started but
+    /// not awaited may never be sent.
     pub async fn close(&self) {
         self.inner.sessions.close().await;
         self.inner.stop.cancel();

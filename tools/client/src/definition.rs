@@ -1,15 +1,16 @@
-//! Definitions of tables and tensors in few words.
+//! Shorthand constructors for table definitions, optimizers and initializers.
 
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{self, TableDefinition, TableKind, TensorDefinition, initializer, optimizer};
 
-/// A sparse table (u64 id -> row of `dim` floats) that starts from zeros.
+/// Defines a sparse table, which maps each `u64` id to a row of `dim` floats. Rows are initialized to zero.
 #[must_use]
 pub fn sparse(name: &str, dim: u32, optimizer: Option<v1::Optimizer>) -> TableDefinition {
     TableDefinition { name: name.into(), dim, optimizer, ..Default::default() }
 }
 
-/// A dense tensor of f32 that starts from zeros. The server says what is wrong with a shape that cannot be.
+/// Defines a dense f32 tensor, initialized to zero. The server validates the shape when the tensor is
+/// created.
 #[must_use]
 pub fn dense(name: &str, shape: &[u64], optimizer: Option<v1::Optimizer>) -> TableDefinition {
     TableDefinition {

@@ -11,29 +11,31 @@ use evershard_proto::v1::{ErrorDetail, ErrorKind};
 use evershard_security::DENIED;
 use tonic::Code;
 
-/// A request that the server or this client refused, for good. Nothing was changed.
+/// The reason why the server or this client rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// Why, for programs.
+    /// The machine-readable cause.
     pub kind: ErrorKind,
-    /// Why, for people: names the table, shard, node or id.
+    /// A human-readable description that names the table, shard, node or id.
     pub message: String,
 }
 
-/// A push of which not every message was acknowledged. Ids are as given by the caller, without repetitions.
+/// The outcome of a push that was not fully acknowledged. The lists hold the caller's ids, with repeats
+/// merged.
 #[derive(Debug, Clone)]
 pub struct PartialPush {
-    /// Applied, for certain.
+    /// The ids that were applied.
     pub applied: Vec<u64>,
-    /// Refused, for certain; with the first reason.
+    /// The ids that were rejected and not applied. `cause` has the first reason.
     pub refused: Vec<u64>,
-    /// Not acknowledged in time: they may be applied or not. What [`PartialPush::retry`] goes on with, and what nobody can
-    /// tell any more because its session has ended.
+    /// The ids that were not acknowledged in time, and may or may not have been applied.
+    /// [`PartialPush::retry`] resolves them, unless their session has ended.
     pub unknown: Vec<u64>,
-    /// Those of `unknown` that were never sent: nothing was changed, and only [`PartialPush::retry`] sends them.
+    /// The subset of `unknown` that was never sent. These ids are applied only if you call
+    /// [`PartialPush::retry`].
     pub unsent: Vec<u64>,
-    /// The first refusal, or what was last seen.
+    /// The message of the first refusal or, if there was none, the reason for the missing acknowledgement.
     pub cause: String,
     /// The kind of the first refusal.
     pub kind: Option<ErrorKind>,
@@ -41,28 +43,28 @@ pub struct PartialPush {
     pub(crate) retry: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-/// Anything that can go wrong.
+/// An error from a client operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The request can never succeed as it is; nothing was changed.
+    /// The server or this client rejected the request. A push that fails with this error was not applied.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// Nobody could answer until the deadline.
+    /// No node could serve the request before the deadline.
     #[error(
         "{operation}: no answer within {elapsed:.1?}; tried {}; last: {last}",
         tried.join(", ")
     )]
     Unavailable {
-        /// What was asked.
+        /// The operation that timed out.
         operation: String,
         /// The addresses that were tried.
         tried: Vec<String>,
-        /// The last reason.
+        /// The error of the last attempt.
         last: String,
-        /// How long was waited.
+        /// How long the client waited.
         elapsed: Duration,
     },
-    /// A push was not acknowledged as a whole.
+    /// A push was applied only in part, or its outcome is unknown.
     #[error(
         "push not acknowledged as a whole: {} ids applied, {} refused, {} with unknown outcome; {}",
         .0.applied.len(), .0.refused.len(), .0.unknown.len(), .0.cause
@@ -86,7 +88,7 @@ impl Error {
         Self::refused(ErrorKind::Invalid, message)
     }
 
-    /// The kind, for programs.
+    /// The machine-readable cause of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -129,7 +131,8 @@ impl Error {
         matches!(self, Error::Refused(refusal) if refusal.kind == ErrorKind::UnknownGroup)
     }
 
-    /// Whether a certificate or token was rejected, or the token's role does not allow the call. The kind is INVALID.
+    /// Whether a certificate or token was rejected, or the token's role does not allow the call. Such errors
+    /// have the kind `Invalid`.
     #[must_use]
     pub fn is_denied(&self) -> bool {
         matches!(self, Error::Refused(refusal) if refusal.message.starts_with(DENIED))

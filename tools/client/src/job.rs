@@ -25,19 +25,20 @@ use crate::worker::Worker;
 const EXPIRY_DELAY: Duration = Duration::from_secs(3);
 const RESIZE_PAUSE: Duration = Duration::from_millis(250);
 
-/// How the workers of a job go together.
+/// Options for [`Client::job`], which control how the workers synchronize.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JobOptions {
-    /// Ranks are 0 to `workers - 1`.
+    /// The number of workers. Ranks are 0 to `workers - 1`.
     pub workers: u32,
-    /// How many steps the fastest may be ahead of the slowest: `Some(0)` all step together, and what they push is summed before
-    /// it is applied; `None` nobody waits.
+    /// How many steps the fastest worker may be ahead of the slowest. With `Some(0)`, the default, workers
+    /// run in lockstep. With `None`, they do not wait for each other's steps.
     pub staleness: Option<u32>,
-    /// What becomes of the others when a worker dies.
+    /// What the other workers do when a worker dies. By default they continue.
     pub dead_worker: DeadWorkerPolicy,
-    /// A worker that was not heard of for this long is dead.
+    /// A worker is declared dead after this long without contact. Defaults to 10 seconds.
     pub lease: Duration,
-    /// What becomes of a step's gradients. By default they are summed with a staleness of `Some(0)`, and applied apart otherwise.
+    /// How a step's gradients are combined. Defaults to [`Aggregation::Sum`] if `staleness` is `Some(0)`, and
+    /// otherwise to [`Aggregation::Apart`].
     pub aggregation: Option<Aggregation>,
 }
 
@@ -53,7 +54,7 @@ impl Default for JobOptions {
     }
 }
 
-/// A job of a cluster; cheap to clone.
+/// A handle to a job, which coordinates the workers of a training run; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Job {
     client: Client,
@@ -169,11 +170,11 @@ impl Job {
         &self.definition
     }
 
-    /// Takes a rank, as a new incarnation of its worker: whoever had it is fenced. `rank` may be one more than the ranks there
-    /// are: then the job has one more worker.
+    /// Joins the job as `rank`. Any previous worker with that rank is fenced: the servers reject its calls
+    /// and pushes. If `rank` equals the current number of ranks, the job grows by one worker.
     ///
     /// # Errors
-    /// [`Error::Refused`]: UNKNOWN_JOB, JOB_ABORTED, INVALID; [`Error::Unavailable`].
+    /// [`Error::Refused`] with `UnknownJob`, `JobAborted` or `Invalid`. [`Error::Unavailable`] on a timeout.
     pub async fn worker(&self, rank: u32) -> Result<Worker, Error> {
         let nonce = crate::nonce::nonce();
         let request = JoinJobRequest {
@@ -194,11 +195,11 @@ impl Job {
         Worker::new(&self.client, joined)
     }
 
-    /// Has checkpoints of the namespace made while this job gets on, by the servers, in the place of the job's schedule of before. One
-    /// with an empty URL ends it.
+    /// Replaces the job's checkpoint schedule. The servers then checkpoint the namespace as the job advances.
+    /// An empty URL disables the schedule.
     ///
     /// # Errors
-    /// [`Error::Refused`] with INVALID; [`Error::Unavailable`].
+    /// [`Error::Refused`] with `Invalid` for an invalid schedule. [`Error::Unavailable`] on a timeout.
     pub async fn set_checkpoints(&self, schedule: CheckpointSchedule) -> Result<(), Error> {
         let definition = JobDefinition { checkpoints: Some(schedule), ..self.definition().clone() };
         call(&self.client.inner, "schedule checkpoints", |mut client| {

@@ -1,4 +1,5 @@
-//! The Rust client of Evershard: pull rows, push gradients, exactly once, through failovers.
+//! The Rust client for Evershard. It pulls rows and pushes gradients, and retries through failovers so that
+//! each push is applied exactly once.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), evershard::Error> {
@@ -11,15 +12,25 @@
 //! # }
 //! ```
 //!
-//! A push walks: `batch` (sum duplicates, split by shard, cut into messages) -> `push_lane` (one per group: numbers the
-//! messages, keeps the unacknowledged ones in order, sends them again to whoever leads) -> `node_channel` (one stream per
-//! node). A pull walks: `batch` -> `pull` (a request a shard and megabyte) -> `replica_call` (who may answer) -> `node_channel`. A push of a job that sums its
-//! steps: `batch` -> `contribution` (kept until the step is over) -> `node_channel`.
+//! Start with [`Client`]. It opens a sparse [`Table`] or a dense [`Tensor`], whose settings come from the
+//! [`definition`] module. To coordinate several training processes, create a [`Job`] and join it as a
+//! [`Worker`] in each.
 //!
-//! A program compiles its own copy of every `async fn` that it awaits. So the public ones are thin, and await large
-//! functions that return a `BoxFuture`, which are compiled once, here.
+//! Calls retry temporary failures until [`ClientOptions::deadline`]. Names such as `Conflict` in the error
+//! sections are variants of [`ErrorKind`], which [`Error::kind`] returns.
 //!
-//! Not here: the server. This crate knows the words of the wire (`evershard_proto`) and nothing else of ours.
+//! If a push fails with [`Error::PartialPush`], continue it with [`PartialPush::retry`]. Pushing the same
+//! gradients again could apply them twice.
+
+// A push walks: `batch` (sum duplicates, split by shard, cut into messages) -> `push_lane` (one per group: numbers the
+// messages, keeps the unacknowledged ones in order, sends them again to whoever leads) -> `node_channel` (one stream per
+// node). A pull walks: `batch` -> `pull` (a request a shard and megabyte) -> `replica_call` (who may answer) -> `node_channel`. A push of a job that sums its
+// steps: `batch` -> `contribution` (kept until the step is over) -> `node_channel`.
+//
+// A program compiles its own copy of every `async fn` that it awaits. So the public ones are thin, and await large
+// functions that return a `BoxFuture`, which are compiled once, here.
+//
+// Not here: the server. This crate knows the words of the wire (`evershard_proto`) and nothing else of ours.
 
 mod acked;
 mod admin;

@@ -1,6 +1,6 @@
-//! What a server counts, from its metrics for Prometheus: for tools that watch a cluster.
+//! Reads a server's Prometheus metrics, for monitoring tools.
 //!
-//! Not here: where a server's metrics are (its status says it), what they count (the server's `telemetry`).
+//! The metrics address is the `http` field returned by [`crate::Admin::node_status`].
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use tokio::time::timeout;
 /// More than any server has to say.
 const BYTES_MAX: usize = 8 << 20;
 
-/// The text of a server's metrics, which are at `address` (`host:port`). `None` when there is no answer `within` that time.
+/// Fetches `/metrics` from `address` (`host:port`) over plain HTTP. Returns `None` if the request fails or
+/// takes longer than `within`.
 pub async fn read(address: &str, within: Duration) -> Option<String> {
     let asked = async {
         let stream = TokioIo::new(TcpStream::connect(address).await.ok()?);
@@ -27,8 +28,8 @@ pub async fn read(address: &str, within: Duration) -> Option<String> {
     Some(String::from_utf8_lossy(&body.to_bytes()).into_owned())
 }
 
-/// A counter in such a text: the sum over its labels, or its value for all the labels that `name` has. `None` while the server
-/// does not have it.
+/// Returns the sum of all series of the metric `name` in `text`, or `None` if there are none. To select one
+/// series, include its complete label set in `name`.
 #[must_use]
 pub fn counter(text: &str, name: &str) -> Option<f64> {
     let value = |line: &str| -> Option<f64> {

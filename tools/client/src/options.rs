@@ -13,19 +13,23 @@ const TIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// Settings of a [`crate::Client`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientOptions {
-    /// An operation that is not done by then fails. Through a failover it just takes longer.
+    /// The time limit for an operation, including its retries during a failover. Defaults to 30 seconds.
     pub deadline: Duration,
-    /// How long a node may take to accept a connection.
+    /// How long a node may take to accept a connection. Defaults to 1 second.
     pub connect_timeout: Duration,
-    /// A request that is not answered by then is sent again (safely: under its old number).
+    /// How long to wait for a reply before resending a request. A resent push keeps its sequence number, so
+    /// it is applied only once. Defaults to 3 seconds.
     pub attempt_timeout: Duration,
-    /// Push messages sent and not yet acknowledged, per shard.
+    /// The maximum number of unacknowledged push messages per shard, from 1 to 64. Defaults to 32.
     pub pushes_in_flight: usize,
-    /// Bytes of push messages not yet acknowledged, over all shards. Those whose deadline is over count no more.
+    /// The maximum size of the unacknowledged push messages across all shards. Messages past their deadline
+    /// do not count. Defaults to 64 MiB.
     pub push_bytes_in_flight: usize,
-    /// Memory for what int8 gradients left out and the id's next ones make up for. The ids pushed longest ago are forgotten.
+    /// The memory limit for the rounding errors of int8 gradients, which are added to each id's next
+    /// gradient. At the limit, the least recently pushed ids lose theirs. Defaults to 256 MiB.
     pub residual_bytes: usize,
-    /// Rows that a pull has requested and not yet received, in units of 512 KiB per table.
+    /// Limits the rows that a pull has requested but not yet received, in units of 512 KiB per table.
+    /// Defaults to 32.
     pub pulls_in_flight: usize,
 }
 

@@ -27,28 +27,28 @@ pub enum PushPart<'a> {
         table: &'a Table,
         /// The rows' ids.
         ids: &'a [u64],
-        /// `ids.len() x dim`.
+        /// `ids.len() x dim` values in row-major order.
         gradients: &'a [f32],
     },
     /// The gradient of a whole tensor: see [`Tensor::push`].
     Tensor {
         /// The tensor.
         tensor: &'a Tensor,
-        /// An element each.
+        /// One value per element of the tensor, in row-major order.
         gradient: &'a [f32],
     },
     /// The gradient of some rows of a tensor: see [`Tensor::push_rows`].
     TensorRows {
         /// The tensor.
         tensor: &'a Tensor,
-        /// Which rows.
+        /// A range along the tensor's first dimension.
         rows: Range<u64>,
-        /// An element each.
+        /// One value per element of those rows, in row-major order.
         gradient: &'a [f32],
     },
 }
 
-/// What to pull of one table or tensor.
+/// What to pull from one table or tensor.
 #[derive(Debug)]
 pub enum PullPart<'a> {
     /// Rows: see [`Table::pull`].
@@ -57,32 +57,32 @@ pub enum PullPart<'a> {
         table: &'a Table,
         /// The rows' ids.
         ids: &'a [u64],
-        /// `ids.len() x dim`.
+        /// Receives `ids.len() x dim` values in row-major order.
         out: &'a mut [f32],
     },
     /// A whole tensor: see [`Tensor::pull`].
     Tensor {
         /// The tensor.
         tensor: &'a Tensor,
-        /// An element each.
+        /// Receives all elements in row-major order.
         out: &'a mut [f32],
     },
     /// Some rows of a tensor: see [`Tensor::pull_rows`].
     TensorRows {
         /// The tensor.
         tensor: &'a Tensor,
-        /// Which rows.
+        /// A range along the tensor's first dimension.
         rows: Range<u64>,
-        /// An element each.
+        /// Receives the elements of those rows in row-major order.
         out: &'a mut [f32],
     },
-    /// What changed of a tensor: see [`Tensor::pull_if_newer`].
+    /// The changed blocks of a tensor: see [`Tensor::pull_if_newer`].
     TensorIfNewer {
         /// The tensor.
         tensor: &'a Tensor,
-        /// As of when `out` is; the version of now when the pull is over.
+        /// The version that `out` holds, or `None` to pull everything. A successful pull updates it.
         version: &'a mut Option<TensorVersion>,
-        /// An element each.
+        /// A copy of the whole tensor, which is updated in place.
         out: &'a mut [f32],
     },
 }

@@ -22,16 +22,16 @@ use crate::bound::Bound;
 use crate::context::Inner;
 use crate::replica_call::{AskedTerms, ReadTerms, ReplicaCall};
 
-/// How to read a table as a whole.
+/// Options for [`crate::Table::scan`] and [`crate::Table::size`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScanOptions {
-    /// Who may answer, for each piece: as of a pull ([`crate::PullOptions`]).
+    /// Which replicas may serve each piece. See [`crate::PullOptions::consistency`].
     pub consistency: Consistency,
-    /// With [`Consistency::Bounded`].
+    /// The staleness bound for [`Consistency::Bounded`], in milliseconds.
     pub max_staleness_ms: u32,
-    /// With [`Consistency::Any`] or [`Consistency::Bounded`]: this node's replicas answer, and no others.
+    /// With [`Consistency::Any`] or [`Consistency::Bounded`]: reads only from this node's replicas.
     pub node: Option<u64>,
-    /// Rows of a piece at the most; 0: about a megabyte of them.
+    /// The maximum number of rows per piece. 0 means about a megabyte of rows.
     pub rows_max: u32,
 }
 
@@ -42,12 +42,12 @@ impl ScanOptions {
     }
 }
 
-/// Some rows of a table.
+/// A batch of rows that a scan has read from one shard.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ScanPiece {
-    /// The shard's group.
+    /// The shard's Raft group.
     pub group: u64,
-    /// The log index of the group that the rows are as of.
+    /// The group's log index at which the rows were read.
     pub index: u64,
     /// Ids, in no particular order.
     pub ids: Vec<u64>,
@@ -55,7 +55,10 @@ pub struct ScanPiece {
     pub values: Vec<f32>,
 }
 
-/// A table being read; see the module.
+/// A scan in progress, from [`crate::Table::scan`].
+///
+/// A row that exists throughout the scan is returned exactly once, and any other row at most once. The scan
+/// continues through failovers and splits, but not through a restore.
 #[derive(Debug)]
 pub struct TableScan {
     source: Bound,
@@ -77,10 +80,12 @@ impl TableScan {
         TableScan { source, table, dim, options, groups: None, from_key: 0, index: 0, has_begun: false }
     }
 
-    /// The next rows; `None` at the end. After an error it may be called again, and goes on where it was.
+    /// Returns the next piece, or `None` at the end. After an error, call it again to resume from the same
+    /// position.
     ///
     /// # Errors
-    /// [`Error::Refused`], with UNKNOWN_GROUP or UNKNOWN_TABLE when a checkpoint was restored since the first piece; [`Error::Unavailable`].
+    /// [`Error::Refused`] with `UnknownGroup` or `UnknownTable` if a checkpoint was restored after the first
+    /// piece. [`Error::Unavailable`] on a timeout.
     pub async fn next_piece(&mut self) -> Result<Option<ScanPiece>, Error> {
         loop {
             let deadline = self.source.inner.deadline();

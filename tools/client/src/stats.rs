@@ -13,18 +13,18 @@ pub(crate) struct Stats {
     longest_gap_us: AtomicU64,
 }
 
-/// The counters at one moment.
+/// A snapshot of a client's counters, from [`crate::Client::stats`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StatsSnapshot {
-    /// Push messages acknowledged.
+    /// The number of acknowledged push messages.
     pub messages_acked: u64,
-    /// Distinct rows in them.
+    /// The number of rows in those messages. An id that is repeated within a push counts once.
     pub rows_pushed: u64,
-    /// Rows pulled, repetitions included.
+    /// The number of rows pulled, including repeated ids.
     pub rows_pulled: u64,
-    /// Times something was sent again.
+    /// The number of times that a request was resent.
     pub retries: u64,
-    /// The longest time an operation took from its call to its answer, in microseconds, since the last reset.
+    /// The highest latency of a successful operation since the last reset, in microseconds.
     pub longest_gap_us: u64,
 }
 

@@ -15,7 +15,7 @@ use crate::pull::{self, PullInfo, PullOptions, Wanted};
 use crate::push::{self, Content, PushHandle, PushOptions, PushReceipt};
 use crate::scan::{self, ScanOptions, TableScan};
 
-/// A table of a cluster; cheap to clone.
+/// A handle to a sparse table, which maps `u64` ids to rows of floats; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Table {
     pub(crate) bound: Bound,
@@ -48,14 +48,14 @@ impl Table {
         }
     }
 
-    /// The same table; gradients pushed through this handle travel as `encoding`, unless a push says otherwise.
+    /// Sets this handle's gradient encoding. [`PushOptions::encoding`] overrides it for one push.
     #[must_use]
     pub fn with_encoding(mut self, encoding: Encoding) -> Self {
         self.encoding = encoding;
         self
     }
 
-    /// How gradients that are pushed through this handle travel.
+    /// The default encoding of gradients pushed through this handle.
     #[must_use]
     pub fn encoding(&self) -> Encoding {
         self.encoding
@@ -67,7 +67,7 @@ impl Table {
         self.bound.name()
     }
 
-    /// Floats a row.
+    /// The number of floats per row.
     #[must_use]
     pub fn dim(&self) -> usize {
         self.bound.dim()
@@ -101,24 +101,26 @@ impl Table {
         self.origin() == origin || (is_restored && !has_written)
     }
 
-    /// How it was defined when this handle was made. See [`Table::set_optimizer`].
+    /// The table's definition when this handle was created. It does not reflect later changes.
     #[must_use]
     pub fn definition(&self) -> &TableDefinition {
         &self.bound.definition
     }
 
-    /// Gives the table other hyper-parameters (learning rate, schedule, weight decay, clipping, ...): all of them as `optimizer`
-    /// says. When this returns they are in force on every shard, for every client's pushes that begin afterwards; a push under
-    /// way may be applied with the ones or the others on each shard. Optimizer state and weights stay as they are. Setting what is
-    /// set already is fine. When several callers race, one of the values is what every shard has in the end.
+    /// Replaces all of the table's optimizer settings, such as the learning rate, schedule, weight decay and
+    /// clipping. Weights and optimizer state are kept.
     ///
-    /// Answers the table with its new definition; other handles keep the definition that they were made with, which pushes and
-    /// pulls have no use for.
+    /// Every push that starts after this returns uses the new settings. A concurrent push may use the old
+    /// settings on some shards and the new ones on others. The call is idempotent. If several calls race, all
+    /// shards end up with the settings of the same call.
+    ///
+    /// Returns a handle with the new definition. Other handles keep working, but their [`Table::definition`]
+    /// is not updated.
     ///
     /// # Errors
-    /// [`Error::Refused`]: CONFLICT for another kind of optimizer, which would need other state; INVALID for numbers that make no
-    /// sense; UNKNOWN_TABLE. [`Error::Unavailable`]: it may be changed or not, on some shards already; the servers finish
-    /// what they began, and the call may be made again.
+    /// [`Error::Refused`] with `Conflict` for a different kind of optimizer, `Invalid` for invalid settings,
+    /// or `UnknownTable`. After [`Error::Unavailable`], some shards may already use the new settings. The
+    /// servers finish any change that they have started, and it is safe to repeat the call.
     pub async fn set_optimizer(&self, optimizer: Optimizer) -> Result<Table, Error> {
         self.bound.binding.note_write();
         let set = |number| {
@@ -138,7 +140,8 @@ impl Table {
     /// `None` leaves a rule as it is.
     ///
     /// # Errors
-    /// As [`Table::set_optimizer`]. CONFLICT for a change that needs other data in rows or pushes, such as adding `max_rows`.
+    /// As [`Table::set_optimizer`], or `Conflict` if the new rules need different data in rows or pushes, as
+    /// adding `max_rows` does.
     pub async fn set_rules(
         &self,
         admission: Option<Admission>,
@@ -164,15 +167,17 @@ impl Table {
         Client { inner: self.bound.inner.clone() }
     }
 
-    /// Pulls the rows of `ids` into `out` (`ids.len() x dim`, row by row). Never writes at the server.
+    /// Pulls the rows for `ids` into `out`, which holds `ids.len() x dim` values in row-major order. A row
+    /// that does not exist reads as its initial value, and is not created.
     ///
     /// # Errors
-    /// [`Error::Refused`], [`Error::Unavailable`].
+    /// [`Error::Refused`] if, for example, `out` has the wrong length or the table was dropped.
+    /// [`Error::Unavailable`] on a timeout.
     pub async fn pull(&self, ids: &[u64], out: &mut [f32]) -> Result<(), Error> {
         self.pull_with(ids, PullOptions::default(), out).await.map(|_| ())
     }
 
-    /// The same, into a new vector.
+    /// Like [`Table::pull`], but returns a new vector.
     ///
     /// # Errors
     /// As [`Table::pull`].
@@ -182,7 +187,7 @@ impl Table {
         Ok(out)
     }
 
-    /// The same, with options.
+    /// Like [`Table::pull`], with options. Also returns metadata about the rows.
     ///
     /// # Errors
     /// As [`Table::pull`].
@@ -201,23 +206,24 @@ impl Table {
         }
     }
 
-    /// Begins to read the whole table, in pieces of bounded size, in no particular order: the rows that exist. While pushes go
-    /// on the pieces are of different moments, each whole in itself.
+    /// Starts reading all existing rows, in pieces of bounded size and in no particular order. Each piece is
+    /// consistent, but pushes may be applied between pieces.
     #[must_use]
     pub fn scan(&self, options: ScanOptions) -> TableScan {
         TableScan::new(self.bound.clone(), options)
     }
 
-    /// How many rows exist: pushed or assigned, and not removed.
+    /// Counts the rows that have been written and not removed.
     ///
     /// # Errors
-    /// As [`Table::pull`]; [`Error::Unavailable`] when a replica that was just started has not counted within the deadline.
+    /// As [`Table::pull`]. Also [`Error::Unavailable`] if a recently started replica does not finish counting
+    /// before the deadline.
     pub async fn size(&self, options: ScanOptions) -> Result<u64, Error> {
         self.with_number(|number| scan::size(&self.bound.inner, (number, self.name()), options)).await
     }
 
-    /// The exact best `k` rows for each of `queries` (`n x dim`), found by the servers. Rows that were never written, and
-    /// rows that are not finite, are not candidates.
+    /// Returns the exact top `k` rows for each query. `queries` holds `n x dim` values. The servers do the
+    /// search, and skip rows that were never written or are not finite.
     ///
     /// ```no_run
     /// # async fn example(items: evershard::Table, user: &[f32], seen: &[u64]) -> Result<(), evershard::Error> {
@@ -239,16 +245,17 @@ impl Table {
         self.with_number(|_| crate::top_k::search(&self.bound, queries, k, options)).await
     }
 
-    /// Pushes gradients (`ids.len() x dim`); returns when a quorum has them and they are applied, each exactly once.
+    /// Pushes `ids.len() x dim` gradients, summing those of repeated ids. Returns after a quorum has logged
+    /// them and they have been applied exactly once.
     ///
     /// # Errors
-    /// [`Error::Refused`] or [`Error::Unavailable`] (the push was not applied),
-    /// [`Error::PartialPush`] (says what is known of each id).
+    /// After [`Error::Refused`] or [`Error::Unavailable`], the push was not applied. [`Error::PartialPush`]
+    /// reports the outcome of each id.
     pub async fn push(&self, ids: &[u64], gradients: &[f32]) -> Result<PushReceipt, Error> {
         self.push_with(ids, gradients, PushOptions::default()).await
     }
 
-    /// The same, with options.
+    /// Like [`Table::push`], with options.
     ///
     /// # Errors
     /// As [`Table::push`].
@@ -261,10 +268,12 @@ impl Table {
         self.push_begin(ids, gradients, options).await?.wait().await
     }
 
-    /// Begins a push and does not wait: pushes begun one after the other are applied in that order on each shard.
+    /// Starts a push without waiting for the result. Each shard applies this client's pushes in the order in
+    /// which they were started.
     ///
     /// # Errors
-    /// [`Error::Refused`] when lengths do not fit; what the servers say comes with [`PushHandle::wait`].
+    /// [`Error::Refused`] for invalid input, such as mismatched lengths. [`PushHandle::wait`] returns the
+    /// servers' errors.
     pub async fn push_begin(
         &self,
         ids: &[u64],
@@ -274,7 +283,7 @@ impl Table {
         self.begin(Operation::Gradient, ids, gradients, options).await
     }
 
-    /// Sets rows to values. Of an id given twice the last one counts.
+    /// Overwrites the weights of rows. If an id is repeated, its last values are used.
     ///
     /// # Errors
     /// As [`Table::push`].
@@ -282,7 +291,8 @@ impl Table {
         self.assign_begin(ids, values).await?.wait().await
     }
 
-    /// Begins to set rows together with their optimizer state. `rows` has the layout of [`Operation::Replace`]. Needs cluster version 6.
+    /// Starts overwriting rows together with their optimizer state. `rows` has the layout of
+    /// [`Operation::Replace`]. Needs cluster version 6.
     ///
     /// # Errors
     /// As [`Table::push_begin`].
@@ -296,7 +306,7 @@ impl Table {
         .await
     }
 
-    /// Begins to set rows, and does not wait.
+    /// Starts a [`Table::assign`] without waiting for the result.
     ///
     /// # Errors
     /// As [`Table::push_begin`].
@@ -304,7 +314,7 @@ impl Table {
         self.begin(Operation::Set, ids, values, PushOptions::default()).await
     }
 
-    /// Adds values to rows.
+    /// Adds values to rows, bypassing the optimizer.
     ///
     /// # Errors
     /// As [`Table::push`].
@@ -312,7 +322,7 @@ impl Table {
         self.begin(Operation::Add, ids, values, PushOptions::default()).await?.wait().await
     }
 
-    /// Removes rows: pulled again, they are as the initialiser makes them.
+    /// Removes rows. Later pulls return their initial values.
     ///
     /// # Errors
     /// As [`Table::push`].
@@ -320,12 +330,14 @@ impl Table {
         self.begin(Operation::Remove, ids, &[], PushOptions::default()).await?.wait().await
     }
 
-    /// Removes all rows, on each shard at once: pulled again, they are as the initialiser makes them. Exactly once, and in order
-    /// with this client's pushes: those begun before it are cleared, those begun after it stay. Other clients' pushes that
-    /// are under way meanwhile come before it on some shards, and after it on others.
+    /// Removes all rows, atomically and exactly once on each shard. Later pulls return initial values.
+    ///
+    /// This client's earlier pushes are cleared, and its later ones are kept. A concurrent push from another
+    /// client may be cleared on some shards and kept on others.
     ///
     /// # Errors
-    /// As [`Table::push`]; a [`Error::PartialPush`] names no ids, and its retry clears the shards that have not answered.
+    /// As [`Table::push`]. An [`Error::PartialPush`] lists no ids, and its retry clears the shards that have
+    /// not answered.
     pub async fn clear(&self) -> Result<PushReceipt, Error> {
         self.bound.binding.note_write();
         self.with_number(|number| async move {
@@ -334,7 +346,8 @@ impl Table {
         .await
     }
 
-    /// Pulls the rows, then pushes to them: the rows are those before the push.
+    /// Pulls the rows into `out`, and then pushes gradients to them. `out` has the values from before the
+    /// push.
     ///
     /// # Errors
     /// As [`Table::pull`] and [`Table::push`].

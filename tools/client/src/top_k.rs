@@ -29,13 +29,14 @@ use crate::replica_call::ReadTerms;
 /// Options of [`crate::Table::top_k`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TopKOptions<'a> {
-    /// The dot product by default.
+    /// How rows are scored. Defaults to the dot product.
     pub metric: Metric,
     /// Ids that are never returned: no list, one for all queries, or one per query.
     pub exclude: &'a [&'a [u64]],
-    /// As for a pull: with [`Consistency::Any`] and [`Consistency::Bounded`], followers do the work.
+    /// Which replicas may search. With [`Consistency::Any`] and [`Consistency::Bounded`], followers do the
+    /// work.
     pub consistency: Consistency,
-    /// With [`Consistency::Bounded`].
+    /// The staleness bound for [`Consistency::Bounded`], in milliseconds.
     pub max_staleness_ms: u32,
     /// With [`Consistency::Any`] or [`Consistency::Bounded`]: only this node's replicas answer.
     pub node: Option<u64>,

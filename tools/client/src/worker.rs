@@ -44,7 +44,7 @@ use renewal::renew;
 /// for as long again: if it is fenced, its next call says so.
 const JUDGE_WITHIN: Duration = Duration::from_secs(10);
 
-/// A worker that has its rank, as far as it knows.
+/// One rank of a [`crate::Job`]. Once it is replaced or its lease expires, its calls fail with `Fenced`.
 #[derive(Debug)]
 pub struct Worker {
     client: Client,
@@ -104,38 +104,38 @@ impl Worker {
         })
     }
 
-    /// Its rank.
+    /// The worker's rank in its job.
     #[must_use]
     pub fn rank(&self) -> u32 {
         self.identity.rank
     }
 
-    /// Its fencing epoch: the higher one has the rank.
+    /// The worker's fencing epoch. A replacement on the same rank gets a higher one.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.identity.epoch
     }
 
-    /// Steps that the rank has done, by whichever incarnation.
+    /// The number of steps that this rank has completed, including those of its previous workers.
     #[must_use]
     pub fn clock(&self) -> u64 {
         self.clock
     }
 
-    /// What the rank's last tick said: where to go on.
+    /// The cursor from the rank's last tick, which tells a replacement where to resume.
     #[must_use]
     pub fn cursor(&self) -> &[u8] {
         &self.cursor
     }
 
-    /// A switch for whoever cannot end a call of this worker: once it is true, an end of a step or a barrier that must wait for others
-    /// fails with [`Error::Closed`], at the latest a few seconds later. What it recorded stands. (Not for steps that are summed.)
+    /// A flag that cancels this worker's waits. Once it is set, a blocked barrier or tick fails with
+    /// [`Error::Closed`] within seconds, but stays recorded. Ticks with `Sum` or `Mean` aggregation ignore it.
     #[must_use]
     pub fn waits_no_more(&self) -> Arc<AtomicBool> {
         self.waits_no_more.clone()
     }
 
-    /// The same table, through this worker.
+    /// Returns a handle to `table` that uses this worker's sessions, so fencing also stops its pushes.
     #[must_use]
     pub fn table(&self, table: &Table) -> Table {
         table.through(self.client.inner.clone())
@@ -145,16 +145,16 @@ impl Worker {
         self.identity
     }
 
-    /// Counters of this worker's pushes and pulls.
+    /// The worker's own client, whose [`Client::stats`] count this worker's pushes and pulls.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Pulls rows: see [`Table::pull`]. Every push of the steps that the staleness promises is in them.
+    /// Like [`Table::pull`]. The rows include all pushes that the job's staleness bound guarantees.
     ///
     /// # Errors
-    /// As [`Table::pull`]; FENCED when the worker knows that it is.
+    /// As [`Table::pull`], or `Fenced` once the worker has learned that it lost its rank.
     pub async fn pull(&self, table: &Table, ids: &[u64], out: &mut [f32]) -> Result<(), Error> {
         self.check()?;
         self.table(table).pull(ids, out).await
@@ -163,18 +163,18 @@ impl Worker {
     /// Pulls from several tables and tensors at once: see [`Client::pull_parts`].
     ///
     /// # Errors
-    /// As [`Client::pull_parts`]; FENCED when the worker knows that it is.
+    /// As [`Client::pull_parts`], or `Fenced` once the worker has learned that it lost its rank.
     pub async fn pull_parts(&self, parts: &mut [PullPart<'_>]) -> Result<(), Error> {
         self.check()?;
         parts::pull_all(parts).await
     }
 
-    /// Pushes gradients as part of this step; returns when they are applied. In a job that sums its steps: when the leaders have
-    /// them in memory; they are applied, with those of all workers, when the step ends.
+    /// Pushes gradients in the current step, and returns when they are applied. With `Sum` or `Mean`
+    /// aggregation, it returns when the leaders have buffered them, and they are applied when the step ends.
     ///
     /// # Errors
-    /// As [`Table::push`]; FENCED when another has the rank, or the lease ended. In a job that sums its steps an error means that
-    /// the push is not part of the step, on no shard.
+    /// As [`Table::push`], or `Fenced` if the worker was replaced or its lease expired. With `Sum` or `Mean`
+    /// aggregation, a failed push is excluded from the step on every shard.
     pub async fn push(&self, table: &Table, ids: &[u64], gradients: &[f32]) -> Result<PushReceipt, Error> {
         self.push_parts(&[PushPart::Rows { table, ids, gradients }]).await
     }
@@ -209,15 +209,15 @@ impl Worker {
         Ok(Rates::default().contents(parts))
     }
 
-    /// Begins a push as part of this step; [`Worker::tick`] waits for it.
+    /// Starts a push in the current step without waiting. [`Worker::tick`] waits for its result.
     ///
     /// # Errors
-    /// As [`Table::push_begin`]; FENCED.
+    /// As [`Table::push_begin`], or `Fenced`.
     pub async fn push_begin(&mut self, table: &Table, ids: &[u64], gradients: &[f32]) -> Result<(), Error> {
         self.push_parts_begin(&[PushPart::Rows { table, ids, gradients }]).await
     }
 
-    /// Begins a push to several tables and tensors as part of this step.
+    /// Like [`Worker::push_begin`], for several tables and tensors.
     ///
     /// # Errors
     /// As [`Worker::push_begin`].
@@ -252,14 +252,14 @@ impl Worker {
         PushOptions { clock: self.clock, ..PushOptions::default() }
     }
 
-    /// Ends the step: `cursor` is where a replacement would go on. Returns when the job's staleness allows the next step,
-    /// however long the others take.
+    /// Ends the step and records `cursor`, from which a replacement would resume. Then waits for the other
+    /// workers, with no time limit, until the job's staleness bound allows the next step.
     ///
     /// # Errors
-    /// What became of a push that was begun: the step has not ended then, and the next call ends it without what is not applied of that
-    /// push ([`Error::PartialPush`] also when that is all of it), once the others are settled; FENCED, JOB_ABORTED;
-    /// [`Error::Unavailable`]: the step may have ended, and the same call may be made again. In a job that sums its steps it must be,
-    /// before anything is pushed.
+    /// If a [`Worker::push_begin`] failed, returns its error (a timeout is always an [`Error::PartialPush`]).
+    /// The step stays open, and the next tick ends it without the unapplied rows. After
+    /// [`Error::Unavailable`], the step may have ended, and repeating the call is safe. With `Sum` or `Mean`
+    /// aggregation, you must repeat it before pushing again. `Fenced` and `JobAborted` are final.
     pub async fn tick(&mut self, cursor: &[u8]) -> Result<(), Error> {
         self.tick_with_progress(cursor, Vec::new()).await
     }
@@ -268,7 +268,7 @@ impl Worker {
     /// If the reply has no partition and the pass is unfinished, tick and ask again.
     ///
     /// # Errors
-    /// FENCED, JOB_ABORTED; CONFLICT if the job is in the middle of another pass; [`Error::Unavailable`].
+    /// `Conflict` if another pass is unfinished. Also `Fenced`, `JobAborted` or [`Error::Unavailable`].
     pub async fn lease_partition(
         &self,
         pass: DataPass,
@@ -287,7 +287,7 @@ impl Worker {
     /// Like [`Worker::tick`], and records with the step how far the worker has consumed its leased partitions.
     ///
     /// # Errors
-    /// As [`Worker::tick`]. INVALID for a partition that it does not hold; join the job again then.
+    /// As [`Worker::tick`], or `Invalid` if the worker has not leased a partition. Then join the job again.
     pub async fn tick_with_progress(
         &mut self,
         cursor: &[u8],
@@ -397,7 +397,7 @@ impl Worker {
         told.await.map(|_| ()).map_err(|error| self.note(error))
     }
 
-    /// Waits until every worker has come to its barrier of the same number.
+    /// Waits until every worker has reached the same number of barriers.
     ///
     /// # Errors
     /// As [`Worker::tick`].
@@ -406,16 +406,16 @@ impl Worker {
         self.come_to(Meeting::Barrier).await
     }
 
-    /// Its part is done: nobody waits for it any more.
+    /// Leaves the job, so that the other workers no longer wait for this one.
     ///
     /// # Errors
-    /// As [`Worker::tick`]; INVALID, when it has left, if it pushed to a step that it did not end: those gradients are in none.
+    /// As [`Worker::tick`]. `Invalid` means that it has left, but no confirmed tick covers its buffered pushes.
     pub async fn leave(self) -> Result<(), Error> {
         Worker::leave_place(&mut Some(self)).await
     }
 
-    /// The same of a worker that stays in its place until it has left: after a call that failed before that, the next one tries again.
-    /// With nobody there it does nothing.
+    /// Like [`Worker::leave`], but sets `place` to `None` only once the worker has left, so that a failed
+    /// call can be retried. Does nothing if `place` is already `None`.
     ///
     /// # Errors
     /// As [`Worker::leave`].

@@ -25,39 +25,41 @@ use crate::replica_call::ReadTerms;
 use piece::{Cutter, Marking, Run, Section};
 use requests::{Asking, Bundle};
 
-/// What a row that does not exist reads as.
+/// What a pull returns for a row that does not exist.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Absent {
-    /// As the table's initialiser makes it: what its first push would begin with.
+    /// The value from the table's initializer, which the row's first push would start from.
     #[default]
     Initial,
-    /// Zeros, whatever the initialiser.
+    /// Zeros, regardless of the initializer.
     Zeros,
 }
 
-/// How to pull.
+/// Options for [`crate::Table::pull_with`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PullOptions {
-    /// Who may answer. [`Consistency::Any`] and [`Consistency::Bounded`] are asked of the followers in turn, and of the leader
-    /// when no follower answers.
+    /// Which replicas may serve the read. [`Consistency::Any`] and [`Consistency::Bounded`] try the followers
+    /// in turn, and fall back to the leader.
     pub consistency: Consistency,
-    /// With [`Consistency::Bounded`]: what was acknowledged longer ago than this, in milliseconds, before the pull began is in
-    /// the rows, and so is everything that was acknowledged to this client.
+    /// With [`Consistency::Bounded`]: the rows include every push acknowledged more than this many
+    /// milliseconds before the pull began, and all of this client's acknowledged pushes.
     pub max_staleness_ms: u32,
-    /// Ask which ids exist.
+    /// Requests [`PullInfo::exists`].
     pub want_exists: bool,
-    /// What rows read as that do not exist.
+    /// What to return for rows that do not exist.
     pub absent: Absent,
-    /// With [`Consistency::Any`] or [`Consistency::Bounded`]: this node's replicas answer, and no others.
+    /// With [`Consistency::Any`] or [`Consistency::Bounded`]: reads only from this node's replicas.
     pub node: Option<u64>,
 }
 
-/// What came beside the rows.
+/// Metadata about the rows that a pull returned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PullInfo {
-    /// A byte an id, 1 when it was ever pushed and not removed; empty unless asked for.
+    /// One byte per id: 1 if the row has been written and not removed. Empty without
+    /// [`PullOptions::want_exists`].
     pub exists: Vec<u8>,
-    /// By group that was asked: the log index that all of its rows reflect, at least.
+    /// A log index for each Raft group that was read. The group's rows include at least the entries up to
+    /// that index.
     pub indexes: BTreeMap<u64, u64>,
 }
 

@@ -35,7 +35,7 @@ enum State {
     Unsent(MessageContent),
 }
 
-/// A push that was begun; await it for its outcome. Dropping it does not take the push back.
+/// A push in flight. Call [`PushHandle::wait`] for its result. Dropping the handle does not cancel the push.
 #[derive(Debug)]
 #[must_use = "a push may fail"]
 pub struct PushHandle {
@@ -90,11 +90,12 @@ impl PushHandle {
         self.held.push(Part { group, ids, state: State::Unsent(content) });
     }
 
-    /// Waits until every message is settled.
+    /// Waits until every message of the push is acknowledged, refused or timed out.
     ///
     /// # Errors
-    /// [`Error::Refused`] when all of it was refused; [`Error::Unavailable`] when none of it was sent;
-    /// [`Error::PartialPush`] otherwise, with what is known of each id and a way to ask again.
+    /// [`Error::Refused`] if the entire push was refused, and [`Error::Unavailable`] if none of it was sent.
+    /// Any other incomplete push returns [`Error::PartialPush`], which has each id's outcome and allows a
+    /// retry.
     pub async fn wait(self) -> Result<PushReceipt, Error> {
         self.wait_in_stages(async {}).await
     }
@@ -235,12 +236,15 @@ impl PushHandle {
 }
 
 impl PartialPush {
-    /// Sends again what was not acknowledged, under its old numbers, and then what was never sent: each id that was not
-    /// refused ends up applied exactly once. It is acknowledged only when every id of the whole push is applied. Possible
-    /// once, as long as the error lives; dropping the error gives up on what was sent, and its outcome stays unknown.
+    /// Continues the push, so that each id that was not refused is applied exactly once. Waiting on the
+    /// returned handle resends the unacknowledged messages with their original sequence numbers, and then
+    /// sends the unsent ones. It succeeds only if every id of the original push is applied.
     ///
-    /// What was never sent comes after pushes that were begun since. The error holds its bytes, which count towards
-    /// [`crate::ClientOptions::push_bytes_in_flight`] only while they are under way.
+    /// Returns `None` if nothing can be retried, or if this error was already retried. Dropping the error
+    /// abandons the push, and the outcome of its unacknowledged messages stays unknown.
+    ///
+    /// Unsent messages are applied after any pushes started in the meantime. The error owns their bytes,
+    /// which count towards [`crate::ClientOptions::push_bytes_in_flight`] only while they are in flight.
     #[must_use]
     pub fn retry(&self) -> Option<PushHandle> {
         self.retry.as_ref()?.downcast_ref::<Mutex<Option<PushHandle>>>()?.lock().take()

@@ -43,23 +43,23 @@ use crate::routing_cache::RoutingTable;
 /// A worker waits for its step's push, so from this size on a second thread packs half of it.
 const HALVED_BYTES_MIN: usize = 1 << 20;
 
-/// How to push.
+/// Options for a push, such as [`crate::Table::push_with`].
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct PushOptions {
     /// Learning rate for this push only.
     pub lr: Option<f32>,
-    /// How the gradients travel and are logged; the table handle's own by default.
+    /// The encoding of the gradients on the wire and in the log. Defaults to [`crate::Table::encoding`].
     pub encoding: Option<Encoding>,
-    /// The worker's step count; 0 outside a job.
+    /// The training step, which learning rate schedules and eviction rules use. Defaults to 0.
     pub clock: u64,
 }
 
-/// A push that was acknowledged as a whole.
+/// A summary of a fully acknowledged push.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PushReceipt {
-    /// Messages it took.
+    /// The number of messages that the push was split into.
     pub messages: usize,
-    /// Distinct rows in it.
+    /// The number of distinct rows in the push.
     pub rows: usize,
 }
 

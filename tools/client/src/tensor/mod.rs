@@ -30,7 +30,10 @@ use crate::{Client, Error, Table};
 
 pub use version::TensorVersion;
 
-/// A dense tensor of a cluster; cheap to clone.
+/// A handle to a dense tensor; cheap to clone.
+///
+/// The tensor is stored in fixed-size blocks across the shards. Its rows are the slices along its first
+/// dimension. All methods take and return f32 values in row-major order, regardless of [`Tensor::dtype`].
 #[derive(Debug, Clone)]
 pub struct Tensor {
     table: Table,
@@ -91,32 +94,32 @@ impl Tensor {
         self.table.origin()
     }
 
-    /// Its sizes; none of a single value.
+    /// The size of each dimension. Empty for a scalar.
     #[must_use]
     pub fn shape(&self) -> &[u64] {
         self.definition().tensor.as_ref().map_or(&[], |tensor| &tensor.shape)
     }
 
-    /// What its users have it in.
+    /// The element type declared for clients. The servers store f32, and the caller does any conversion.
     #[must_use]
     pub fn dtype(&self) -> TensorDtype {
         self.definition().tensor.as_ref().map_or(TensorDtype::F32, |tensor| tensor.dtype())
     }
 
-    /// How it is cut into blocks, and what its rows are.
+    /// How the tensor is divided into blocks and rows.
     #[must_use]
     pub fn layout(&self) -> &TensorLayout {
         &self.layout
     }
 
-    /// All elements.
+    /// The total number of elements.
     #[must_use]
     pub fn elements(&self) -> usize {
         // A tensor that does not fit the address space cannot be pulled either.
         usize::try_from(self.layout.elements()).unwrap_or(usize::MAX)
     }
 
-    /// How it was defined when this handle was made.
+    /// The tensor's definition when this handle was created.
     #[must_use]
     pub fn definition(&self) -> &TableDefinition {
         self.table.definition()
@@ -128,19 +131,19 @@ impl Tensor {
         self.table.client()
     }
 
-    /// The same tensor; gradients pushed through this handle travel as `encoding`, unless a push says otherwise.
+    /// Sets this handle's gradient encoding. [`PushOptions::encoding`] overrides it for one push.
     #[must_use]
     pub fn with_encoding(self, encoding: Encoding) -> Self {
         Tensor { table: self.table.with_encoding(encoding), ..self }
     }
 
-    /// How gradients that are pushed through this handle travel.
+    /// The default encoding of gradients pushed through this handle.
     #[must_use]
     pub fn encoding(&self) -> Encoding {
         self.table.encoding()
     }
 
-    /// Gives the tensor other hyper-parameters: see [`Table::set_optimizer`].
+    /// Replaces the tensor's optimizer settings. See [`Table::set_optimizer`].
     ///
     /// # Errors
     /// As [`Table::set_optimizer`].
@@ -148,15 +151,15 @@ impl Tensor {
         Ok(Tensor { table: self.table.set_optimizer(optimizer).await?, layout: self.layout })
     }
 
-    /// Pulls the whole tensor. Never writes at the server.
+    /// Pulls the whole tensor into `out`, without changing anything on the servers.
     ///
     /// # Errors
-    /// [`Error::Refused`], [`Error::Unavailable`].
+    /// As [`Table::pull`].
     pub async fn pull(&self, out: &mut [f32]) -> Result<(), Error> {
         self.pull_elements(0..self.layout.elements(), None, out).await.map(|_| ())
     }
 
-    /// The same, into a new vector.
+    /// Like [`Tensor::pull`], but returns a new vector.
     ///
     /// # Errors
     /// As [`Tensor::pull`].
@@ -166,17 +169,19 @@ impl Tensor {
         Ok(out)
     }
 
-    /// Pulls some rows. Only blocks that hold something of them travel.
+    /// Pulls a range of rows. Only the blocks that overlap the range are transferred.
     ///
     /// # Errors
-    /// As [`Tensor::pull`]; OUT_OF_RANGE for rows that the tensor does not have.
+    /// As [`Tensor::pull`], or `OutOfRange` for rows past the end of the tensor.
     pub async fn pull_rows(&self, rows: Range<u64>, out: &mut [f32]) -> Result<(), Error> {
         self.pull_elements(self.elements_of(&rows)?, None, out).await.map(|_| ())
     }
 
-    /// Brings `out`, which holds the tensor as of `version`, up to date: only blocks that were changed since travel. Without a
-    /// version, or when it means nothing to the shards any more, everything does. When it fails, some blocks in `out` may be newer
-    /// already, and `version` is still right.
+    /// Updates `out`, which must hold the tensor at `version`, and returns the new version. Only changed
+    /// blocks are transferred. If `version` is `None` or obsolete, as after a split or restore, all blocks
+    /// are.
+    ///
+    /// After an error, `out` may be partly updated. It is safe to retry with the same `version`.
     ///
     /// # Errors
     /// As [`Tensor::pull`].
@@ -200,16 +205,17 @@ impl Tensor {
         }
     }
 
-    /// Pushes the gradient of the whole tensor; returns when a quorum has it and it is applied, each block exactly once.
+    /// Pushes the gradient of the whole tensor. Returns after a quorum has logged it and each block has been
+    /// updated exactly once.
     ///
     /// # Errors
-    /// [`Error::Refused`] or [`Error::Unavailable`] (the push was not applied),
-    /// [`Error::PartialPush`] (its ids are numbers of blocks).
+    /// After [`Error::Refused`] or [`Error::Unavailable`], the push was not applied. The ids in an
+    /// [`Error::PartialPush`] are block numbers.
     pub async fn push(&self, gradient: &[f32]) -> Result<PushReceipt, Error> {
         self.push_begin(gradient, PushOptions::default()).await?.wait().await
     }
 
-    /// Begins a push and does not wait.
+    /// Starts a [`Tensor::push`] without waiting for the result.
     ///
     /// # Errors
     /// As [`Table::push_begin`].
@@ -217,16 +223,17 @@ impl Tensor {
         self.push_rows_begin(0..self.layout.rows(), gradient, options).await
     }
 
-    /// Pushes the gradient of some rows; blocks without any of them are left alone.
+    /// Pushes the gradient of a range of rows. Blocks outside the range are unchanged.
     ///
     /// # Errors
-    /// As [`Tensor::push`]. INVALID when the rows share a block with others, unless the optimizer leaves alone what has a gradient
-    /// of zero (SGD and Adagrad, without momentum and weight decay): see [`TensorLayout::aligned_rows`].
+    /// As [`Tensor::push`], or `Invalid` if the range covers only part of a block: see
+    /// [`TensorLayout::aligned_rows`]. SGD and Adagrad without momentum or weight decay accept any range,
+    /// because a zero gradient changes nothing for them.
     pub async fn push_rows(&self, rows: Range<u64>, gradient: &[f32]) -> Result<PushReceipt, Error> {
         self.push_rows_begin(rows, gradient, PushOptions::default()).await?.wait().await
     }
 
-    /// Begins such a push and does not wait.
+    /// Starts a [`Tensor::push_rows`] without waiting for the result.
     ///
     /// # Errors
     /// As [`Tensor::push_rows`].
@@ -240,7 +247,8 @@ impl Tensor {
         self.begin(Operation::Gradient, &blocks, options).await
     }
 
-    /// Sets the whole tensor; optimizer state is kept. Blocks change one by one: whoever pulls meanwhile may see some of them.
+    /// Overwrites the whole tensor, and keeps its optimizer state. This is not atomic: a concurrent pull may
+    /// see both old and new blocks.
     ///
     /// # Errors
     /// As [`Tensor::push`].
@@ -248,19 +256,22 @@ impl Tensor {
         self.assign_rows(0..self.layout.rows(), values).await
     }
 
-    /// Sets some rows.
+    /// Overwrites a range of rows.
     ///
     /// # Errors
-    /// As [`Tensor::push`]. INVALID when the rows share a block with others: see [`TensorLayout::aligned_rows`].
+    /// As [`Tensor::push`], or `Invalid` if the range covers only part of a block: see
+    /// [`TensorLayout::aligned_rows`].
     pub async fn assign_rows(&self, rows: Range<u64>, values: &[f32]) -> Result<PushReceipt, Error> {
         self.require_whole_blocks(&rows, "assigned")?;
         self.store(Operation::Set, &rows, values).await
     }
 
-    /// Begins to set whole blocks, from this one on, and does not wait: for who has the tensor in pieces of any length.
+    /// Starts overwriting consecutive blocks, beginning with block `first`, without waiting for the result.
+    /// Use it to upload a tensor in chunks that do not align with its rows.
     ///
     /// # Errors
-    /// As [`Table::push_begin`]; INVALID for elements that do not end with a block or with the tensor.
+    /// As [`Table::push_begin`], or `Invalid` unless `values` ends at a block boundary or at the end of the
+    /// tensor.
     pub async fn assign_blocks_begin(&self, first: u64, values: &[f32]) -> Result<PushHandle, Error> {
         let start = first.saturating_mul(u64::from(self.layout.dim()));
         let elements = start..start.saturating_add(values.len() as u64);
@@ -283,7 +294,7 @@ impl Tensor {
         self.table.replace_begin(blocks, rows).await
     }
 
-    /// Adds to the whole tensor, past the optimizer.
+    /// Adds values to the whole tensor, bypassing the optimizer.
     ///
     /// # Errors
     /// As [`Tensor::push`].
@@ -291,7 +302,7 @@ impl Tensor {
         self.add_rows(0..self.layout.rows(), values).await
     }
 
-    /// Adds to some rows, whichever: others in their blocks get nothing added.
+    /// Adds values to a range of rows, which need not align with blocks. Other rows are unchanged.
     ///
     /// # Errors
     /// As [`Tensor::push`].

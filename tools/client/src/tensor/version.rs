@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use crate::pull::Pulled;
 use crate::routing_cache::RoutingTable;
 
-/// As of when a tensor was pulled: for the next [`Tensor::pull_if_newer`](crate::Tensor::pull_if_newer) of the same tensor.
+/// The version of a pulled tensor. Pass it to the next
+/// [`Tensor::pull_if_newer`](crate::Tensor::pull_if_newer) on the same tensor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TensorVersion {
     table: u32,
@@ -41,7 +42,8 @@ impl TensorVersion {
         TensorVersion { table, recovery_epoch, groups: groups.collect(), changed: pulled.rows }
     }
 
-    /// Blocks that travelled with the pull that gave this version: none when nothing was changed since the version before.
+    /// The number of blocks transferred by the pull that returned this version. 0 if the tensor was
+    /// unchanged.
     #[must_use]
     pub fn changed_blocks(&self) -> usize {
         self.changed
