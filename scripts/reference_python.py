@@ -91,7 +91,7 @@ def markdown(docstring: str) -> Iterator[str]:
 
 def signature(name: str, function: Any) -> str:
     words: list[str] = []
-    for one in function.parameters:
+    for one in (one for one in function.parameters if not one.name.startswith("_")):
         stars = {"variadic positional": "*", "variadic keyword": "**"}.get(one.kind.value, "")
         if one.kind.value == "keyword-only" and not any(word.startswith("*") for word in words):
             words.append("*")

@@ -18,5 +18,6 @@ Each folder imports only from those above it:
 * `weights`: keeps rows and layers together through loads and exceptions.
 * `opening`: from the arguments of `Run` to a loaded state.
 
-run.py and reading.py have the public interface. `trainers` builds on `Run`, for frameworks that own the loop.
+run.py and reading.py have the public interface. `trainers` builds on `Run`, for frameworks that own the loop, through
+opening/driver.py.
 """

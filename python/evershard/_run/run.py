@@ -17,7 +17,8 @@ from torch.utils.data import DataLoader
 
 from evershard._resume.table import Note
 from evershard._run.opening.arguments import Arguments
-from evershard._run.opening.parts import Assemble, Parts
+from evershard._run.opening.driver import Controls, Driver
+from evershard._run.opening.parts import Parts
 from evershard._run.opening.starting import Start
 from evershard._run.position import generators
 from evershard._run.position.kept_iterator import ItemCount, KeptIterator
@@ -125,8 +126,6 @@ class Run:
         Conflict: the tables or the job exist with other settings, the job has lost its tables, or `stage` is over.
     """
 
-    _assemble: Assemble = None
-
     def __init__(
         self,
         cluster: Cluster,
@@ -152,11 +151,12 @@ class Run:
         workers: int | None = None,
         if_lost: str = "error",
         directory: str | os.PathLike | None = None,
+        _driver: Driver | None = None,
         **job: Any,
     ):
-        named = locals()
+        named = {**locals(), "driver": _driver}
         given = Arguments(**{field.name: named[field.name] for field in dataclasses.fields(Arguments)})
-        parts = self._parts = Parts(cluster, name, model, given, self._assemble)
+        parts = self._parts = Parts(cluster, name, model, given)
         #: The number of ranks.
         self.world_size: int = parts.member.size
         #: This process's rank.
@@ -174,6 +174,8 @@ class Run:
             parts.member, parts.agreement, parts.watchdog, overlap, commit == "manual", lambda: start.load(self.state)
         )
         self._cleanup = contextlib.ExitStack()
+        if _driver is not None:
+            _driver.connect(Controls(self._loops.between_loops, parts.weights))
 
     @property
     def step(self) -> int:

@@ -15,6 +15,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume.copies import Copies
+from evershard._run.opening.driver import Driver
 from evershard._run.stored.layers import is_sharded
 from evershard._torch.grad import Remote
 from evershard._torch.layers import find_members
@@ -48,6 +49,11 @@ class Arguments:
     if_lost: str
     directory: str | os.PathLike | None
     job: Mapping[str, Any]
+    driver: Driver | None
+
+    @property
+    def has_local_optimizer(self) -> bool:
+        return self.local is not None or self.driver is not None
 
     @property
     def averaging(self) -> bool | Literal["sharded"]:
@@ -71,7 +77,7 @@ class Arguments:
             _check_ranks(dense=self.dense, rank=self.rank, workers=self.workers)
         else:
             _check_independent(self.staleness, self.local, self.fresh, self.ddp)
-        if self.local is None and self.dense is None:
+        if not self.has_local_optimizer and self.dense is None:
             require_trained(model, not self.is_distributed, is_converted=False)
 
 

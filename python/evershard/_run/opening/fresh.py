@@ -32,14 +32,13 @@ def _check_local(local: Any, model: nn.Module, moving: list[Any]) -> None:
 def discard(
     job: Membership,
     model: nn.Module,
-    local: Any,
-    rule: Any,
-    options: Mapping[str, Any],
+    given: arguments.Arguments,
     is_warm: bool,
     weights: dict[str, Any],
     device: torch.device,
 ) -> None:
     """Removes the job, before `convert` replaces the tables of these `weights`. All ranks must call this."""
+    rule, options = given.rule, given.convert or {}
 
     def remove_job() -> None:
         existing = sorted(weights.keys() & set(job.cluster.tables()))
@@ -56,8 +55,8 @@ def discard(
             job.check_definition()
             job.cluster.remove_job(job.name)
 
-    if job.found:
-        _check_local(local, model, list(weights.values()))
+    if job.found and given.driver is None:
+        _check_local(given.local, model, list(weights.values()))
     on_first_rank(remove_job, device)
 
 

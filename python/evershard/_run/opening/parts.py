@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from typing import Optional
 
 import torch
 from torch import nn
@@ -27,14 +25,11 @@ from evershard._torch.optim import Optimizer
 from evershard.catalog import Retunable
 from evershard.cluster import Cluster
 
-#: For a trainer that wraps the converted model and makes the optimizer itself. It returns both.
-Assemble = Optional[Callable[[], tuple[nn.Module, Optimizer]]]
-
 
 class Parts:
     """What a run consists of before it has loaded its state. All ranks create one together."""
 
-    def __init__(self, cluster: Cluster, name: str, module: nn.Module, given: arguments.Arguments, assemble: Assemble):
+    def __init__(self, cluster: Cluster, name: str, module: nn.Module, given: arguments.Arguments):
         given.check(name, module)
         if given.if_lost == "restore":
             restoring.require_support(cluster)
@@ -50,7 +45,7 @@ class Parts:
         has_ranks = given.is_distributed and workers > 1 and not member.is_alone
         with tables.leaving_nothing(member, given.is_distributed):
             self._move_weights()
-            self.model, self.optimizer = self._assemble(has_ranks) if assemble is None else assemble()
+            self.model, self.optimizer = self._assemble(has_ranks) if given.driver is None else given.driver.assemble()
             self.local = self.optimizer.local_optimizer
             self.optimizer.worker = member.join() if member.is_rank_unused else None
             if member.worker is not None:
@@ -101,5 +96,5 @@ class Parts:
             DenseParameters(model, member.cluster, f"{member.name}.dense", optimizer=rule)
         for one in find_members(model):
             one.list_handles()
-        if given.local is None:
+        if not given.has_local_optimizer:
             arguments.require_trained(model, not given.is_distributed, is_converted=True)

@@ -97,7 +97,8 @@ class Start:
         listed = {at: one for at, one in enumerate(objects) if stages.is_scheduler(one)}
         asked = settings.describe(optimizer, parts.local, optimizers, [*listed.values(), *unlisted])
         at = Position(stages=json.dumps([parts.given.stage]), settings=asked, schedulers=list(listed))
-        return Progress(at, optimizer.worker, parts.steps, objects, random, changes), objects
+        is_driven = parts.given.driver is not None
+        return Progress(at, optimizer.worker, parts.steps, objects, random, changes, is_driven), objects
 
     def _track(self, kept: Objects, attached: Any, may_restore: bool) -> Tracker | None:
         """Loads the state, and keeps it at each tick. Returns None if the run must restore a checkpoint first."""

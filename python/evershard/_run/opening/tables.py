@@ -69,7 +69,7 @@ def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool
             "start again with fresh=True"
         )
     rule, options = given.rule, given.convert or {}
-    before_replacing = functools.partial(discard, job, model, given.local, rule, options, is_warm)
+    before_replacing = functools.partial(discard, job, model, given, is_warm)
     caller = Caller(before_replacing, may_retune=given.stage is not None)
     if_exists = "replace" if fresh else "resume"
     try:

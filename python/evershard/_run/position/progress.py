@@ -46,6 +46,7 @@ class Progress:
         objects: Sequence[Any],
         generators: Generators,
         changes: ScriptChanges,
+        is_driven: bool,
     ):
         self.changes = changes
         self._worker, self._objects, self.generators = worker, objects, generators
@@ -59,7 +60,7 @@ class Progress:
         self.before_commit: list[Callable[[bool], None]] = []
         self.after_commit: list[Callable[[], None]] = []
         #: Whether a trainer repeats, after a restart, what it does between a commit and the next batch.
-        self.is_driven = False
+        self.is_driven = is_driven
         #: Identifies this start of the workers.
         self.token = ""
         self.is_committing = False

@@ -16,26 +16,13 @@ from typing import Any
 
 from torch import nn
 
+from evershard._run.opening.driver import Controls
 from evershard._run.run import Run
 from evershard._run.trainers.lightning_state import TrainerState
 from evershard._torch.compat import libraries, lightning
 from evershard._torch.data import stand_in
 from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
-
-
-class _Run(Run):
-    def __init__(self, assemble: Callable[[], tuple[nn.Module, Optimizer]], *args: Any, **options: Any):
-        self._assemble = assemble
-        # The script makes the local optimizer. This only says that there may be one.
-        super().__init__(*args, local=_no_optimizer, commit="manual", **options)
-
-    def load(self) -> None:
-        self._loops.between_loops().progress.is_driven = True
-
-
-def _no_optimizer(_: Any) -> Any:
-    return None
 
 
 def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]) -> None:
@@ -49,10 +36,10 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
                 fit.begin()
 
         def on_sanity_check_start(self, *_: Any) -> None:
-            fit.run.load()
+            fit.controls.load()
 
         def on_train_start(self, *_: Any) -> None:
-            fit.run.load()
+            fit.controls.load()
             fit.state.prepare()
 
         def on_train_end(self, *_: Any) -> None:
@@ -68,7 +55,10 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
 
 
 class _Fit:
-    run: _Run
+    """The `Driver` of the run."""
+
+    run: Run
+    controls: Controls
     state: TrainerState
 
     def __init__(self, trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]):
@@ -118,26 +108,29 @@ class _Fit:
             self._pass_epoch_boundary()
         self.cleanup.close()
 
+    def assemble(self) -> tuple[nn.Module, Optimizer]:
+        trainer = self._trainer
+        self._set_up_strategy(trainer)
+        found = [one for one in trainer.optimizers if isinstance(one, Optimizer)]
+        if len(found) != 1:
+            raise TypeError(
+                f"configure_optimizers() has returned {len(found)} optimizers for the tables, and run_trainer() "
+                "needs one: wrap yours in evershard.torch.Optimizer(self, local=...), and give schedulers that"
+            )
+        return trainer.strategy.model, found[0]
+
+    def connect(self, controls: Controls) -> None:
+        self.controls = controls
+
     def _open(self, set_up: Callable[[Any], None], trainer: Any) -> None:
         if trainer.ckpt_path is not None:
             raise ValueError(
                 f"run {self._name!r} continues by itself, so fit() must not load {trainer.ckpt_path}: remove "
                 "ckpt_path=, and pass the weights of a new run as start_from="
             )
-
-        def assemble() -> tuple[nn.Module, Optimizer]:
-            set_up(trainer)
-            found = [one for one in trainer.optimizers if isinstance(one, Optimizer)]
-            if len(found) != 1:
-                raise TypeError(
-                    f"configure_optimizers() has returned {len(found)} optimizers for the tables, and run_trainer() "
-                    "needs one: wrap yours in evershard.torch.Optimizer(self, local=...), and give schedulers that"
-                )
-            return trainer.strategy.model, found[0]
-
-        module = trainer.lightning_module
-        run = self.run = _Run(assemble, self._cluster, self._name, module, self._rule, **self._options)
-        self.cleanup.enter_context(run)
+        module, self._set_up_strategy = trainer.lightning_module, set_up
+        run = Run(self._cluster, self._name, module, self._rule, commit="manual", _driver=self, **self._options)
+        self.run = self.cleanup.enter_context(run)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         for one in (self.state, *trainer.optimizers, *schedulers, *filter(libraries.is_metric, module.modules())):
             run.keep(one)
