@@ -334,6 +334,7 @@ def test_pytorch_has_each_private_name():
     for path in (root / "distributed/fsdp").glob("*.py"):
         known.update(re.findall(r"\w+", path.read_text(encoding="utf-8")))
     known.add("_initial_iter_for_state_dict")  # This is torchdata's.
+    known.add(patches.PATCHES["rate labels"].attribute)
     missing = {name for name in used - known if not hasattr(torch.ops.aten, name)}
     assert {"_version", "_task_info", *private.SINCE} <= used
     assert {name for name in missing if private.SINCE.get(name, (0, 0)) <= patches.VERSION} == set()

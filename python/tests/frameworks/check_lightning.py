@@ -255,6 +255,27 @@ def test_a_new_stage_has_its_own_counters_and_the_best_checkpoint_loads(small, n
     torch.testing.assert_close(tensors(loaded.state_dict()), tensors(best["state_dict"]))
 
 
+@pytest.mark.filterwarnings("error::evershard.EvershardWarning")
+@pytest.mark.parametrize("tables", [1, 2])
+def test_named_groups_keep_their_names_under_the_rate_monitor(small, name, tmp_path, tables):
+    def wrap(module):
+        groups = [{"params": one.parameters(), "name": f"part{at}"} for at, one in enumerate(module.parts)]
+        return est.Optimizer(module, local=torch.optim.SGD(groups, lr=0.1))
+
+    class Named(pl.LightningModule):
+        configure_optimizers = wrap
+
+        def training_step(self, ids):
+            return self.parts[-1](sum(one(ids) for one in self.parts[:-1])).sum()
+
+    module, monitor = Named(), pl.callbacks.LearningRateMonitor()
+    module.parts = nn.ModuleList([*(nn.Embedding(8, 2) for _ in range(tables)), nn.Linear(2, 1)])
+    trainer = pl.Trainer(max_epochs=1, callbacks=monitor, logger=pl.loggers.CSVLogger(tmp_path), **QUIET)
+    trainer.fit(est.convert(module, small, es.SGD(lr=0.5), name=name), DataLoader(range(8), 8))
+    assert monitor.lrs["lr-Optimizer/pg1"][-1] == 0.5 and monitor.lrs["lr-Optimizer/part0"][-1] == 0.1
+    assert dict(trainer.optimizers[0].table_groups[0]).get("name") == ("part0" if tables == 1 else None)
+
+
 def test_what_cannot_continue_exactly_is_refused(small, name, tmp_path):
     def attempt(wrap=lambda one: est.Optimizer(one, local=adagrad(one)), data=None, path=None, **options):
         trainer = pl.Trainer(max_epochs=1, default_root_dir=tmp_path, **QUIET, **options)

@@ -1,4 +1,4 @@
-"""The functions of PyTorch, accelerate and transformers that the package wraps, because they have no hooks.
+"""The functions of PyTorch and its frameworks that the package wraps, because they have no hooks.
 
 Each wrapper lives with its topic, and leaves models without weights on a cluster as they were.
 """
@@ -48,6 +48,7 @@ class Patch(NamedTuple):
 
 _DDP = ("torch.nn.parallel", "DistributedDataParallel")
 _SCHEDULERS = "torch.optim.lr_scheduler"
+_MONITOR = ("LearningRateMonitor", "_check_duplicates_and_update_name")
 PATCHES = {
     "scale loss": Patch("torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp", "GradScaler", "scale"),
     # ``clip_grad_norm_`` calls the first two, also in a program that imported it before this package.
@@ -82,6 +83,9 @@ PATCHES = {
     "dispatch": Patch("accelerate.data_loader", "DataLoaderDispatcher", "_fetch_batches"),
     # Installed by a run, once the script has used this class.
     "trainer batches": Patch("transformers.trainer", "Trainer", "get_batch_samples"),
+    # Installed by an optimizer with named groups.
+    "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR),
+    "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR),
     # Installed with the first state of a table, because the import is slow.
     "plan load": Patch("torch.distributed.checkpoint.default_planner", "DefaultLoadPlanner", "set_up_planner", (2, 0)),
 }

@@ -31,7 +31,7 @@ from evershard._torch.grad import (
 )
 from evershard._torch.layers import members_of
 from evershard._torch.optim import groups as script_groups
-from evershard._torch.optim import kept_state, optimizer_state, other_trainers, schedulers
+from evershard._torch.optim import kept_state, optimizer_state, other_trainers, rate_monitor, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
 from evershard._torch.ranks import Ranks, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_repeats
@@ -351,6 +351,8 @@ class Optimizer(torch.optim.Optimizer):
             keys, differing = script_groups.own_keys(group["params"], local)
             group.update(keys)
             group.script_keys, group.differing_keys = tuple(keys), tuple(differing)
+            if "name" in (*keys, *differing):
+                rate_monitor.watch()
 
     def _warn_of_missed_group(self) -> None:
         groups: Any = self.param_groups
