@@ -333,7 +333,7 @@ def move(
         cluster._catalog.warn_once(
             f"{type(optimizer).__name__} with these options updates only the rows of each batch, while PyTorch "
             "updates all rows of a dense embedding: use plain SGD or Adagrad for equal results, or accept the "
-            "difference with sparse=True",
+            "difference with sparse=True. Rows also decay less often, so weight_decay may need raising",
             OptimizerWarning,
         )
     for table, modules, attributes in opened:
