@@ -1,0 +1,1 @@
+"""What runs inside each Python process of a tested command. A sandbox has a copy of these modules."""
