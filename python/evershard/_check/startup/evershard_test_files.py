@@ -42,8 +42,8 @@ class Journal:
             with self._locked(path):
                 self._save(path)
 
-    def before_remove(self, path: str) -> None:
-        if self.covers(path) and os.path.lexists(path) and not _children(path):
+    def before_remove(self, path: str, is_directory: bool) -> None:
+        if self.covers(path) and os.path.lexists(path) and _is_directory(path) == is_directory and not _children(path):
             with self._locked(path):
                 if self._save(path)["mode"] is None:
                     os.remove(self._file(path, "json"))

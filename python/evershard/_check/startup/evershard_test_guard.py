@@ -44,7 +44,7 @@ class _Guard:
         elif event == "os.rename":
             self._journal.before_rename(_entry(arguments[0], arguments[2]), _entry(arguments[1], arguments[3]))
         elif event in ("os.remove", "os.rmdir"):
-            self._journal.before_remove(_entry(*arguments))
+            self._journal.before_remove(_entry(*arguments), is_directory=event == "os.rmdir")
         elif event in _CREATIONS and not os.path.lexists(path := _entry(*(arguments[at] for at in _CREATIONS[event]))):
             self._journal.before_write(path)
             if event == "os.link" and self._journal.covers(path):
