@@ -20,6 +20,7 @@ from typing import Any, Dict, List, Optional, Tuple
 
 import numpy as np
 
+from evershard._torch.grad.row_sum import RowSum
 from evershard._torch.pull import ahead
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import Counts, combined, with_repeats
@@ -68,12 +69,13 @@ class Accumulating:
 
 
 class Accumulation:
-    """Made by ``accumulate()``. Holds one float32 row for each distinct id, and each tensor once."""
+    """Made by ``accumulate()``. Its memory is proportional to the distinct ids, and it holds each tensor once."""
 
     def __init__(self, owner: Accumulating):
         self._owner = owner
         self._target: Optional[Tuple[Any, Any]] = None
-        self._sums: Dict[tuple, _Item] = {}
+        #: Each table with its `RowSum`, or tensor with its gradient, and the learning rate.
+        self._sums: Dict[tuple, tuple] = {}
         self._counts: Dict[tuple, Counts] = {}
         self._members: set = set()
 
@@ -86,14 +88,13 @@ class Accumulation:
         for table, ids, rows, lr in items:
             key = (table.number, table.encoding, lr)
             self._counts[key] = combined(self._counts.get(key, ()), counts)
-            if key in self._sums and ids is None:
-                self._sums[key][2][...] += rows
+            # The rows may be autograd's own memory.
+            if ids is not None:
+                self._sums.setdefault(key, (table, RowSum(), lr))[1].add(ids, np.array(rows, np.float32))
             elif key in self._sums:
-                _, earlier_ids, sums, _ = self._sums[key]
-                self._sums[key] = (table, *_added(earlier_ids, sums, ids, rows), lr)
+                self._sums[key][1][...] += rows
             else:
-                # The rows may be autograd's own memory.
-                self._sums[key] = (table, ids if ids is None else np.asarray(ids, np.uint64), rows.copy(), lr)
+                self._sums[key] = (table, rows.copy(), lr)
 
     def __enter__(self) -> "Accumulation":
         if self._owner.accumulation is not None:
@@ -114,19 +115,10 @@ class Accumulation:
     def _send(self) -> None:
         sums, counts, self._sums, self._counts = self._sums, self._counts, {}, {}
         if self._target is not None:
-            items = [(table, *with_repeats(table, ids, rows, counts[key]), lr) for key, (table, ids, rows, lr) in sums.items()]
+            items = []
+            for key, (table, gradient, lr) in sums.items():
+                ids, rows = gradient.total() if isinstance(gradient, RowSum) else (None, gradient)
+                items.append((table, *with_repeats(table, ids, rows, counts[key]), lr))
             send(*self._target, items)
             for member in self._members:
                 member.after_table_push(self._target[1])
-
-
-def _added(ids: np.ndarray, sums: np.ndarray, more_ids: np.ndarray, more: np.ndarray) -> Tuple[np.ndarray, np.ndarray]:
-    """Both sums as one; the ids of each are distinct, those of the result as well."""
-    if np.array_equal(ids, more_ids):
-        return ids, sums + more
-    distinct, places = np.unique(np.concatenate([ids, np.asarray(more_ids, np.uint64)]), return_inverse=True)
-    places = places.reshape(-1)
-    total = np.zeros((len(distinct), sums.shape[1]), np.float32)
-    total[places[: len(ids)]] = sums
-    total[places[len(ids) :]] += more
-    return distinct, total

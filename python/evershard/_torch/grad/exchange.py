@@ -18,11 +18,12 @@ import torch
 from evershard._torch.compat.private import eager, unsafe_view, will_run
 from evershard._torch.device import Distinct, Download, Pooling, Shipment, pool, private_memory, sum_gradients
 from evershard._torch.grad import local_layers
-from evershard._torch.grad.accumulate import Accumulation, _added
+from evershard._torch.grad.accumulate import Accumulation
 from evershard._torch.grad.backward import after_backward
 from evershard._torch.grad.gradient import PendingSums
 from evershard._torch.grad.handle import Handle
 from evershard._torch.grad.member import Member
+from evershard._torch.grad.row_sum import RowSum
 from evershard._torch.pull import ahead
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import combined, count
@@ -305,12 +306,15 @@ def _after_hooks(gradients: list) -> Iterator[tuple]:
         if not request.handle.hooks:
             yield request, worker, group, ids, rows, counts
             continue
-        if id(request.handle) in hooked:
-            earlier, sums, counted = hooked[id(request.handle)][3:]
-            ids, rows = (None, sums + rows) if ids is None else _added(earlier, sums, ids, rows)
-            counts = combined(counted, counts)
-        hooked[id(request.handle)] = (request, worker, group, ids, rows, counts)
-    for request, worker, group, ids, rows, counts in hooked.values():
+        *_, total, counted = hooked.get(id(request.handle), (None, ()))
+        if ids is None:
+            total = rows if total is None else total + rows
+        else:
+            total = total or RowSum()
+            total.add(ids, rows)
+        hooked[id(request.handle)] = (request, worker, group, total, combined(counted, counts))
+    for request, worker, group, total, counts in hooked.values():
+        ids, rows = total.total() if isinstance(total, RowSum) else (None, total)
         yield (request, worker, group, *request.handle.run_hooks(ids, rows), counts)
 
 

@@ -18,8 +18,8 @@ import torch
 from evershard._step.threads import Task
 from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_dtensor
 from evershard._torch.device import download
-from evershard._torch.grad.accumulate import _added
 from evershard._torch.grad.remote import Remote, Source, View, find, names, replace
+from evershard._torch.grad.row_sum import Part, RowSum, merged
 from evershard._torch.tables import Occurrences
 from evershard.timing import OPERATIONS, timed
 
@@ -45,7 +45,26 @@ class SparseRows(Source):
 
     def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
         self._weight: Source = of._weight if isinstance(of, SparseRows) else of
-        self.ids, self.values = ids, values
+        #: The ids and values, or the parts that their next use merges.
+        self._content: tuple[np.ndarray, torch.Tensor] | RowSum = (ids, values)
+
+    @property
+    def ids(self) -> np.ndarray:
+        return self._merged()[0]
+
+    @property
+    def values(self) -> torch.Tensor:
+        return self._merged()[1]
+
+    @values.setter
+    def values(self, values: torch.Tensor) -> None:
+        self._content = (self.ids, values)
+
+    def _merged(self) -> tuple[np.ndarray, torch.Tensor]:
+        content = self._content
+        if isinstance(content, RowSum):
+            content = self._content = merged(content.parts)
+        return content
 
     @property
     def name(self) -> str:  # type: ignore[override]
@@ -94,7 +113,8 @@ class SparseRows(Source):
 
     @property
     def like(self) -> torch.Tensor:  # type: ignore[override]
-        return self._weight.like.new_empty(0, dtype=self.values.dtype)
+        dtype = torch.float32 if isinstance(self._content, RowSum) else self.values.dtype
+        return self._weight.like.new_empty(0, dtype=dtype)
 
     def stored(self) -> tuple[np.ndarray, np.ndarray]:
         """The distinct ids and their rows, which include every row that is not zero."""
@@ -128,23 +148,25 @@ class SparseRows(Source):
         """The gradient after an assignment to ``.grad``. The present ids stay in the step."""
         return SparseRows.from_tensor(self, tensor, self.ids)
 
-    def add(self, ids: np.ndarray, rows: np.ndarray, keeps_zeros: bool = False) -> SparseRows:
+    def add(self, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
         """Accumulates a gradient, and returns the object that holds the sum."""
+        total = self._content
+        if not isinstance(total, RowSum):
+            total = _sum_of(self.stored())
         # zero_grad(set_to_none=False) leaves rows of zeros, which must not join the next step.
-        if keeps_zeros or self.values.any():
-            ids, rows = _added(*self.stored(), ids, rows)
-        else:
-            self.occurrences = Occurrences()
-        self.ids, self.values = ids, SparseRows.of(self, ids, rows).values
+        if total.is_zero():
+            total, self.occurrences = RowSum(), Occurrences()
+        # The rows may be autograd's memory, or a small part of a large buffer.
+        total.add(ids, np.array(rows, np.float32))
+        self._content = total
         return self
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
         return self.values[self._places(ids)]
 
     def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
-        merged = np.union1d(self.ids, ids)
-        self.values = torch.cat([self.read(merged, False), self.values[-1:]])
-        self.ids = merged
+        union = np.union1d(self.ids, ids)
+        self._content = (union, torch.cat([self.read(union, False), self.values[-1:]]))
         self.values[self._places(ids)] = rows
 
     def _places(self, ids: np.ndarray) -> torch.Tensor:
@@ -152,6 +174,12 @@ class SparseRows(Source):
         _, wanted, found = np.intersect1d(ids, self.ids, assume_unique=True, return_indices=True)
         places[wanted] = found
         return torch.from_numpy(places)
+
+
+def _sum_of(part: Part) -> RowSum:
+    total = RowSum()
+    total.add(*part)
+    return total
 
 
 class PendingSums:
@@ -183,18 +211,22 @@ class PendingRows(SparseRows):
     """One of `PendingSums`. Only a use of its values waits for the sums, and works on a copy."""
 
     def __init__(self, weight: Source, ids: np.ndarray, of: PendingSums, at: int):
-        self._weight, self.ids, self._of, self._at = weight, ids, of, at
+        self._weight, self._ids, self._of, self._at = weight, ids, of, at
 
     def sums(self) -> np.ndarray:
         return self._of.rows()[self._at]
 
+    @property
+    def ids(self) -> np.ndarray:
+        return super().ids if "_content" in self.__dict__ else self._ids
+
     @functools.cached_property
-    def values(self) -> torch.Tensor:  # type: ignore[override]
-        return SparseRows.of(self._weight, self.ids, self.sums()).values
+    def _content(self) -> RowSum:  # type: ignore[override]
+        return _sum_of((self._ids, self.sums()))
 
     def may_push_later(self) -> bool:
         """Whether `sums` is still the gradient, and no error of its push is expected."""
-        return "values" not in self.__dict__ and self._of.passes_check()
+        return "_content" not in self.__dict__ and self._of.passes_check()
 
 
 class Gradient(View):
@@ -246,7 +278,8 @@ class Gradient(View):
                 return None if "foreach" in name else args[0]
             if name in ELEMENTWISE and not source.fits:
                 args, kwargs = with_host_operands(args, kwargs)
-                return Gradient(SparseRows(source, source.ids, func(source.values, *args[1:], **kwargs)))
+                values = func(source.values, *args[1:], **kwargs)
+                return args[0] if values is source.values else Gradient(SparseRows(source, source.ids, values))
             if name in _EXTREMES and len(args) == 1 and not kwargs:
                 return source.reported(func(source.values[: source.shape[0]]))
             if _ignores_zeros(name, args, kwargs) and not any(one.source.values[-1].any() for one in gradients):

@@ -10,7 +10,7 @@ import contextlib
 import contextvars
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -22,6 +22,7 @@ from evershard._torch.compat import private
 from evershard._torch.device import upload
 from evershard._torch.grad.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
+from evershard._torch.grad.row_sum import Part, merged
 from evershard._torch.tables import Counts, Occurrences, combined
 
 #: While `materialize` copies a model: makes the ordinary parameter that replaces a handle.
@@ -140,11 +141,12 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         self.is_applied = self.is_blank = False
         self.stored_gradient, self._grad_view = rows, None
 
-    def accumulate(self, ids: np.ndarray | None, rows: Any, keeps_zeros: bool = False) -> None:
-        """Adds a gradient: an array, or `PendingSums` and a position in them.
+    def set_sum(self, parts: Sequence[Part]) -> None:
+        """Replaces `grad` with the sum of one or more gradients. It has all their ids, even if it is zero."""
+        self.set_gradient(SparseRows(self.source, *merged(parts)))
 
-        Unless `keeps_zeros`, a `grad` of zeros loses its ids.
-        """
+    def accumulate(self, ids: np.ndarray | None, rows: Any) -> None:
+        """Adds a gradient: an array, or `PendingSums` and a position in them. A `grad` of zeros loses its ids."""
         self.is_applied = self.is_blank = False
         if isinstance(rows, tuple):
             sums, at = rows
@@ -158,7 +160,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         elif self.stored_gradient is None:
             self.stored_gradient = SparseRows.of(self.source, ids, rows)
         else:
-            total = self.stored_gradient.add(ids, rows, keeps_zeros)
+            total = self.stored_gradient.add(ids, rows)
             if total is not self.stored_gradient:
                 self.set_gradient(total)
 

@@ -78,7 +78,7 @@ class Share(SparseRows):
         ids = ids[owners(ids, self.ranks.size) == self.ranks.rank]
         return ids, self.values[self._places(ids)].float().numpy()
 
-    def add(self, ids: np.ndarray, rows: np.ndarray, keeps_zeros: bool = False) -> SparseRows:
+    def add(self, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
         if self.is_zero and not self.later:
             return SparseRows.of(self, ids, rows)
         self.later.append((ids, rows.copy()))

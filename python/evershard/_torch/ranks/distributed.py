@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from evershard._torch.device import bus
 from evershard._torch.ranks.waiting import waiting_for_all
-from evershard._torch.tables import Counts, Occurrences, combined
+from evershard._torch.tables import Occurrences, combined
 from evershard.errors import EvershardError, NonFiniteGradient
 
 BACKWARD, _ONCE = 1, 2
@@ -29,6 +29,7 @@ OUT_OF_STEP = (
 NON_FINITE = "the ranks' gradient has NaN or an infinity, so no rank has pushed it: call zero_grad() to skip the batch"
 #: In place of a stamp.
 _NON_FINITE = -1
+_NO_BYTES = np.empty(0, np.uint8)
 
 
 def world_size() -> int:
@@ -55,6 +56,18 @@ def gather(values: np.ndarray, group: Any, device: torch.device) -> list[np.ndar
     gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
     dist.all_gather(gathered, own, group)
     return [tensor.numpy() for tensor in bus.download(gathered)]
+
+
+def _payload(parts: Sequence[np.ndarray], size: int, divisor: np.float32) -> np.ndarray:
+    """The bytes of each weight's `PARTS`, with the rows divided, and padded to `size`."""
+    payload, start = np.zeros(max(size, 1), np.uint8), 0
+    for at, part in enumerate(parts):
+        place, start = payload[start : start + len(part)], start + len(part)
+        if at % PARTS == 1:
+            np.divide(part.view(np.float32), divisor, out=place.view(np.float32))
+        else:
+            place[:] = part
+    return payload
 
 
 class Ranks:
@@ -91,33 +104,29 @@ class Ranks:
 
         The divisor may depend on which ranks have joined.
         """
-        parts = []
-        agreed: list[Counts] = [one.agreed for one in occurrences]
+        parts: list[np.ndarray] = []
         for weight, gradient, (local, _) in zip(self.weights, gradients, occurrences):
-            ids, rows = gradient or (None, None)
-            parts += [b"" if array is None else array.tobytes() for array in (ids, rows)]
-            parts.append(b"".join(pairs.tobytes() for pairs in local))
+            arrays = (*(gradient or (None, None)), np.concatenate(local) if local else None)
+            parts += [_NO_BYTES if array is None else array.ravel().view(np.uint8) for array in arrays]
             weight.handle.grad = None
         joined, sizes = self.meet(BACKWARD, has_joined, [len(part) for part in parts])
         sizes = sizes.astype(np.int64)
         self.active = np.flatnonzero(joined == 0).tolist() if joined.any() else None
-        payload = bytearray().join(parts).ljust(max(int(sizes.sum(1).max()), 1), b"\0")
-        gathered = self._gather(np.frombuffer(payload, np.uint8))
-        divisor = np.float32(divisor_of(joined))
-        for lengths, data in zip(sizes, () if has_joined else gathered):
-            pieces = np.split(data, np.cumsum(lengths))
-            for at, weight in enumerate(self.weights):
+        gathered = self._gather(_payload(parts, int(sizes.sum(1).max()), np.float32(divisor_of(joined))))
+        received = [np.split(data, np.cumsum(lengths)) for lengths, data in zip(sizes, () if has_joined else gathered)]
+        for at, (weight, (_, agreed)) in enumerate(zip(self.weights, occurrences)):
+            terms = []
+            for pieces in received:
                 ids, rows, counts = pieces[PARTS * at : PARTS * (at + 1)]
                 if len(counts):
-                    agreed[at] = combined(agreed[at], (counts.copy().view(np.uint64).reshape(-1, 2),))
-                share = rows.copy().view(np.float32) / divisor
+                    agreed = combined(agreed, (counts.copy().view(np.uint64).reshape(-1, 2),))
                 if len(ids):
-                    share = share.reshape(-1, weight.table.dim)
-                    weight.handle.accumulate(ids.copy().view(np.uint64), share, keeps_zeros=True)
+                    terms.append((ids.copy().view(np.uint64), rows.view(np.float32).reshape(-1, weight.table.dim)))
                 elif len(rows):
-                    weight.handle.accumulate(None, share.reshape(weight.table.shape))
-        for weight, total in zip(self.weights, agreed):
-            weight.handle.occurrences = Occurrences((), total)
+                    weight.handle.accumulate(None, rows.view(np.float32).reshape(weight.table.shape))
+            if terms:
+                weight.handle.set_sum(terms)
+            weight.handle.occurrences = Occurrences((), agreed)
 
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""

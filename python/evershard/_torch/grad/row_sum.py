@@ -1,0 +1,89 @@
+"""Adds the gradients of one table by id, at a cost that is linear in their number.
+
+Each id's rows are added in float32 and in the order of the parts, so the bits do not depend on when parts are merged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+
+from evershard._evershard import Lookups
+
+#: Distinct ids as uint64, and their float32 rows.
+Part = tuple[np.ndarray, np.ndarray]
+#: Parts are merged once they take more than `GROWTH_MAX` times the bytes of the largest, and more than `BYTES_MIN`.
+GROWTH_MAX, BYTES_MIN = 4, 1 << 20
+#: The approximate size of a part's Python objects.
+_OVERHEAD_BYTES = 512
+_SIGN = np.uint64(1 << 63)
+
+
+def merged(parts: Sequence[Part]) -> tuple[np.ndarray, torch.Tensor]:
+    """The distinct ids, and a new tensor with their sums followed by a row of zeros.
+
+    The ids keep their order if all parts have the same ones, and otherwise ascend. The bits of a norm depend on that.
+    """
+    (ids, first), *rest = parts
+    if all(np.array_equal(ids, other) for other, _ in rest):
+        places = [np.arange(len(ids))] * len(parts)
+        sums = np.concatenate([first, np.zeros((1, first.shape[1]), np.float32)])
+    else:
+        # The native function sorts ids as signed integers.
+        ((signed, inverse),) = Lookups.distinct([np.concatenate([one for one, _ in parts]) ^ _SIGN])
+        ids, places = signed.view(np.uint64) ^ _SIGN, np.split(inverse, np.cumsum([len(one) for one, _ in parts[:-1]]))
+        sums = np.zeros((len(ids) + 1, first.shape[1]), np.float32)
+        sums[places[0]] = first
+    # A gradient that is first read in inference mode may be clipped later.
+    with torch.inference_mode(False):
+        values = torch.from_numpy(sums)
+        for place, (_, rows) in zip(places[1:], rest):
+            values.index_add_(0, torch.from_numpy(place), torch.from_numpy(rows))
+    return ids, values
+
+
+class RowSum:
+    """A sum that keeps its parts until it is needed. It never changes their arrays, and neither may the caller."""
+
+    def __init__(self) -> None:
+        self.parts: list[Part] = []
+        self._bytes = self._largest = 0
+        #: The id, column and value of one element of the sum, which `is_zero` has found to be nonzero.
+        self._sample: tuple[np.uint64, int, np.float32] | None = None
+
+    def add(self, ids: np.ndarray, rows: np.ndarray) -> None:
+        if self._bytes > max(GROWTH_MAX * self._largest, BYTES_MIN):
+            self.total()
+        part = (np.asarray(ids, np.uint64), rows)
+        self.parts.append(part)
+        self._bytes, self._largest = self._bytes + _size(part), max(self._largest, _size(part))
+        if self._sample is not None:
+            key, column, value = self._sample
+            for term in rows[part[0] == key, column]:
+                with np.errstate(all="ignore"):
+                    self._sample = (key, column, value + term)
+
+    def total(self) -> Part:
+        """Merges the parts, of which there must be at least one."""
+        if len(self.parts) > 1:
+            ids, values = merged(self.parts)
+            self.parts = [(ids, values.numpy()[:-1])]
+            self._bytes = self._largest = _size(self.parts[0])
+        return self.parts[0]
+
+    def is_zero(self) -> bool:
+        """Whether all sums are zero. It follows one nonzero element, and merges the parts only if that cancels out."""
+        if self._sample is None or self._sample[2] == 0:
+            ids, rows = self.total()
+            used = [len(rows) - 1] if rows[-1:].any() else np.flatnonzero(rows.any(1)).tolist()
+            if not used:
+                return True
+            column = int(np.flatnonzero(rows[used[0]])[0])
+            self._sample = (ids[used[0]], column, rows[used[0], column])
+        return False
+
+
+def _size(part: Part) -> int:
+    return part[0].nbytes + part[1].nbytes + _OVERHEAD_BYTES
