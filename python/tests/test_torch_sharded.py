@@ -21,8 +21,7 @@ import evershard as es
 import evershard.torch as est
 from evershard._step.hooks import Hook, Slot
 from evershard._torch.layers import state
-from evershard._torch.optim import optimizer as optimizer_module
-from evershard._torch.ranks import poll
+from evershard._torch.ranks import distributed, poll
 
 RANKS = 3
 numbers = itertools.count()
@@ -371,13 +370,22 @@ def check_all_ranks_skip_a_non_finite_batch(cluster):
     compare(cluster, train, is_dense=True, job={})
 
 
-def check_the_default_warns_of_many_ranks(cluster):
-    for mode, limit, count in ((True, RANKS, 0), ("sharded", RANKS - 1, 0), (True, RANKS - 1, 1), (True, RANKS - 1, 0)):
+def check_the_default_warns_once_of_many_ranks_or_bytes(cluster):
+    def count(mode, limit, value):
         with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            patch.setattr(optimizer_module, "_UNSHARDED_RANKS_MAX", limit)
-            Run(cluster, mode).backward()
-        assert sum("distributed='sharded'" in str(one.message) for one in caught) == count
+            patch.setattr(distributed, limit, value)
+            patch.setattr(cluster._catalog, "_warned", set())
+            module = est.Embedding(table=cluster.create_table("many-bytes", 5, ADAGRAD, es.Zeros()))
+            optimizer = est.Optimizer(module, distributed=mode)
+            for _ in range(2):
+                module(torch.arange(1 + dist.get_rank())).sum().backward()
+                optimizer.zero_grad()
+        return sum("distributed='sharded'" in str(one.message) for one in caught)
+
+    # Rank 0 receives the most: 2 and 3 rows of 20 bytes.
+    for limit, value in (("UNSHARDED_RANKS_MAX", RANKS), ("UNSHARDED_BYTES_MAX", 100)):
+        assert [count(True, limit, value), count(True, limit, value - 1), count("sharded", limit, 0)] == [0, 1, 0]
 
 
 CHECKS = [name for name in dir() if name.startswith("check_")]

@@ -37,14 +37,12 @@ from evershard._torch.ranks import Ranks, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_repeats
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
-from evershard.errors import LoopWarning, OptimizerWarning, PerformanceWarning
+from evershard.errors import LoopWarning, OptimizerWarning
 from evershard.job import require_current, step_of
 from evershard.timing import OTHER, SET_OPTIONS, Span, timed
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
 _RATE_MIN, _RATE_MAX = float(np.finfo(np.float32).tiny), float(np.finfo(np.float32).max)
-#: With more ranks, averaging without sharding warns.
-_UNSHARDED_RANKS_MAX = 8
 #: The default of ``zero_grad()``, which changed in PyTorch 2.
 _SETS_TO_NONE = not torch.__version__.startswith("1.")
 
@@ -440,12 +438,6 @@ class Optimizer(torch.optim.Optimizer):
         if self._collectives is None or self._collectives.group is not group:
             kind = ShardedRanks if self._distributed == "sharded" else Ranks
             self._collectives = kind(group, self.table_weights, self.table_weights[0].handle.like.device)
-            if kind is Ranks and dist.get_world_size(group) > _UNSHARDED_RANKS_MAX:
-                self._cluster._catalog.warn_once(
-                    f"each of the {dist.get_world_size(group)} ranks sums the table gradients of all ranks, so a step "
-                    "gets slower with every rank: pass distributed='sharded' to the Run or the Optimizer",
-                    PerformanceWarning,
-                )
         return self._collectives
 
     def _extend_join(self, ddp: DistributedDataParallel, hook: Any) -> None:
@@ -493,6 +485,8 @@ class Optimizer(torch.optim.Optimizer):
                 if self.table_run is not None:
                     self.table_run.before_average()
                 ranks.average(counts_joined=private.counts_joined_ranks(ddp))
+                if self._distributed != "sharded":
+                    ranks.recommend_sharding()
                 if isinstance(ranks, ShardedRanks) and (worker := self.worker) and step_of(worker).is_summed:
                     StepGuard.of(worker).expect(ranks)
 

@@ -17,11 +17,13 @@ import torch.distributed as dist
 from evershard._torch.device import bus
 from evershard._torch.ranks.waiting import waiting_for_all
 from evershard._torch.tables import Occurrences, combined
-from evershard.errors import EvershardError, NonFiniteGradient
+from evershard.errors import EvershardError, NonFiniteGradient, PerformanceWarning
 
 BACKWARD, _ONCE = 1, 2
 #: What a rank sends of each weight: ids, rows and counts.
 PARTS = 3
+#: Averaging without sharding warns above this many ranks, or bytes of rows that a rank receives in a backward pass.
+UNSHARDED_RANKS_MAX, UNSHARDED_BYTES_MAX = 8, 16_000_000
 OUT_OF_STEP = (
     "the ranks ran different numbers of backward passes, writes or loads on the tables: use a table in "
     "every pass, with empty ids if necessary, or pass distributed=False to the Optimizer"
@@ -81,6 +83,8 @@ class Ranks:
         self.active: list[int] | None = None
         #: A random number that the ranks agreed on in the last call of `once`.
         self.stamp = 0
+        #: The bytes of the tables' rows that each rank sent in the last `sum`. Dense tensors do not count.
+        self._row_bytes: list[int] = []
 
     @property
     def is_first(self) -> bool:
@@ -112,6 +116,7 @@ class Ranks:
         joined, sizes = self.meet(BACKWARD, has_joined, [len(part) for part in parts])
         sizes = sizes.astype(np.int64)
         self.active = np.flatnonzero(joined == 0).tolist() if joined.any() else None
+        self._row_bytes = sizes[:, 1::PARTS].sum(1, where=sizes[:, ::PARTS] > 0).tolist()
         gathered = self._gather(_payload(parts, int(sizes.sum(1).max()), np.float32(divisor_of(joined))))
         received = [np.split(data, np.cumsum(lengths)) for lengths, data in zip(sizes, () if has_joined else gathered)]
         for at, (weight, (_, agreed)) in enumerate(zip(self.weights, occurrences)):
@@ -127,6 +132,18 @@ class Ranks:
             if terms:
                 weight.handle.set_sum(terms)
             weight.handle.occurrences = Occurrences((), agreed)
+
+    def recommend_sharding(self) -> None:
+        """Follows `average`, and warns once if that was costly. All ranks come to the same result."""
+        ranks, received = len(self._row_bytes), sum(self._row_bytes) - min(self._row_bytes)
+        if ranks > UNSHARDED_RANKS_MAX or received > UNSHARDED_BYTES_MAX:
+            self.weights[0].table.cluster._catalog.warn_once(
+                f"each of the {ranks} ranks sums the table gradients of all ranks, so a step gets slower with every "
+                f"rank: pass distributed='sharded' to the Run or the Optimizer. A rank received {received / 1e6:.1f} "
+                "MB of them in this backward pass",
+                PerformanceWarning,
+                key="unsharded",
+            )
 
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
