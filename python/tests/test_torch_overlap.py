@@ -27,6 +27,7 @@ from evershard._step import queue
 from evershard._step.hooks import Hook, Slot
 from evershard._torch.device import Outputs
 from evershard._torch.grad import exchange
+from evershard._torch.pull import ahead
 from evershard.job import step_of
 
 ROW = torch.zeros(1, dtype=torch.long)
@@ -117,6 +118,27 @@ def test_every_optimizer_row_type_and_rule_keeps_its_bits(small, name, patient, 
 
     assert torch.equal(train(True), train(False))
     assert waits() == 1, "only the first tick waits"
+
+
+@pytest.mark.parametrize("answers_early", [True, False])
+def test_a_large_step_commits_after_the_early_pull_or_at_a_limit(small, name, monkeypatch, answers_early):
+    monkeypatch.setattr(queue, "HEAD_START_SECONDS", 0)
+    monkeypatch.setattr(queue, "PULL_SECONDS_PER_BYTE", 30)
+    monkeypatch.setattr(queue, "PULL_SECONDS_MAX", 120 if answers_early else 0.01)
+    # As in a model whose other lookups come much later.
+    monkeypatch.setattr(ahead, "start_upcoming", lambda: None)
+
+    def after_tick(step):
+        if step and answers_early:
+            assert not sent.acquire(timeout=0.1)
+            with torch.no_grad():
+                assert module(ROW).item() == step + 1
+        assert not step or sent.acquire(timeout=60)
+
+    module, sent = counter(small, name), threading.Semaphore(0)
+    with small.job(name, 1).worker(0) as worker:
+        BeforeSending(worker, sent.release)
+        assert count(module, worker, 3, after_tick) == [0, 1, 2]
 
 
 def test_only_lookups_see_a_step_before_it_commits(small, name):

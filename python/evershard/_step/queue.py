@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 Call = Callable[["WorkerHandle"], None]
 #: A commit would compete for cores with the next batch's lookups, so it waits up to this long for them.
 HEAD_START_SECONDS = 0.03
+#: Until their first rows arrive, it waits longer, in proportion to the step's pushes. That has a limit, because a shard
+#: that cannot answer early needs the commit.
+PULL_SECONDS_PER_BYTE, PULL_SECONDS_MAX = 5e-9, 1.0
 #: How long an exact step may still take to commit when its program exits, and when it fails.
 EXIT_SECONDS, FAILURE_SECONDS = 30.0, 1.0
 
@@ -55,7 +58,9 @@ class StepQueue:
         self.early_step: EarlyStep | None = None
         #: Whether `announce` has made `early_step` for the open step.
         self._is_announced = False
-        self._may_commit = threading.Event()
+        self._may_commit, self._has_pulled = threading.Event(), threading.Event()
+        #: Of the open step, while a pipeline reads early.
+        self._pushed_bytes = 0
         #: While they do, from their first tick on: the clock once all ticks are over.
         self.clock_ahead: int | None = None
         self.thread: Thread | None = None
@@ -108,6 +113,8 @@ class StepQueue:
         else:
             self.drain(goes_on=True)
             self.handle.push_many(group, and_wait)
+            if any(self.exact_overlaps):
+                self._pushed_bytes += sum(item[2].nbytes for item in group)
 
     def set_rates(self, rates: list[tuple[Any, float]]) -> None:
         """For the pushes from now on."""
@@ -142,6 +149,7 @@ class StepQueue:
 
     def tick(self, cursor: bytes, tick: Tick) -> int | None:
         """Ends the step. Returns the new clock, or None if the tick may still be in flight."""
+        pull_seconds, self._pushed_bytes = min(self._pushed_bytes * PULL_SECONDS_PER_BYTE, PULL_SECONDS_MAX), 0
         # A first tick may advance the clock by more than 1, so a pipeline waits for it.
         if not self.is_behind:
             for call in tick.before_sending:
@@ -158,10 +166,11 @@ class StepQueue:
         if self.is_exact and announced is None:
             early = self.handle.early_step()
         may_commit = self._may_commit = threading.Event()
+        has_pulled = self._has_pulled = threading.Event()
 
         def send(handle: WorkerHandle) -> None:
-            if early is not None:
-                may_commit.wait(HEAD_START_SECONDS)
+            if early is not None and not may_commit.wait(HEAD_START_SECONDS):
+                has_pulled.wait(pull_seconds)
             for call in calls:
                 call()
             handle.tick(cursor, progress)
@@ -180,6 +189,11 @@ class StepQueue:
     def release_commit(self) -> None:
         """Ends the head start of the next lookup."""
         self._may_commit.set()
+        self._has_pulled.set()
+
+    def after_early_pull(self) -> None:
+        """Cuts the head start to `HEAD_START_SECONDS`, because the model may compute before its other lookups."""
+        self._has_pulled.set()
 
     def let_commit(self, seconds: float) -> None:
         """Before the worker is abandoned: gives an exact step some time to become durable."""
@@ -226,6 +240,7 @@ class StepQueue:
 
     def stop(self) -> None:
         """The thread ends after its current call, and drops the others."""
+        self._has_pulled.set()
         with self._changed:
             self._is_over = True
             self._changed.notify_all()
@@ -238,6 +253,7 @@ class StepQueue:
 
     def abandon(self) -> None:
         """Stops the thread and ends the lease, without waiting. A call that waits for other workers ends soon."""
+        self._has_pulled.set()
         with self._changed:
             self._is_over = self._is_abandoned = True
             self._changed.notify_all()

@@ -46,6 +46,7 @@ def _pull(cluster: Any, queue: StepQueue, parts: list[Part], meanwhile: Meanwhil
             requests.append((table._in(cluster, native), np.ascontiguousarray(ids)))
     with Span("pull") as span:
         pulled = step.pull(requests, meanwhile)
+        queue.after_early_pull()
         if pulled is not None and pulled[1]:
             span.name = WAIT_FOR_COMMIT
     return None if pulled is None else [flat.reshape(-1, part[0].dim) for flat, part in zip(pulled[0], parts)]
