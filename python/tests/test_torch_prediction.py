@@ -19,7 +19,8 @@ import evershard.torch as est
 from evershard._torch.device.inputs import Inputs
 from evershard._torch.layers.lookahead import Lookahead
 from evershard._torch.pull import prediction
-from evershard._torch.pull.selection import find_selection
+from evershard._torch.pull import selection as selections
+from evershard._torch.pull.selection import Index, find_selection
 
 ROWS = 300
 
@@ -58,11 +59,15 @@ TABLE = types.SimpleNamespace(num_embeddings=ROWS)
 
 
 @pytest.mark.parametrize("kind", SELECTIONS)
-def test_a_selection_holds_for_other_sizes(kind):
+@pytest.mark.parametrize("is_indexed", [False, True])
+def test_a_selection_holds_for_other_sizes(kind, is_indexed):
     make, select = SELECTIONS[kind]
     torch.manual_seed(0)
     first = make(16, 10)
-    selection = find_selection(TABLE, select(first).numpy().ravel(), Inputs(first))
+    wanted, index = select(first).numpy().ravel(), Index(Inputs(first))
+    if is_indexed:
+        assert find_selection(TABLE, ids(len(wanted)).numpy(), index) is None
+    selection = find_selection(TABLE, wanted, index)
 
     def take(value):
         inputs = Inputs(value)
@@ -73,6 +78,19 @@ def test_a_selection_holds_for_other_sizes(kind):
         assert take(other).ravel().tolist() == select(other).flatten().tolist()
     for other in (None, [], torch.tensor(3), {"x": first}, [ids(3), ids(4), ids(5)], ids(0, 0)):
         assert take(other) is None or take(other).dtype == np.int64
+
+
+@pytest.mark.parametrize("is_hashed", [False, True])
+@pytest.mark.parametrize("padding", [0, 16])
+def test_searches_visit_each_of_many_features_only_a_few_times(monkeypatch, is_hashed, padding):
+    torch.manual_seed(0)
+    features = [np.pad(ids(30 + at % 5).numpy(), (padding, 0)) for at in range(100)]
+    visits, runs = [], selections._runs
+    monkeypatch.setattr(selections, "_runs", lambda *args: visits.append(1) or runs(*args))
+    expected, module = prediction.Prediction(features, prediction.Plan()), nn.Embedding(ROWS, 1)
+    for one in features:
+        assert expected.learn(prediction.key_of(module, one * 7 % ROWS if is_hashed else one)) != is_hashed
+    assert len(features) <= len(visits) <= 2 * len(features)
 
 
 class Slotted:

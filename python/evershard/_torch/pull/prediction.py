@@ -6,13 +6,14 @@ uses a prediction only if its ids are exactly the predicted ones.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
 
 from evershard._torch.device import Inputs, Path
-from evershard._torch.pull.selection import Run, Selection, find_selection
+from evershard._torch.pull.selection import Index, Run, Selection, find_selection
 
 MANY_IDS_MIN = 1024
 #: While the same lookups stay unexpected, they are searched for this many times, and then twice in each period. A
@@ -130,6 +131,10 @@ class Prediction:
         """Whether every step has been confirmed."""
         return not set(self._steps).difference(self.confirmed)
 
+    @functools.cached_property
+    def _index(self) -> Index:
+        return Index(self.inputs)
+
     def learn(self, key: Key) -> bool:
         """Records where the ids of a lookup came from, and returns whether that is known."""
         steps = (self._expected or self.expected()).get(key)
@@ -137,7 +142,7 @@ class Prediction:
             self.confirmed.update(steps)
             return True
         if key not in self.missed:
-            selection = find_selection(key[0], ids_in(key), self.inputs) if self._plan.searches else None
+            selection = find_selection(key[0], ids_in(key), self._index) if self._plan.searches else None
             step = self.missed[key] = Step(selection, key) if selection or key in self._plan.missed else None
             if step is not None:
                 self.confirmed[step] = None

@@ -6,7 +6,7 @@ fields, one after the other or as columns. It may add a constant to each, modulo
 
 from __future__ import annotations
 
-import collections
+import functools
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -19,6 +19,8 @@ from evershard._torch.device import WHOLE, Axes, Inputs, Path, split
 JOINED_SAMPLES_MIN, SHIFTED_SAMPLES_MIN = 2, 8
 #: These limit a search: the fields of an input, the runs of a selection, and the equal fields that may start a run.
 FIELDS_MAX, RUNS_MAX, STARTS_MAX = 1 << 12, 256, 64
+#: How many ids of each field an `Index` keeps.
+PROBES = 8
 
 #: An input, and how it is divided into fields.
 _View = tuple[Path, Axes]
@@ -62,26 +64,77 @@ class Selection:
             return None
 
 
-def find_selection(module: Any, ids: np.ndarray, inputs: Inputs) -> Selection | None:
+class Index:
+    """The views of some inputs, with a few ids of each field that a search has read.
+
+    A later search rules out most of those fields in one array operation, instead of visiting each input again.
+    """
+
+    def __init__(self, inputs: Inputs):
+        self._inputs = inputs
+        found = sorted(_views(inputs), key=lambda one: -one[1])
+        self._views = [one[0] for one in found]
+        #: Of each view's fields, in descending order.
+        self.lengths = np.array([one[1] for one in found], np.int64)
+        self._may_join, self._is_float = (np.array([one[at] for one in found], bool) for at in (2, 3))
+        self._is_read = np.zeros(len(found), bool)
+        #: Blocks with a row for each field: the number of its view, positions in the field, and its ids there.
+        self._probes = [np.empty((0, 1 + 2 * PROBES), np.int64)]
+
+    def fitting(self, total: int) -> np.ndarray:
+        """A mask of the views whose fields could be among `total` ids."""
+        is_part = self._may_join & (self.lengths < total) & ~(self._is_float & (total % self.lengths > 0))
+        return is_part | (self.lengths == total)
+
+    def candidates(
+        self, module: Any, wanted: np.ndarray, allowed: np.ndarray, may_shift: bool
+    ) -> Iterator[tuple[_View, np.ndarray]]:
+        """The allowed views with their fields, except those that cannot have one with which `wanted` starts."""
+        if len(self._probes) > 1:
+            self._probes = [np.concatenate(self._probes)]
+        probes = self._probes[0][allowed[self._probes[0][:, 0]]]
+        ids = wanted.take(probes[:, 1 : 1 + PROBES], mode="clip")
+        is_candidate = allowed & ~self._is_read
+        is_candidate[probes[_match(module, ids, probes[:, 1 + PROBES :], may_shift), 0]] = True
+        for number in np.flatnonzero(is_candidate).tolist():
+            if (fields := self._read(number)) is not None:
+                yield self._views[number], fields
+
+    def _read(self, number: int) -> np.ndarray | None:
+        path, axes = self._views[number]
+        self._inputs.read([path])
+        ids = self._inputs.ids[path]
+        # The program may have changed the input in place.
+        if ids is None or not (fields := ids.fields(axes)).size:
+            return None
+        if not self._is_read[number]:
+            # They are spread out, because sequences often start or end with padding.
+            places = np.arange(PROBES) * (fields.shape[1] - 1) // (PROBES - 1)
+            probes = np.full((len(fields), 1 + 2 * PROBES), number)
+            probes[:, 1 : 1 + PROBES], probes[:, 1 + PROBES :] = places, fields[:, places]
+            self._probes.append(probes)
+            self._is_read[number] = True
+        return fields
+
+
+def find_selection(module: Any, ids: np.ndarray, index: Index) -> Selection | None:
     """The simplest selection that gives these flat ids, if there is one."""
-    views, total = _views(inputs, len(ids)), len(ids)
+    total, lengths = len(ids), index.lengths
+    fitting = index.fitting(total)
     for may_shift in (False, True):
-        lengths = sorted((one for one in views if not may_shift or one >= SHIFTED_SAMPLES_MIN), reverse=True)
-        shorter = [length for length in lengths if length < total]
-        # Each is the lengths of the fields, and whether they are columns.
-        layouts = [([total], False)] if total in lengths else []
-        layouts += [([length], True) for length in shorter if total % length == 0]
-        for allowed, is_stacked in [*layouts, (shorter, False)] if lengths else ():
-            wanted = ids.reshape(allowed[0], -1).T.ravel() if is_stacked else ids
-            runs = _cover(module, wanted, inputs, [view for length in allowed for view in views[length]], may_shift)
-            if runs:
-                return Selection(module, runs, is_stacked)
+        usable = fitting & (lengths >= SHIFTED_SAMPLES_MIN) if may_shift else fitting
+        # First one field, then fields of one length as columns, and then any fields one after the other.
+        for length in dict.fromkeys(lengths[usable & (total % lengths == 0)].tolist()):
+            columns = ids.reshape(length, -1).T.ravel()
+            if runs := _cover(module, columns, index, usable & (lengths == length), may_shift):
+                return Selection(module, runs, is_stacked=length < total)
+        if runs := _cover(module, ids, index, usable & (lengths < total), may_shift):
+            return Selection(module, runs)
     return None
 
 
-def _views(inputs: Inputs, total: int) -> dict[int, list[_View]]:
-    """Those whose fields could be among `total` ids, by the length of a field."""
-    views = collections.defaultdict(list)
+def _views(inputs: Inputs) -> Iterator[tuple[_View, int, bool, bool]]:
+    """Each with the length of its fields, whether they may be joined, and whether they are floats."""
     for path, array in inputs.arrays().items():
         shape = tuple(array.shape)
         is_float = array.is_floating_point() if isinstance(array, torch.Tensor) else array.dtype.kind == "f"
@@ -93,19 +146,18 @@ def _views(inputs: Inputs, total: int) -> dict[int, list[_View]]:
             before, count, after = split(shape, axes)
             length = before * after
             # Fields along the first axis are probably samples, and a choice of samples is rarely fixed.
-            is_part = JOINED_SAMPLES_MIN <= length < total and (axes != (0, 1) or count <= length)
-            is_part = is_part and not (is_float and total % length)
-            if (length == total > 0 or is_part) and (axes == WHOLE or 1 < count <= FIELDS_MAX):
-                views[length].append((path, axes))
-    return views
+            may_join = length >= JOINED_SAMPLES_MIN and (axes != (0, 1) or count <= length)
+            if length and (axes == WHOLE or 1 < count <= FIELDS_MAX):
+                yield (path, axes), length, may_join, is_float
 
 
-def _cover(module: Any, wanted: np.ndarray, inputs: Inputs, views: list[_View], may_shift: bool) -> list[Run]:
-    """Runs whose fields are `wanted`, one after the other. Empty if there are none."""
+def _cover(module: Any, wanted: np.ndarray, index: Index, allowed: np.ndarray, may_shift: bool) -> list[Run]:
+    """Runs of the allowed views whose fields are `wanted`, one after the other. Empty if there are none."""
     runs: list[Run] = []
     while len(wanted):
         longest, best = 0, None
-        for size, run in (one for view in views for one in _runs(module, wanted, inputs, view, may_shift)):
+        views = index.candidates(module, wanted, allowed, may_shift)
+        for size, run in (one for view, fields in views for one in _runs(module, wanted, view, fields, may_shift)):
             if size > longest:
                 longest, best = size, run
             if size == len(wanted):
@@ -117,17 +169,19 @@ def _cover(module: Any, wanted: np.ndarray, inputs: Inputs, views: list[_View], 
     return runs
 
 
-def _runs(module: Any, wanted: np.ndarray, inputs: Inputs, view: _View, may_shift: bool) -> Iterator[tuple[int, Run]]:
+def _match(module: Any, rows: np.ndarray, fields: np.ndarray, may_shift: bool) -> np.ndarray:
+    """Whether each row equals its field, or with `may_shift` differs from it by a constant."""
+    if not may_shift:
+        return (rows == fields).all(1)
+    shifts = _wrapped(rows - fields, module)
+    return (shifts == shifts[:, :1]).all(1)
+
+
+def _runs(
+    module: Any, wanted: np.ndarray, view: _View, fields: np.ndarray, may_shift: bool
+) -> Iterator[tuple[int, Run]]:
     """The runs of one view with which `wanted` starts, each with its number of ids."""
-
-    def match(rows: np.ndarray, fields: np.ndarray) -> np.ndarray:
-        if not may_shift:
-            return (rows == fields).all(1)
-        shifts = _wrapped(rows - fields, module)
-        return (shifts == shifts[:, :1]).all(1)
-
-    inputs.read(view[:1])
-    fields = inputs.ids[view[0]].fields(view[1])  # type: ignore[union-attr]
+    match = functools.partial(_match, module, may_shift=may_shift)
     count, length = fields.shape
     rows = wanted[: len(wanted) // length * length].reshape(-1, length)
     if not len(rows):
