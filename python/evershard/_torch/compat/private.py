@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 
 #: The names with a fallback, each with a version of PyTorch from which on it must exist.
 SINCE = {
+    "_backward_pre_hooks": (2, 0),
     "_checkpoint_wrapped_module": (2, 0),
     "_clip_grads_with_norm_": (2, 6),
     "_compiled_call_impl": (2, 1),
@@ -30,6 +31,7 @@ SINCE = {
     "_fsdp_wrapped_module": (2, 0),
     "_get_obj_in_tls": (2, 1),
     "_get_total_norm": (2, 6),
+    "_global_backward_pre_hooks": (2, 0),
     "_in_order": (2, 6),
     "_is_key_in_tls": (2, 1),
     "_opt_called": (2, 4),
@@ -120,6 +122,13 @@ COMPILED = "_orig_mod"
 WRAPPED = (COMPILED, "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 #: The state of a copy must not call the original's compiled code.
 NOT_COMPILED = {"_compiled_call_impl": None}
+_CALL_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_GLOBAL_CALL_HOOKS = (
+    "_global_forward_pre_hooks",
+    "_global_forward_hooks",
+    "_global_backward_pre_hooks",
+    "_global_backward_hooks",
+)
 
 
 class OwnWeights(nn.Module):
@@ -161,6 +170,11 @@ def route_calls(module: nn.Module, function: Callable) -> None:
 
 def call_unrouted(module: nn.Module, args: tuple, kwargs: dict) -> Any:
     return module._call_impl(*args, **kwargs)
+
+
+def has_call_hooks(module: nn.Module) -> bool:
+    """Whether a call of the module runs hooks, including those for all modules."""
+    return any(map(vars(module).get, _CALL_HOOKS)) or any(map(vars(nn.modules.module).get, _GLOBAL_CALL_HOOKS))
 
 
 def swap_load_hooks(module: nn.Module, hooks: dict) -> dict:

@@ -62,6 +62,11 @@ class Shipment:
         self._arrays: list[np.ndarray] = []
         self._sent: list[torch.Tensor] = []
 
+    @property
+    def has_left(self) -> bool:
+        """Whether further arrays would need another copy."""
+        return bool(self._sent)
+
     def add(self, *arrays: np.ndarray) -> slice:
         """Returns the place for `take`."""
         self._arrays += arrays

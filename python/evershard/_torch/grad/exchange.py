@@ -90,8 +90,12 @@ def run(
     training: Sequence[bool],
     group: Any = None,
     rows: Sequence[torch.Tensor] | None = None,
+    are_calls: bool = False,
 ) -> list[Any]:
-    """Returns each request's output, pulling the rows unless they are given."""
+    """Returns each request's output, pulling the rows unless they are given.
+
+    With `are_calls`, their gradients are added in the order that a call for each request would give.
+    """
     workers = [_worker_of(request, group) for request in requests]
     values = list(pull(requests) if rows is None else rows)
     native = {at: (request.pooling, values[at]) for at, request in enumerate(requests) if request.pooling}
@@ -103,7 +107,7 @@ def run(
     if torch.is_grad_enabled():
         call = next(_calls)
         routes = {
-            at: _Route(request, workers[at], group, call)
+            at: _Route(request, workers[at], group, next(_calls) if are_calls else call)
             for at, request in enumerate(requests)
             if _is_trained(request, training[at])
         }
@@ -132,6 +136,8 @@ def _send(requests: Sequence[Request], training: Sequence[bool], values: list) -
         places[at] = []
         if cargo is not None and cargo[1].device == device and np.may_share_memory(cargo[0], arrays[0]):
             places[at], arrays = [cargo[1:]], arrays[2:]
+            if not cargo[1].has_left:
+                shipments.setdefault(device, cargo[1])
         if arrays:
             shipment = shipments.setdefault(device, Shipment(device))
             places[at].append((shipment, shipment.add(*arrays)))

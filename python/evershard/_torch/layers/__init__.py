@@ -8,6 +8,7 @@ from evershard._torch.layers import counters, lookahead, restarts, state
 from evershard._torch.layers.buffers import TAKEN_BUFFERS
 from evershard._torch.layers.dense import DenseParameters
 from evershard._torch.layers.dense_layer import layers_of
+from evershard._torch.layers.jagged import CollectionLookahead, split_features
 from evershard._torch.layers.members import find_members, members_of
 from evershard._torch.layers.modules import Embedding, EmbeddingBag, EmbeddingGroup, arguments_of, requests_for
 from evershard._torch.layers.rows import Rows, check_consistency, ids_of

@@ -10,9 +10,11 @@ ids and its module's settings with the expected ones, and takes its output.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import threading
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -102,6 +104,16 @@ class Lookahead:
         try:
             _enter(self, (*args, *kwargs.values()))
             return type(self.module).forward(self.module, *args, **kwargs)
+        finally:
+            _leave(self, depth)
+
+    @contextlib.contextmanager
+    def expecting(self, *inputs: Any) -> Iterator[None]:
+        """A block that takes the place of a call with these arguments."""
+        depth = len(_state.calls)
+        try:
+            _enter(self, inputs)
+            yield
         finally:
             _leave(self, depth)
 

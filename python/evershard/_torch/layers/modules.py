@@ -288,13 +288,20 @@ def _can_be_sent(weights: torch.Tensor) -> bool:
 def _forward(module: Any, *arguments: Any) -> torch.Tensor:
     with Span(OTHER):
         output = take_prepared(module, arguments[0])
-    if output is not None:
-        return output
+    return look_up_each([(module, arguments)])[0] if output is None else output
+
+
+def look_up_each(lookups: Sequence[tuple[Any, tuple]]) -> list[torch.Tensor]:
+    """The outputs and gradients of calling each module with its arguments, with one autograd node for all."""
     with Span("lookup"):
-        ids, *rest = module._plan(*arguments)
-        found, rows = lookup(module, ids)
-        request = module._request(found, *rest)
-        return run([request], [module.training], rows=None if rows is None else [torch.from_numpy(rows)])[0]
+        requests, pulled = [], []
+        for module, arguments in lookups:
+            ids, *rest = module._plan(*arguments)
+            found, rows = lookup(module, ids)
+            requests.append(module._request(found, *rest))
+            if rows is not None:
+                pulled.append(torch.from_numpy(rows))
+        return run(requests, [module.training for module, _ in lookups], rows=pulled or None, are_calls=True)
 
 
 def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:

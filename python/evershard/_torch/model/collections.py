@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
 import torch
 import torchrec  # type: ignore
 
 from evershard._torch.compat.private import eager
-from evershard._torch.device import download
 from evershard._torch.grad import run
-from evershard._torch.layers import ids_of, requests_for
+from evershard._torch.layers import requests_for, split_features
 from evershard._torch.model.conversion import move
 from evershard.timing import Span
 
@@ -47,16 +45,11 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
     @eager
     def forward(self, features: Any) -> Any:
         """As in TorchRec."""
-        values, offsets = (ids_of(one)[0] for one in download([features.values(), features.offsets()]))
-        positions = {key: at for at, key in enumerate(features.keys())}
-        bounds = np.cumsum([0, *features.stride_per_key()])
+        arguments = split_features(features, self.is_weighted())
         lookups, training, names = [], [], []
         for config, bag in zip(self.embedding_bag_configs(), self.embedding_bags.values()):
             for name in config.feature_names:
-                starts = offsets[bounds[positions[name]] : bounds[positions[name] + 1] + 1]
-                span = slice(starts[0], starts[-1])
-                weights = features.weights()[span] if self.is_weighted() else None
-                lookups.append((bag, (values[span], starts - starts[0], weights)))
+                lookups.append((bag, arguments[name]))
                 training.append(bag.training)
                 names.append(name.partition("@")[0])
         with Span("lookup"):

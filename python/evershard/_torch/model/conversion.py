@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._torch.compat import private
 from evershard._torch.grad import MAX_PULL_BYTES, Handle, local_layers, local_optimizers
 from evershard._torch.layers import (
+    CollectionLookahead,
     Embedding,
     EmbeddingBag,
     EmbeddingGroup,
@@ -350,7 +351,7 @@ def move(
             plan = [
                 (child, (0, feature), None) for child, config in tables for feature in config.feature_names
             ]
-            module.forward = lookahead.Lookahead(module, plan)
+            module.forward = (CollectionLookahead if tables else lookahead.Lookahead)(module, plan)
     converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
     complete = [module for module in converted if module.dynamic_rows is None]
     size = sum(4 * module.num_embeddings * module.embedding_dim for module in complete)
