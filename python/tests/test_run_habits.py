@@ -15,7 +15,7 @@ import pytest
 import torch
 from test_run import IDS, ROWS, Crash, team, weights  # noqa: F401
 from test_run_commits import ahead
-from test_run_protocols import Rewinding, Wrapper
+from test_run_protocols import Rewinding, Seeded, Wrapper
 from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
 from torch.utils.data import DataLoader, DistributedSampler
@@ -193,3 +193,47 @@ def test_an_interrupted_script_ends_like_plain_pytorch(team, tmp_path, seed):  #
         assert found == pytest.approx(scores, abs=1e-4), sorted(habits)
         assert start(day, rate, lambda: None) == found, "a finished script changes nothing"
         torch.testing.assert_close(weights(est.materialize(est.load(team, "run", new_model(2)))), weights(expected))
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_runs_that_share_objects_end_like_plain_pytorch(team, tmp_path, seed):  # noqa: F811
+    """One process trains several runs from the same data, rule, weights and generator. A crash loses all of these."""
+
+    def sweep(open_run, point):
+        sampler = Seeded() if seed % 2 else DistributedSampler(IDS, 1, 0)
+        loader, noise = DataLoader(IDS, 12, sampler=sampler), torch.Generator().manual_seed(seed)
+        rule, pretrained, results = es.Adagrad(lr=0.1, initial_accumulator=0.1), new_model(1).state_dict(), []
+        for number, (offset, has_own_loader) in enumerate(plans):
+            data = DataLoader(IDS, 8, sampler=sampler) if has_own_loader else loader
+            with open_run(f"run{number}", rule, pretrained) as run:
+                run.keep(noise), torch.manual_seed(number)
+                for epoch in run.epochs(2, data=None):
+                    if offset or isinstance(run, Plain):
+                        sampler.set_epoch(offset + epoch)
+                    for ids in run.batches(data, limit=None):
+                        point(), (loss_of(run.model, ids) * torch.rand((), generator=noise)).backward()
+                        run.optimizer.step(), run.optimizer.zero_grad()
+            results.append(run.materialize())
+        return weights(*results)
+
+    def in_pytorch(name, rule, pretrained):
+        return contextlib.nullcontext(Plain(new_model(1), (), 0.1, {}))
+
+    def on_cluster(name, rule, pretrained):
+        options = {"local": lambda some: adagrad(some, 0.1), "overlap": dice.random() < 0.5}
+        return est.Run(team, name, new_model(0), rule, start_from=pretrained, directory=tmp_path, **options)
+
+    def point():
+        if dice.random() < 0.15:
+            raise Crash
+
+    def start():
+        with contextlib.suppress(Crash):
+            return [sweep(on_cluster, point)]
+
+    dice = random.Random(seed)
+    # A run can tell an earlier choice of the script from a new one only for PyTorch's sampler.
+    offsets = [0, 0, 5] if seed % 2 else dice.sample([0, 0, 5], 3)
+    plans = [(offset, dice.random() < 0.3) for offset in offsets]
+    (found,) = next(filter(None, (start() for _ in range(200))))
+    torch.testing.assert_close(found, sweep(in_pytorch, lambda: None))

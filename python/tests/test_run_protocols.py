@@ -8,6 +8,8 @@ from test_run import IDS, ROWS, Endless, assert_resumes, backward, over, step, t
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader, DistributedSampler
 
+import evershard as es
+
 # ruff: noqa: F811
 
 
@@ -103,6 +105,47 @@ def test_the_script_may_set_the_samplers_epoch(team, tmp_path, make, epoch_of):
         return weights(run.materialize())
 
     assert_resumes(team, tmp_path, script)
+
+
+def epochs_of(sampler, choose=None, compares=False):
+    """A script that returns the sampler's epoch in each of the run's."""
+
+    def script(run, point):
+        loader, seen = DataLoader(IDS, ROWS, sampler=sampler), []
+        for epoch in run.epochs(3, data=loader if compares else None):
+            point(), choose and sampler.set_epoch(choose(epoch))
+            for ids in run.batches(loader):
+                backward(run, ids), step(run), seen.append(sampler.epoch)
+        return seen
+
+    return script
+
+
+@pytest.mark.parametrize("make", [lambda: DistributedSampler(IDS, 1, 0), Seeded])
+def test_runs_may_share_a_sampler(team, tmp_path, make):
+    sampler = make()
+    sampler.epoch = -1
+    for name, choose in enumerate([None, None, lambda epoch: 5 + epoch // 2, lambda epoch: epoch + 1]):
+        found = train(team, tmp_path, str(name), epochs_of(sampler, choose))
+        assert found == list(map(choose or int, range(3)))
+
+
+def test_an_epoch_from_before_the_run_counts_unless_a_pass_has_used_it(team, tmp_path):
+    sampler = DistributedSampler(IDS, 1, 0)
+    sampler.set_epoch(7)
+    assert train(team, tmp_path, "chosen", epochs_of(sampler)) == [7, 7, 7]
+    sampler.set_epoch(7), list(sampler)
+    assert train(team, tmp_path, "used", epochs_of(sampler)) == [0, 1, 2]
+    for crash_at, expected in ((1, None), (None, [1, 2])):
+        sampler.set_epoch(0)
+        assert train(team, tmp_path, "zero", epochs_of(sampler), crash_at) == expected
+
+
+def test_an_initial_epoch_that_stays_is_reported(team, tmp_path):
+    kind = type("FromOne", (Seeded,), {"epoch": 1})
+    with pytest.warns(es.DataWarning, match=r"run.epochs\(data=\)"):
+        train(team, tmp_path, "stuck", epochs_of(kind()))
+    assert train(team, tmp_path, "advised", epochs_of(kind(), compares=True)) == [0, 1, 2]
 
 
 class Wrapper(torch.optim.Optimizer):
@@ -206,3 +249,16 @@ def test_a_wrapper_clears_the_gradients_that_its_groups_lack(team, tmp_path):
         return [one.grad for one in run.module[2].parameters()]
 
     assert train(team, tmp_path, "run", script, local=Masters) == [None, None]
+
+
+def test_a_wrapper_keeps_gradients_of_zeros_if_the_script_asks(team, tmp_path):
+    class Passing(torch.optim.SGD):
+        def zero_grad(self, set_to_none=True):
+            super().zero_grad(set_to_none)
+
+    def script(run, point):
+        for ids in run.batches([IDS]):
+            backward(run, ids), run.optimizer.step(), run.optimizer.zero_grad(set_to_none=False)
+        return run.module[2].bias.grad
+
+    assert train(team, tmp_path, "run", script, local=lambda some: Passing(some, lr=0.1)) == 0

@@ -93,6 +93,11 @@ def test_a_count_from_the_runs_step_is_correct(team, tmp_path):
     assert [train(team, tmp_path, "run", script, at) for at in (2, None)] == [None, 5]
 
 
+def test_an_iterator_that_tests_the_runs_step_is_correct(team, tmp_path):
+    script = looping(lambda run: itertools.takewhile(lambda _: run.step < 5, run.batches(IDS.split(3))))
+    assert [train(team, tmp_path, "run", script, at) for at in (2, None)] == [None, 5]
+
+
 def endless():
     rng = np.random.default_rng(0)
     while True:
@@ -161,6 +166,52 @@ def rebuilding(rebuild):
 def test_a_new_optimizer_is_reported(team, tmp_path, rebuild):
     with pytest.raises(es.LoopWarning, match="rebuild_optimizer"):
         train(team, tmp_path, "run", rebuilding(rebuild))
+
+
+@needs_hooks
+@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize("first, match", [(0, "tables have stopped training"), (1, "after its last commit")])
+def test_a_late_change_to_an_early_optimizer_is_reported(team, tmp_path, keeps, first, match):
+    def script(run, point, at=2):
+        spare = (run.keep if keeps else lambda one: one)(sgd(list(run.model.parameters())[first:]))
+        for ids in run.batches(IDS.split(8)):
+            run.optimizer.zero_grad(), backward(run, ids), (spare if run.batch == at else run.optimizer).step()
+        return run.step
+
+    with pytest.raises(es.LoopWarning, match=match):
+        train(team, tmp_path, "run", script)
+    assert not first or train(team, tmp_path, "committed", lambda *both: script(*both, at=1)) == 2
+
+
+def test_two_runs_may_train_side_by_side(team, tmp_path):
+    first, second = (est.Run(team, one, new_model(), RULE, local=torch.optim.Adam, directory=tmp_path) for one in "ab")
+    with first, second:
+        for ids, _ in itertools.zip_longest(first.batches(IDS.split(6)), second.batches(IDS.split(6))):
+            backward(first, ids), step(first), backward(second, ids), step(second)
+    assert first.step == second.step == 4
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+def test_an_error_after_a_loop_that_the_restart_left_empty_is_explained(team, tmp_path, capsys, breaks):
+    def script(run, point, is_kept=False, divisor=1):
+        for epoch in run.epochs(2):
+            run.state["losses"] = losses = []
+            for ids in run.batches(IDS.split(8)):
+                backward(run, ids), step(run), losses.append(1), run.state.update(losses=[1])
+                if breaks and run.batch == 1:
+                    break
+            point()
+            mean = 1 / len(run.state["losses"] if is_kept else losses) / divisor**epoch
+        return mean
+
+    def explanation(**options):
+        with pytest.raises(ZeroDivisionError) as raised:
+            train(team, tmp_path, "run", lambda *both: script(*both, **options))
+        return "".join(getattr(raised.value, "__notes__", ())) + capsys.readouterr().err
+
+    train(team, tmp_path, "run", script, 0)
+    assert "in run.state" in explanation()
+    assert "in run.state" not in explanation(is_kept=True, divisor=0), "this error is in the next epoch"
 
 
 def test_the_optimizer_can_be_rebuilt(team, tmp_path):

@@ -184,8 +184,8 @@ class Run:
         It raises ``RuntimeError`` before the first loop. Test a limit on it before the step, or a finished script
         takes one more step when it is started again.
         """
-        if self._loops.started is not None and self._loops.open_loop is None:
-            self._loops.started.habits.has_read_step = True
+        if self._loops.started is not None:
+            self._loops.started.habits.note_counter(is_between_loops=self._loops.open_loop is None)
         return int(self._started("step").at.steps + self._parts.steps.count())
 
     @property
@@ -195,6 +195,8 @@ class Run:
         With ``commit="manual"``, the current batch is the oldest one that is not committed.
         """
         loop = self._loops.open_loop
+        if self._loops.started is not None:
+            self._loops.started.habits.note_counter(is_between_loops=False)
         return self._started("batch").at.batches - (loop is None or not loop.open_batches)
 
     def keep(self, one: T) -> T:
@@ -390,6 +392,8 @@ class Run:
                 is_finished = self._finish()
             elif isinstance(error, SystemExit) and not error.code and self._loops.open_loop is None:
                 parts.weights.confirm()
+            elif self._loops.started is not None and self._loops.open_loop is None:
+                self._loops.started.habits.explain(error)
         except BaseException as raised:
             kind, error = type(raised), raised
             raise
@@ -457,6 +461,7 @@ class Run:
         elif not is_distributed:
             # A counter may have gained a tensor.
             member.describe(description.describe(member.name, self.module))
+        self._start.finish()
         if self._start.is_resumed and not self._start.has_committed:
             gap = ". The data of finished epochs was not compared, which needs run.epochs(data=loader) in each start"
             gap *= started.epoch_data.has_gap

@@ -207,5 +207,21 @@ def test_the_models_metrics_are_kept_unless_they_collect_samples(team, tmp_path,
         assert train(team, tmp_path, "run", script) == IDS.sum()
 
 
+def test_a_persistent_metric_keeps_its_samples(team, tmp_path, monkeypatch):
+    def with_metric():
+        model = new_model()
+        model[2].collected = torchmetrics.CatMetric()
+        model[2].collected.persistent(True)
+        return model
+
+    def script(run, point):
+        for ids in run.batches(IDS.split(8)):
+            point(), backward(run, ids), step(run), run.model[2].collected.update(ids.float())
+        return run.model[2].collected.compute()
+
+    monkeypatch.setattr("test_run.new_model", with_metric)
+    assert_resumes(team, tmp_path, script, IDS.float())
+
+
 if __name__ == "__main__":
     main(*sys.argv[1:])

@@ -70,6 +70,7 @@ class Start:
             progress.token, parts.watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
         has_loaded = parts.weights.start(progress, tracker)
         self._others = OtherOptimizers(member.name, parts.optimizer, objects, values)
+        progress.after_commit.append(self._others.after_commit)
         started = self._connect(progress, kept)
         progress.hold()
         self._announce(progress, has_loaded)
@@ -77,6 +78,11 @@ class Start:
         settings.compare(member.name, progress.at.settings, asked)
         digests.record(parts, progress, objects)
         return started
+
+    def finish(self) -> None:
+        """Follows the last commit of a script that has ended normally."""
+        if self._others is not None:
+            self._others.finish()
 
     def close(self) -> None:
         if self._others is not None:

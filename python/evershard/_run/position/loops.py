@@ -102,6 +102,7 @@ class Loops:
         progress = started.progress
         outer, self._outer, target = self._outer, self._outer + 1, progress.target
         started.epoch_data.check(data, outer)
+        started.habits.has_empty_loop |= target is not None and (outer, count) <= target[:2]
         if target is not None and outer < target[0]:
             return progress.skip_outer(outer)
         progress.begin_outer()
@@ -114,7 +115,7 @@ class Loops:
                     progress.at.begin_epoch(progress.generators.get())
                 else:
                     progress.generators.set(progress.at.marks[EPOCH_START])
-                self._next = (outer, epoch, 0)
+                self._next, started.habits.has_empty_loop = (outer, epoch, 0), False
                 yield epoch
                 self.between_loops()
                 progress.arrive()
@@ -212,6 +213,7 @@ class Loops:
             self._outer += 1
         self._watchdog.beat()
         if self._skips(started, source.data, place):
+            started.habits.has_empty_loop = True
             return None
         if not is_in_epoch:
             progress.begin_outer()

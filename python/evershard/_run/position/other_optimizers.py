@@ -1,4 +1,4 @@
-"""Warns of a PyTorch optimizer that a script steps inside the run's loops, but that the run does not keep."""
+"""Warns of a PyTorch optimizer in the run's loops that takes the place of the run's own, or is not kept."""
 
 from __future__ import annotations
 
@@ -15,6 +15,10 @@ from evershard._torch.grad import local_optimizers
 from evershard._torch.optim import Optimizer, mistakes, schedulers
 from evershard.errors import LoopWarning, StateWarning
 
+_REMEDY = "use run.rebuild_optimizer(lr=...), or pass a new stage= for another kind of optimizer"
+#: One for each open run of this process.
+_open: weakref.WeakSet[OtherOptimizers] = weakref.WeakSet()
+
 
 class OtherOptimizers:
     """It needs the step hooks of PyTorch 2. `objects` are those that the run keeps, and `values` is ``run.state``."""
@@ -27,11 +31,15 @@ class OtherOptimizers:
         #: Those that have stepped since the last batch, and those that had stepped in an earlier one.
         self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
         self._earlier: weakref.WeakSet[Any] = weakref.WeakSet()
+        #: The class of one that has changed the layers of `main` since the last commit.
+        self._uncommitted = ""
+        _open.add(self)
 
     def after_batch(self, has_stepped: bool) -> None:
         """`has_stepped` tells whether the run's own optimizer has."""
         for optimizer in list(self._stepped):
-            if optimizer in self._earlier and self._warn_of(optimizer, has_stepped):
+            has_warned = not has_stepped and self._warn_of_replacement(optimizer)
+            if has_warned or (optimizer in self._earlier and self._warn_of_state(optimizer)):
                 self._hooks.pop(optimizer).remove()
             self._earlier.add(optimizer)
         self.between_batches()
@@ -41,32 +49,62 @@ class OtherOptimizers:
         for optimizer in local_optimizers.existing():
             if optimizer not in self._seen:
                 self._seen.add(optimizer)
-                if private.has_step_hooks(optimizer) and not self._is_kept(optimizer):
+                is_own = isinstance(optimizer, Optimizer) or optimizer is self._main.local_optimizer
+                if private.has_step_hooks(optimizer) and not is_own:
                     note = functools.partial(_note_step, weakref.ref(self._main), self._stepped)
                     self._hooks[optimizer] = optimizer.register_step_post_hook(note)
 
-    def close(self) -> None:
-        for hook in list(self._hooks.values()):
-            hook.remove()
+    def after_commit(self) -> None:
+        self._uncommitted = ""
 
-    def _is_kept(self, optimizer: Any) -> bool:
-        """Also if it is inside one that is kept."""
-        kept = [one for one in self._objects if isinstance(one, torch.optim.Optimizer) and one is not self._main]
-        is_own = isinstance(optimizer, Optimizer) or optimizer is self._main.local_optimizer
-        return is_own or any(_ids_in(optimizer) <= _ids_in(one) for one in kept)
-
-    def _warn_of(self, optimizer: Any, has_stepped: bool) -> bool:
-        kind = type(optimizer).__name__
-        is_replacement = local_optimizers.had_handles(optimizer) or _ids_in(optimizer) & _ids_in(self._main)
-        if is_replacement and not has_stepped and optimizer not in self._at_start:
+    def finish(self) -> None:
+        """Follows the run's last commit."""
+        if self._uncommitted:
             warnings.warn(
-                f"a new {kind} trains the model of run {self._name!r} in place of run.optimizer, so the tables have "
-                "stopped training and nothing is committed: use run.rebuild_optimizer(lr=...), or pass a new stage= "
-                "for another kind of optimizer",
+                f"a {self._uncommitted} has changed the layers of run {self._name!r} after its last commit, so the "
+                f"stored run lacks those steps, and its tables did not take them: {_REMEDY}",
                 LoopWarning,
                 stacklevel=1,
             )
-            return True
+
+    def close(self) -> None:
+        _open.discard(self)
+        for hook in list(self._hooks.values()):
+            hook.remove()
+
+    def _keeps(self, optimizer: Any, with_main: bool) -> bool:
+        """Also if it is inside one that is kept."""
+        kept = [one for one in self._objects if isinstance(one, torch.optim.Optimizer)]
+        kept = [one for one in kept if with_main or one is not self._main]
+        return any(one is optimizer for one in kept) or any(_ids_in(optimizer) <= _ids_in(one) for one in kept)
+
+    def _warn_of_replacement(self, optimizer: Any) -> bool:
+        """It has stepped in a batch in which the run's optimizer has not."""
+        given = {id(one) for group in local_optimizers.plain_groups(optimizer) for one in group}
+        if not given & _ids_in(self._main):
+            return False
+        kind, handles = type(optimizer).__name__, [one.handle for one in self._main.table_weights]
+        # PyTorch would have trained these tables. One with only other layers than the run's complements that.
+        misses_tables = any(one.is_trained and id(one) in given for one in handles)
+        misses_tables &= self._main.has_unpushed_gradients
+        is_complement = _ids_in(optimizer) and not _ids_in(optimizer) & _ids_in(self._main)
+        is_new = optimizer not in self._at_start and optimizer in self._earlier and not self._keeps(optimizer, False)
+        if not is_new and (is_complement or not misses_tables):
+            self._uncommitted = kind
+            return False
+        self._uncommitted = ""
+        warnings.warn(
+            f"another {kind} trains the model of run {self._name!r} in place of run.optimizer, so the tables have "
+            f"stopped training and nothing is committed: {_REMEDY}",
+            LoopWarning,
+            stacklevel=1,
+        )
+        return True
+
+    def _warn_of_state(self, optimizer: Any) -> bool:
+        if any(one._keeps(optimizer, with_main=one is not self) for one in list(_open)):
+            return False
+        kind = type(optimizer).__name__
         has_state = any(optimizer.state.values()) or schedulers.of(optimizer)
         # The script may save it in an object of its own.
         is_elsewhere = any(isinstance(one, dict) and "param_groups" in one for one in self._values.values())

@@ -2,24 +2,62 @@
 
 from __future__ import annotations
 
-import contextlib
+import dataclasses
 import numbers
 import operator
+import warnings
 import weakref
 from typing import Any
 
 from evershard._torch.compat import libraries, patches
-
-#: The ``DistributedSampler`` objects whose epoch was last set by a script.
-_set_by_script: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+from evershard.errors import DataWarning
 
 
-def _record(original: Any, sampler: Any, *args: Any, **kwargs: Any) -> Any:
-    _set_by_script[id(sampler)] = sampler
+@dataclasses.dataclass
+class _Record:
+    """What this process knows of one object's epoch. It outlives a run, because runs may share the object."""
+
+    owner: weakref.ref[Any] | None
+    #: The epoch with which a run has left it. None while the epoch is not a run's.
+    left: int | None = None
+    #: For a ``DistributedSampler``: whether the script has set the epoch, and whether a pass has used that.
+    is_called: bool = False
+    is_used: bool = False
+    #: The value with which the current run has found it, and the run's epoch then. Empty once the value is explained.
+    first: tuple[int, ...] | None = None
+
+    def settle(self, part: Any) -> None:
+        self.left, self.is_called = _epoch_of(part), False
+
+
+#: By id, because a dataset may be unhashable.
+_records: dict[int, _Record] = {}
+
+
+def _record_of(part: Any) -> _Record:
+    if (key := id(part)) not in _records:
+        forget = _records.pop
+        try:
+            _records[key] = _Record(weakref.ref(part, lambda _: forget(key, None)))
+        except TypeError:
+            # An object without weak references always gets the run's epoch.
+            return _Record(None, _epoch_of(part))
+    return _records[key]
+
+
+def _note_call(original: Any, sampler: Any, *args: Any, **kwargs: Any) -> Any:
+    record = _record_of(sampler)
+    record.is_called, record.is_used = True, False
     return original(sampler, *args, **kwargs)
 
 
-patches.wrap("set epoch", _record)
+def _note_pass(original: Any, sampler: Any) -> Any:
+    _record_of(sampler).is_used = True
+    return original(sampler)
+
+
+patches.wrap("set epoch", _note_call)
+patches.wrap("iterate sampler", _note_pass)
 
 
 def parts_of(loader: Any) -> list[Any]:
@@ -33,9 +71,11 @@ class SamplerEpochs:
     """Other classes than PyTorch's show the script's call only by an attribute ``epoch`` that has changed."""
 
     def __init__(self) -> None:
-        #: By id: the parts whose epoch the run has set, and the value with which it has left each.
-        self._ours: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._left: dict[int, int | None] = {}
+        for record in _records.copy().values():
+            part, record.first = record.owner and record.owner(), None
+            # Such a call was meant for earlier training, or for this run's first epoch, which a restart may skip.
+            if record.is_called and (record.is_used or _epoch_of(part) == 0):
+                record.settle(part)
 
     def begin(self, loader: Any, epoch: int | None) -> dict[int, int | None]:
         """Precedes a new loop. Returns the parts that keep another epoch than this one, by their position."""
@@ -43,8 +83,8 @@ class SamplerEpochs:
             # It counts its own passes, and gives that number to its parts.
             own: dict[int, int | None] = {0: max(loader.iteration, epoch or 0)}
         else:
-            parts = enumerate(parts_of(loader)) if epoch is not None else ()
-            own = {at: _epoch_of(part) for at, part in parts if self._is_set_by_script(part)}
+            parts = enumerate(parts_of(loader))
+            own = {at: _epoch_of(one) for at, one in parts if epoch is not None and self._is_scripts(one, epoch)}
         own = {at: value for at, value in own.items() if value != epoch}
         self.set(loader, epoch, own)
         return own
@@ -56,29 +96,37 @@ class SamplerEpochs:
             if hasattr(part, "set_epoch") and (value := own.get(at, epoch)) is not None:
                 part.set_epoch(value)
                 if at not in own:
-                    # Some objects cannot be referred to weakly, and then always get the run's epoch.
-                    with contextlib.suppress(TypeError):
-                        self._ours[id(part)] = part
-                    self._note(part)
+                    _record_of(part).settle(part)
         for part in (parts[at] for at in own if at < len(parts)):
-            self._ours.pop(id(part), None)
+            _record_of(part).left = None
 
     def end(self, loader: Any) -> None:
         """A sampler may advance its own epoch during a pass."""
         for part in parts_of(loader):
-            if id(part) in self._ours and id(part) not in _set_by_script:
-                self._note(part)
+            if (record := _records.get(id(part))) is not None:
+                record.is_used = True
+                if record.left is not None and not record.is_called:
+                    record.settle(part)
 
-    def _note(self, part: Any) -> None:
-        _set_by_script.pop(id(part), None)
-        self._left = {key: value for key, value in self._left.items() if key in self._ours}
-        self._left[id(part)] = _epoch_of(part)
-
-    def _is_set_by_script(self, part: Any) -> bool:
-        if not hasattr(part, "set_epoch") or _epoch_of(part) is None:
+    def _is_scripts(self, part: Any, epoch: int) -> bool:
+        """Whether the script has chosen the part's present epoch."""
+        if not hasattr(part, "set_epoch") or (value := _epoch_of(part)) is None:
             return False
-        left = self._left[id(part)] if id(part) in self._ours else 0
-        return id(part) in _set_by_script or (_epoch_of(part) != left and hasattr(type(part), "__weakref__"))
+        record = _record_of(part)
+        if record.first is None:
+            is_explained = record.is_called or record.left is not None or value <= 0
+            record.first = () if is_explained else (value, epoch)
+        elif record.first and record.first != (value, epoch):
+            is_stuck, record.first = record.first[0] == value, ()
+            if is_stuck:
+                warnings.warn(
+                    f"this {type(part).__name__} had the epoch {value} before the run saw it, and the run has taken "
+                    "that for the script's choice, so epochs repeat its order: pass the loader to run.epochs(data=), "
+                    "which starts it at 0",
+                    DataWarning,
+                    stacklevel=1,
+                )
+        return record.is_called or (value > 0 if record.left is None else value != record.left)
 
 
 def _epoch_of(part: Any) -> int | None:

@@ -99,8 +99,13 @@ class ScriptChanges:
         }
 
     def _load_metrics(self, states: dict[str, Any]) -> None:
+        # The modules load these values themselves. A reset may change them in place.
+        found = [libraries.metric_values(one, persistent=True) for one in self._metrics.values()]
+        loaded = [{name: _detached(value) for name, value in values.items()} for values in found]
         for one in self._metrics.values():
             one.reset()
+        for one, values in zip(self._metrics.values(), loaded):
+            libraries.set_metric(one, values, 0)
         for key in states.keys() & self._metrics.keys():
             values, updates = states[key]
             if values is not None:
@@ -141,6 +146,10 @@ def can_keep(scheduler: Any) -> bool:
         warnings.warn(f"a restart would reset the scheduler of a kept optimizer: {error}", StateWarning, stacklevel=1)
         return False
     return True
+
+
+def _detached(value: Any) -> Any:
+    return value.detach().clone() if isinstance(value, torch.Tensor) else list(value)
 
 
 def _has_lists(metric: Any) -> bool:

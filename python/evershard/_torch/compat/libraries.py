@@ -70,9 +70,9 @@ def is_metric(module: Any) -> bool:
     return _is_instance(module, "torchmetrics.metric", "Metric")
 
 
-def metric_values(metric: Any) -> dict[str, Any]:
-    """What it has accumulated, which its ``state_dict()`` leaves out."""
-    return {name: getattr(metric, name) for name in metric._defaults}
+def metric_values(metric: Any, persistent: bool = False) -> dict[str, Any]:
+    """What it has accumulated. Its ``state_dict()`` has the `persistent` values, and leaves out the others."""
+    return {name: getattr(metric, name) for name in metric._defaults if metric._persistent[name] == persistent}
 
 
 def metric_updates(metric: Any) -> int:

@@ -77,6 +77,7 @@ PATCHES = {
     "DDP parameters": Patch(*_DDP, "_build_params_for_reducer"),
     "DDP join": Patch(*_DDP, "join_hook"),
     "set epoch": Patch("torch.utils.data", "DistributedSampler", "set_epoch"),
+    "iterate sampler": Patch("torch.utils.data", "DistributedSampler", "__iter__"),
     "iterate loader": Patch("torch.utils.data", "DataLoader", "__iter__"),
     # Installed with the first loop over leased data.
     "backward": Patch("torch.autograd", "", "backward"),
