@@ -22,7 +22,7 @@ from evershard._run.opening.parts import Parts
 from evershard._run.opening.starting import Start
 from evershard._run.position import generators
 from evershard._run.position.kept_iterator import ItemCount, KeptIterator
-from evershard._run.position.loaders import is_stateful
+from evershard._run.position.loader_traits import is_stateful
 from evershard._run.position.loop import RunBatches, Source
 from evershard._run.position.loops import Loops
 from evershard._run.position.position import BROKEN, INSIDE

@@ -7,17 +7,26 @@ import copy
 import itertools
 import warnings
 import zlib
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from evershard._resume.snapshot import pack, unpack
 from evershard._run.position.checksums import checksum
-from evershard._run.position.generators import KINDS, Generators, set_state, state_of
+from evershard._run.position.generators import Generators, set_state, state_of
 from evershard._run.position.loader_copies import reread, spare_of, take
+from evershard._run.position.loader_traits import (
+    INDEXED,
+    batch_size_of,
+    generators_in,
+    is_repeatable,
+    is_stateful,
+    length_of,
+    may_carry,
+)
+from evershard._run.position.position import LoopStart
 from evershard._run.position.sampler_epochs import SamplerEpochs, parts_of
 from evershard._torch.compat import libraries, local_state
 from evershard._torch.compat.interpreter import live_objects
@@ -27,7 +36,6 @@ from evershard.errors import DataWarning
 _REMEMBERED_MAX = 8
 #: Each commit copies a loader's states before its first and its last batch, unless they are larger.
 _STATE_BYTES_MAX = 1 << 20
-_INDEXED = (list, tuple, range, np.ndarray, torch.Tensor)
 _NO_STATE = "the loader's state before it is unknown or above 1 MiB"
 OUTLIVING_ADVICE = (
     "If the data outlives an epoch, read an iterator through stream = run.keep(stream), and put a list that is "
@@ -36,23 +44,19 @@ OUTLIVING_ADVICE = (
 _RANDOM = "it differs between any two reads"
 
 
-def is_stateful(loader: Any) -> bool:
-    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict") and libraries.has_usable_state(loader)
-
-
-def has_grown(loader: Any, start: dict[str, Any] | None, ranks: int) -> bool:
+def has_grown(loader: Any, start: LoopStart | None, ranks: int) -> bool:
     """Whether it has more batches of the same size than when its loop began."""
     if start is None or start["length"] is None or start["ranks"] != ranks:
         return False
-    size = _batch_size(loader)
-    return bool((_length(loader) or 0) > start["length"]) and start.get("batch_size", size) == size
+    size = batch_size_of(loader)
+    return bool((length_of(loader) or 0) > start["length"]) and start.get("batch_size", size) == size
 
 
-def note_batch(start: dict[str, Any], index: int, batch: Any) -> None:
+def note_batch(start: LoopStart, index: int, batch: Any) -> None:
     note_checksum(start, index, checksum_of(index, batch))
 
 
-def note_checksum(start: dict[str, Any], index: int, found: int) -> None:
+def note_checksum(start: LoopStart, index: int, found: int) -> None:
     start["last" if index else "first"] = (index, found)
 
 
@@ -91,7 +95,7 @@ class Loaders:
         self._loops: dict[tuple, tuple] = memory.setdefault("loaders", {})
         self._unclaimed = {*self._ends, *self._loops}
         #: A loader that the script has built before its loops is taken to be the one of the earlier epochs.
-        self._early = live_objects(_may_carry) if self._loops else {}
+        self._early = live_objects(may_carry) if self._loops else {}
         self._known: dict[int, Any] = {}
         self._started: dict[tuple, Any] = {}
         #: By the keys of `_loops`: the loader that this start has seen there.
@@ -117,7 +121,7 @@ class Loaders:
             if isinstance(loader, DataLoader):
                 self._prime(loader, place)
 
-    def begin(self, loader: Any, place: tuple, epoch: int | None) -> tuple[Iterator[Any], dict[str, Any]]:
+    def begin(self, loader: Any, place: tuple, epoch: int | None) -> tuple[Iterator[Any], LoopStart]:
         """The iterator, and what `resume` needs of this moment. `epoch` is None outside `Run.epochs`."""
         own_epochs = {} if libraries.is_prepared(loader) else self.epochs.begin(loader, epoch)
         self.skip(loader, place)
@@ -126,11 +130,12 @@ class Loaders:
         earlier, self._memory["ranks"] = self._memory.get("ranks", self._ranks), self._ranks
         self._report([("the number of ranks", earlier, self._ranks)])
         start = self._describe(loader, self._adopt(loader))
-        start.update({"epochs": own_epochs} if own_epochs else {})
+        if own_epochs:
+            start["epochs"] = own_epochs
         self._note_start(loader, place)
         return iter(loader), start
 
-    def resume(self, loader: Any, place: tuple, start: dict[str, Any], count: int, state: Any) -> tuple[Iterator, int]:
+    def resume(self, loader: Any, place: tuple, start: LoopStart, count: int, state: Any) -> tuple[Iterator, int]:
         """An iterator after `count` batches, and that number for today's ranks. This changes the generators."""
         self._unclaimed.discard(place[::2])
         self._note_user(loader, place[::2])
@@ -139,7 +144,7 @@ class Loaders:
         self._rewind(start, self._adopt(loader))
         self._note_start(loader, place)
         facts = _sizes(loader, start)
-        start.update(length=_length(loader), batch_size=_batch_size(loader))
+        start.update({"length": length_of(loader), "batch_size": batch_size_of(loader)})
         self._memory["ranks"] = self._ranks
         if start["ranks"] != self._ranks:
             count, state = count * start["ranks"] // self._ranks, None
@@ -149,7 +154,7 @@ class Loaders:
                 DataWarning,
                 stacklevel=1,
             )
-            start.update(ranks=self._ranks, first=None, last=None)
+            start.update({"ranks": self._ranks, "first": None, "last": None})
             facts = []
         if state is not None:
             self._report(facts + self._compare_stateful(loader, start))
@@ -178,17 +183,17 @@ class Loaders:
             self._report(facts + sums)
         return iterator, count
 
-    def position(self, start: dict[str, Any], state: Any) -> bytes | None:
+    def position(self, start: LoopStart, state: Any) -> bytes | None:
         """A copy of the state that `resume` will load. It is empty if there is none."""
         return packed(state) if state is not None and start["ranks"] == self._ranks else b""
 
-    def sample(self, loader: Any) -> dict[str, Any]:
+    def sample(self, loader: Any) -> LoopStart:
         """What `compare_finished` needs of data that no loop has begun."""
-        start = {**self._describe(loader, self._own(loader)), "has_workers": False}
-        if type(loader) in _INDEXED:
+        start: LoopStart = {**self._describe(loader, self._own(loader)), "has_workers": False}
+        if type(loader) in INDEXED:
             for index in {0, len(loader) - 1} if len(loader) else ():
                 note_batch(start, index, loader[index])
-        elif is_stateful(loader) or _is_repeatable(loader):
+        elif is_stateful(loader) or is_repeatable(loader):
             with self._reading(loader, "the batches") as shared:
                 spare = spare_of(loader, shared) if is_stateful(loader) else _without_workers(loader)
                 for batch in itertools.islice(spare, 1):
@@ -197,7 +202,7 @@ class Loaders:
                 self._generators.get()
         return start
 
-    def compare_finished(self, loader: Any, start: dict[str, Any] | None, may_grow: bool = True) -> bool:
+    def compare_finished(self, loader: Any, start: LoopStart | None, may_grow: bool = True) -> bool:
         """Compares as much of a finished loop's data as can be read without an effect. Returns if it is outdated."""
         if start is None:
             return False
@@ -205,11 +210,11 @@ class Loaders:
             self._give_up("the batches", f"the number of ranks was {start['ranks']} and is now {self._ranks}")
             return True
         facts, marks = _sizes(loader, start, may_grow), _marks(start)
-        if marks and type(loader) in _INDEXED:
+        if marks and type(loader) in INDEXED:
             facts += [_compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
         elif marks and is_stateful(loader):
             facts += self._compare_stateful(loader, start, may_grow)
-        elif marks and _is_repeatable(loader) and not start["has_workers"]:
+        elif marks and is_repeatable(loader) and not start["has_workers"]:
             with self._reading(loader, "the first batch"):
                 fact = self._read_first(_without_workers(loader), start, self._own(loader))
                 if fact is not None and fact[1] != fact[2]:
@@ -220,17 +225,16 @@ class Loaders:
             self._give_up("the batches", "reading them might change the loader" if marks else "none was recorded")
         return self._report(facts)
 
-    def _describe(self, loader: Any, own: list[Any]) -> dict[str, Any]:
-        length = _length(loader)
+    def _describe(self, loader: Any, own: list[Any]) -> LoopStart:
+        length = length_of(loader)
         return {
             "generators": self._generators.get(),
             "own": [state_of(one) for one in own],
             "has_workers": any(one is loader for one in self._started.values()),
             "ranks": self._ranks,
             "length": length,
-            "batch_size": _batch_size(loader),
+            "batch_size": batch_size_of(loader),
             "state": _first_state(loader),
-            # A restart updates the other length.
             "state_length": length,
         }
 
@@ -251,14 +255,14 @@ class Loaders:
         """This is no warning, because the script and its data may be unchanged."""
         self._say(f"cannot compare {what} of its data between starts ({reason}): for new data, pass a new stage=")
 
-    def _compare_stateful(self, loader: Any, start: dict[str, Any], may_grow: bool = True) -> list[tuple]:
+    def _compare_stateful(self, loader: Any, start: LoopStart, may_grow: bool = True) -> list[tuple]:
         facts: list[tuple] = []
         if not isinstance(loader, DataLoader) and (old := start.get("state_length")):
             with self._reading(loader, "the length") as shared:
-                new = _length(loader)
+                new = length_of(loader)
                 # The length may depend on the state.
                 if new != old and (start["state"] is None or _first_state(loader) != start["state"]):
-                    new = _length(_at_start(loader, start, shared))
+                    new = length_of(_at_start(loader, start, shared))
                 if new is not None and (new < old or not may_grow):
                     facts.append(("the number of batches", old, new))
         if start.get("first"):
@@ -268,12 +272,12 @@ class Loaders:
             self._give_up("the first batch", "it was not recorded")
         if (last := start.get("last")) and all(old == new for _, old, new in facts):
             with self._reading(loader, "the last batch") as shared:
-                if start.get("before_last") is None:
+                if (before := start.get("before_last")) is None:
                     raise ValueError(_NO_STATE)
-                facts.append(_fact(last, reread(loader, shared, start["before_last"], last, self._beat)))
+                facts.append(_fact(last, reread(loader, shared, before, last, self._beat)))
         return facts
 
-    def _compare_first(self, loader: Any, start: dict[str, Any], shared: list[Any]) -> list[tuple]:
+    def _compare_first(self, loader: Any, start: LoopStart, shared: list[Any]) -> list[tuple]:
         """Reads the loop's first batch from copies of the loader.
 
         Loaders differ in what a state from between two passes means, so it is enough that one meaning gives the batch.
@@ -297,16 +301,16 @@ class Loaders:
             raise ValueError("a copy of the loader yields nothing")
         return [one for one in found[:2] if one][:1]
 
-    def _read_first(self, spare: Any, start: dict[str, Any], own: list[Any]) -> tuple | None:
+    def _read_first(self, spare: Any, start: LoopStart, own: list[Any]) -> tuple | None:
         self._rewind(start, own)
         return next(iter(self._replay(spare, start, 1)[2]), None)
 
-    def _rewind(self, start: dict[str, Any], own: list[Any]) -> None:
+    def _rewind(self, start: LoopStart, own: list[Any]) -> None:
         self._generators.set(start["generators"])
         for generator, saved in zip(own, start["own"]):
             set_state(generator, saved)
 
-    def _replay(self, loader: Any, start: dict[str, Any], count: int) -> tuple[Iterator[Any], int, list[tuple]]:
+    def _replay(self, loader: Any, start: LoopStart, count: int) -> tuple[Iterator[Any], int, list[tuple]]:
         """An iterator after `count` batches, how many it had, and their comparison with those that were trained."""
         marks = {one[0]: one for one in _marks(start)}
         iterator, found, sums, drawn = iter(loader), 0, [], None
@@ -330,14 +334,14 @@ class Loaders:
         return bool(changes)
 
     def _own(self, loader: Any) -> list[Any]:
-        return [one for one in _generators_of(loader) if not self._generators.has(one)]
+        return [one for one in generators_in(loader) if not self._generators.has(one)]
 
     def end(self, loader: Any, place: tuple) -> None:
         self.epochs.end(loader)
         for first, generator in self._known.items():
             if self._ends.get(first) is not None:
                 self._ends[first] = state_of(generator)
-        if _may_carry(loader):
+        if may_carry(loader):
             state = copy.deepcopy(loader.state_dict()) if is_stateful(loader) else None
             remember(self._loops, place[::2], (place[1], state))
             # A restart may continue at any of the loops that share this loader.
@@ -348,7 +352,7 @@ class Loaders:
 
     def _note_user(self, loader: Any, key: tuple) -> None:
         self._users.pop(key, None)
-        if _may_carry(loader):
+        if may_carry(loader):
             remember(self._users, key, loader)
 
     def _adopt(self, loader: Any) -> list[Any]:
@@ -379,7 +383,7 @@ class Loaders:
 
         The first loop over a DataLoader differs from later ones: it seeds persistent workers, or uses a loaded state.
         """
-        states = [(one, state_of(one)) for one in (*self._generators.all, *_generators_of(loader))]
+        states = [(one, state_of(one)) for one in (*self._generators.all, *generators_in(loader))]
         # This is how torchdata refuses the state of longer data, which the comparison is about to report.
         with contextlib.suppress(StopIteration):
             iter(libraries.base_of(loader))
@@ -401,12 +405,12 @@ def _first_state(loader: Any) -> bytes | None:
     return None
 
 
-def _at_start(loader: Any, start: dict[str, Any], shared: list[Any]) -> Any:
+def _at_start(loader: Any, start: LoopStart, shared: list[Any]) -> Any:
     """A copy with the state in which the loop began."""
-    if start.get("state") is None:
+    if (saved := start.get("state")) is None:
         raise ValueError(_NO_STATE)
     spare = spare_of(loader, shared)
-    for part, state in zip(_with_state(spare), unpack(start["state"])):
+    for part, state in zip(_with_state(spare), unpack(saved)):
         part.load_state_dict(state)
     return spare
 
@@ -418,7 +422,7 @@ def _without_workers(loader: Any) -> Any:
     return spare
 
 
-def _marks(start: dict[str, Any]) -> list[Any]:
+def _marks(start: LoopStart) -> list[Any]:
     return [one for one in map(start.get, ("first", "last")) if one]
 
 
@@ -430,49 +434,14 @@ def _fact(mark: tuple[int, int], found: int) -> tuple[str, str, str]:
     return f"the checksum of batch {mark[0]}", f"{mark[1]:08x}", f"{found:08x}"
 
 
-def _sizes(loader: Any, start: dict[str, Any], may_grow: bool = True) -> list[tuple]:
+def _sizes(loader: Any, start: LoopStart, may_grow: bool = True) -> list[tuple]:
     """Leaves out the length of a loader with a state, other than a DataLoader, which may depend on that state."""
-    size, length = _batch_size(loader), _length(loader)
+    size, length = batch_size_of(loader), length_of(loader)
     facts: list[tuple] = [("the batch size", start.get("batch_size", size), size)]
     is_fixed = isinstance(loader, DataLoader) or not is_stateful(loader)
     if is_fixed and length is not None and start["length"] is not None and (length < start["length"] or not may_grow):
         facts.append(("the number of batches", start["length"], length))
     return facts
-
-
-def _batch_size(loader: Any) -> int | None:
-    sizes = (getattr(part, "batch_size", None) for part in parts_of(loader))
-    return next((size for size in sizes if type(size) is int), None)
-
-
-def _is_repeatable(loader: Any) -> bool:
-    """Whether starting a pass over it changes nothing but generators."""
-    if type(loader) is not DataLoader or isinstance(loader.dataset, IterableDataset) or is_stateful(loader.dataset):
-        return False
-    return all(one is loader.dataset or type(one).__module__.startswith("torch.") for one in parts_of(loader))
-
-
-def _length(loader: Any) -> int | None:
-    # Asking an iterable dataset's loader for its length makes it check that length.
-    is_known = isinstance(loader, Sized) and not isinstance(getattr(loader, "dataset", None), IterableDataset)
-    try:
-        return len(loader) if is_known else None
-    except (TypeError, NotImplementedError):
-        return None
-
-
-def _generators_of(loader: Any) -> list[Any]:
-    # accelerate wraps the batch sampler once more.
-    inner = [one for part in parts_of(loader)[1:] for one in parts_of(part)] if libraries.is_prepared(loader) else []
-    found = (getattr(part, "generator", None) for part in (*parts_of(loader), *inner))
-    return list({id(one): one for one in found if isinstance(one, KINDS)}.values())
-
-
-def _may_carry(loader: Any) -> bool:
-    kind = type(loader)
-    if issubclass(kind, DataLoader):
-        return is_stateful(kind) or bool(getattr(loader, "persistent_workers", False))
-    return all(any(name in vars(base) for base in kind.__mro__) for name in ("load_state_dict", "__iter__"))
 
 
 def remember(entries: dict[Any, Any], key: Any, value: Any) -> None:

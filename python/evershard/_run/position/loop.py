@@ -21,7 +21,8 @@ from torch.utils.data import DataLoader
 from evershard._data.leased_batches import LeasedBatches
 from evershard._run.position import loaders
 from evershard._run.position.generator_states import GeneratorStates
-from evershard._run.position.position import BEFORE, INSIDE, Draws, Place
+from evershard._run.position.loader_traits import is_stateful
+from evershard._run.position.position import BEFORE, INSIDE, Draws, LoopStart, Place
 from evershard._run.position.progress import Progress
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._torch.data import Batches, Feed, PartitionDataset, Settings, partitions_of
@@ -70,7 +71,7 @@ class Loop:
         self._loaders, self._marks, self._watchdog = memory, marks, watchdog
         self._source, self._data, self.is_manual = source, source.data, is_manual
         self.is_leased = leased_data(self._data) is not None
-        self._is_stateful = not self.is_leased and loaders.is_stateful(self._data)
+        self._is_stateful = not self.is_leased and is_stateful(self._data)
         #: Whether no further batch will be read, and whether that is because the data has ended.
         self.is_read = self.is_exhausted = False
         #: Whether a prefetcher's thread has read a batch. That thread leaves the pipeline and the commits alone.
@@ -87,7 +88,7 @@ class Loop:
         self._states: dict[int, Any] = {}
         #: The count of backward passes when the pipeline last started a step.
         self._passes = -1
-        self._start: dict[str, Any] = {}
+        self._start: LoopStart = {}
         self._steps_before = -1
         #: The state of the loader before its next batch. None once that has been too large to keep.
         self._position: bytes | None = b""

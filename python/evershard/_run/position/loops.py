@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from evershard._run.position.automatic import BreakDetection
 from evershard._run.position.epoch_data import EpochData
 from evershard._run.position.generator_states import GeneratorStates
 from evershard._run.position.habits import Habits
@@ -18,7 +20,6 @@ from evershard._run.position.progress import Progress
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.membership import Membership
-from evershard._torch.compat import interpreter
 from evershard._torch.compat.libraries import is_prepared
 from evershard._torch.pull import ahead
 from evershard.job import step_of
@@ -132,7 +133,7 @@ class Loops:
         if (loop := self._new_loop(started, source)) is None:
             return
         habits = started.habits
-        driver, handled = [id(frame) for frame in interpreter.consumers()[-1:]], sys.exc_info()[1]
+        breaks = BreakDetection(loop, self._member.cluster, functools.partial(self._break, loop), self.raise_pending)
         try:
             # A failed commit ends the run.
             step_of(self._member.join()).pull_ahead = ahead.pull_ahead
@@ -160,12 +161,7 @@ class Loops:
                 self._end(loop)
         except GeneratorExit:
             if loop.is_open and not self._is_manual:
-                frames = interpreter.consumers()
-                # Otherwise the next boundary commits the step, unless the exception ends the run.
-                if not interpreter.IS_KNOWN:
-                    self._break_at_next_use(loop, handled)
-                elif frames and [id(frames[-1])] == driver and not interpreter.is_raising(frames):
-                    self._break(loop, interpreter.is_advancing(frames))
+                breaks.after_close()
             raise
         except BaseException as error:
             if loop.is_open:
@@ -291,7 +287,7 @@ class Loops:
             progress.skip_outer(place[0])
         return True
 
-    def _break(self, loop: Loop, is_by_iterator: bool = False) -> None:
+    def _break(self, loop: Loop, is_by_iterator: bool) -> None:
         try:
             self._cut(loop, is_by_iterator=is_by_iterator)
         except BaseException as error:
@@ -300,14 +296,3 @@ class Loops:
                 print(f"run {self._member.name!r} has failed at a break: {error!r}", file=sys.stderr, flush=True)
             # Python ignores the errors of a generator that it closes.
             self.error = error
-
-    def _break_at_next_use(self, loop: Loop, handled: BaseException | None) -> None:
-        """A script that uses the cluster again, and is handling no new exception, has left the loop on purpose."""
-
-        def commit() -> None:
-            if loop.is_open and sys.exc_info()[1] in (None, handled):
-                self._break(loop)
-                self.raise_pending()
-
-        loop.stop_pipeline()
-        self._member.cluster._deferred.before_next_use(commit)

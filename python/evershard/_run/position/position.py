@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Any
+from typing import Any, TypedDict
 
 #: The number of the outermost loop, the epoch, and the number of the loop in that epoch, or -1 before the first.
 Place = tuple[int, int, int]
@@ -14,6 +14,29 @@ BEFORE, INSIDE, BROKEN, AFTER = "before", "inside", "broken", "after"
 Draws = dict[int, Any]
 #: The key of the epoch's start among the marks.
 EPOCH_START = -1
+
+
+class LoopStart(TypedDict, total=False):
+    """What a restart needs to begin a loop over a loader again, and to recognize its data."""
+
+    #: The run's generators, and the states of the loader's own.
+    generators: Draws
+    own: list[Any]
+    #: Whether an earlier loop had started its persistent workers.
+    has_workers: bool
+    ranks: int
+    #: A restart updates these two.
+    length: int | None
+    batch_size: int | None
+    #: Of a loader with a state: that state and its length at the start, and its state before the last counted batch.
+    state: bytes | None
+    state_length: int | None
+    before_last: bytes | None
+    #: The index and checksum of the first and the last counted batch.
+    first: tuple[int, int] | None
+    last: tuple[int, int] | None
+    #: The epochs that the script has set. See sampler_epochs.py.
+    epochs: dict[int, int | None]
 
 
 @dataclasses.dataclass
@@ -31,9 +54,9 @@ class Position:
     steps: int = 0
     #: The steps of the last commit, until the functions of `after_step` have run. Up to 0.5.0 it was a bool.
     is_owed: int = 0
-    #: The loop's batches so far, its start as loaders.py describes it, and the state of its loader.
+    #: The loop's batches so far, its start, and the state of its loader.
     batches: int = 0
-    start: dict[str, Any] | None = None
+    start: LoopStart | None = None
     loader: Any = None
     #: The generators where the epoch, and its loops so far, left off. See generator_states.py.
     marks: dict[int, Any] = dataclasses.field(default_factory=dict)
@@ -50,7 +73,7 @@ class Position:
     #: The start of the workers that has made the last commit.
     committer: str = ""
     #: See epoch_data.py and ranks/divergence.py.
-    samples: dict[int, Any] = dataclasses.field(default_factory=dict)
+    samples: dict[int, LoopStart] = dataclasses.field(default_factory=dict)
     own_layers: list[str] = dataclasses.field(default_factory=list)
     #: Release 0.5.0 lacks this field. For each read beyond `batches`: the generators before it, if it drew from them.
     ahead: list[Draws | None] = dataclasses.field(default_factory=list)
@@ -92,7 +115,7 @@ class Position:
     def begin_loop(self) -> None:
         self.batches, self.ahead = 0, []
 
-    def enter_loop(self, start: dict[str, Any] | None, batches: int) -> None:
+    def enter_loop(self, start: LoopStart | None, batches: int) -> None:
         """The data is about to yield the batch after these. Leased data has no `start`."""
         self.ahead = self.ahead if batches == self.batches else []
         self.moment, self.start, self.batches = INSIDE, start, batches
