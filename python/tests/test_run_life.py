@@ -109,8 +109,11 @@ def test_a_loader_with_a_state_warns_only_of_other_data(team, make, crash_at):
         two_epochs(team, make(IDS.flip(0)))
 
 
-def test_a_loader_with_a_state_and_random_batches_does_not_warn(team):
-    two_epochs(team, Shuffled(IDS, noise=1), 4), two_epochs(team, Shuffled(IDS, noise=1))
+def test_a_loader_with_a_state_and_random_batches_is_not_taken_for_other_data(team):
+    two_epochs(team, Shuffled(IDS, noise=1), 4)
+    with pytest.warns(es.DataWarning, match="does not determine its next batches") as caught:
+        two_epochs(team, Shuffled(IDS, noise=1))
+    assert len(caught) == 1
     assert team.jobs()[0]["workers"][0]["state"] == "done"
 
 
@@ -151,7 +154,9 @@ def test_a_loader_with_a_state_is_compared_beyond_its_first_batch(team, make, cr
 
 @pytest.mark.parametrize("options, why", [({"drops": True}, "not determine"), ({"handle": threading.Lock()}, "lock")])
 def test_a_comparison_that_gives_up_says_so(team, options, why, capsys):
-    train(team, Cursor(IDS, **options), 4), train(team, Cursor(IDS, **options), 4)
+    train(team, Cursor(IDS, **options), 4)
+    with pytest.warns(es.DataWarning, match="shuffle buffer") if "drops" in options else contextlib.nullcontext():
+        train(team, Cursor(IDS, **options), 4)
     assert why in capsys.readouterr().err.partition("cannot compare the last batch")[2]
     with pytest.warns(es.DataWarning, match="batches was 6 and is now 5"):
         train(team, Cursor(IDS[:20], **options))

@@ -8,8 +8,6 @@ from test_run import IDS, ROWS, Endless, assert_resumes, backward, over, step, t
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader, DistributedSampler
 
-import evershard as es
-
 # ruff: noqa: F811
 
 
@@ -141,10 +139,10 @@ def test_an_epoch_from_before_the_run_counts_unless_a_pass_has_used_it(team, tmp
         assert train(team, tmp_path, "zero", epochs_of(sampler), crash_at) == expected
 
 
-def test_an_initial_epoch_that_stays_is_reported(team, tmp_path):
+def test_an_initial_epoch_that_stays_is_reported(team, tmp_path, capsys):
     kind = type("FromOne", (Seeded,), {"epoch": 1})
-    with pytest.warns(es.DataWarning, match=r"run.epochs\(data=\)"):
-        train(team, tmp_path, "stuck", epochs_of(kind()))
+    train(team, tmp_path, "stuck", epochs_of(kind()))
+    assert capsys.readouterr().err.count("run.epochs(data=)") == 1
     assert train(team, tmp_path, "advised", epochs_of(kind(), compares=True)) == [0, 1, 2]
 
 

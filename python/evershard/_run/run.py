@@ -20,10 +20,10 @@ from evershard._run.opening.arguments import Arguments
 from evershard._run.opening.driver import Controls, Driver
 from evershard._run.opening.parts import Parts
 from evershard._run.opening.starting import Start
-from evershard._run.position import generators
+from evershard._run.position import generators, seeking
 from evershard._run.position.kept_iterator import ItemCount, KeptIterator
 from evershard._run.position.loader_traits import is_stateful
-from evershard._run.position.loop import RunBatches, Source
+from evershard._run.position.loop import RunBatches, Source, leased_data
 from evershard._run.position.loops import Loops
 from evershard._run.position.position import BROKEN, INSIDE
 from evershard._run.position.progress import Progress
@@ -216,7 +216,7 @@ class Run:
         self._require_unstarted("keep()")
         if isinstance(one, Iterator) and not is_stateful(one):
             self._start.kept.append(count := ItemCount())
-            return cast(T, KeptIterator(one, count, self._parts.watchdog.beat))
+            return cast(T, KeptIterator(one, count, self._start.replays))
         if not (is_stateful(one) or isinstance(one, (*generators.KINDS, DataLoader))):
             kind = type(one).__name__
             raise TypeError(f"keep() takes a generator or an object with state_dict(), not a {kind}: use run.state")
@@ -297,6 +297,7 @@ class Run:
         inputs: Callable[[Any], Any] | None = None,
         staleness: int = 0,
         read_ahead: bool = False,
+        seek: bool = False,
     ) -> Iterable[Any]:
         """Yields the batches that are not trained yet. A step commits when the next is requested or the loop ends.
 
@@ -313,7 +314,7 @@ class Run:
         loop, the end of the epoch or the end of the run. After Python 3.15, a ``break`` commits at those points or at
         the next use of the model or the cluster, which all ranks must then reach before their next collective.
 
-        After a restart, a loader with ``state_dict()`` continues from its state. Any other is read again up to its
+        After a restart, a loader with ``state_dict()`` continues from its state. Any other is advanced to its stored
         position, so it must yield the same batches for the same epoch and generators. The restart warns if the batch
         size differs, there are fewer batches, or a sampled checksum of the first or last trained batch differs.
         It prints ``cannot compare`` and the reason if it cannot check, for example if a loader with a state cannot
@@ -328,9 +329,16 @@ class Run:
             limit: ends the loop after this many batches. Unlike ``islice``, it counts those before a restart too.
             inputs, staleness, read_ahead: as for `pipeline`. A loader with a state can be read ahead only with
                 ``commit="manual"``.
+            seek: a restart skips the trained batches of a map-style ``DataLoader`` without loading them. For that, the
+                global generators are seeded for each batch, so the dataset draws other numbers than without this
+                option. It must have no generator or position of its own. Lists, tensor datasets, leased data and
+                streams skip in any case. Other data raises `InvalidArgument`.
         """
-        if not isinstance(read_ahead, bool):
-            raise TypeError(f"read_ahead must be True or False, not {read_ahead!r}")
+        for option, value in (("read_ahead", read_ahead), ("seek", seek)):
+            if not isinstance(value, bool):
+                raise TypeError(f"{option} must be True or False, not {value!r}")
+        if seek and leased_data(data) is None:
+            seeking.require_support(data)
         if read_ahead and is_stateful(data) and self._parts.given.commit == "auto":
             raise ValueError(
                 "reading ahead would change the loader's saved position: remove read_ahead=True, or pass "
@@ -342,7 +350,7 @@ class Run:
         def settings() -> Settings:
             return Settings(self.model, inputs, staleness, self._parts.given.overlap)
 
-        return RunBatches(Source(data, limit, read_ahead, settings, threading.get_ident()), self._loops.batches)
+        return RunBatches(Source(data, limit, read_ahead, seek, settings, threading.get_ident()), self._loops.batches)
 
     def commit(self, batches: int = 1, *, last: bool = False) -> None:
         """Says that the oldest batch that is still open is trained. It needs ``Run(commit="manual")``::

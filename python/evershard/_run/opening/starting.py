@@ -25,6 +25,7 @@ from evershard._run.position.loops import Started
 from evershard._run.position.other_optimizers import OtherOptimizers
 from evershard._run.position.position import Position
 from evershard._run.position.progress import Progress
+from evershard._run.position.replays import Replays
 from evershard._run.position.script_changes import ScriptChanges, can_keep
 from evershard._run.stored import description
 from evershard._run.stored.saved import is_live
@@ -37,6 +38,7 @@ class Start:
 
     def __init__(self, parts: Parts):
         self._parts = parts
+        self.replays = Replays(parts.watchdog.beat, parts.say)
         self.kept: list[Any] = []
         self.after_step: list[tuple[Callable[[], Any], int]] = []
         #: Whether this start continues a stored position, and whether it has added to that.
@@ -142,7 +144,7 @@ class Start:
             parts.agreement.start(progress.token, kept, at.own_layers, member.join().clock > 0)
             progress.before_commit.append(parts.agreement.before_commit)
             progress.after_commit.append(parts.agreement.after_commit)
-        loaders = Loaders(progress.generators, at.carried, member.size, member.name, parts.watchdog.beat, parts.say)
+        loaders = Loaders(progress.generators, at.carried, member, self.replays)
         habits = Habits(progress, member.name)
         return Started(progress, marks, loaders, EpochData(progress, loaders), habits, self._check)
 

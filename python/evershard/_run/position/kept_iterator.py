@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import random
 import weakref
 from collections.abc import Callable, Iterator
+from time import monotonic
 from typing import Any
 
-import numpy as np
-import torch
+from evershard._run.position.replays import Replays, restoring_generators
 
 
 class ItemCount:
@@ -23,30 +22,30 @@ class ItemCount:
 class KeptIterator:
     """Skips the items of earlier starts when the script next reads one."""
 
-    def __init__(self, iterator: Iterator[Any], count: ItemCount, beat: Callable[[], None]):
-        self._items, self._count, self._beat = iterator, count, beat
+    def __init__(self, iterator: Iterator[Any], count: ItemCount, replays: Replays):
+        self._items, self._count, self._replays = iterator, count, replays
+        self._seconds = 0.0
         count.iterator = weakref.ref(self)
 
     def __iter__(self) -> KeptIterator:
         return self
 
     def __next__(self) -> Any:
-        count = self._count
+        count, began = self._count, monotonic()
         if count.read < count.wanted:
             self._skip()
         item = next(self._items)
         count.read = count.wanted = count.read + 1
+        self._seconds += monotonic() - began
+        self._replays.foresee(self._seconds, "replace the kept iterator by leased data (es.Partitions)")
         return item
 
     def _skip(self) -> None:
         """The generators have the state that follows these items already."""
-        count, states = self._count, (torch.get_rng_state(), np.random.get_state(), random.getstate())
-        try:
+        count, first = self._count, self._count.read
+        advance = self._replays.begin(count.wanted - first, "items of a kept iterator")
+        with restoring_generators():
             while count.read < count.wanted:
-                self._beat()
                 next(self._items)
                 count.read += 1
-        finally:
-            torch.set_rng_state(states[0])
-            np.random.set_state(states[1])
-            random.setstate(states[2])
+                advance(count.read - first)

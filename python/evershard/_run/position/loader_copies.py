@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import types
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -13,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from evershard._resume.snapshot import pack, unpack
 from evershard._run.position.checksums import checksum
-from evershard._run.position.generators import state_of
+from evershard._run.position.generators import set_state, state_of
 from evershard._torch.compat import local_state
 
 _BYTES_MAX = 256 << 20
@@ -32,36 +33,59 @@ def take(iterator: Iterator[Any], count: int) -> Iterator[Any]:
             return
 
 
-def reread(loader: Any, shared: Sequence[Any], state: bytes, mark: tuple[int, int], beat: Callable[[], None]) -> int:
-    """The checksum of the batch after `state`. `mark` has its index and earlier checksum, and `shared` the generators.
+def reread(loader: Any, shared: Sequence[Any], state: bytes, earlier: int, trial: Trial) -> int:
+    """The checksum of the batch after `state`. It was `earlier` before the restart. `shared` has the generators.
 
     Raises if a difference proves nothing, as for a loader with random transforms or a shuffle buffer.
     """
-
-    def after(saved: bytes) -> Iterator[Any]:
-        spare = spare_of(loader, shared)
-        spare.load_state_dict(unpack(saved))
-        return iter(spare)
-
-    def read(batches: Iterator[Any], count: int) -> list[int]:
-        sums = []
-        for batch in take(batches, count):
-            beat()
-            sums.append(checksum(batch, reads_device=False))
-        return sums
-
-    batches, before = after(state), list(map(state_of, shared))
-    found = read(batches, 1)
-    if found != [mark[1]]:
-        has_drawn, whole = before != list(map(state_of, shared)), spare_of(loader, shared)
-        # A loader that stands at the end of a pass may yield nothing once.
-        for _ in range(2):
-            if read(batches := iter(whole), min(mark[0], _TRIAL_BATCHES)):
-                break
-        middle, rest = pack(whole.state_dict()), read(batches, _TRIAL_BATCHES)
-        if has_drawn or not rest or rest != read(after(middle), _TRIAL_BATCHES) or found != read(after(state), 1):
+    batches, before = _after(loader, shared, state), list(map(state_of, shared))
+    found = _read(batches, 1, trial.beat)
+    if found != [earlier]:
+        has_drawn = before != list(map(state_of, shared))
+        if has_drawn or not trial.is_exact or found != _read(_after(loader, shared, state), 1, trial.beat):
             raise ValueError("the loader's state does not determine its next batch")
     return found[0] if found else 0
+
+
+class Trial:
+    """A restart of copies of the loader, after at most `count` batches. It runs once, and changes the generators."""
+
+    def __init__(self, loader: Any, shared: Sequence[Any], count: int, beat: Callable[[], None]):
+        self._loader, self._shared, self._count, self.beat = loader, shared, count, beat
+
+    @functools.cached_property
+    def is_exact(self) -> bool | None:
+        """None if the loader has too few batches."""
+        whole = spare_of(self._loader, self._shared)
+        # A loader that stands at the end of a pass may yield nothing once.
+        for _ in range(2):
+            at_start = list(map(state_of, self._shared))
+            if _read(batches := iter(whole), min(self._count, _TRIAL_BATCHES), self.beat):
+                break
+        middle, at_commit = pack(whole.state_dict()), list(map(state_of, self._shared))
+        rest = _read(batches, _TRIAL_BATCHES, self.beat)
+        self._rewind(at_start)
+        batches = _after(self._loader, self._shared, middle)
+        self._rewind(at_commit)
+        return rest == _read(batches, _TRIAL_BATCHES, self.beat) if rest else None
+
+    def _rewind(self, states: list[Any]) -> None:
+        for generator, state in zip(self._shared, states):
+            set_state(generator, state)
+
+
+def _after(loader: Any, shared: Sequence[Any], state: bytes) -> Iterator[Any]:
+    spare = spare_of(loader, shared)
+    spare.load_state_dict(unpack(state))
+    return iter(spare)
+
+
+def _read(batches: Iterator[Any], count: int, beat: Callable[[], None]) -> list[int]:
+    sums = []
+    for batch in take(batches, count):
+        beat()
+        sums.append(checksum(batch, reads_device=False))
+    return sums
 
 
 def spare_of(loader: Any, shared: Sequence[Any]) -> Any:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import contextlib
 import copy
 import itertools
+import threading
 import warnings
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
 
 from evershard._resume.snapshot import pack, unpack
+from evershard._run.position import seeking
 from evershard._run.position.checksums import checksum
 from evershard._run.position.generators import Generators, set_state, state_of
-from evershard._run.position.loader_copies import reread, spare_of, take
+from evershard._run.position.loader_copies import Trial, reread, spare_of, take
 from evershard._run.position.loader_traits import (
     INDEXED,
     batch_size_of,
@@ -27,10 +29,12 @@ from evershard._run.position.loader_traits import (
     may_carry,
 )
 from evershard._run.position.position import LoopStart
+from evershard._run.position.replays import Replays
 from evershard._run.position.sampler_epochs import SamplerEpochs, parts_of
+from evershard._run.stored.membership import Membership
 from evershard._torch.compat import libraries, local_state
 from evershard._torch.compat.interpreter import live_objects
-from evershard.errors import DataWarning
+from evershard.errors import DataWarning, InvalidArgument
 
 #: How many generators and loaders are remembered from one loop to a later one.
 _REMEMBERED_MAX = 8
@@ -40,6 +44,10 @@ _NO_STATE = "the loader's state before it is unknown or above 1 MiB"
 OUTLIVING_ADVICE = (
     "If the data outlives an epoch, read an iterator through stream = run.keep(stream), and put a list that is "
     "shuffled in place into run.state"
+)
+_SEEKING_ADVICE = (
+    "With seek=True, a batch must depend only on its indices and the global generators: if the dataset has a generator "
+    "or a position of its own, use the global ones, or leased data"
 )
 _RANDOM = "it differs between any two reads"
 
@@ -76,18 +84,12 @@ def packed(state: Any) -> bytes | None:
 class Loaders:
     """What the loaders of one run carry from loop to loop. `memory` is part of the run's state."""
 
-    def __init__(
-        self,
-        generators: Generators,
-        memory: dict[str, Any],
-        ranks: int,
-        name: str,
-        beat: Callable[[], None],
-        say: Callable[[str], None],
-    ):
-        self._beat, self._say = beat, say
-        self.epochs = SamplerEpochs()
-        self._generators, self._ranks, self._name, self._memory = generators, ranks, name, memory
+    def __init__(self, generators: Generators, memory: dict[str, Any], member: Membership, replays: Replays):
+        self.replays, self.epochs = replays, SamplerEpochs(replays.say)
+        self._generators, self._memory = generators, memory
+        self._name, self._rank, self._ranks = member.name, member.rank, member.size
+        #: The thread that trains.
+        self.thread = threading.get_ident()
         #: By a checksum of the state in which a loader's generator was first seen: its state after the last loop. None
         #: if the program sets that first state again.
         self._ends: dict[int, Any] = memory.setdefault("generators", {})
@@ -121,7 +123,7 @@ class Loaders:
             if isinstance(loader, DataLoader):
                 self._prime(loader, place)
 
-    def begin(self, loader: Any, place: tuple, epoch: int | None) -> tuple[Iterator[Any], LoopStart]:
+    def begin(self, loader: Any, place: tuple, epoch: int | None, seeks: bool) -> tuple[Iterator[Any], LoopStart]:
         """The iterator, and what `resume` needs of this moment. `epoch` is None outside `Run.epochs`."""
         own_epochs = {} if libraries.is_prepared(loader) else self.epochs.begin(loader, epoch)
         self.skip(loader, place)
@@ -132,10 +134,14 @@ class Loaders:
         start = self._describe(loader, self._adopt(loader))
         if own_epochs:
             start["epochs"] = own_epochs
+        if seeks and (seeds := seeking.seeds_for(loader, place)):
+            start["seeds"] = seeds
         self._note_start(loader, place)
-        return iter(loader), start
+        return seeking.begin(loader, start.get("seeds"), self._rank, self.thread), start
 
-    def resume(self, loader: Any, place: tuple, start: LoopStart, count: int, state: Any) -> tuple[Iterator, int]:
+    def resume(
+        self, loader: Any, place: tuple, start: LoopStart, count: int, state: Any, seeks: bool
+    ) -> tuple[Iterator, int]:
         """An iterator after `count` batches, and that number for today's ranks. This changes the generators."""
         self._unclaimed.discard(place[::2])
         self._note_user(loader, place[::2])
@@ -156,8 +162,21 @@ class Loaders:
             )
             start.update({"ranks": self._ranks, "first": None, "last": None})
             facts = []
+        if seeks and state is not None:
+            raise InvalidArgument(
+                f"run {self._name!r} is inside a loop that a loader with a state has begun, so another loader cannot "
+                "seek in it: finish this loop with that loader, or pass a new stage="
+            )
+        if seeks and "seeds" not in start and (seeds := seeking.seeds_for(loader, place)):
+            start.update({"seeds": seeds, "first": None, "last": None})
+            self._give_up("the batches", "seek=True is new, and changes the dataset's random numbers")
         if state is not None:
-            self._report(facts + self._compare_stateful(loader, start))
+            compared = self._compare_stateful(loader, start, trial := self._trial(loader, start))
+            # The first batch of each worker repeats in any case.
+            is_proven = len(compared) > 0 and count > getattr(loader, "num_workers", 0)
+            has_rest = not isinstance(loader, DataLoader) or count != start["length"]
+            if not self._report(facts + compared) and has_rest and not is_proven:
+                self._check_continuation(loader, trial)
             is_over = libraries.ends_pass(loader, state)
             loader.load_state_dict(state)
             if libraries.is_prepared(loader):
@@ -165,7 +184,7 @@ class Loaders:
                 local_state.spare_generators(libraries.base_of(loader), [torch.default_generator])
             return iter(() if is_over else loader), count
         iterator, found, sums = self._replay(loader, start, count)
-        if start["has_workers"] and any(old != new for _, old, new in sums):
+        if start["has_workers"] and "seeds" not in start and any(old != new for _, old, new in sums):
             # Persistent workers keep generators of their own. Data that they draw differs between any two passes.
             self._rewind(start, self._own(loader))
             iterator, found, again = self._replay(loader, start, count)
@@ -180,7 +199,7 @@ class Loaders:
         else:
             if len(sums) < sum(mark[0] < count for mark in _marks(start)):
                 self._give_up("the last batch" if sums else "the batches", "the loader draws random numbers")
-            self._report(facts + sums)
+            self._report(facts + sums, _SEEKING_ADVICE if "seeds" in start else OUTLIVING_ADVICE)
         return iterator, count
 
     def position(self, start: LoopStart, state: Any) -> bytes | None:
@@ -213,7 +232,7 @@ class Loaders:
         if marks and type(loader) in INDEXED:
             facts += [_compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
         elif marks and is_stateful(loader):
-            facts += self._compare_stateful(loader, start, may_grow)
+            facts += self._compare_stateful(loader, start, self._trial(loader, start), may_grow)
         elif marks and is_repeatable(loader) and not start["has_workers"]:
             with self._reading(loader, "the first batch"):
                 fact = self._read_first(_without_workers(loader), start, self._own(loader))
@@ -253,9 +272,15 @@ class Loaders:
 
     def _give_up(self, what: str, reason: str) -> None:
         """This is no warning, because the script and its data may be unchanged."""
-        self._say(f"cannot compare {what} of its data between starts ({reason}): for new data, pass a new stage=")
+        self.replays.say(
+            f"cannot compare {what} of its data between starts ({reason}): for new data, pass a new stage="
+        )
 
-    def _compare_stateful(self, loader: Any, start: LoopStart, may_grow: bool = True) -> list[tuple]:
+    def _trial(self, loader: Any, start: LoopStart) -> Trial:
+        last, shared = start.get("last"), [*self._generators.all, *self._own(loader)]
+        return Trial(loader, shared, last[0] if last else 1, self.replays.beat)
+
+    def _compare_stateful(self, loader: Any, start: LoopStart, trial: Trial, may_grow: bool = True) -> list[tuple]:
         facts: list[tuple] = []
         if not isinstance(loader, DataLoader) and (old := start.get("state_length")):
             with self._reading(loader, "the length") as shared:
@@ -274,8 +299,23 @@ class Loaders:
             with self._reading(loader, "the last batch") as shared:
                 if (before := start.get("before_last")) is None:
                     raise ValueError(_NO_STATE)
-                facts.append(_fact(last, reread(loader, shared, before, last, self._beat)))
+                facts.append(_fact(last, reread(loader, shared, before, last[1], trial)))
         return facts
+
+    def _check_continuation(self, loader: Any, trial: Trial) -> None:
+        """Warns of a loader whose state is not enough to continue its pass."""
+        is_exact = True
+        # The comparison has reported a loader that cannot be copied.
+        with self._reading(loader, "the batches"), contextlib.suppress(Exception):
+            is_exact = trial.is_exact is not False
+        if not is_exact:
+            warnings.warn(
+                f"the state of this {type(loader).__name__} does not determine its next batches, so run {self._name!r} "
+                "continues with other ones than without the restart. Such a state usually lacks the random generators "
+                f"of the workers or the dataset, or a shuffle buffer: {seeking.OTHER_DATA}",
+                DataWarning,
+                stacklevel=1,
+            )
 
     def _compare_first(self, loader: Any, start: LoopStart, shared: list[Any]) -> list[tuple]:
         """Reads the loop's first batch from copies of the loader.
@@ -313,21 +353,28 @@ class Loaders:
     def _replay(self, loader: Any, start: LoopStart, count: int) -> tuple[Iterator[Any], int, list[tuple]]:
         """An iterator after `count` batches, how many it had, and their comparison with those that were trained."""
         marks = {one[0]: one for one in _marks(start)}
-        iterator, found, sums, drawn = iter(loader), 0, [], None
-        for found, batch in enumerate(take(iterator, count), 1):
-            self._beat()
+        iterator = seeking.begin(loader, start.get("seeds"), self._rank, self.thread)
+        advance, found, sums, drawn = self.replays.begin(count, "batches"), 0, [], None
+        for batch in take(iterator, count):
+            advance(found := found + 1)
             drawn = self._generators.get_random() if found == 1 else drawn
             # If the loader draws from these generators, the draws of the steps in between are missing now.
             if found - 1 in marks and drawn == self._generators.get_random():
                 sums.append(_compared(marks[found - 1], batch))
+            if found == 1 and seeking.can_skip(loader, start.get("seeds")):
+                # The last trained batch is loaded for its checksum.
+                for _ in seeking.skip(loader, iterator, count - 1):
+                    advance(found := found + 1)
+            if found == count:
+                break
         return iterator, found, sums
 
-    def _report(self, facts: Sequence[tuple]) -> bool:
+    def _report(self, facts: Sequence[tuple], advice: str = OUTLIVING_ADVICE) -> bool:
         if changes := [f"{what} was {old} and is now {new}" for what, old, new in facts if old != new]:
             warnings.warn(
                 f"the data of run {self._name!r} differs from that of its last start ({'; '.join(changes)}), and it "
                 "continues at its stored position: give it the same data, or pass a new stage= to train all of this. "
-                f"{OUTLIVING_ADVICE}",
+                f"{advice}",
                 DataWarning,
                 stacklevel=1,
             )

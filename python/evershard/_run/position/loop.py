@@ -14,12 +14,13 @@ import copy
 import dataclasses
 import threading
 from collections.abc import Callable, Iterator
+from time import monotonic
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
 from evershard._data.leased_batches import LeasedBatches
-from evershard._run.position import loaders
+from evershard._run.position import loaders, seeking
 from evershard._run.position.generator_states import GeneratorStates
 from evershard._run.position.loader_traits import is_stateful
 from evershard._run.position.position import BEFORE, INSIDE, Draws, LoopStart, Place
@@ -41,6 +42,7 @@ class Source(NamedTuple):
     data: Any
     limit: int | None
     read_ahead: bool
+    seeks: bool
     #: Those of the pipeline, for each new loop.
     settings: Callable[[], Settings]
     #: The caller's. Only a prefetcher reads on another one.
@@ -94,6 +96,8 @@ class Loop:
         self._position: bytes | None = b""
         #: The generators at the last commit of a loop whose end is noticed late.
         self._left_off: Draws | None = None
+        #: If a restart would replay the data: what avoids that, when the loop began, and how long its start took.
+        self._remedy, self._began, self._start_seconds = "", 0.0, 0.0
 
     @property
     def has_trained(self) -> bool:
@@ -140,21 +144,26 @@ class Loop:
             self._unread = _lease(data, worker, at.leased_epochs)
             at.enter_loop(None, at.batches)
         else:
+            self._loaders.thread, self._began, seeks = self._source.thread, monotonic(), self._source.seeks
             if is_resumed:
                 self._start = at.start or {}
                 self._loaders.epochs.set(data, epoch, self._start.get("epochs", {}))
                 self._position = self._loaders.position(self._start, at.loader)
                 progress.restore_value(data)
                 with progress.generators.replaying():
-                    self._unread, count = self._loaders.resume(data, self.place, self._start, at.batches, at.loader)
+                    saved = (self._start, at.batches, at.loader)
+                    self._unread, count = self._loaders.resume(data, self.place, *saved, seeks)
                     at.enter_loop(self._start, count)
                     progress.arrive()
                 self.resumed_after = count
             else:
-                self._unread, self._start = self._loaders.begin(data, self.place, epoch)
+                self._unread, self._start = self._loaders.begin(data, self.place, epoch, seeks)
                 if isinstance(self._unread, LeasedBatches):
                     raise TypeError("give batches() the Partitions, PartitionDataset or Stream itself")
                 at.enter_loop(self._start, 0)
+            self._start_seconds = monotonic() - self._began
+            if not (self._is_stateful or seeking.can_skip(data, self._start.get("seeds"))):
+                self._remedy = seeking.OTHER_DATA if seeking.obstacle_of(data) else seeking.USE_OPTION
         self._yielded = self._asked = at.batches
         has_position = hasattr(self._unread, "state_dict") and not self._is_stateful
         batches = Batches(self._unread, self._source.read_ahead, has_position, self._before_read)
@@ -177,6 +186,8 @@ class Loop:
         finally:
             self._is_reading = False
         self._yielded += 1
+        if self._remedy:
+            self._loaders.replays.foresee(self._replay_seconds(feed), self._remedy)
         for function in self.progress.on_batch:
             function(index, batch)
         with Span(None if self.is_threaded else OTHER):
@@ -243,6 +254,12 @@ class Loop:
         feed, self._feed = self._feed, None
         if feed is not None:
             feed.close()
+
+    def _replay_seconds(self, feed: Feed) -> float:
+        """Workers load during the steps, so for them only this upper bound is known."""
+        if getattr(self._data, "num_workers", 0):
+            return monotonic() - self._began
+        return self._start_seconds + feed.batches.seconds
 
     def _is_at_limit(self) -> bool:
         return self._source.limit is not None and self._yielded >= self._source.limit

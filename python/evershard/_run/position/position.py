@@ -37,6 +37,8 @@ class LoopStart(TypedDict, total=False):
     last: tuple[int, int] | None
     #: The epochs that the script has set. See sampler_epochs.py.
     epochs: dict[int, int | None]
+    #: With ``seek=True``. See seeking.py.
+    seeds: list[int]
 
 
 @dataclasses.dataclass

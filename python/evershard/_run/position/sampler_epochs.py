@@ -5,12 +5,11 @@ from __future__ import annotations
 import dataclasses
 import numbers
 import operator
-import warnings
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 from evershard._torch.compat import libraries, patches
-from evershard.errors import DataWarning
 
 
 @dataclasses.dataclass
@@ -70,7 +69,8 @@ def parts_of(loader: Any) -> list[Any]:
 class SamplerEpochs:
     """Other classes than PyTorch's show the script's call only by an attribute ``epoch`` that has changed."""
 
-    def __init__(self) -> None:
+    def __init__(self, say: Callable[[str], None]):
+        self._say = say
         for record in _records.copy().values():
             part, record.first = record.owner and record.owner(), None
             # Such a call was meant for earlier training, or for this run's first epoch, which a restart may skip.
@@ -119,12 +119,10 @@ class SamplerEpochs:
         elif record.first and record.first != (value, epoch):
             is_stuck, record.first = record.first[0] == value, ()
             if is_stuck:
-                warnings.warn(
-                    f"this {type(part).__name__} had the epoch {value} before the run saw it, and the run has taken "
-                    "that for the script's choice, so epochs repeat its order: pass the loader to run.epochs(data=), "
-                    "which starts it at 0",
-                    DataWarning,
-                    stacklevel=1,
+                # This is no warning, because the script may have set the same value again.
+                self._say(
+                    f"takes the epoch {value} of its {type(part).__name__} for the script's choice, so two epochs have "
+                    "one order: if the script does not call set_epoch(), pass the loader to run.epochs(data=)"
                 )
         return record.is_called or (value > 0 if record.left is None else value != record.left)
 

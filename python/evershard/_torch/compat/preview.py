@@ -195,7 +195,7 @@ def _from_dataset(iterator: Any) -> list[Any]:
                 return [torch.as_tensor(rows, device="cpu")]
             return [list(rows) if isinstance(rows, tuple) else rows]
         samples = [dataset[at] for at in indices]
-        if all(map(_is_data, samples)):
+        if all(map(is_data, samples)):
             return [collate(samples if iterator._auto_collation else samples[0])]
     except Exception:
         # The loader raises it in that batch's turn.
@@ -203,11 +203,11 @@ def _from_dataset(iterator: Any) -> list[Any]:
     raise NoPreview("collates objects of the program's own classes in the training process")
 
 
-def _is_data(value: Any) -> bool:
+def is_data(value: Any) -> bool:
     if type(value) in (dict, collections.OrderedDict):
-        return all(map(_is_data, value.values()))
+        return all(map(is_data, value.values()))
     if type(value) is list or isinstance(value, tuple):
-        return all(map(_is_data, value))
+        return all(map(is_data, value))
     return type(value) in _ARRAYS or isinstance(value, (int, float, str, bytes, np.generic, type(None)))
 
 

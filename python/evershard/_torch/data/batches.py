@@ -9,6 +9,7 @@ import random
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, MappingView
+from time import monotonic
 from types import MappingProxyType
 from typing import Any
 
@@ -45,6 +46,8 @@ class Batches:
     ):
         self.iterator, self._before_read = iterator, before_read
         self._read_ahead, self._has_position = read_ahead, has_position
+        #: The time spent in the iterator.
+        self.seconds = 0.0
         self._current: Any = None
         self._ahead: list[Any] = []
         self._error: Exception | None = None
@@ -72,7 +75,7 @@ class Batches:
             self._current = self._read(is_early=False)
         else:
             self._before_read()
-            self._current = next(self.iterator)
+            self._current = self._advance()
         return self._current
 
     def upcoming(self) -> list[Any]:
@@ -108,12 +111,18 @@ class Batches:
                 self._ahead.append(batch)
         return self._ahead[:]
 
+    def _advance(self) -> Any:
+        began = monotonic()
+        batch = next(self.iterator)
+        self.seconds += monotonic() - began
+        return batch
+
     def _read(self, is_early: bool) -> Any:
         """Advances the iterator, and checks for the effects that can be detected."""
         self._before_read()
         batch, contents, generators = None, _contents(self._current), _random_state()
         try:
-            batch = next(self.iterator)
+            batch = self._advance()
         except Exception as error:
             if not is_early:
                 raise
