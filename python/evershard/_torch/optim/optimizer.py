@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import math
 import secrets
 import warnings
@@ -296,7 +297,9 @@ class Optimizer(torch.optim.Optimizer):
         if self._local is not None and type(self._local).zero_grad is not torch.optim.Optimizer.zero_grad:
             # A wrapper may know gradients that its groups do not have.
             with Span(None):
-                self._local.zero_grad()
+                names = () if set_to_none else inspect.signature(self._local.zero_grad).parameters.values()
+                keeps_zeros = any(one.name == "set_to_none" or one.kind is one.VAR_KEYWORD for one in names)
+                self._local.zero_grad(**({"set_to_none": False} if keeps_zeros else {}))
         self.has_unpushed_gradients = False
         if self._checks is not None:
             self._checks.after_zero_grad(self)
