@@ -43,6 +43,22 @@ def test_the_rest_of_the_porting_guide(ported):
     run_blocks(blocks(GUIDES / "pytorch.md")[1:], dict(ported))
 
 
+def without_the_spike(batches, rule, adam, **names):
+    """The recipe for a loss spike, in plain PyTorch."""
+    torch.manual_seed(0)
+    model = names["Model"]()
+    tables = [one.weight for one in model.modules() if isinstance(one, (torch.nn.Embedding, torch.nn.EmbeddingBag))]
+    layers = [one for one in model.parameters() if one not in set(tables)]
+    optimizers = [torch.optim.Adagrad(tables, lr=rule.lr), adam(layers)]
+    for step, (user, history, label) in enumerate(batches + batches[:2] + batches[4:] + batches):
+        torch.nn.functional.mse_loss(model(user, history), label).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        for one in optimizers:
+            one.param_groups[0]["lr"] = one.defaults["lr"] * min((step + 1) / 20, 1) / (1 + (step >= len(batches) + 2))
+            one.step(), one.zero_grad()
+    return model.state_dict()
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_a_guide_needs_only_the_ported_model(page, ported, binary, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -50,6 +66,8 @@ def test_a_guide_needs_only_the_ported_model(page, ported, binary, tmp_path, mon
     names = dict(ported)
     run_blocks(blocks(page), names)
 
+    if page.stem == "training-loop":
+        torch.testing.assert_close(names["repaired"].state_dict(), without_the_spike(**names), atol=1e-4, rtol=0)
     if page.stem == "restarts":
         (script,) = [code for code in blocks(page, "sh") if "checkpoint restore" in code]
         script = script.replace("http://10.0.0.1:7400", names["cluster"].endpoints[0])

@@ -286,6 +286,9 @@ class Run:
         The end of an epoch is not committed while gradients are accumulated across it, or if a table has
         ``SparseAdam`` or a ``schedule``, which count commits. A restart then repeats the code since the last step.
         It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
+
+        An epoch that drops all of its training batches gets a `LoopWarning`, as do 1,000 such batches in a row. Its end
+        is not committed either, except by independent workers, so that a schedule keeps its older checkpoints.
         """
         yield from self._loops.epochs(operator.index(count), data)
 
@@ -464,12 +467,13 @@ class Run:
         progress.commit(None, INSIDE if is_broken else progress.at.moment, is_broken and progress.has_saved_break)
         step_of(member.join()).drain()
         parts.weights.confirm()
+        for function in progress.on_finish:
+            function()
         if parts.agreement is not None:
             parts.agreement.pass_boundary()
         elif not is_distributed:
             # A counter may have gained a tensor.
             member.describe(description.describe(member.name, self.module))
-        self._start.finish()
         if self._start.is_resumed and not self._start.has_committed:
             gap = ". The data of finished epochs was not compared, which needs run.epochs(data=loader) in each start"
             gap *= started.epoch_data.has_gap

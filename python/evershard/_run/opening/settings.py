@@ -45,7 +45,8 @@ def compare(name: str, before: str, now: str) -> None:
     if changes:
         warnings.warn(
             f"the script's settings differ from those that run {name!r} began with ({'; '.join(changes[:_SHOWN_MAX])}),"
-            " and it continues with its stored rates and schedulers: pass a new stage= to apply the script's",
+            " and it continues with its stored rates and schedulers: pass a new stage= to apply the script's, which "
+            "starts the data and the schedulers again, or change the rates inside the loop",
             OptimizerWarning,
             stacklevel=1,
         )

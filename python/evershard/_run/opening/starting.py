@@ -27,6 +27,7 @@ from evershard._run.position.position import Position
 from evershard._run.position.progress import Progress
 from evershard._run.position.replays import Replays
 from evershard._run.position.script_changes import ScriptChanges, can_keep
+from evershard._run.position.stalls import Stalls
 from evershard._run.stored import description
 from evershard._run.stored.saved import is_live
 from evershard._torch.optim import mistakes, schedulers
@@ -72,19 +73,13 @@ class Start:
             progress.token, parts.watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
         has_loaded = parts.weights.start(progress, tracker)
         self._others = OtherOptimizers(member.name, parts.optimizer, objects, values)
-        progress.after_commit.append(self._others.after_commit)
-        started = self._connect(progress, kept)
+        started = self._connect(progress, kept, self._others)
         progress.hold()
         self._announce(progress, has_loaded)
         mistakes.watch(worker, objects, is_run=True)
         settings.compare(member.name, progress.at.settings, asked)
         digests.record(parts, progress, objects)
         return started
-
-    def finish(self) -> None:
-        """Follows the last commit of a script that has ended normally."""
-        if self._others is not None:
-            self._others.finish()
 
     def close(self) -> None:
         if self._others is not None:
@@ -135,7 +130,7 @@ class Start:
             )
         return started
 
-    def _connect(self, progress: Progress, kept: Objects) -> Started:
+    def _connect(self, progress: Progress, kept: Objects, others: OtherOptimizers) -> Started:
         parts, member, at = self._parts, self._parts.member, progress.at
         marks = GeneratorStates(member, at, parts.given.is_distributed)
         progress.after_step = self.after_step
@@ -145,8 +140,11 @@ class Start:
             progress.before_commit.append(parts.agreement.before_commit)
             progress.after_commit.append(parts.agreement.after_commit)
         loaders = Loaders(progress.generators, at.carried, member, self.replays)
+        progress.after_commit.append(others.after_commit)
+        progress.on_finish.append(others.finish)
+        stalls = Stalls(member.name, progress, parts.module, parts.optimizer, lambda: others.steps)
         habits = Habits(progress, member.name)
-        return Started(progress, marks, loaders, EpochData(progress, loaders), habits, self._check)
+        return Started(progress, marks, loaders, EpochData(progress, loaders), habits, stalls, self._check)
 
     def _announce(self, progress: Progress, has_loaded: bool) -> None:
         """Records this start on the cluster, and prints where it continues."""

@@ -17,6 +17,7 @@ from evershard._run.position.loop import Loop, Source
 from evershard._run.position.manual import ManualChecks
 from evershard._run.position.position import AFTER, BEFORE, BROKEN, EPOCH_START, INSIDE, Place
 from evershard._run.position.progress import Progress
+from evershard._run.position.stalls import Stalls
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.membership import Membership
@@ -34,6 +35,7 @@ class Started(NamedTuple):
     loaders: Loaders
     epoch_data: EpochData
     habits: Habits
+    stalls: Stalls
     #: Raises or warns if the script does something that a restart would lose. It is told whether a batch ends.
     check_script: Callable[[bool], None]
 
@@ -117,11 +119,12 @@ class Loops:
                 else:
                     progress.generators.set(progress.at.marks[EPOCH_START])
                 self._next, started.habits.has_empty_loop = (outer, epoch, 0), False
+                started.stalls.begin_epoch()
                 yield epoch
                 self.between_loops()
                 progress.arrive()
                 progress.at.end_epoch()
-                progress.commit((outer, epoch + 1, -1), BEFORE, progress.may_commit_end)
+                progress.commit((outer, epoch + 1, -1), BEFORE, self._commits_epoch(started))
             progress.arrive()
         finally:
             self._next = None
@@ -199,6 +202,18 @@ class Loops:
         self.started = self.started or self._start()
         return self.started
 
+    def _commits_epoch(self, started: Started) -> bool:
+        """Commits of stalled epochs would make a schedule replace the checkpoints from before the stall."""
+        if started.stalls.has_epoch_stepped:
+            return started.progress.may_commit_end
+        is_stalled = started.stalls.end_epoch()
+        if self._agreement is not None:
+            is_stalled = not self._agreement.on_any_rank(not is_stalled)
+        elif self._member.size > 1:
+            # Other independent workers wait for this commit.
+            is_stalled = False
+        return started.progress.may_commit_end and not is_stalled
+
     def _new_loop(self, started: Started, source: Source) -> Loop | None:
         """None if an earlier start has finished it."""
         is_in_epoch = self._next is not None
@@ -222,6 +237,7 @@ class Loops:
     def _commit(self, loop: Loop, batches: int) -> None:
         """Counts the oldest open batches, and commits their step if there is one."""
         self._loaded().check_script(True)
+        self._loaded().stalls.after_batches(loop, batches)
         loop.count(batches)
         # The job records each leased batch, also one that the loop has skipped.
         is_forced = loop.is_leased if batches else loop.progress.may_commit_end and not loop.is_leased

@@ -33,6 +33,8 @@ class OtherOptimizers:
         self._earlier: weakref.WeakSet[Any] = weakref.WeakSet()
         #: The class of one that has changed the layers of `main` since the last commit.
         self._uncommitted = ""
+        #: In how many batches or gaps between loops any of them has stepped.
+        self.steps = 0
         _open.add(self)
 
     def after_batch(self, has_stepped: bool) -> None:
@@ -45,6 +47,7 @@ class OtherOptimizers:
         self.between_batches()
 
     def between_batches(self) -> None:
+        self.steps += bool(self._stepped)
         self._stepped.clear()
         for optimizer in local_optimizers.existing():
             if optimizer not in self._seen:

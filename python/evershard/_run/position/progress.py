@@ -54,6 +54,8 @@ class Progress:
         self.at = at
         #: Each function with its interval in steps.
         self.after_step: list[tuple[Callable[[], Any], int]] = []
+        #: These run at the end of the run's ``with`` block, after its last commit.
+        self.on_finish: list[Callable[[], None]] = []
         #: These get each batch that the script reads, after its index in its loop.
         self.on_batch: list[Callable[[int, Any], None]] = []
         #: These are told whether the optimizer has stepped.

@@ -97,6 +97,11 @@ class Checks(Hook):
             if any(_is_unapplied(weight.handle) for weight in optimizer.table_weights):
                 self._carries.add(optimizer)
 
+    def before_pass(self, optimizer: Optimizer) -> None:
+        self.before_gradients(optimizer)
+        if self._is_run:
+            optimizer.first_passes += not any(_is_unapplied(weight.handle) for weight in optimizer.table_weights)
+
     def after_zero_grad(self, optimizer: Optimizer) -> None:
         self._carries.discard(optimizer)
 

@@ -165,6 +165,8 @@ class Optimizer(torch.optim.Optimizer):
         self.has_unpushed_gradients = False
         #: How many backward passes have reached the tables in this process.
         self.table_passes = 0
+        #: In a run: how many of them found no unapplied gradient to add to.
+        self.first_passes = 0
         #: For mistakes.py: its checks, and what `resume` keeps for them.
         self._checks: Any = None
         self._history: dict[str, Any] = {"steps": 0, "opening": [], "schedulers": []}
@@ -420,7 +422,7 @@ class Optimizer(torch.optim.Optimizer):
         self.has_unpushed_gradients = True
         self.table_passes += 1
         if self._checks is not None:
-            self._checks.before_gradients(self)
+            self._checks.before_pass(self)
         if self.table_run is not None:
             other_trainers.watch()
 
