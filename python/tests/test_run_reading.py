@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from test_run import IDS, team, weights  # noqa: F401
+from test_run import APART, IDS, team, weights  # noqa: F401
 from test_run_life import loop, new_model, open_run, stored, train
 
 import evershard as es
@@ -48,6 +48,34 @@ def test_a_restored_run_and_a_follower_have_the_model_of_their_checkpoint(team, 
     assert {one.table for one in changes if hasattr(one, "table")} == {"run.0"}
     team.restore(url, "at-0")
     assert torch.equal(stored(team), saved[0])
+
+
+@pytest.mark.parametrize("device, options", [("cpu", {}), ("meta", APART), ("meta", {"convert": {"unbounded": True}})])
+def test_a_checkpoint_becomes_a_plain_model(team, tmp_path, monkeypatch, device, options):
+    url, model = f"file://{tmp_path}", new_model(1, device=device)
+    expected = train(team, model=new_model(device=device), **options).materialize()
+    team.checkpoint(url, "early"), train(team, [IDS] * 3, model=new_model(device=device), **options)
+    files = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+    monkeypatch.setenv("EVERSHARD_TOKEN", "that-of-another-cluster")
+    assert est.load(url, "run", model, checkpoint="early", namespace=team.namespace) is model
+    assert type(model[0]) is type(expected[0]) and torch.equal(model(IDS), expected(IDS))
+    assert all(one.requires_grad for one in model.parameters()) and not model.training
+    assert files == {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+
+
+def test_a_checkpoint_without_the_runs_layers_is_refused(team, tmp_path, monkeypatch):
+    url = f"file://{tmp_path}/saved"
+    run = train(team)
+    monkeypatch.setattr(Store, "upload", lambda *_: None)
+    train(team, [IDS] * 3, directory=tmp_path), team.checkpoint(url, "late")
+    for source, name, model, error, match in (
+        (url, "run", new_model(), es.LocalStateLost, "is incomplete"),
+        (url, "other", new_model(), es.UnknownJob, "has no run 'other'"),
+        (url, "run", run.module, ValueError, "pass a new one"),
+        (team, "run", new_model(), TypeError, "either a cluster, or a URL"),
+    ):
+        with pytest.raises(error, match=match):
+            est.load(source, name, model, checkpoint="late", namespace=team.namespace)
 
 
 def test_a_loaded_model_cannot_change_its_run(team):
