@@ -52,35 +52,9 @@ class Run:
                     run.optimizer.step()
                     run.optimizer.zero_grad()
 
-    It keeps the model, the optimizer, its schedulers, the global generators and the position in the data. They are
-    loaded when the first loop starts. DDP's ranks must run the same loops.
-
-    By default the ranks step together under DDP, and a restart ends with the bits of an undisturbed run. *Independent*
-    workers have no process group, and restart one at a time. With a `staleness` other than 0, their pushes apply on
-    arrival: results are not reproducible, and a restart may apply its interrupted step twice.
-
-    A restart runs the script from its first line. Finished loops yield nothing, and changes to the state are undone
-    when the script arrives at its last commit. Other effects of that code can repeat. The state also covers added
-    parameter groups, the schedulers of kept optimizers, and changes by ``requires_grad_()`` and ``eval()``. Create
-    schedulers, and call `keep` and `after_step`, before the first loop. Doing so later raises ``RuntimeError``.
-    An existing job is joined at the first loop, which fences its earlier workers and raises the errors of `resume`.
-
-    A restart warns, and continues from its stored state, if the initial options of the optimizers, the rule or the
-    schedulers have changed, or the number of ranks. After a load, an unfreezing or a step that bypassed DDP, the ranks
-    compare their parameters. If some have begun to differ, all ranks raise ``RuntimeError`` instead of committing.
-
-    `step_timeout` covers reading a batch, the loop's body, `after_step` and the commit, and the commit at the end of a
-    loop or epoch. If native code holds the GIL, or the process is suspended, the rank exits 10 s later and uploads
-    nothing. That uses the process's only ``faulthandler.dump_traceback_later`` timer.
-
-    A rank that is restarted alone after the others have finished waits 20 s for them, if it has the same `launch_id`,
-    or has none and had not finished itself. It then runs without a process group: the loops load the state and yield
-    nothing, and a commit raises. This needs `Run` to initialize the process group, outside torchrun.
-
-    ``run.module.load_state_dict()`` keeps the optimizer's state. Until the next commit, the cluster holds a copy of the
-    overwritten rows, at 4/3 of their size. An independent worker raises RuntimeError, and changes nothing, if a load
-    would change its `dense` layers. With several workers, so does a load of the run's own ``state_dict()``, or of rows
-    together with layers, once the first loop has begun. Plain rows alone are then written with a `StateWarning`.
+    It keeps the model, the optimizer, its schedulers, the global generators and the position in the data. The first
+    loop loads them, so create schedulers, and call `keep` and `after_step`, before it. By default the ranks step
+    together under DDP, and must run the same loops. docs/guide/restarts.md has the guarantees and corner cases.
 
     Args:
         name: of the job, and the prefix of the tables.
@@ -89,36 +63,21 @@ class Run:
         local: makes the optimizer of the other parameters from ``model.parameters()``.
         dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
-            That is when ``TORCHELASTIC_RESTART_COUNT`` or ``SLURM_RESTART_COUNT`` reports a restart, and the same
-            ``SLURM_JOB_ID``, or else ``TORCHELASTIC_RUN_ID``, started the run last. Any other start discards again,
-            including an elastic torchrun's change of membership. The token's role, the quotas, the rule and the job's
-            settings are checked before anything is deleted. The function in `local` runs afterwards.
-        launch_id: is equal in all restarts of one launch, like a Kubernetes Job's uid, and replaces those variables.
-            `fresh` discards once for each id. The run remembers the last 400.
+        launch_id: is equal in all restarts of one launch, like a Kubernetes Job's uid. `fresh` discards once per id.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
-            step later. It needs a `staleness` of 0. A step waits for its commit if `after_step` has a function due.
-        commit: with ``"manual"``, the script says when a batch is trained, by calling `commit`. Use it if something
-            between `batches` and the loop's body reads ahead, such as a prefetcher or a framework.
+            step later. It needs a `staleness` of 0.
+        commit: with ``"manual"``, the script calls `commit` when a batch is trained. Prefetchers need that.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
-            Rank 0 copies the rows in pieces, so they need not fit in memory. A table with ``unbounded``, ``admission``
-            or ``eviction`` gets the rows that exist.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
             schedulers, rates and `state` start as the script sets them.
-            Another class of `local` optimizer starts without state, and another kind of `rule` raises. A server-side
-            schedule and a stream's offsets continue.
         device: where the layers go once the embeddings have become tables. By default they stay where they are.
         convert, ddp: more arguments of `convert`, and of ``DistributedDataParallel``.
-        staleness: of the job: how many steps a worker may be ahead of the slowest, or None for any number.
-        distributed: as for `Optimizer`. False makes workers independent, and is the default unless `staleness` is 0.
-            They refuse `local`, `fresh` and `ddp`, and with ``staleness=0`` a process group of several ranks.
-            For independent workers, the end of an epoch or loop commits a step without gradients, which counts for the
-            staleness and in the divisor of ``aggregate="mean"``.
+        staleness: how many steps a worker may be ahead of the slowest, or None for any number. Only 0 is reproducible.
+        distributed: as for `Optimizer`. False, the default unless `staleness` is 0, makes workers *independent*: they
+            have no process group, restart one at a time, and refuse `local`, `fresh` and `ddp`.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
         if_lost: as for `resume`, or ``"restore"`` to return to the last complete checkpoint of the job's schedule.
-            ``"restore"`` waits up to five minutes for another restore. It raises `LocalStateLost` if the checkpoint
-            lacks one of the tables, another run has one of them, or other independent workers are live or have
-            finished. After restoring a checkpoint of clock 0 it raises, and the next start trains from the beginning.
         directory: as for `resume`.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
