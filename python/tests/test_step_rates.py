@@ -68,7 +68,7 @@ def test_every_optimizer_keeps_its_bits(team, monkeypatch, patient, loop):  # no
     monkeypatch.setattr(optimizer_module, "_carry_rates", lambda worker, changed, writes: changed)
     written, slow = train("written")
     assert torch.equal(carried, written)
-    assert (rate, changes, slow[1]) == (slow[0], 1, 5)
+    assert (rate, changes, slow[1]) == (slow[0], 2, 5)
 
 
 def test_the_one_worker_with_a_scheduler_sets_the_rate_on_all_shards(team, name):  # noqa: F811
@@ -124,6 +124,21 @@ def test_other_programs_see_the_scheduled_rate(team, name, tmp_path, monkeypatch
         team.table(table).set_optimizer(es.SGD(lr=7))
         team.restore(url, team.checkpoints(url)[0]["name"])
     assert defined(team, table)[0] == 0.125
+
+
+def test_the_definition_follows_a_warm_up_with_few_writes(team, name):  # noqa: F811
+    module = counter(team, name)
+    with team.job(name, 1).worker(0) as worker:
+        optimizer = est.Optimizer(module, worker)
+        scheduler = LambdaLR(optimizer, lambda step: step / 64)
+        for step in range(64):
+            add_one(module, optimizer, ROW)
+            scheduler.step()
+            worker.tick()
+            if step in (1, 2, 20, 43, 63):
+                rate, changes = defined(team, name)
+                assert 0.8 * step / 64 <= rate <= step / 64 and changes <= 16
+    assert module.table.pull(ROW).item() == sum(range(64)) / 64
 
 
 def test_a_rate_that_is_set_by_hand_holds_while_the_schedule_is_constant(team, name, monkeypatch):  # noqa: F811

@@ -15,6 +15,8 @@ from evershard.timing import SET_OPTIONS, Span
 
 #: Definitions are at most this many steps behind, for other programs that read them.
 WRITE_EVERY_STEPS = 1000
+#: A definition also catches up once the rate exceeds it by this factor, as during a warm-up from 0.
+WRITE_AT_RISE = 1.25
 #: A rate that has not changed for this many steps is no longer carried, so another client can set one again.
 CONSTANT_STEPS = 100
 
@@ -26,7 +28,13 @@ class Rate:
     changes: dict[str, Any]
     #: Also true if another rank writes it.
     is_written: bool
+    #: The rate in the table's definition.
+    defined: float
     since: int = 0
+
+    @property
+    def has_risen(self) -> bool:
+        return not self.is_written and self.changes["lr"] > WRITE_AT_RISE * self.defined
 
 
 class Rates:
@@ -54,6 +62,7 @@ class Rates:
     def carry(self, rate: Rate) -> None:
         if not self._by_name:
             self._written_at = self._steps
+        rate.defined = self._by_name.get(rate.table.name, rate).defined
         rate.since, self._by_name[rate.table.name], self._is_sent = self._steps, rate, False
 
     def drop(self, names: Iterable[str]) -> None:
@@ -80,7 +89,7 @@ class Rates:
                 with Span(SET_OPTIONS):
                     self._write(due)
                 for rate in due:
-                    rate.is_written = True
+                    rate.is_written, rate.defined = True, rate.changes["lr"]
             self._written_at = self._steps
 
     def before_tick(self, has_pushed: bool) -> None:
@@ -89,6 +98,8 @@ class Rates:
             return
         self._steps += 1
         constant = [name for name, rate in list(self._by_name.items()) if self._steps - rate.since > CONSTANT_STEPS]
-        if constant or (self._is_sent and not has_pushed) or self._steps - self._written_at >= WRITE_EVERY_STEPS:
+        is_due = self._steps - self._written_at >= WRITE_EVERY_STEPS
+        is_due |= any(rate.has_risen for rate in list(self._by_name.values()))
+        if constant or (self._is_sent and not has_pushed) or is_due:
             self.write()
             self.drop(constant)

@@ -663,7 +663,8 @@ def _carry_rates(worker: Any, changed: list[tuple[_Weight, tuple]], writes: bool
             if table.name not in step.rates:
                 # The steps in flight use the definition, which may change at any time from now on.
                 step.queue.drain(goes_on=True)
-            step.rates.carry(Rate(table, wanted[2], is_written=not writes))
+            before = rate if earlier is None else earlier[2].get("lr", rate)
+            step.rates.carry(Rate(table, wanted[2], is_written=not writes, defined=before))
     if writes and len(rest) < len(changed):
         cluster._deferred.add_rates(step.rates)
     return rest
