@@ -201,7 +201,7 @@ def start(case, directory, *args):
             for _ in range(12_000):
                 if process.exitcode is None:
                     process.join(0.01)
-            if process.exitcode == -signal.SIGKILL:
+            if process.exitcode in (-signal.SIGKILL, 128 + signal.SIGTERM):
                 return None
             assert process.exitcode == 0
     finally:

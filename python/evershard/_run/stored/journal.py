@@ -46,12 +46,15 @@ class Journal:
         found = (with_pending and self._entries["pending"]) or self._entries["final"]
         return dict(self._read(found[0])) if found else None
 
-    def save_rows(self, table: Any, count: int) -> None:
-        """Precedes a write to the table's first `count` rows."""
+    def save_rows(self, table: Any, ids: np.ndarray) -> None:
+        """Precedes a write to these distinct ``uint64`` ids. It skips those that an earlier load has saved."""
         saved = self._saved_rows()
-        if table.name not in saved:
-            chunks = (np.r_[chunk] for chunk in upload.chunks(count, table.dim))
-            saved[table.name] = [tuple(self._attach((ids, *table.pull(ids, return_exists=True)))) for ids in chunks]
+        chunks = saved[table.name] = list(saved.get(table.name, ()))
+        if chunks:
+            known = np.concatenate([self._read(one)[0].astype(np.uint64) for one in chunks])
+            ids = np.setdiff1d(ids, known, assume_unique=True)
+        for some in (ids[chunk].view(np.int64) for chunk in upload.chunks(len(ids), table.dim)):
+            chunks.append(tuple(self._attach((some, *table.pull(some.view(np.uint64), return_exists=True)))))
         self._replace(undo=[self._attach(saved)], pending=[])
 
     def save_layers(self, layers: dict[str, Any]) -> None:
@@ -67,8 +70,8 @@ class Journal:
         for name, chunks in self._saved_rows().items():
             table = self._cluster.table(name)
             for ids, rows, exists in map(self._read, chunks):
-                table.assign(ids[exists], rows[exists])
-                table.remove(ids[~exists])
+                table.assign(ids.view(np.uint64)[exists], rows[exists])
+                table.remove(ids.view(np.uint64)[~exists])
         self._close(self._entries["final"])
 
     def clear(self) -> None:

@@ -31,19 +31,26 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
     A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last
-    commit. So ``ModelCheckpoint`` may write a file again, as ``-v1``. It keeps the directory of the first start. Its
-    files have the rows of tables up to ``max_pull_bytes``; for larger ones, pass ``checkpoints=``.
+    commit. So ``ModelCheckpoint`` may write a file again, as ``-v1``. With ``dirpath=None`` it keeps the directory of
+    the first start. With a new ``dirpath`` it writes there, and remembers its best files if the best one still exists.
+
+    Lightning's files have the rows of tables up to ``max_pull_bytes``. For larger or dynamic tables, each file names a
+    server-side checkpoint at the URL of ``checkpoints=``, which is deleted when Lightning removes or overwrites the
+    file. Without one, loading the file raises ``RuntimeError``, unless the run's tables are still at its step.
+
+    A Slurm requeue writes no file, and the trainer loads none that Lightning finds by itself. After SIGTERM, the exit
+    status is 143. A deep copy of the trainer fits the same run.
 
     It needs Lightning 2.5 or 2.6, one device or ``strategy="ddp"``, and one training loader, which is not of leased
     data. It refuses ``ckpt_path=``, the ``Tuner``, ``fast_dev_run``, ``reload_dataloaders_every_n_epochs`` above 1, a
-    ``training_step(dataloader_iter)`` and a second ``fit()``.
+    ``training_step(dataloader_iter)`` and a second ``fit()``. It refuses or warns of callbacks that average weights.
 
     Args:
         name, rule: as for `Run`.
         trainer: has not started its fit.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
             ``if_lost``, ``directory``, ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of `Run`, and ``inputs``
-            of `pipeline`. ``step_timeout`` also covers validation.
+            of `pipeline`. ``step_timeout`` also covers validation and the saving of files.
 
     Raises:
         TypeError: `trainer` is not Lightning's. For that of transformers, use `include_tables`.

@@ -10,7 +10,10 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import os
+import signal
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -18,39 +21,62 @@ from torch import nn
 
 from evershard._run.opening.driver import Controls
 from evershard._run.run import Run
+from evershard._run.trainers import lightning_checks, lightning_tuning
+from evershard._run.trainers.lightning_files import Files
 from evershard._run.trainers.lightning_state import TrainerState
 from evershard._torch.compat import libraries, lightning
 from evershard._torch.data import stand_in
 from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
+from evershard.errors import EvershardError, StateWarning
+
+_NO_BATCH_YET = (
+    "run {!r} has restarted and trained no batch yet, so lists that training_step() fills are empty, also in "
+    "on_train_epoch_end(). If that is the cause, skip an empty list to continue this run. To keep its values, use "
+    "self.log(on_epoch=True), or on_save_checkpoint() and on_load_checkpoint()"
+)
 
 
 def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]) -> None:
     lightning.check_version(package)
-    fit = _Fit(trainer, package, cluster, name, rule, options)
-    fit.check()
+    lightning_checks.check_trainer(trainer, package, has_fitted=False)
 
     class EvershardRun(package.Callback):
+        """Binds to a trainer only when that fits, so a deep copy of the trainer has a fit of its own."""
+
+        fit: _Fit
+
         def setup(self, trainer: Any, module: Any, stage: str) -> None:
             if stage == "fit":
-                fit.begin()
+                lightning_checks.check_trainer(trainer, package, has_fitted=hasattr(self, "fit"))
+                lightning_checks.check_averaging(trainer, package)
+                self.fit = _Fit(trainer, package, cluster, name, rule, options)
+                self.fit.begin()
 
         def on_sanity_check_start(self, *_: Any) -> None:
-            fit.controls.load()
+            self.fit.controls.load()
 
         def on_train_start(self, *_: Any) -> None:
-            fit.controls.load()
-            fit.state.prepare()
+            self.fit.controls.load()
+            self.fit.has_just_restarted = self.fit.state.pending is not None
+            self.fit.state.prepare()
+
+        def on_train_batch_start(self, *_: Any) -> None:
+            self.fit.has_just_restarted = False
 
         def on_train_end(self, *_: Any) -> None:
-            fit.end()
+            self.fit.end()
 
         def teardown(self, *_: Any, **__: Any) -> None:
-            fit.cleanup.close()
+            if hasattr(self, "fit"):
+                self.fit.has_just_restarted = False
+                self.fit.cleanup.close()
 
         def on_exception(self, trainer: Any, module: Any, error: BaseException) -> None:
-            fit.cleanup.__exit__(type(error), error, error.__traceback__)
+            if hasattr(self, "fit"):
+                self.fit.fail(error)
 
+    lightning.disable_own_restarts(trainer)
     trainer.callbacks.insert(0, EvershardRun())
 
 
@@ -66,37 +92,25 @@ class _Fit:
         self._cluster, self._name, self._rule, self._options = cluster, name, rule, dict(options)
         self._reading = {key: self._options.pop(key) for key in ("inputs",) if key in options}
         self.cleanup = contextlib.ExitStack()
-        self._has_begun = False
+        self.has_just_restarted = False
         self._loaders: list[Any] = []
         #: What Lightning gets when it iterates over the training loader. Other code gets the loader's own batches.
         self._served: Iterable[Any] | None = None
         self._last_batch: tuple[Any, Any] = (None, None)
 
-    def check(self) -> None:
-        trainer, strategies, callbacks = self._trainer, self._package.strategies, self._package.callbacks
-        finders = (callbacks.LearningRateFinder, callbacks.BatchSizeFinder)
-        is_plain = isinstance(trainer.strategy, (strategies.SingleDeviceStrategy, strategies.DDPStrategy))
-        is_plain &= not isinstance(trainer.strategy, strategies.DeepSpeedStrategy)
-        for is_refused, what, remedy in (
-            (not is_plain, type(trainer.strategy).__name__, "use one device, or strategy='ddp'"),
-            (lightning.starts_ranks_by_pickling(trainer), "ranks that are spawned or forked", "use strategy='ddp'"),
-            (trainer.fast_dev_run, "fast_dev_run, whose step would count", "use max_steps= and another name"),
-            (trainer.reload_dataloaders_every_n_epochs > 1, "reload_dataloaders_every_n_epochs above 1", "use 0 or 1"),
-            (any(isinstance(one, finders) for one in trainer.callbacks), "the Tuner", "tune with another Trainer"),
-            (self._has_begun, "a second fit()", "use a new Trainer and model, with another name or stage="),
-        ):
-            if is_refused:
-                raise ValueError(f"run_trainer() does not support {what}: {remedy}")
+    def __deepcopy__(self, memo: Any) -> _Fit:
+        return self
 
     def begin(self) -> None:
         """The module may build its layers after this hook, so the run opens just before Lightning wraps it."""
-        self.check()
-        trainer, self._has_begun = self._trainer, True
+        trainer = self._trainer
         if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
             raise ValueError("run_trainer() needs a training_step() that takes a batch, not dataloader_iter")
         self.state = TrainerState(trainer, self._package, self._options.get("stage"))
         for wrapped in (
             lightning.wrapping(trainer.strategy, "setup", self._open),
+            lightning.noting_sigterm(trainer),
+            lightning_tuning.adapting(trainer, self._package),
             lightning.driving(trainer, self._set_up_data, self._begin_epoch, self._begin_batches, self._train_batch),
         ):
             self.cleanup.enter_context(wrapped)
@@ -108,6 +122,16 @@ class _Fit:
             self._pass_epoch_boundary()
         self.cleanup.close()
 
+    def fail(self, error: BaseException) -> None:
+        if isinstance(error, self._package.utilities.exceptions.SIGTERMException) and not error.code:
+            # With Lightning's status of 0, a scheduler would take the job for finished.
+            error.code = 128 + signal.SIGTERM
+        self.cleanup.__exit__(type(error), error, error.__traceback__)
+        if self.has_just_restarted and isinstance(error, Exception) and not isinstance(error, EvershardError):
+            # Exceptions have notes from Python 3.11 on.
+            warn = functools.partial(warnings.warn, category=StateWarning)
+            getattr(error, "add_note", warn)(_NO_BATCH_YET.format(self._name))
+
     def assemble(self) -> tuple[nn.Module, Optimizer]:
         trainer = self._trainer
         self._set_up_strategy(trainer)
@@ -117,6 +141,7 @@ class _Fit:
                 f"configure_optimizers() has returned {len(found)} optimizers for the tables, and run_trainer() "
                 "needs one: wrap yours in evershard.torch.Optimizer(self, local=...), and give schedulers that"
             )
+        lightning_checks.check_rates(trainer, self._package, found[0])
         return trainer.strategy.model, found[0]
 
     def connect(self, controls: Controls) -> None:
@@ -131,6 +156,8 @@ class _Fit:
         module, self._set_up_strategy = trainer.lightning_module, set_up
         run = Run(self._cluster, self._name, module, self._rule, commit="manual", _driver=self, **self._options)
         self.run = self.cleanup.enter_context(run)
+        url = str(getattr(self._options.get("checkpoints"), "url", ""))
+        Files(trainer, self._cluster, url, self.controls.weights, self.state.files)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         for one in (self.state, *trainer.optimizers, *schedulers, *filter(libraries.is_metric, module.modules())):
             run.keep(one)
@@ -183,11 +210,22 @@ class _Fit:
         def postpone(original: Any, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
             self._last_batch = outputs, batch
 
+        def save(original: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+            """A file from between the step and its commit is written again, unless the script has moved it."""
+            original(filepath, *args, **kwargs)
+            if not self.controls.weights.is_one_step:
+                early[str(filepath)] = functools.partial(original, filepath, *args, **kwargs)
+
+        early: dict[str, Callable[[], None]] = {}
         with contextlib.ExitStack() as stack:
+            stack.enter_context(lightning.wrapping(self._trainer, "save_checkpoint", save))
             for callback in self._trainer.checkpoint_callbacks:
                 stack.enter_context(lightning.wrapping(callback, "on_train_batch_end", postpone))
             train(fetcher)
         self.run.commit()
+        for path, save_again in early.items():
+            if self._trainer.strategy.broadcast("://" in path or os.path.exists(path)):
+                save_again()
         self._checkpoint()
 
     def _checkpoint(self) -> None:

@@ -18,6 +18,10 @@ class TrainerState:
         self._has_hook = hook is not package.LightningModule.on_save_checkpoint
         #: A logger gives these a new directory at each start, where they would forget their best files.
         self._follow_logger = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
+        #: The keys of the other checkpoint callbacks that have a new directory, and can still reach their best file.
+        self._moved: set[str] = set()
+        #: By path: the server-side checkpoint that has the rows of each file.
+        self.files: dict[str, list[str]] = {}
         #: The counters from before the open epoch. None between epochs.
         self.before_epoch: dict[str, Any] | None = None
         self.pending: dict[str, Any] | None = None
@@ -35,6 +39,7 @@ class TrainerState:
             "objects": {key: state for key, one in self._objects().items() if (state := one.state_dict())},
             "checkpointers": {one.state_key: lightning.save_checkpointer(one) for one in trainer.checkpoint_callbacks},
             "module": self._save_module() if self._has_hook else None,
+            "files": self.files,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -44,6 +49,8 @@ class TrainerState:
     def prepare(self) -> None:
         """Takes the trainer to the start of the stored epoch, whose first hooks a restart repeats."""
         if self.pending is not None:
+            self._find_moved(self.pending["objects"])
+            self.files.update({**self.pending.get("files", {}), **self.files})
             self._load(self.pending["before_epoch"] or self.pending["counters"])
             if self.pending["has_validated"]:
                 lightning.note_validated(self._trainer)
@@ -54,6 +61,16 @@ class TrainerState:
             self._load(self.pending["counters"])
             self.before_epoch, self.pending = self.pending["before_epoch"], None
 
+    def _find_moved(self, states: dict[str, Any]) -> None:
+        """Lightning would forget their best files. They keep writing where the script says."""
+        for one in self._trainer.checkpoint_callbacks:
+            saved = states.get(one.state_key, {})
+            is_fixed = hasattr(one, "file_exists") and one not in self._follow_logger
+            if is_fixed and saved.get("dirpath", one.dirpath) != one.dirpath:
+                best = saved.get("best_model_path")
+                if not best or one.file_exists(best, self._trainer):
+                    self._moved.add(one.state_key)
+
     def _load(self, counters: dict[str, Any]) -> None:
         trainer, state = self._trainer, copy.deepcopy(self.pending or {})
         lightning.load_counters(trainer, counters)
@@ -62,6 +79,8 @@ class TrainerState:
             vars(one).update(state["checkpointers"].get(one.state_key, {}))
             if one in self._follow_logger and one.state_key in state["objects"]:
                 one.dirpath = state["objects"][one.state_key]["dirpath"]
+            elif one.state_key in self._moved:
+                state["objects"][one.state_key]["dirpath"] = one.dirpath
         for key, one in self._objects().items():
             if key in state["objects"]:
                 one.load_state_dict(state["objects"][key])

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
 from evershard._resume.snapshot import Snapshot
-from evershard._resume.table import Stored
+from evershard._resume.table import Note, Stored
 from evershard._resume.tracker import Tracker
 from evershard._run.position.progress import Progress
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored import layers, saved
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
-from evershard._run.weights import independent
+from evershard._run.weights import from_files, independent
 from evershard._torch.grad import local_layers
-from evershard._torch.layers import assign, find_members, local_only
+from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
+from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer, other_trainers
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import upload
@@ -44,6 +47,10 @@ class Weights(local_layers.Listener):
         self._initial: dict[str, Any] | None = None
         #: How many tables were loaded since the last commit.
         self.loads = 0
+        #: Counts this start's commits and loads.
+        self.changes = 0
+        #: By table: its count of steps when its rows last changed in another way, by a load or a rollback.
+        self._rewritten_at: dict[str, int] = {}
         #: Whether a restart has ignored a load before its first loop, and one of other rows after it.
         self.has_loaded_early = self.has_discarded = False
         self.is_over = self._is_discarding = self._is_mixed = self._has_warned = False
@@ -58,6 +65,25 @@ class Weights(local_layers.Listener):
     @property
     def is_training(self) -> bool:
         return self._progress is not None and not self.is_over
+
+    @property
+    def is_one_step(self) -> bool:
+        """Whether the rows on the cluster belong to the model's layers."""
+        return not (self.lacks_layers or self._is_mixed or (not self.is_over and self._optimizer.awaits_tick()))
+
+    @functools.cached_property
+    def run_id(self) -> str:
+        return str(self._job.table.read(Note.IDENTITY).get("id"))
+
+    def version_of(self, module: Rows) -> list[Any] | None:
+        """Identifies the state of a module's table within this run. None if its steps do not determine that."""
+        name, steps = module.table.name, self._steps_by_table().get(module.table.name)
+        if self._progress is None or not self.is_one_step or self._rewritten_at.get(name) == steps:
+            return None
+        return [name, self._progress.at.stages, steps]
+
+    def _steps_by_table(self) -> dict[str, int]:
+        return {weight.table.name: weight.handle.steps for weight in self._optimizer.table_weights}
 
     def join(self) -> None:
         if self._job.worker is None and not self.is_over:
@@ -76,6 +102,7 @@ class Weights(local_layers.Listener):
         final = None if self._journal is None else self._journal.layers()
         if final is not None:
             layers.put(self._model, final)
+            self._rewritten_at = self._steps_by_table()
         elif tracker is not None and not tracker.clock:
             self._initial = layers.copy_of(self._model)
         return final is not None
@@ -83,6 +110,7 @@ class Weights(local_layers.Listener):
     def after_commit(self) -> None:
         journal, has_loaded = self._journal, self.loads > 0
         self._journal, self._initial, self.loads = None, None, 0
+        self.changes += 1
         if journal is not None and not self._job.rank and (has_loaded or journal.attached):
             step_of(self._job.join()).drain()
             journal.clear()
@@ -112,12 +140,32 @@ class Weights(local_layers.Listener):
             )
 
     def before_load(self, module: nn.Module, state: Any) -> None:
-        if self._is_distributed or local_only.get() or self._ignores_loads() or not isinstance(state, Mapping):
+        if local_only.get() or not isinstance(state, Mapping):
             return
-        if any(member.effective_run() is self for member in find_members(module)):
+        if self._is_distributed:
+            found = [one for one in file_rows.references(module, state) if isinstance(one.module, Rows)]
+            if found := [one for one in found if one.module.effective_run() is self]:
+                self._load_file(found)
+                module_state.preloaded.update({one.module: one.record for one in found})
+        elif not self._ignores_loads() and any(member.effective_run() is self for member in find_members(module)):
             is_shared = not self.is_exclusive and self._progress is not None
             with contextlib.suppress(AlreadyClosed):
                 independent.check_load(self._job.name, module, state, is_shared)
+
+    def _load_file(self, references: list[file_rows.Reference]) -> None:
+        """Precedes the load of the layers, so a file whose rows are missing changes nothing."""
+
+        def is_current(one: file_rows.Reference) -> bool:
+            rows, version = one.record["rows"], self.version_of(one.module)
+            return version is not None and (rows["run"], rows["version"]) == (self.run_id, version)
+
+        def write(_: bool) -> None:
+            from_files.write(needed, self.run_id, all(map(is_current, needed)), self._protect)
+
+        needed = [one for one in references if one.record["rows"]["place"] or not is_current(one)]
+        if needed and not self._skips_load(lambda: not all(map(is_current, needed))):
+            sources = repr([one.source for one in needed])
+            self._write_once([one.module.table.name for one in needed], write, sources)
 
     def _ignores_loads(self) -> bool:
         progress = self._progress
@@ -125,11 +173,7 @@ class Weights(local_layers.Listener):
 
     def load_rows(self, table: Any, weight: torch.Tensor, lacks_layers: bool) -> None:
         job, progress = self._job, self._progress
-        job.cluster._deferred.run_due()
-        if self._ignores_loads():
-            self.has_loaded_early |= progress is None
-            self._is_discarding = progress is not None
-            self.has_discarded |= self._is_discarding and not upload.has_values(table, weight)
+        if self._skips_load(lambda: not upload.has_values(table, weight)):
             return
         if not self.is_exclusive and progress is not None:
             independent.warn_of_shared_rows(job.name, table.name)
@@ -140,6 +184,44 @@ class Weights(local_layers.Listener):
                 StateWarning,
                 stacklevel=1,
             )
+
+        def write(_: bool) -> None:
+            self._protect(table, np.arange(len(weight), dtype=np.uint64))
+            assign(table, weight)
+            # Another worker may have begun since this one opened the run.
+            is_early = not self.is_exclusive and progress is None
+            if is_early and any(one["clock"] for one in saved.workers_of(job.cluster, job.name)):
+                independent.warn_of_shared_rows(job.name, table.name)
+
+        self._write_once([table.name], write, "")
+
+    def _skips_load(self, differs: Callable[[], bool]) -> bool:
+        """A restart ignores loads until it has arrived. `differs` compares the state's rows with the tables."""
+        self._job.cluster._deferred.run_due()
+        if not self._ignores_loads():
+            return False
+        self.has_loaded_early |= self._progress is None
+        self._is_discarding = self._progress is not None
+        self.has_discarded |= self._is_discarding and differs()
+        return True
+
+    def _protect(self, table: Any, ids: np.ndarray) -> None:
+        """Precedes a load's write to these rows."""
+        job = self._job
+        if job.worker is not None and not self.is_over:
+            require_current(job.worker)
+        self._note_load([table.name])
+        if (journal := self._open_journal()) is not None:
+            job.note_journal(is_used=True)
+            journal.save_rows(table, ids)
+
+    def _note_load(self, tables: list[str]) -> None:
+        self.loads, self.changes = self.loads + len(tables), self.changes + 1
+        self._rewritten_at.update({name: steps for name, steps in self._steps_by_table().items() if name in tables})
+
+    def _write_once(self, tables: list[str], write: Callable[[bool], None], checkpoint: str) -> None:
+        """Outside the loops, each rank writes the rows of its state, but only one reads those of a `checkpoint`."""
+        job, progress, changes = self._job, self._progress, self.changes
         if self._optimizer.awaits_tick():
             warnings.warn(
                 "load_state_dict() ran between step() and its commit, so that step will still change the loaded rows: "
@@ -147,27 +229,15 @@ class Weights(local_layers.Listener):
                 LoopWarning,
                 stacklevel=1,
             )
-
-        def write(_: bool) -> None:
-            if job.worker is not None and not self.is_over:
-                require_current(job.worker)
-            if (journal := self._open_journal()) is not None:
-                job.note_journal(is_used=True)
-                journal.save_rows(table, len(weight))
-            assign(table, weight)
-            # Another worker may have begun since this one opened the run.
-            is_early = not self.is_exclusive and progress is None
-            if is_early and any(one["clock"] for one in saved.workers_of(job.cluster, job.name)):
-                independent.warn_of_shared_rows(job.name, table.name)
-
         if job.is_alone and job.rank:
             return
-        self.loads += 1
-        if progress is None or self.is_over or not self.is_exclusive:
+        if progress is None or not self.is_exclusive or (self.is_over and not checkpoint):
             return write(False)
-        target = f"{progress.token}/{table.name}"
-        has_passed = None if self.agreement is None else self.agreement.has_first_passed
-        load_once(write, self._optimizer, torch.device("cpu"), target, "", True, has_passed)
+        target = f"{progress.token}/{tables[0]}"
+        has_passed = None if self.agreement is None or self.is_over else self.agreement.has_first_passed
+        load_once(write, self._optimizer, torch.device("cpu"), target, checkpoint, not checkpoint, has_passed)
+        if job.rank and changes == self.changes:
+            self._note_load(tables)
 
     def after_load(self, loaded: set[int]) -> None:
         """Follows the ``load_state_dict()`` of any module, whose parameters have these ids."""
@@ -198,6 +268,7 @@ class Weights(local_layers.Listener):
             yield
             return
         self._is_mixed, state = self._has_layers or self.loads > 0, None
+        self._rewritten_at = self._steps_by_table()
         may_ask = self._is_mixed and not isinstance(error, (Unavailable, Fenced))
         try:
             # Otherwise only the cluster knows whether the last tick has ended.

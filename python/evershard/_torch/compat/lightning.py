@@ -46,11 +46,16 @@ def starts_ranks_by_pickling(trainer: Any) -> bool:
     return getattr(trainer.strategy, "_start_method", "popen") != "popen"
 
 
+def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
+    """Wraps a method of one object, and of its deep copies. `wrapper` takes the original, and then its arguments."""
+    setattr(owner, method, functools.partial(wrapper, getattr(owner, method)))
+
+
 @contextlib.contextmanager
 def wrapping(owner: Any, method: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Wraps a method of one object. `wrapper` takes the original, and then its arguments."""
+    """As `wrap`, until the block ends."""
     before = {name: value for name, value in vars(owner).items() if name == method}
-    setattr(owner, method, functools.partial(wrapper, getattr(owner, method)))
+    wrap(owner, method, wrapper)
     try:
         yield
     finally:
@@ -69,6 +74,39 @@ def driving(trainer: Any, data: Any, epoch: Any, first_batch: Any, batch: Any) -
         wrapping(batches, "advance", batch),
     ):
         yield
+
+
+def disable_own_restarts(trainer: Any) -> None:
+    """Keeps Lightning from writing a file at a Slurm requeue, and from loading such a file unasked.
+
+    Its signal handler would save in the middle of a step. A later ``test(model)`` would load that into the run.
+    """
+    wrap(trainer._signal_connector, "_slurm_sigusr_handler_fn", functools.partial(_requeue, trainer))
+    wrap(trainer._checkpoint_connector, "_parse_ckpt_path", functools.partial(_choose_file, trainer))
+
+
+def noting_sigterm(trainer: Any) -> contextlib.AbstractContextManager[None]:
+    """Drops the broadcast from Lightning's handler, which deadlocks ranks that get the signal at different points."""
+
+    def note(original: Any, number: int, frame: Any) -> None:
+        is_first, trainer._signal_connector.received_sigterm = not trainer.received_sigterm, True
+        if is_first and trainer.strategy.launcher is not None:
+            trainer.strategy.launcher.kill(number)
+
+    return wrapping(trainer._signal_connector, "_sigterm_notifier_fn", note)
+
+
+def _requeue(trainer: Any, original: Any, *args: Any) -> None:
+    with wrapping(trainer, "save_checkpoint", lambda *_, **__: None):
+        original(*args)
+
+
+def _choose_file(trainer: Any, original: Any, stage: Any, path: Any, model_provided: bool, **options: Any) -> Any:
+    chosen = original(stage, path, model_provided=model_provided, **options)
+    if path is None and chosen and (model_provided or chosen == trainer._checkpoint_connector._hpc_resume_path):
+        print(f"run_trainer() ignores {chosen}, because a run continues by itself", file=sys.stderr, flush=True)
+        return None if model_provided else original(stage, "best", model_provided=False, **options)
+    return chosen
 
 
 def start_fetching(trainer: Any, fetcher: Any) -> None:

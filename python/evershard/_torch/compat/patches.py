@@ -70,6 +70,7 @@ PATCHES = {
     "plateau scheduler's lists": Patch(_SCHEDULERS, "ReduceLROnPlateau", "__init__"),
     "requires grad": Patch("torch.nn", "Module", "requires_grad_"),
     "load module": Patch("torch.nn", "Module", "load_state_dict"),
+    "load plain module": Patch("torch.nn", "Module", "load_state_dict"),
     "load embedding": Patch("torch.nn", "Embedding", "_load_from_state_dict"),
     "load bag": Patch("torch.nn", "EmbeddingBag", "_load_from_state_dict"),
     "broadcast": Patch("torch.distributed", "", "_broadcast_coalesced"),

@@ -3,6 +3,7 @@
 A state names its table in ``_extra_state``. It also has the rows, as ``weight``, if the model's tables are small,
 or else the name of a server-side checkpoint if `include_tables` was called. In a running job it has neither, because
 workers save it as their local state. A `Run` keeps that state itself, so there it has the rows, and the run loads them.
+The files of a run's trainer refer to the rows of large tables, as file_rows.py describes.
 
 A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
 after `include_tables`.
@@ -13,7 +14,8 @@ from __future__ import annotations
 import contextlib
 import json
 import warnings
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -29,6 +31,10 @@ from evershard.tensor import Tensor
 
 #: While set, saving and loading a state skip everything that is on the cluster.
 local_only = ContextVar("local_only", default=False)
+#: While a trainer saves: returns what its file records in place of a module's rows.
+describe_rows: ContextVar[Callable[[Any], dict[str, Any]] | None] = ContextVar("describe_rows", default=None)
+#: By module: the record whose rows its run has loaded, at the start of the current ``load_state_dict()``.
+preloaded: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 _NAMES = ("table", "namespace", "path", "initializer")
 
 
@@ -100,13 +106,18 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     """Adds the rows, or a reference to them, to a state that names the table."""
     if local_only.get():
         return
-    table, checkpoints, record = module.table, module.table_checkpoints, {}
+    table, checkpoints = module.table, module.table_checkpoints
+    record: dict[str, Any] = {}
     run = module.effective_run()
     if checkpoints is not None:
         checkpoints.refuse_jobs()
     elif run is not None:
         if module.saves_rows:
             module.before_whole_read()
+        elif (describe_file := describe_rows.get()) is not None:
+            with contextlib.suppress(AlreadyClosed):
+                module.before_whole_read()
+                record["rows"] = describe_file(module)
     elif (module.is_in_job() or not module.is_from_pytorch) and not is_exporting():
         return
     if module.saves_rows:
@@ -149,6 +160,8 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
             f"the _extra_state for table {module.table.name!r} is not what evershard.torch saves: load an unchanged "
             f"state_dict(), not {record!r}"
         )
+    if weight is None and preloaded.pop(module, ()) == record:
+        return
     run = module.effective_run()
     if weight is not None:
         module.require_writable()

@@ -52,7 +52,9 @@ class _Weight(Source):
         if self.member.is_in_job():
             raise RuntimeError(
                 f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
-                "or call assign() of the table in one worker. In a Run, use load_state_dict()"
+                "or call assign() of the table in one worker. In a Run, use load_state_dict(). With run_trainer(), "
+                "initialize weights in the module's setup() if its stage is 'fit'. This run has its initial rows "
+                "already, so also use a new name, or fresh=True once"
             )
         discard_rows()
         ranks = None if optimizer is None else optimizer.table_ranks()

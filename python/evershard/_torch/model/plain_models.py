@@ -1,4 +1,4 @@
-"""Lets a plain model load the state of a converted one, if that has the rows.
+"""Lets a plain model load the state of a converted one, if that has the rows or a trainer has saved them with it.
 
 The state keeps the entry that names each table, because that entry stops an evaluator or a restarted worker from
 rolling the table back. PyTorch's embeddings ignore it instead.
@@ -6,18 +6,49 @@ rolling the table back. PyTorch's embeddings ignore it instead.
 
 from __future__ import annotations
 
+import copy
+import warnings
 from typing import Any
 
 from torch import nn
 
 from evershard._torch.compat import patches
-from evershard._torch.layers import decode, names_table
+from evershard._torch.layers import decode, file_rows, names_table
+from evershard._torch.tables import checkpoint_rows
+from evershard.errors import EvershardError, StateWarning
 
 
 def install() -> None:
     """Overrides the loading method that PyTorch's embeddings inherit."""
     patches.wrap("load embedding", _load)
     patches.wrap("load bag", _load)
+    patches.wrap("load plain module", _load_with_rows)
+
+
+def _load_with_rows(original: Any, self: Any, state_dict: Any, strict: bool = True, *args: Any, **kwargs: Any) -> Any:
+    """With ``strict=False``, a script may want only the layers, and then open the tables with `convert`."""
+    found = [one for one in file_rows.references(self, state_dict) if _is_unexpected_record(one.module, one.record)]
+    if found := [one for one in found if strict or not one.module.weight.is_meta]:
+        try:
+            state_dict = _with_rows(state_dict, found)
+        except (EvershardError, RuntimeError) as error:
+            if strict:
+                raise
+            warnings.warn(f"load_state_dict() has loaded only the layers: {error}", StateWarning, stacklevel=1)
+    return original(self, state_dict, strict, *args, **kwargs)
+
+
+def _with_rows(state: Any, references: list[file_rows.Reference]) -> Any:
+    sizes, state = {one.source: one.module.num_embeddings for one in references}, copy.copy(state)
+    with checkpoint_rows.exporting(sizes) as found:
+        weights = {source: checkpoint_rows.as_weight(*source, found[source], size) for source, size in sizes.items()}
+    for one in references:
+        state[one.prefix + "weight"], old = weights[one.source], one.module.weight
+        if old.is_meta:
+            new = nn.Parameter(weights[one.source].to(old.dtype), old.requires_grad)
+            for tied in (other.module for other in references if other.module.weight is old):
+                tied.weight = new
+    return state
 
 
 def _load(original: Any, self: Any, state_dict: Any, prefix: str, *args: Any, **kwargs: Any) -> None:

@@ -411,7 +411,8 @@ class Optimizer(torch.optim.Optimizer):
         if self.table_run is not None:
             self.table_run.before_whole_read()
         if self.awaits_tick():
-            remedy = "after worker.tick()" if self.table_run is None else "in a function of run.after_step()"
+            in_run = "in a function of run.after_step(), or with run_trainer() in a callback of the class Checkpoint"
+            remedy = "after worker.tick()" if self.table_run is None else in_run
             self._cluster._catalog.warn_once(
                 "weights were read after step() and before the job's step ended, so their rows lack this step while "
                 f"the local parameters have it: read them {remedy}",

@@ -1,0 +1,93 @@
+"""Reads the rows of tables from a server-side checkpoint, without their cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import secrets
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from evershard import ctl
+from evershard._torch.tables import upload
+from evershard.errors import EvershardError
+from evershard.local import local
+
+
+class Place(NamedTuple):
+    url: str
+    namespace: str
+    checkpoint: str
+
+
+class Exported(NamedTuple):
+    """The rows that a table had written, in no order. Both arrays map a temporary file."""
+
+    ids: np.ndarray
+    rows: np.ndarray
+
+
+@contextlib.contextmanager
+def exporting(tables: Iterable[tuple[Place, str]]) -> Iterator[dict[tuple[Place, str], Exported]]:
+    """Exports the tables to ``TMPDIR``, with one pass over each checkpoint."""
+    wanted, found = sorted(set(tables)), {}
+    with tempfile.TemporaryDirectory(prefix="evershard-") as directory:
+        for at, place in enumerate({place for place, _ in wanted}):
+            names = [name for of, name in wanted if of == place]
+            path = _export(place, names, Path(directory, str(at)))
+            for name in names:
+                found[place, name] = Exported(_map(path, f"{name}.ids", "<u8"), _map(path, f"{name}.vectors", "<f4"))
+        yield found
+
+
+def as_weight(place: Place, table: str, exported: Exported, size: int) -> torch.Tensor:
+    """The first `size` rows. Only a server can compute those that were never written, so they need a temporary one."""
+    if np.count_nonzero(exported.ids < size) < size:
+        with local(nodes=1, shards=1, namespace=f"load-{secrets.token_hex(8)}") as cluster:
+            cluster.restore(place.url, place.checkpoint, tables=[table], from_namespace=place.namespace)
+            return upload.read_rows(cluster.table(table), size)
+    weight = np.empty((size, exported.rows.shape[1]), np.float32)
+    for chunk in upload.chunks(*exported.rows.shape):
+        ids = exported.ids[chunk]
+        weight[ids[ids < size]] = exported.rows[chunk][ids < size]
+    return torch.from_numpy(weight)
+
+
+def differences(table: Any, exported: Exported) -> tuple[np.ndarray, np.ndarray]:
+    """The positions of the exported rows that the table lacks or has changed, and the ids that only the table has."""
+    differs = np.zeros(len(exported.ids), bool)
+    for chunk in upload.chunks(len(differs), table.dim):
+        rows, exists = table.pull(np.array(exported.ids[chunk]), return_exists=True)
+        differs[chunk] = ~exists | (rows != exported.rows[chunk]).any(1)
+    existing = np.concatenate([np.empty(0, np.uint64), *(ids for ids, _ in table.scan())])
+    return np.flatnonzero(differs), np.setdiff1d(existing, exported.ids, assume_unique=True)
+
+
+def _export(place: Place, names: list[str], directory: Path) -> Path:
+    words = [f"--namespace={place.namespace}", "checkpoint", "export", f"--from={place.url}", f"--out={directory}"]
+    words += ["--format=safetensors", f"--file-bytes={1 << 62}", *(f"--table={name}" for name in names)]
+    try:
+        with ctl.reading([*words, "--", place.checkpoint], "", ctl.TIMEOUT_SECONDS) as output:
+            while output.line():
+                pass
+    except ctl.Failed as failed:
+        kind: type[EvershardError] = type(failed.error)
+        raise kind(
+            f"cannot read the rows of {names} from checkpoint {place.checkpoint!r} at {place.url}. This process needs "
+            f"access to it, and it is deleted when Lightning removes the original file: {failed.error}"
+        ) from None
+    return next(directory.glob("*.safetensors"))
+
+
+def _map(path: Path, key: str, dtype: str) -> np.ndarray:
+    """One tensor of a safetensors file."""
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        entry = json.loads(file.read(length))[key]
+    shape, start = tuple(entry["shape"]), 8 + length + entry["data_offsets"][0]
+    return np.memmap(path, dtype, "r", start, shape) if shape[0] else np.empty(shape, dtype)
