@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import re
 import shutil
 import signal
 import sys
@@ -75,12 +76,15 @@ def test_a_file_of_large_tables_loads_its_own_step(team, fit, tmp_path, kind):
         fit(Ranker(6, device), convert=convert)
     trainer = fit(module := Ranker(None, device), convert=convert)
     names = [one["name"] for one in team.checkpoints((tmp_path / "target").as_uri())]
-    assert [one.split("-")[1] for one in names if one.startswith("lightning-")] == ["8"]
+    steps = sorted({torch.load(one)["global_step"] for one in (tmp_path / "files").iterdir()})
+    assert [int(one.split("-")[1]) for one in names if one.startswith("lightning-")] == steps
     trainer.save_checkpoint(tmp_path / "final.ckpt")
     best, last, path = module.by_step[8], module.by_step[16], trainer.checkpoint_callback.best_model_path
     if kind == "unbounded":
-        with pytest.raises(RuntimeError, match="is unbounded"):
+        with pytest.raises(RuntimeError, match="is unbounded") as raised:
             Ranker.load_from_checkpoint(path)
+        _, url, checkpoint, namespace = re.findall("'(.*?)'", str(raised.value))
+        assert outputs(est.load(url, "run", Ranker(), checkpoint=checkpoint, namespace=namespace))[:20] == best[:20]
     else:
         assert outputs(Ranker.load_from_checkpoint(path, device=device)) == best
     assert outputs(module) == last != best
@@ -171,7 +175,7 @@ def test_a_new_directory_gets_the_new_files_and_the_best_is_remembered(fit, tmp_
         shutil.rmtree(tmp_path / "first")
     trainer = fit(second := Ranker(), folder="second")
     assert load(trainer) == {**first.by_step, **second.by_step}[best]
-    assert (tmp_path / "second/last.ckpt").exists() == (best > crash_at)
+    assert any(tmp_path.glob("second/epoch=*")) == (best > crash_at)
 
 
 def test_a_slurm_requeue_continues_on_another_host(fit, tmp_path, monkeypatch):

@@ -40,9 +40,10 @@ class Reference(NamedTuple):
                 f"{REMEDY}. evershard.torch.load() reads the run's last step"
             )
         if saved[0] is None and own[0] is not None:
+            url, namespace, checkpoint = rows["place"]
             raise RuntimeError(
-                f"table {table!r} is unbounded, so {self.prefix}weight cannot hold it: pass the file as ckpt_path= to "
-                "test() or validate() after the fit, and then use evershard.torch.materialize() or load()"
+                f"table {table!r} is unbounded, so {self.prefix}weight cannot hold it: use evershard.torch.load("
+                f"{url!r}, run_name, model, checkpoint={checkpoint!r}, namespace={namespace!r})"
             )
         if saved != own:
             raise RuntimeError(f"size mismatch for {self.prefix}weight: the state has {saved}, the module {own}")

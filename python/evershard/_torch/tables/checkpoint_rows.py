@@ -48,7 +48,7 @@ def exporting(tables: Iterable[tuple[Place, str]]) -> Iterator[dict[tuple[Place,
 def as_weight(place: Place, table: str, exported: Exported, size: int) -> torch.Tensor:
     """The first `size` rows. Only a server can compute those that were never written, so they need a temporary one."""
     if np.count_nonzero(exported.ids < size) < size:
-        with local(nodes=1, shards=1, namespace=f"load-{secrets.token_hex(8)}") as cluster:
+        with local(nodes=1, shards=1, durability="memory", namespace=f"load-{secrets.token_hex(8)}") as cluster:
             cluster.restore(place.url, place.checkpoint, tables=[table], from_namespace=place.namespace)
             return upload.read_rows(cluster.table(table), size)
     weight = np.empty((size, exported.rows.shape[1]), np.float32)
