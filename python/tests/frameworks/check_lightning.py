@@ -17,6 +17,7 @@ import pytorch_lightning as pl
 import torch
 import torch._dynamo
 import torchmetrics
+from lightning_models import RULE, Crash, Ranker, outputs, trainer_in
 from pytorch_lightning.callbacks import EarlyStopping, ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -274,6 +275,24 @@ def test_named_groups_keep_their_names_under_the_rate_monitor(small, name, tmp_p
     trainer.fit(est.convert(module, small, es.SGD(lr=0.5), name=name), DataLoader(range(8), 8))
     assert monitor.lrs["lr-Optimizer/pg1"][-1] == 0.5 and monitor.lrs["lr-Optimizer/part0"][-1] == 0.1
     assert dict(trainer.optimizers[0].table_groups[0]).get("name") == ("part0" if tables == 1 else None)
+
+
+@pytest.mark.filterwarnings("error::evershard.EvershardWarning")
+def test_a_restart_that_seeks_is_exact_and_skips_the_trained_batches(small, name, tmp_path):
+    def attempt(name, crash_at=None):
+        def augment(ids):
+            loaded.append(ids)
+            return torch.tensor(ids) + torch.randint(4, ())
+
+        loaded, module, trainer = [], Ranker(crash_at), trainer_in(tmp_path, max_epochs=2)
+        est.run_trainer(small, name, trainer, RULE, seek=True, directory=tmp_path)
+        trainer.fit(module, DataLoader(range(32), 2, shuffle=True, collate_fn=augment))
+        return outputs(module), len(loaded)
+
+    with pytest.raises(Crash):
+        attempt(name, crash_at=29)
+    # Three batches are left, and two trained ones are loaded for their checksums.
+    assert attempt(name) == (attempt(f"{name}-whole")[0], 5)
 
 
 def test_what_cannot_continue_exactly_is_refused(small, name, tmp_path):

@@ -90,7 +90,7 @@ class _Fit:
     def __init__(self, trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]):
         self._trainer, self._package = trainer, package
         self._cluster, self._name, self._rule, self._options = cluster, name, rule, dict(options)
-        self._reading = {key: self._options.pop(key) for key in ("inputs",) if key in options}
+        self._reading = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self.cleanup = contextlib.ExitStack()
         self.has_just_restarted = False
         self._loaders: list[Any] = []
