@@ -169,6 +169,14 @@ def both_read_ahead(cluster):
     torch.testing.assert_close(weights(run.materialize()), weights(plain(4)))
 
 
+def both_drop_an_epoch(cluster):
+    """In the last epoch only one rank has batches to drop, so both commit it."""
+    with pytest.warns(es.LoopWarning, match="without a step"), open_run(cluster, "stalled") as run:
+        for epoch in run.epochs(3):
+            list(run.batches(own_batches(run.rank if epoch == 2 else 1))) if epoch else loop(run, own_batches())
+        assert run.optimizer.worker.clock == 4
+
+
 def one_has_more_batches(cluster):
     """The first rank's collective fails when the second ends, so this case comes last."""
     with pytest.raises(RuntimeError, match="rank 0 waits in pass 3" if dist.get_rank() else None):
@@ -189,6 +197,7 @@ def main(endpoints, namespace, home):
     the_second_loads_rows_alone(cluster)
     weights_are_swapped_and_the_first_loads_the_best(cluster)
     both_read_ahead(cluster)
+    both_drop_an_epoch(cluster)
     the_optimizer_is_sharded(cluster)
     the_model_is_sharded(cluster)
     one_has_more_batches(cluster)

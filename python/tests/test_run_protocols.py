@@ -128,6 +128,24 @@ def test_runs_may_share_a_sampler(team, tmp_path, make):
         assert found == list(map(choose or int, range(3)))
 
 
+@pytest.mark.parametrize("has_workers, crash_at", [(False, 2), (True, 1)])
+def test_a_second_run_continues_a_loader_that_the_first_has_used(team, tmp_path, has_workers, crash_at):
+    def script(run, point, loader):
+        for _ in run.epochs(2):
+            for ids in run.batches(loader):
+                point(), backward(run, ids), step(run)
+        return weights(run.materialize())
+
+    def start(name, crash_at=None):
+        own = {"num_workers": 1, "persistent_workers": True} if has_workers else {"generator": torch.Generator()}
+        shared = functools.partial(script, loader=DataLoader(IDS, 12, shuffle=True, **own))
+        train(team, tmp_path, f"{name}-first", shared)
+        return train(team, tmp_path, f"{name}-second", shared, crash_at)
+
+    assert start("run", crash_at) is None
+    assert torch.equal(start("run"), start("calm"))
+
+
 def test_an_epoch_from_before_the_run_counts_unless_a_pass_has_used_it(team, tmp_path):
     sampler = DistributedSampler(IDS, 1, 0)
     sampler.set_epoch(7)

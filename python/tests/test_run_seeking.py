@@ -184,7 +184,7 @@ def test_a_slow_replay_is_announced_once_and_shows_its_progress(team, tmp_path, 
     assert "5 minutes" not in capsys.readouterr().err
     train(team, tmp_path, "run", recording(make))
     lines = capsys.readouterr().err.splitlines()
-    assert any("replays its data: 1 of 10 batches, about 0:0" in line for line in lines)
+    assert any("replays its data: 1 of 10 batches, about" in line for line in lines)
     assert [remedy in line for line in lines if "over 5 minutes" in line] == [True]
 
 

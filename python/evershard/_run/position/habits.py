@@ -19,7 +19,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from evershard._run.position.loaders import OUTLIVING_ADVICE, remember
+from evershard._run.position.carried import remember
+from evershard._run.position.loaders import OUTLIVING_ADVICE
 from evershard._run.position.loop import Loop
 from evershard._run.position.progress import Progress
 from evershard.errors import DataWarning, EvershardError, LoopWarning

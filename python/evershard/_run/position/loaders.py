@@ -7,7 +7,7 @@ import copy
 import itertools
 import threading
 import warnings
-import zlib
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from evershard._resume.snapshot import pack, unpack
 from evershard._run.position import seeking
+from evershard._run.position.carried import OwnGenerators, remember
 from evershard._run.position.checksums import checksum
 from evershard._run.position.generators import Generators, set_state, state_of
 from evershard._run.position.loader_copies import Trial, reread, spare_of, take
@@ -36,8 +37,6 @@ from evershard._torch.compat import libraries, local_state
 from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning, InvalidArgument
 
-#: How many generators and loaders are remembered from one loop to a later one.
-_REMEMBERED_MAX = 8
 #: Each commit copies a loader's states before its first and its last batch, unless they are larger.
 _STATE_BYTES_MAX = 1 << 20
 _NO_STATE = "the loader's state before it is unknown or above 1 MiB"
@@ -50,6 +49,8 @@ _SEEKING_ADVICE = (
     "or a position of its own, use the global ones, or leased data"
 )
 _RANDOM = "it differs between any two reads"
+#: By id: the loaders whose persistent workers any run of this process has started.
+_with_workers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
 def has_grown(loader: Any, start: LoopStart | None, ranks: int) -> bool:
@@ -90,15 +91,12 @@ class Loaders:
         self._name, self._rank, self._ranks = member.name, member.rank, member.size
         #: The thread that trains.
         self.thread = threading.get_ident()
-        #: By a checksum of the state in which a loader's generator was first seen: its state after the last loop. None
-        #: if the program sets that first state again.
-        self._ends: dict[int, Any] = memory.setdefault("generators", {})
+        self._own_generators = OwnGenerators(memory.setdefault("generators", {}))
         #: By the loop's place, without the epoch: the epoch, and the loader's state after it.
         self._loops: dict[tuple, tuple] = memory.setdefault("loaders", {})
-        self._unclaimed = {*self._ends, *self._loops}
+        self._unclaimed = set(self._loops)
         #: A loader that the script has built before its loops is taken to be the one of the earlier epochs.
         self._early = live_objects(may_carry) if self._loops else {}
-        self._known: dict[int, Any] = {}
         self._started: dict[tuple, Any] = {}
         #: By the keys of `_loops`: the loader that this start has seen there.
         self._users: dict[tuple, Any] = {}
@@ -249,7 +247,7 @@ class Loaders:
         return {
             "generators": self._generators.get(),
             "own": [state_of(one) for one in own],
-            "has_workers": any(one is loader for one in self._started.values()),
+            "has_workers": id(loader) in _with_workers or any(one is loader for one in self._started.values()),
             "ranks": self._ranks,
             "length": length,
             "batch_size": batch_size_of(loader),
@@ -385,9 +383,7 @@ class Loaders:
 
     def end(self, loader: Any, place: tuple) -> None:
         self.epochs.end(loader)
-        for first, generator in self._known.items():
-            if self._ends.get(first) is not None:
-                self._ends[first] = state_of(generator)
+        self._own_generators.after_loop()
         if may_carry(loader):
             state = copy.deepcopy(loader.state_dict()) if is_stateful(loader) else None
             remember(self._loops, place[::2], (place[1], state))
@@ -406,24 +402,14 @@ class Loaders:
         """The loader's own generators. After a restart they continue from the end of their last loop."""
         own = self._own(loader)
         for generator in own:
-            state = state_of(generator)
-            first = zlib.crc32(repr(state).encode())
-            if first in self._unclaimed and first in self._ends:
-                self._unclaimed.remove(first)
-                if self._ends[first] is not None:
-                    set_state(generator, self._ends[first])
-            elif first in self._ends:
-                self._ends[first] = None
-            elif any(generator is one for one in self._known.values()):
-                continue
-            else:
-                remember(self._ends, first, state)
-            remember(self._known, first, generator)
+            self._own_generators.adopt(generator)
         return own
 
     def _note_start(self, loader: Any, place: tuple) -> None:
         if getattr(loader, "persistent_workers", False) or libraries.has_started_early(loader):
             remember(self._started, place[::2], loader)
+            if isinstance(loader, DataLoader):
+                _with_workers[id(loader)] = loader
 
     def _prime(self, loader: Any, place: tuple) -> None:
         """Stands for the loops before a restart, without drawing from a generator.
@@ -489,11 +475,3 @@ def _sizes(loader: Any, start: LoopStart, may_grow: bool = True) -> list[tuple]:
     if is_fixed and length is not None and start["length"] is not None and (length < start["length"] or not may_grow):
         facts.append(("the number of batches", start["length"], length))
     return facts
-
-
-def remember(entries: dict[Any, Any], key: Any, value: Any) -> None:
-    """Keeps only the latest entries."""
-    entries.pop(key, None)
-    entries[key] = value
-    if len(entries) > _REMEMBERED_MAX:
-        del entries[next(iter(entries))]

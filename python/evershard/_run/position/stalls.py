@@ -11,7 +11,7 @@ from collections.abc import Callable
 import torch
 from torch import nn
 
-from evershard._run.position.loaders import remember
+from evershard._run.position.carried import remember
 from evershard._run.position.loop import Loop
 from evershard._run.position.progress import Progress
 from evershard._torch.optim import Optimizer
