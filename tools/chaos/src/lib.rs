@@ -31,6 +31,7 @@ pub mod proxy;
 mod report;
 mod resources;
 mod run;
+mod sandbox;
 mod schedule;
 mod strike;
 mod timeline;

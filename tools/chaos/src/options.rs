@@ -94,7 +94,9 @@ pub(crate) struct RunArgs {
     /// Training program to run during the test. It connects as an external client through EVERSHARD_ENDPOINTS
     /// and is restarted whenever it exits with 0; any other exit is a violation. The report includes its last
     /// stdout line; its latest output is in training.out and training.err under --out. The command is split
-    /// with shell quoting rules but is not run by a shell.
+    /// with shell quoting rules but is not run by a shell. The Python package and evershardctl use the test's
+    /// cluster and empty checkpoint targets, whichever the program names. Files that it changes through Python
+    /// are restored at the end.
     #[arg(long, value_name = "COMMAND")]
     pub(crate) train: Option<String>,
     /// Time allowed for the training program to finish after fault injection ends.

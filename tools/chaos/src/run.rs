@@ -72,6 +72,7 @@ pub(crate) async fn run(args: &RunArgs) -> Result<Verdict, ChaosError> {
     // It ends with its token; if it did not, the report lacks some samples.
     let _ = observer.await;
     drill.view.close();
+    drill.training.iter().for_each(Training::close);
 
     let mut report = Report::new(args, &drill);
     drill.cluster.end_all().await;
@@ -244,6 +245,7 @@ fn end_on_interrupt(drill: &Arc<Drill>, mut interrupts: Interrupts, home: Option
                     // Nobody's server stays frozen.
                     drill.cluster.signal(node, libc::SIGCONT);
                 }
+                drill.training.iter().for_each(Training::close);
                 tell_what_stays(&drill.cluster, home.as_deref());
                 std::process::exit(i32::from(Verdict::Unknown.exit_code()));
             }

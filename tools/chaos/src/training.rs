@@ -22,6 +22,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::error::ChaosError;
+use crate::sandbox::Sandbox;
 
 /// `evershardctl` knows it as well.
 const ENDPOINTS: &str = "EVERSHARD_ENDPOINTS";
@@ -59,6 +60,8 @@ pub(crate) struct Training {
     err: PathBuf,
     credentials: Credentials,
     trainings: Mutex<Trainings>,
+    /// All runs share it.
+    sandbox: Mutex<Option<Sandbox>>,
 }
 
 impl Training {
@@ -70,6 +73,7 @@ impl Training {
             err: dir.join("training.err"),
             credentials,
             trainings: Mutex::default(),
+            sandbox: Mutex::default(),
         }
     }
 
@@ -94,10 +98,19 @@ impl Training {
         if let (None, Some(path)) = (token, token_file) {
             command.env_remove(TOKEN_VARIABLE).env(TOKEN_FILE_VARIABLE, path);
         }
+        let failed = |source| ChaosError::File { action: "write to", path: std::env::temp_dir(), source };
+        let mut slot = self.sandbox.lock();
+        let sandbox = slot.take().map_or_else(Sandbox::create, Ok).map_err(failed)?;
+        slot.insert(sandbox).redirect(&mut command, endpoints, &self.credentials).map_err(failed)?;
         tie_to_this_thread(&mut command);
         let started = command.spawn();
         let child = started.map_err(|source| ChaosError::Train { program: self.words[0].clone(), source })?;
         Ok(Run { child })
+    }
+
+    /// Ends what is left of the runs, and restores their files. A concurrent call waits for that.
+    pub(crate) fn close(&self) {
+        *self.sandbox.lock() = None;
     }
 
     /// Counts the latest run, and answers what it said in the end.

@@ -17,20 +17,28 @@ mod error;
 mod output;
 mod placement;
 mod progress;
+mod sandbox;
 mod settings;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches};
 
 use cli::Cli;
+use sandbox::Sandbox;
 
 /// Runs a command line, the program's name included, and returns the exit code. This library is not a stable interface.
 // Not generic, so that the commands are compiled in this crate, and not in each caller.
 pub fn run(words: Vec<OsString>) -> u8 {
+    let sandbox = Sandbox::find();
+    let mut command = match &sandbox {
+        Ok(Some(sandbox)) => sandbox.redirect_targets(Cli::command()),
+        _ => Cli::command(),
+    };
     // clap exits with 2 on wrong usage by itself.
-    let cli = Cli::parse_from(words);
+    let matches = command.try_get_matches_from_mut(words).unwrap_or_else(|error| error.exit());
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit());
     colour::choose(cli.flags.color);
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -39,7 +47,7 @@ pub fn run(words: Vec<OsString>) -> u8 {
             return 1;
         }
     };
-    let done = runtime.block_on(commands::run(cli));
+    let done = sandbox.and_then(|sandbox| runtime.block_on(commands::run(cli, sandbox)));
     // A disk that hangs may hold a thread for ever: nobody waits for what it would say.
     runtime.shutdown_background();
     match done {

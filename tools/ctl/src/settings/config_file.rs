@@ -118,7 +118,12 @@ impl ConfigFile {
             Some(folder?.join("evershard").join("ctl.toml"))
         };
         let Some(path) = named.or_else(usual) else { return Ok(Self::default()) };
-        match fs::read_to_string(&path) {
+        // A command under test changes a copy.
+        let name = format!("ctl-{:08x}.toml", crc32fast::hash(path.as_os_str().as_encoded_bytes()));
+        let copy = variable(crate::sandbox::VARIABLE).map(|dir| dir.join(name));
+        let text = fs::read_to_string(copy.as_ref().filter(|copy| copy.exists()).unwrap_or(&path));
+        let path = copy.unwrap_or(path);
+        match text {
             Ok(text) => Self::parse(path, &text),
             Err(error) if error.kind() == ErrorKind::NotFound && (may_be_new || !is_named) => {
                 Ok(ConfigFile { path: Some(path), ..Self::default() })
