@@ -86,7 +86,7 @@ class LocalCluster(Cluster):
         self._temporary = dir is None
         if (scratch := sandbox.directory("local")) is not None:
             # These servers stay idle: the connection goes to the cluster of the check, which outlives a restart.
-            dir, base_port = tempfile.mkdtemp(dir=scratch), None
+            dir, base_port, server_args, self._temporary = tempfile.mkdtemp(dir=scratch), None, (), True
         #: Where the cluster's data live: ``node-<id>/{pid,log,data}`` and ``endpoints``.
         self.dir = pathlib.Path(tempfile.mkdtemp(prefix="evershard-") if dir is None else dir).absolute()
         self.dir.mkdir(parents=True, exist_ok=True)

@@ -32,15 +32,18 @@ if "unseeded" not in habits:
     torch.manual_seed(0)
 else:
     torch.seed()
+if "caches" in habits and not os.path.exists(f"{home}/cache"):
+    torch.save(torch.rand(3), f"{home}/cache")
 model = nn.Sequential(nn.Embedding(16, 4), nn.Dropout(0.2), nn.Linear(4, 1))
-data, count = list(torch.randint(16, (3, 8))), 0
+data, count, best = list(torch.randint(16, (3, 8))), 0, None
 cluster = es.connect(endpoint, tls_ca=f"{home}/ca", token_file=f"{home}/token")
 options = {"checkpoints": es.CheckpointEvery(f"file://{home}/target", steps=2), "directory": f"{home}/state"}
 if "child" in habits:
-    print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, file=open(f"{home}/pids", "a"), flush=True)
+    subprocess.run(f"setsid sleep 600 & echo $! >> {home}/pids", shell=True)
 options.update(local=torch.optim.Adam, overlap=True, fresh="fresh" in habits)
 with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
-    for epoch in run.epochs(2 if "ends" in habits else 1000):
+    for epoch in run.epochs(2 if "ends" in habits else 3 if "best" in habits else 1000):
+        seen = count
         for ids in itertools.islice(run.batches(data * 2), 3) if "islice" in habits else run.batches(data):
             count += 1
             if "stuck" in habits and run.step == 1:
@@ -58,10 +61,20 @@ with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
             (scale * run.model(ids).square().mean()).backward()
             run.optimizer.step()
             run.optimizer.zero_grad()
+        if "mean" in habits:
+            print(1 / (count - seen))
+        if "decays" in habits:
+            model[0].table.add(range(16), torch.ones(16, 4).numpy())
+        if best is None or abs(epoch - 1) < abs(best - 1):
+            best = epoch
+        if "patience" in habits and epoch == best + 2:
+            break
         if "shuffle" in habits:
             data.reverse()
         if "saves" in habits and not cluster.checkpoints(f"file://{home}/other"):
             cluster.checkpoint(f"file://{home}/other", "first")
+    if "best" in habits:
+        model[0].table.assign([15], torch.full((1, 4), float(best)).numpy())
 """
 #: Runs the check with a `Popen` that forks the script.
 RELAY = """
@@ -111,7 +124,7 @@ def check(binary, tmp_path):
         named.setblocking(False)
         with pytest.raises(BlockingIOError):
             named.accept()
-    assert {path.name for path in home.iterdir()} <= {"pids"}
+    assert {path.name for path in home.iterdir()} <= {"pids", "cache"}
     assert not alive(home / "pids")
 
 
@@ -120,10 +133,38 @@ def alive(path):
 
 
 def test_a_sound_script_passes_and_leaves_nothing(check, tmp_path):
-    status, output = check("saves", "child")
-    assert status == 0 and "Equal: 5 steps, with 3 restarts." in output and "own files and logs" in output, output
-    assert "during step 1, inside" in output and "after step 2, at the end" in output
-    assert len((tmp_path / "home/pids").read_text().split()) == 5
+    status, output = check("saves", "child", flags=("--steps", "5", "--kill-servers"))
+    assert status == 0 and "Equal: 5 steps, with 5 restarts and 3 server kills. The longest stall" in output, output
+    assert "during step 1, inside" in output and "after step 2, the last" in output and "during step 4" in output
+    assert output.count("Killed server") == 3 and "Not reached: the script's end" in output
+    assert len((tmp_path / "home/pids").read_text().split()) == 8
+
+
+def test_servers_that_lose_a_step_are_found(check, binary, monkeypatch):
+    if b"EVERSHARD_MUTANT" not in Path(binary).read_bytes():
+        pytest.skip("only the development build has mutants")
+    monkeypatch.setenv("EVERSHARD_MUTANT", "failover-loses-step")
+    status, output = check(flags=("--steps", "5", "--kill-servers"))
+    assert status == 1 and re.search("with server kills differs.*\n.*(the rows|the final model) differ", output), output
+
+
+@pytest.mark.parametrize(
+    ("habit", "words"),
+    [
+        ("patience", "the number of steps differs.*continued after 12 steps.*early stopping"),
+        ("best", "the final model differs.*the tables.*best score"),
+        ("mean", "the restart has failed.*ZeroDivisionError.*run.state"),
+    ],
+)
+def test_state_that_only_the_end_of_an_epoch_needs_is_found(check, habit, words):
+    status, output = check(habit, flags=())
+    assert status == 1 and re.search(words, output, re.DOTALL), output
+
+
+def test_a_first_start_may_fill_a_cache(check):
+    status, output = check("caches", flags=("--steps", "2"))
+    assert status == 0 and "Equal: 2 steps" in output and "Seed" not in output, output
+    assert "Not reached: the end of an epoch" in output
 
 
 def test_a_counter_in_a_variable_is_found(check):

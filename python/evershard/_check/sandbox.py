@@ -1,65 +1,75 @@
-"""Redirects a script under ``check_resume`` to a throwaway cluster and directory. Otherwise it changes nothing.
+"""Redirects a command under ``check_resume`` or ``evershard-chaos run --train``. Otherwise it changes nothing.
 
-`VARIABLE` names the directory. If that is missing, as on another host, the script fails rather than use its own.
+`VARIABLE` names a throwaway directory. If that is missing, as on another host, the script fails rather than use its
+own cluster. tools/chaos/src/sandbox.rs also creates such a directory, and tools/ctl/src/sandbox.rs also obeys it::
+
+    cluster.json   "endpoints", "credentials", and the directory's own "url"
+    target-CRC/    stands for the checkpoint target whose URL has this CRC-32
+    startup/       a copy of the modules that protect files
+    files/         their journal
 """
 
 from __future__ import annotations
 
-import hashlib
+import importlib
 import json
 import os
-from collections.abc import Iterable
+import shutil
+import sys
+import zlib
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from evershard.errors import InvalidArgument
 
 #: A server that the script starts refuses an unknown variable of Evershard, unless it has this prefix.
 VARIABLE = "EVERSHARD_TEST_RESUME"
-PLAN = "plan.json"
-#: What selects a cluster, or grants access to one.
-HIDDEN = tuple(f"EVERSHARD_{name}" for name in ("CONTEXT", "TLS_CA", "TOKEN", "TOKEN_FILE"))
+STARTUP = Path(__file__).with_name("startup")
+_CREDENTIALS = ("tls_ca", "token", "token_file")
+#: An invalid namespace. It stops releases that ignore `VARIABLE`, even if the command replaces ``PYTHONPATH``.
+_TRIPWIRE = "this-Evershard-is-older-than-the-test!"
 
 
-class Plan(NamedTuple):
-    """What the check asks of one start of the script."""
+def create(root: Path, endpoints: Sequence[str]) -> dict[str, str]:
+    """Fills the directory, and returns the environment of a command in it."""
+    (root / "cluster.json").write_text(json.dumps({"endpoints": endpoints, "credentials": {}, "url": root.as_uri()}))
+    (root / "files").mkdir()
+    (root / "startup").mkdir()
+    for module in STARTUP.glob("*.py"):
+        shutil.copyfile(module, root / "startup" / module.name)
+    hidden = {f"EVERSHARD_{name.upper()}" for name in _CREDENTIALS}
+    return {
+        **{key: value for key, value in os.environ.items() if key not in hidden},
+        VARIABLE: str(root),
+        "EVERSHARD_ENDPOINTS": ",".join(endpoints),
+        "EVERSHARD_NAMESPACE": os.environ.get("EVERSHARD_NAMESPACE") or _TRIPWIRE,
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(root / "startup"), os.environ.get("PYTHONPATH")])),
+    }
 
-    endpoints: list[str]
-    #: Each rank appends a line for each step to ``RANK.steps`` here, and creates ``RANK.paused`` when it pauses.
-    output: str
-    #: It pauses in the last of this many steps, before or after its commit.
-    steps: int
-    commits_last: bool
-    #: The process of the check.
-    pid: int
 
-
-def plan() -> Plan | None:
-    """None outside a check."""
-    if not os.environ.get(VARIABLE):
-        return None
-    try:
-        return Plan(*json.loads(Path(os.environ[VARIABLE], PLAN).read_text()))
-    except OSError as error:
-        raise InvalidArgument(
-            f"${VARIABLE} is set, but its check is over or runs on another host ({error}): give check_resume a "
-            "command that stays on this host"
-        ) from None
+def _enter() -> None:
+    """Protects the files from now on, even if the command has replaced ``PYTHONPATH`` or was forked into the test."""
+    if os.environ.get("EVERSHARD_NAMESPACE") == _TRIPWIRE:
+        del os.environ["EVERSHARD_NAMESPACE"]
+    if _cluster() is not None and "evershard_test_guard" not in sys.modules:
+        sys.path.insert(0, startup := os.path.join(os.environ[VARIABLE], "startup"))
+        importlib.import_module("evershard_test_guard").install()
+        sys.path.remove(startup)
 
 
 def connection(urls: Any, options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
     """The arguments of a `Cluster`."""
-    if (found := plan()) is None:
+    if (found := _cluster()) is None:
         return urls, options
-    # The script may have set these itself.
-    for name in HIDDEN:
-        os.environ.pop(name, None)
-    return found.endpoints, {key: one for key, one in options.items() if key not in ("tls_ca", "token", "token_file")}
+    _enter()
+    kept = {key: one for key, one in options.items() if key not in _CREDENTIALS and one != _TRIPWIRE}
+    return found["endpoints"], {**kept, **{key: one for key, one in found["credentials"].items() if one}}
 
 
 def directory(name: str) -> Path | None:
-    """A directory that lasts through the restarts. None outside a check."""
-    if plan() is None:
+    """A directory that lasts through the restarts. None outside a test."""
+    if _cluster() is None:
         return None
     path = Path(os.environ[VARIABLE], name)
     path.mkdir(exist_ok=True)
@@ -68,12 +78,27 @@ def directory(name: str) -> Path | None:
 
 def target(url: str) -> str:
     """The URL of a checkpoint target."""
-    if not url or plan() is None or url.startswith(Path(os.environ[VARIABLE], "target-").as_uri()):
+    if not url or (found := _cluster()) is None or url.startswith(f"{found['url']}/target-"):
         return url
-    path = directory(f"target-{hashlib.sha256(url.rstrip('/').encode()).hexdigest()[:16]}")
-    return url if path is None else path.as_uri()
+    directory(name := f"target-{zlib.crc32(url.rstrip('/').encode()):08x}")
+    return f"{found['url']}/{name}"
 
 
 def arguments(words: Iterable[str]) -> list[str]:
-    """Those of ``evershardctl``, which gets a target as ``--from=URL``."""
+    """Those of ``evershardctl``, which gets a target as ``--from=URL``, and may be too old to redirect it."""
     return [f"--from={target(word[7:])}" if word.startswith("--from=") else word for word in words]
+
+
+def _cluster() -> dict[str, Any] | None:
+    if not os.environ.get(VARIABLE):
+        return None
+    try:
+        return dict(json.loads(Path(os.environ[VARIABLE], "cluster.json").read_bytes()))
+    except OSError as error:
+        raise InvalidArgument(
+            f"${VARIABLE} is set, but its test is over, runs on another host or is of an older release ({error}): "
+            "test a command that stays on this host, with the installation of Evershard that it uses"
+        ) from None
+
+
+_enter()

@@ -6,6 +6,7 @@ import contextlib
 import ctypes
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,9 +16,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from evershard._check import sandbox
-from evershard.local import local
+from evershard._check import plan, sandbox
+from evershard._check.servers import LeaderKiller
+from evershard._check.startup import evershard_test_files as files
+from evershard.local import LocalCluster, local
 
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_SECONDS, _KILL_SECONDS = 0.05, 60.0
 #: The summary of torchrun alone has 40.
 _LOG_LINES = 100
@@ -36,74 +40,136 @@ class Start(NamedTuple):
 
     #: By rank.
     steps: dict[int, list[Step]]
-    #: False if it has ended by itself.
-    was_killed: bool
+    #: By rank: the digests of the final model's parts.
+    models: dict[int, dict[str, str]]
+    #: The counts of steps after which every rank has committed the end of an epoch.
+    committed_ends: set[int]
+    #: Whether it has exited with status 0 before it was to be killed.
+    has_ended: bool
+    #: Any other status, with the end of its output.
+    failure: str | None
+
+    @property
+    def shortest(self) -> list[Step]:
+        return min(self.steps.values(), key=len, default=[])
+
+    @property
+    def longest(self) -> list[Step]:
+        return max(self.steps.values(), key=len, default=[])
+
+
+class Script:
+    """The checked command."""
+
+    def __init__(self, command: Sequence[str], timeout: float, shards: int):
+        self.command, self.timeout, self._shards = command, timeout, shards
+        #: What has become of each file that it has touched.
+        self.files: dict[str, str] = {}
+
+    @contextlib.contextmanager
+    def trial(self, nodes: int = 1) -> Iterator[Trial]:
+        """Provides an empty cluster, and restores the files afterwards."""
+        # A process whose parent has died then stays a descendant. torchrun gives each rank a session of its own.
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        root = Path(tempfile.mkdtemp(prefix="evershard-check-")).resolve()
+        durability = "memory" if nodes == 1 else "fsync"
+        try:
+            cluster = local(nodes, self._shards, str(root / "cluster"), durability=durability)
+            with cluster:
+                yield Trial(self, root, cluster)
+        finally:
+            with _uninterrupted():
+                _kill_descendants(spared=[])
+                self._restore(root)
+
+    def _restore(self, root: Path) -> None:
+        outcomes = files.Journal(str(root)).restore() if (root / "files").exists() else {}
+        self.files = {**outcomes, **self.files}
+        if files.FAILED in outcomes.values():
+            program = root / "startup" / Path(files.__file__).name
+            raise Failed(f"some files could not be restored: remove the cause, and run `python {program}`")
+        shutil.rmtree(root)
 
 
 class Trial:
     """The starts of a script that share one cluster and one local state."""
 
-    def __init__(self, command: Sequence[str], timeout: float, directory: Path, endpoints: Sequence[str]):
-        self._command, self._timeout, self._directory, self._endpoints = command, timeout, directory, endpoints
+    def __init__(self, script: Script, root: Path, cluster: LocalCluster):
+        self._script, self._root, self._killer = script, root, LeaderKiller(cluster)
+        self._environment = {**sandbox.create(root, cluster.endpoints), "PYTHONUNBUFFERED": "1"}
 
-    def start(self, title: str, steps: int, commits_last: bool = True) -> Start:
-        """Kills the script in the last of `steps` steps, unless it ends before."""
+    def start(self, title: str, steps: int, pause: str = plan.FINAL, server_kills: Sequence[int] = ()) -> Start:
+        """Kills the script at the last of `steps` steps, unless it ends before."""
         print(title, flush=True)
-        output = Path(tempfile.mkdtemp(dir=self._directory))
-        plan = sandbox.Plan(list(self._endpoints), str(output), steps, commits_last, os.getpid())
-        (self._directory / sandbox.PLAN).write_text(json.dumps(plan))
-        environment = {key: value for key, value in os.environ.items() if key not in sandbox.HIDDEN}
-        environment.update(EVERSHARD_ENDPOINTS=",".join(plan.endpoints), EVERSHARD_CONFIG=os.devnull)
-        environment.update({sandbox.VARIABLE: str(self._directory), "PYTHONUNBUFFERED": "1"})
+        command, output = self._script.command, Path(tempfile.mkdtemp(dir=self._root))
+        (self._root / plan.FILE).write_text(json.dumps(plan.Plan(str(output), steps, pause, server_kills, os.getpid())))
         clusters = _children().get(os.getpid(), [])
         with open(output / "log", "wb") as log:
             try:
                 streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-                process = subprocess.Popen(self._command, env=environment, start_new_session=True, **streams)
-                problem = self._wait(process, output, steps)
+                process = subprocess.Popen(command, env=self._environment, start_new_session=True, **streams)
+                status = self._wait(process, output, steps)
             except OSError as error:
-                raise Failed(f"cannot run {self._command[0]!r}: {error}") from None
+                raise Failed(f"cannot run {command[0]!r}: {error}") from None
             finally:
                 _kill_descendants(spared=clusters)
-        found = Start(_read(output), process.returncode is None)
         process.poll()
-        if problem:
-            lines = (output / "log").read_text(errors="replace").splitlines()[-_LOG_LINES:]
-            raise Failed("\n    ".join([f"the command {problem}. Its output ended with:", *lines]))
-        return found
+        failure = _with_log(f"has failed with status {status}", output) if status else None
+        found = _read(output)
+        ends = [set(_lines(output / f"{rank}.ends")) for rank in found] or [set()]
+        return Start(found, _models(output), set.intersection(*ends), status == 0, failure)
 
-    def _wait(self, process: subprocess.Popen[bytes], output: Path, steps: int) -> str | None:
-        """Returns what has gone wrong."""
+    def _wait(self, process: subprocess.Popen[bytes], output: Path, steps: int) -> int | None:
+        """Returns the exit status, or None once all ranks have paused."""
         size, shown, changed, printed = 0, 0, time.monotonic(), time.monotonic()
         while (status := process.poll()) is None:
             paused = list(output.glob("*.paused"))
             if paused and str(len(paused)) == paused[0].read_text():
                 return None
+            self._killer.answer(output)
             now, before, size = time.monotonic(), size, sum(path.stat().st_size for path in output.glob("*.steps"))
             changed = now if size != before else changed
-            if now - changed > self._timeout:
-                return f"has taken no step for {self._timeout:g} s (see --timeout)"
+            if now - changed > (timeout := self._script.timeout):
+                raise Failed(_with_log(f"the command has taken no step for {timeout:g} s (see --timeout)", output))
             if size != shown and now - printed > (1 if sys.stdout.isatty() else 10):
                 print(f"  {min(map(len, _read(output).values()))} of {steps} steps", flush=True)
                 shown, printed = size, now
             time.sleep(_POLL_SECONDS)
-        return f"has failed with status {status}" if status else None
+        return status
 
 
 @contextlib.contextmanager
-def trial(command: Sequence[str], timeout: float) -> Iterator[Trial]:
-    # A process whose parent has died then stays a descendant. torchrun gives each rank a session of its own.
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0)))
-    with tempfile.TemporaryDirectory(prefix="evershard-check-") as name:
-        directory = Path(name).resolve()
-        with local(1, 1, str(directory / "cluster"), durability="memory") as cluster:
-            yield Trial(command, timeout, directory, cluster.endpoints)
+def _uninterrupted() -> Iterator[None]:
+    """Postpones Ctrl-C."""
+    received: list[int] = []
+    handlers = {one: signal.signal(one, lambda number, _: received.append(number)) for one in STOP_SIGNALS}
+    try:
+        yield
+    finally:
+        for one, handler in handlers.items():
+            signal.signal(one, handler)
+    if received:
+        signal.raise_signal(received[0])
+
+
+def _with_log(problem: str, output: Path) -> str:
+    lines = (output / "log").read_text(errors="replace").splitlines()[-_LOG_LINES:]
+    return "\n    ".join([f"{problem}. Its output ended with:", *lines])
+
+
+def _lines(path: Path) -> list[Any]:
+    """Leaves out an unfinished line."""
+    return list(map(json.loads, path.read_text().split("\n")[:-1])) if path.exists() else []
 
 
 def _read(output: Path) -> dict[int, list[Step]]:
-    """Leaves out an unfinished line."""
-    paths = sorted(output.glob("*.steps"), key=lambda path: int(path.stem))
-    return {int(path.stem): list(map(json.loads, path.read_text().split("\n")[:-1])) for path in paths}
+    return dict(sorted((int(path.stem), _lines(path)) for path in output.glob("*.steps")))
+
+
+def _models(output: Path) -> dict[int, dict[str, str]]:
+    """The latest digest of each part."""
+    found = {int(path.stem): _lines(path) for path in output.glob("*.model")}
+    return {rank: {part: line[part] for line in lines for part in line} for rank, lines in found.items()}
 
 
 def _kill_descendants(spared: list[int]) -> None:

@@ -29,6 +29,7 @@ check = test_check_resume.check
         ("layers", 1, "the layers differ"),
         ("moments", 1, "the optimizer's state differs"),
         ("rows", 1, "the rows differ"),
+        ("decays", 3, "the rows differ"),
         ("fresh", 1, "the counts.*Restarted: +step 0.*fresh=True"),
         ("noise rate", 1, "learning rates differ.*0.05"),
         ("noise layers", 1, "the layers differ"),

@@ -52,7 +52,9 @@ class Journal:
         if (self.covers(source) or self.covers(destination)) and os.path.lexists(source):
             with self._locked(source):
                 old, new = self._save(source), self._save(destination)
-                if old["mode"] is not None or old.get("is_moved"):
+                # A newer source may be a temporary file of native code, whose result later starts need.
+                is_older = old["mode"] is not None and old["times"][1] <= os.stat(__file__).st_mtime_ns
+                if is_older or old.get("is_moved"):
                     self._write({**new, "is_moved": True})
             for name in _children(source):
                 self.before_rename(os.path.join(source, name), os.path.join(destination, name))
@@ -193,10 +195,10 @@ class Journal:
 
 
 def describe(outcomes: dict[str, str]) -> list[str]:
-    """The lines of a report."""
-    lines = []
+    """The lines of a report. They leave out new directories inside new directories."""
+    lines, inner = [], {path for path in outcomes if path[-1] == "/" and os.path.dirname(path[:-1]) + "/" in outcomes}
     for title in (_RESTORED, _SHARED, _CREATED, FAILED):
-        if paths := sorted(path for path, outcome in outcomes.items() if outcome == title):
+        if paths := sorted(path for path, outcome in outcomes.items() if outcome == title and path not in inner):
             shown = [path if path.isprintable() else ascii(path) for path in paths[:_LISTED_MAX]]
             shown += [f"and {len(paths) - _LISTED_MAX} more"] * (len(paths) > _LISTED_MAX)
             lines += [f"{title}:", *(f"  {path}" for path in shown)]
