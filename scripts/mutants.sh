@@ -73,7 +73,10 @@ returned-replica-blocks evershard-simulator::histories operator::a_volume_that_r
 refusal-wears-off evershard-simulator::histories operator::a_second_history_is_refused_through_a_crash_loop
 replaced-server-stays evershard-simulator::histories operator::a_frozen_server_exits_although_its_replacement_is_down
 idle-copy-holds-lease evershard-simulator::histories operator::an_idle_copy_leaves_the_schedule_to_its_original
-first-interval-restarts evershard-simulator::histories operator::a_schedule_by_time_makes_its_first_checkpoint_through_restarts"
+first-interval-restarts evershard-simulator::histories operator::a_schedule_by_time_makes_its_first_checkpoint_through_restarts
+failover-loses-step evershard-tests::cluster summed_steps::a_run_with_killed_leaders_ends_with_the_bits_of_an_undisturbed_one
+snapshot-unverified evershard-tests::cluster large_stores::a_corrupt_sender_votes_until_the_new_disk_is_filled_and_is_then_rebuilt
+absence-holds-nothing evershard-tests::cluster large_stores::a_rolling_restart_sends_a_snapshot_only_if_the_missed_log_exceeds_the_store"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

@@ -58,4 +58,10 @@ impl ReplicaStatus {
     pub fn role(&self) -> ReplicaRole {
         ReplicaRole::of(&self.role)
     }
+
+    /// Whether the replica serves nothing because its store is corrupt, but still votes.
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        self.role() == Stopped && !self.corruption.is_empty()
+    }
 }

@@ -198,6 +198,8 @@ impl<RT: Runtime> Applier<RT> {
                     last.index
                 )));
             }
+            // Dropping the responders makes the outcome unknown, so clients retry at the next leader.
+            Ok(Err(_)) if self.skips_entries() => return Ok(()),
             Ok(Err(halt)) => return Err(self.fail(halt.to_string())),
             Err(WorkLost) => {
                 return Err(self.fail(format!("applying entries up to index {} panicked", last.index)));
@@ -216,6 +218,12 @@ impl<RT: Runtime> Applier<RT> {
             }
         }
         Ok(())
+    }
+
+    /// A corrupt replica must not halt, because the others may need its vote.
+    fn skips_entries(&self) -> bool {
+        let has_peers = self.state.applied.lock().1.voter_ids().nth(1).is_some();
+        has_peers && self.state_machine.abandon_if_corrupt()
     }
 
     fn check_open(&self) -> io::Result<()> {

@@ -32,7 +32,7 @@ use crate::liveness::Reachability;
 use crate::log_store::LogStore;
 use crate::options::RaftOptions;
 use crate::proposer::{Proposal, run_proposer};
-use crate::purge::run_purger;
+use crate::purge::{Hold, run_purger};
 use crate::role_changes;
 use crate::snapshot::builder::{LinkSource, make_folder, remove_folder};
 use crate::snapshot::installer::Installer;
@@ -171,6 +171,7 @@ impl<RT: Runtime> GroupHost<RT> {
             budget: Budget::new(limits.in_flight_bytes, limits.in_flight_entries),
             proposals,
             archived: AtomicU64::new(0),
+            hold: Hold::default(),
             lags,
         });
         self.router.add(Arc::clone(&inner.endpoint));

@@ -242,7 +242,13 @@ impl<RT: Runtime> Endpoint<RT> {
 
     async fn install(&self, finish: Finish) -> Result<Bytes, Refusal> {
         let vote = finish.vote;
-        let received = self.receive(move |installer| installer.finish(&finish)).await?;
+        let state_machine = self.state_machine.upgrade().ok_or(Refusal::Absent)?;
+        let verify = move |installer: &Installer| {
+            let received = installer.finish(&finish)?;
+            state_machine.verify_snapshot(received.directory())?;
+            Ok(received)
+        };
+        let received = self.receive(verify).await?;
         let meta = meta_of(received.mark()).map_err(|error| Refusal::Snapshot(error.to_string()))?;
         // openraft takes both for granted.
         match &meta.last_log_id {

@@ -36,6 +36,7 @@ use crate::membership::CAUGHT_UP_LAG;
 use crate::options::RaftOptions;
 pub use crate::proposer::Answer;
 use crate::proposer::{Proposal, stopped};
+use crate::purge::Hold;
 use crate::snapshot::builder::LinkSource;
 use crate::snapshot::rebuilds::Rebuilds;
 use crate::state_machine::StateMachine;
@@ -81,6 +82,7 @@ pub(crate) struct GroupInner<RT: Runtime> {
     pub(crate) proposals: mpsc::Sender<Proposal<RT>>,
     /// The last entry that is archived, as this replica was told.
     pub(crate) archived: AtomicU64,
+    pub(crate) hold: Hold,
     pub(crate) lags: Arc<Lags>,
 }
 
@@ -268,6 +270,13 @@ impl<RT: Runtime> Group<RT> {
     /// before. The log is then purged behind it, down to what is kept for followers. Cheap; the work is done elsewhere.
     pub fn flushed(&self) {
         self.inner.flushed.notify_one();
+    }
+
+    /// Retains the log after `index` for other voters, until the next call. `None` retains nothing for them.
+    pub fn hold_log(&self, index: Option<u64>) {
+        if self.inner.hold.set(index) {
+            self.flushed();
+        }
     }
 
     /// Tells the group up to where its log is archived: what is behind it stays, up to `archive_hold_log_bytes`.

@@ -4,6 +4,7 @@
 //! - nothing is purged beyond the state machine's durable mark;
 //! - what follows a snapshot stays until its receiver has caught up, up to `snapshot_hold_log_bytes`: else its
 //!   receiver would need another snapshot at once, and never catch up;
+//! - what the node retains for absent voters stays ([`crate::Group::hold_log`]);
 //! - what is not archived yet stays, up to `archive_hold_log_bytes`, when there is an archive: beyond that the disk goes before it, and
 //!   the archive has a gap;
 //! - at least `retain_log_bytes` of log stay for followers that lag (when there is so much), so that a short absence
@@ -16,6 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use evershard_storage::log::GroupLog;
+use parking_lot::Mutex;
 
 use crate::executor::{self, ApplyExecutor};
 use crate::group::GroupInner;
@@ -23,6 +25,25 @@ use crate::type_config::Runtime;
 
 /// How long openraft is given to take note of a new virtual snapshot.
 const NOTED_WITHIN: Duration = Duration::from_secs(10);
+
+/// The index after which the log is retained for other voters, and whether it limited the last purge.
+#[derive(Default)]
+pub(crate) struct Hold(Mutex<(Option<u64>, bool)>);
+
+impl Hold {
+    /// Returns whether another purge may free more now.
+    pub(crate) fn set(&self, index: Option<u64>) -> bool {
+        let (held, has_limited) = &mut *self.0.lock();
+        std::mem::replace(held, index) != index && *has_limited
+    }
+
+    /// How far a purge may go that would otherwise end at `point`.
+    fn limit(&self, point: u64) -> u64 {
+        let (held, has_limited) = &mut *self.0.lock();
+        *has_limited = held.is_some_and(|index| index < point);
+        held.map_or(point, |index| index.min(point))
+    }
+}
 
 /// Purges after every flush, until the group stops.
 pub(crate) async fn run_purger<RT: Runtime>(
@@ -81,6 +102,10 @@ async fn purge_once<RT: Runtime>(inner: &GroupInner<RT>, executor: &dyn ApplyExe
     })
     .await;
     if let Ok(Some(upto)) = chosen {
+        let upto = inner.hold.limit(upto);
+        if upto == 0 {
+            return;
+        }
         tracing::debug!(group = inner.group, upto, mark = mark.index, "purging the log");
         // An error says that the group stopped meanwhile.
         let _ = inner.raft.trigger().purge_log(upto).await;

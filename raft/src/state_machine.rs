@@ -165,6 +165,26 @@ pub trait StateMachine: Send + Sync + 'static {
     /// [`SnapshotError`] naming the path.
     fn link_snapshot(&self, directory: &Path) -> Result<SnapshotMark, SnapshotError>;
 
+    /// Checks the content of a snapshot that was received. Corruption on the sender's disk passes the transfer's checksums.
+    ///
+    /// # Errors
+    /// [`SnapshotError`]: it must not be installed.
+    fn verify_snapshot(&self, directory: &Path) -> Result<(), SnapshotError> {
+        let _ = directory;
+        Ok(())
+    }
+
+    /// A receiver has refused the content of these links, so this state may be corrupt.
+    fn snapshot_refused(&self, directory: &Path) {
+        let _ = directory;
+    }
+
+    /// If the state was found corrupt, stops all reads and flushes of it and returns true. Every entry then gives a [`Halt`], and
+    /// is skipped, so that the replica can still vote and store the log. Called on the runtime: must not wait.
+    fn abandon_if_corrupt(&self) -> bool {
+        false
+    }
+
     /// Replaces the state with the received one, durably, or leaves it as it was. May move or link files out of
     /// `directory`, which is on the same file system and is removed by the caller afterwards.
     ///

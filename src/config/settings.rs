@@ -128,7 +128,8 @@ settings! { |host|
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     log_cache_bytes: u64 = 64 << 20,
-    /// Log retained per shard for lagging followers. A node retains at most eight times this [default: 64MiB].
+    /// Log retained per shard for lagging followers. A node retains at most eight times this, and more for an
+    /// absent replica unless this is below its default [default: 64MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     log_retain_bytes: u64 = 64 << 20,
@@ -147,7 +148,7 @@ settings! { |host|
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     compaction_bytes_per_s: u64 = host.compaction_bytes_per_s(),
-    /// Log retained per group while a replica is rebuilt. Pushes are slowed if they would exceed it
+    /// Log retained per group while a replica is absent or rebuilt. Pushes are slowed if a rebuild would exceed it
     /// [default: 1/8 of the disk, or 1/16 with --flush-log-factor 0; at least 256MiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
@@ -186,7 +187,7 @@ settings! { |host|
     #[serde(deserialize_with = "size::deserialize")]
     group_in_flight_bytes: u64 = 8 << 20,
     /// Free disk space below which the node rejects pushes, except removals, and transfers leadership (0:
-    /// 256MiB, adjusted for small disks and large segments).
+    /// 256MiB, adjusted for small disks and large segments, plus space for one compaction on an undersized disk).
     #[arg(long, alias = "disk-low-water", value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     disk_low_water_bytes: u64 = 0,
@@ -225,7 +226,7 @@ settings! { |host|
     /// [default: 25, or 3 with --durability memory].
     #[arg(long, value_name = "SECONDS")]
     stop_flush_seconds: u32 = 25,
-    /// Interval between eviction scans on each leader (0: disabled).
+    /// Shortest interval between eviction scans on each leader (0: disabled).
     #[arg(long, value_name = "MS")]
     eviction_interval_ms: u64 = 10_000,
     /// Interval between scrubs, in which the meta group leader compares the replicas of every shard (0: only

@@ -31,8 +31,8 @@ use evershard_telemetry::Readiness;
 use group::{Freshness, Proposer, ReadIndex, VersionGate};
 use peer::{Links, Liveness, PeerClients, RecoveryEpoch};
 use replica::{
-    IdentityStore, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Replicas, StatusReporter,
-    Storage,
+    IdentityStore, LogHolder, MetaView, NodeError, Quarantine, RaftHost, ReplicaManager, Replicas,
+    StatusReporter, Storage, Witnesses,
 };
 pub use usage::Usage;
 
@@ -94,9 +94,14 @@ impl NodeParts {
         let read_index = shared!(ReadIndex(config, replicas, peers, freshness, identity));
         tasks.add(|stop| reporter.clone().measure_tables(stop));
         tasks.add(|stop| read_index.clone().run(stop));
+        let liveness = shared!(Liveness(config));
+        let log_holder = shared!(LogHolder(config, storage, replicas, liveness, disk));
+        let witnesses = shared!(Witnesses(replicas, peers, view, disk));
+        tasks.add(|stop| log_holder.run(stop));
+        tasks.add(|stop| witnesses.run(stop));
         Ok(NodeParts {
             push_gate: Arc::default(),
-            liveness: shared!(Liveness(config)),
+            liveness,
             links: shared!(Links(config)),
             quarantine: shared!(Quarantine(storage, replicas, raft_host, identity, manager)),
             usage: shared!(Usage(config, replicas, peers)),

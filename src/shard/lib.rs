@@ -30,6 +30,7 @@ pub mod state;
 pub mod warm_up;
 
 mod machine;
+mod memory_wait;
 mod options;
 mod overlap;
 mod preload;

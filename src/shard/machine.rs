@@ -8,7 +8,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use evershard_model::{Admission, PushOutcome, StepProgress};
@@ -18,9 +18,9 @@ use evershard_raft::state_machine::{
 };
 use evershard_storage::mutants::Mutant;
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore};
-use evershard_storage::table::Table;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::memory_wait::MemoryWait;
 use super::options::ShardOptions;
 use super::recovery::{self, Backlog, PendingCleanup};
 use super::scrubber::ScrubWaker;
@@ -47,9 +47,7 @@ pub struct ShardMachine {
     pub(super) mark: Mutex<SnapshotMark>,
     pub(super) scrub_waker: Option<ScrubWaker>,
     prefetches: Option<Prefetches>,
-    /// Waiting for room did not help the last time, or a flush has failed since one succeeded.
-    waits_in_vain: AtomicBool,
-    waits_for_flush: AtomicBool,
+    memory_wait: MemoryWait,
     pub(crate) backlog: Mutex<Backlog>,
     pub(crate) work: Work,
     pub overlap: Overlap,
@@ -104,8 +102,7 @@ impl ShardMachine {
             mark: Mutex::new(mark),
             scrub_waker: options.scrub_waker,
             prefetches: options.prefetches,
-            waits_in_vain: AtomicBool::new(false),
-            waits_for_flush: AtomicBool::new(false),
+            memory_wait: MemoryWait::default(),
             backlog: Mutex::default(),
             work: Work::default(),
             overlap: Overlap::default(),
@@ -318,62 +315,24 @@ impl ShardMachine {
 
     pub(crate) fn set_mark(&self, mark: SnapshotMark) {
         // A flush has succeeded: waiting for one is worth it again.
-        self.waits_in_vain.store(false, Ordering::Relaxed);
+        self.memory_wait.set_in_vain(false);
         *self.mark.lock() = mark;
     }
 
     /// A flush has failed: to wait for the next one would hold up this replica, and all that share its thread, for nothing.
     pub(crate) fn note_failed_flush(&self) {
-        self.waits_in_vain.store(true, Ordering::Relaxed);
-    }
-
-    /// Waits while rows take more memory than the node has for them and only a flush can help: most of this replica's are dirty.
-    /// Not for ever: what is in the log is applied in the end, and where no flush succeeds no more is let in ([`Self::lacks_room`]).
-    fn wait_for_room(&self) {
-        const PAUSE: Duration = Duration::from_millis(2);
-        const PATIENCE: Duration = if cfg!(test) { Duration::ZERO } else { Duration::from_secs(10) };
-        let (budget, shard) = (self.rows.budget(), self.identity.shard);
-        if !budget.is_exhausted() {
-            self.waits_in_vain.store(false, Ordering::Relaxed);
-            return;
-        }
-        // Once a wait was in vain, more of them would only stall the shards that share this thread.
-        let since = Instant::now();
-        let has_failed = || self.waits_in_vain.load(Ordering::Relaxed);
-        while budget.is_exhausted() && self.is_mostly_dirty() && since.elapsed() < PATIENCE && !has_failed() {
-            self.waits_for_flush.store(true, Ordering::Relaxed);
-            std::thread::sleep(PAUSE);
-        }
-        self.waits_for_flush.store(false, Ordering::Relaxed);
-        if since.elapsed() >= PATIENCE && !PATIENCE.is_zero() {
-            self.waits_in_vain.store(true, Ordering::Relaxed);
-            let (used, limit) = (budget.used(), budget.limit());
-            tracing::warn!(
-                shard,
-                used,
-                limit,
-                "rows take more memory than the budget: the flush does not keep up"
-            );
-        }
+        self.memory_wait.set_in_vain(true);
     }
 
     /// Whether entries wait until rows are flushed, which makes room in memory; or pushes do.
     pub(crate) fn waits_for_flush(&self) -> bool {
-        self.waits_for_flush.load(Ordering::Relaxed) || self.lacks_room()
+        self.memory_wait.is_waiting() || self.lacks_room()
     }
 
     /// Whether memory is full, and waiting for a flush of this replica was in vain. Until one succeeds, a leader must take no pushes and a
     /// follower no entries, or memory would grow without end.
     pub fn lacks_room(&self) -> bool {
-        let is_in_vain = self.waits_in_vain.load(Ordering::Relaxed);
-        is_in_vain && self.rows.budget().is_exhausted() && self.is_mostly_dirty()
-    }
-
-    fn is_mostly_dirty(&self) -> bool {
-        let set = self.rows.read();
-        let dirty = |table: &Table| table.dirty_rows() + table.flushing_rows();
-        let (dirty, all) = set.tables().values().fold((0, 0), |(d, a), t| (d + dirty(t), a + t.resident()));
-        dirty > all / 2
+        self.memory_wait.has_failed(&self.rows)
     }
 
     /// The shard metadata has another clock, or is another one.
@@ -390,7 +349,9 @@ impl ShardMachine {
         let index = entry.position.index;
         let mut applier = self.applier.lock();
         if self.rows.are_given_up() {
-            let reason = "a snapshot install failed half-way; the replica must be rebuilt".to_owned();
+            let reason =
+                "its store is corrupt, or a snapshot install failed half-way; the replica must be rebuilt"
+                    .to_owned();
             return Err(Halt { index, reason });
         }
         if let Some(last) = self.state.lock().position
@@ -442,7 +403,7 @@ impl StateMachine for ShardMachine {
         let was_ready = self.ready();
         let mut answers = Vec::with_capacity(entries.len());
         for entry in entries {
-            self.wait_for_room();
+            self.memory_wait.wait(&self.rows);
             answers.push(self.work.record(&entry.content, || self.apply_entry(entry))?);
         }
         // For a warm-up only when a replay ends: one that finds no place is tried again without this.
@@ -469,7 +430,7 @@ impl StateMachine for ShardMachine {
     }
 
     fn has_room(&self) -> bool {
-        !self.lacks_room()
+        self.rows.are_given_up() || !self.lacks_room()
     }
 
     fn is_copy_outrun(&self) -> bool {
@@ -487,6 +448,18 @@ impl StateMachine for ShardMachine {
 
     fn link_snapshot(&self, directory: &std::path::Path) -> Result<SnapshotMark, SnapshotError> {
         snapshot::link(self, directory)
+    }
+
+    fn verify_snapshot(&self, directory: &std::path::Path) -> Result<(), SnapshotError> {
+        snapshot::verify_received(self, directory)
+    }
+
+    fn snapshot_refused(&self, directory: &std::path::Path) {
+        snapshot::verify_own(self, directory);
+    }
+
+    fn abandon_if_corrupt(&self) -> bool {
+        self.rows.abandon_if_corrupt()
     }
 
     fn install_snapshot(

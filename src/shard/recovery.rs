@@ -8,6 +8,7 @@
 //!   and its record, and replay will meet the entry that creates the table.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use evershard_raft::state_machine::LogPosition;
 use evershard_storage::rocks::{FlushedState, Position, ReplicaIdentity};
@@ -36,13 +37,15 @@ pub(crate) struct PendingCleanup {
     pub(crate) stored_to: u64,
     /// No tombstone on disk has a higher version.
     pub(crate) tombstones_to: u64,
-    /// An estimate of the bytes on disk that belong to overwritten or removed rows. `None` until the first flush.
+    /// An estimate of the bytes on disk that belong to overwritten or removed rows. `None` until the rows are counted.
     pub(crate) obsolete_bytes: Option<u64>,
-    /// By how many bytes the live rows had grown since opening, as of the last flush.
-    pub(crate) growth: i64,
-    /// The store's size when that estimate was last updated, and whether a compaction was running that it leaves out.
+    /// The bytes of the live rows that this estimate is based on.
+    pub(crate) live_bytes: u64,
+    /// The store's size when that estimate was last updated, and the compaction that it leaves out.
     pub(crate) disk_bytes: u64,
-    pub(crate) was_reclaiming: bool,
+    pub(crate) reclaiming_since: Option<Instant>,
+    /// A compaction has failed, and the next one waits until then.
+    pub(crate) retry_at: Option<Instant>,
     /// A compaction of the whole store was started since it was opened.
     pub(crate) has_reclaimed: bool,
 }
@@ -57,6 +60,10 @@ pub(crate) struct Backlog {
     pub(crate) is_late: bool,
     /// The flush policy lets the store grow further before it is compacted.
     pub(crate) has_disk_room: bool,
+    /// The disk's spare bytes, as a percentage of all stores.
+    pub(crate) spare_percent: Option<u64>,
+    /// The output of a compaction would not fit beside those that are running.
+    pub(crate) lacks_disk: bool,
 }
 
 impl PendingCleanup {
@@ -93,6 +100,7 @@ pub(crate) fn recover(identity: &ReplicaIdentity, state: &FlushedState) -> Resul
     let cleanup = PendingCleanup {
         stored_to: state.complete_at,
         tombstones_to: state.complete_at,
+        obsolete_bytes: nothing_flushed.then_some(0),
         ..PendingCleanup::default()
     };
     Ok(Recovered { applied, tables, complete_at: state.complete_at, cleanup })

@@ -11,7 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use evershard_raft::state_machine::{SnapshotError, SnapshotMark};
-use evershard_storage::rocks::{FlushedState, StoreError};
+use evershard_storage::mutants::Mutant;
+use evershard_storage::rocks::{FlushedState, StoreError, verify_snapshot};
 
 use super::machine::ShardMachine;
 use super::recovery::{self, log_position};
@@ -19,9 +20,27 @@ use super::warm_up;
 
 /// See `StateMachine::link_snapshot`.
 pub(super) fn link(machine: &ShardMachine, directory: &Path) -> Result<SnapshotMark, SnapshotError> {
+    if let Some(reason) = machine.rows.damage.reason() {
+        return Err(SnapshotError::Invalid(reason.to_owned()));
+    }
     let _one_at_a_time = machine.lock_cleanup();
     let state = machine.store.link_to(directory).map_err(|error| snapshot_error(directory, error))?;
     Ok(mark_of(&state))
+}
+
+/// See `StateMachine::verify_snapshot`.
+pub(super) fn verify_received(machine: &ShardMachine, directory: &Path) -> Result<(), SnapshotError> {
+    if Mutant::SnapshotUnverified.is_on() {
+        return Ok(());
+    }
+    verify_snapshot(directory, machine.store.shared()).map_err(|error| snapshot_error(directory, error))
+}
+
+/// See `StateMachine::snapshot_refused`. The receiver's word is not enough: its own disk may be at fault.
+pub(super) fn verify_own(machine: &ShardMachine, directory: &Path) {
+    if let Err(error) = verify_snapshot(directory, machine.store.shared()) {
+        machine.rows.report(&machine.rows.store_error(error));
+    }
 }
 
 /// See `StateMachine::install_snapshot`.

@@ -75,6 +75,8 @@ define! { describe_node:
         "Times log was purged before it was archived";
     EVICTIONS_TOTAL = counter("evershard_evictions_total", Count),
         "Rows and admission counts proposed for eviction";
+    EVICTION_SCANNED_ROWS_TOTAL = counter("evershard_eviction_scanned_rows_total", Count),
+        "Rows and admission counts that eviction scans have examined";
     SESSIONS = gauge("evershard_sessions"), "Open client sessions, in this node's copy of the meta state";
     SCANS_RUNNING = gauge("evershard_scans_running"),
         "Scans of this node's replicas for scrubs, checkpoints and splits";

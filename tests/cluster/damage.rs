@@ -124,7 +124,7 @@ impl File {
 }
 
 /// Files under a folder whose names match, sorted.
-fn files(folder: &Path, matches: impl Fn(&str) -> bool + Copy) -> Vec<PathBuf> {
+pub(crate) fn files(folder: &Path, matches: impl Fn(&str) -> bool + Copy) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();

@@ -54,6 +54,7 @@ mod import;
 mod in_flight;
 mod jobs;
 mod kill_leader;
+mod large_stores;
 mod late_attempts;
 mod lying_disk;
 mod many_tables;

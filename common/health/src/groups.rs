@@ -78,7 +78,7 @@ fn live_voter<'a>(survey: &'a Survey, placed: &ReplicaDescription) -> Option<&'a
         .get(&placed.node)
         .filter(|node| !has_expired(node.certificate_expires_s, survey.now))?;
     let replica = node.replicas.iter().find(|replica| replica.replica == placed.replica)?;
-    replica.role().votes().then_some(replica)
+    (replica.role().votes() || replica.is_witness()).then_some(replica)
 }
 
 fn judge_group(

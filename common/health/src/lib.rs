@@ -11,6 +11,7 @@ mod jobs;
 mod links;
 mod namespaces;
 mod nodes;
+mod stores;
 mod survey;
 
 use std::collections::BTreeMap;
@@ -57,6 +58,7 @@ pub fn judge(survey: &Survey) -> Report {
         findings.extend(groups::findings(survey, &groups, has_cause));
     }
     findings.extend(nodes::findings(survey, &nodes, |problem| problem == NodeProblem::NotReady));
+    findings.extend(stores::findings(survey));
     findings.extend(changes::findings(survey));
     findings.extend(identity::findings(survey));
     findings.extend(links::relay_findings(&survey.answers));

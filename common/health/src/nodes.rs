@@ -56,7 +56,7 @@ impl NodeProblem {
             Self::Replaced => (IS, "gone", "start the original server, or run `evershardctl node remove`"),
             Self::Refused => (["fails", "fail"], "authentication", CHECK_CREDENTIALS),
             Self::DiskStalled => (HAS, "a stalled disk", "check or replace the disk"),
-            Self::DiskLow => (IS, "low on disk space", "free space, remove rows or add a node"),
+            Self::DiskLow => (IS, "low on disk space", "free space, drop a table, remove rows or add a node"),
             Self::BadLink => (HAS, "a bad link", "check the network"),
             Self::NotReady => (IS, "not ready", "if this lasts, read the node's log"),
         }

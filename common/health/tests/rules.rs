@@ -298,3 +298,18 @@ fn relayed_clients_are_named() {
     }
     survey.expect(Verdict::Degraded, &["clients 10.0.0.7, 10.0.0.8 reach node 2 only through nodes 1, 3"]);
 }
+
+#[test]
+fn an_excess_over_max_rows_is_a_warning_once_it_lasts() {
+    let mut survey = cluster(3, 3);
+    let definition = Some(TableDefinition { name: "items".into(), ..Default::default() });
+    survey.routing.tables = vec![TableDescription { number: 7, definition, ..Default::default() }];
+    for (excess_seconds, expected) in
+        [(59, None), (60, Some("table items has been over 10% above max_rows for more than a minute"))]
+    {
+        survey.node(1).replicas[1].tables =
+            vec![TableCount { table: 7, excess_seconds, ..Default::default() }];
+        survey.expect(Verdict::Healthy, &[]);
+        assert_eq!(judge(&survey).health.findings.first().map(|found| found.text.as_str()), expected);
+    }
+}

@@ -177,6 +177,13 @@ impl LinkSource {
         drop(taken);
     }
 
+    /// Has the state machine check links whose content a receiver has refused. They are not sent again.
+    pub(crate) async fn refused(&self, set: &Arc<LinkSet>) -> Result<(), executor::WorkLost> {
+        self.clear();
+        let (state_machine, set) = (Arc::clone(&self.state_machine), Arc::clone(set));
+        executor::file(&*self.executor, move || state_machine.snapshot_refused(set.directory())).await
+    }
+
     /// The crc32 of a whole file that was read before.
     pub(crate) fn known_crc32(&self, identity: &FileIdentity) -> Option<u32> {
         self.shelf.crc32s.lock().get(identity).copied()

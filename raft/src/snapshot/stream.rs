@@ -49,6 +49,8 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const BEGIN_WITHIN: Duration = Duration::from_secs(10 * 60);
 /// For the last answer: the receiver syncs, verifies and loads.
 const INSTALL_WITHIN: Duration = Duration::from_secs(30 * 60);
+/// It gets more time for a large snapshot, as if it read at this rate.
+const VERIFIED_BYTES_PER_S: u64 = 50 << 20;
 
 /// Why a snapshot was not received.
 #[derive(Debug, thiserror::Error)]
@@ -149,7 +151,7 @@ impl<RT: Runtime> SnapshotSender<RT> {
 
     async fn send_linked(
         &self,
-        linked: &LinkSet,
+        linked: &Arc<LinkSet>,
         source: &LinkSource,
         place: Option<Place>,
     ) -> Result<Vote, SendError> {
@@ -191,7 +193,14 @@ impl<RT: Runtime> SnapshotSender<RT> {
         drop(place);
         let finish = Finish { transfer: self.transfer, vote: self.vote, crc32s };
         let finished = self.call(FrameKind::SnapshotFinish, Body::ready(finish.encode()));
-        let vote = decode_finished(self.answer(finished, INSTALL_WITHIN).await?)?;
+        let answer =
+            self.answer(finished, INSTALL_WITHIN + Duration::from_secs(total / VERIFIED_BYTES_PER_S)).await;
+        if let Err(SendError::Transport(TransportError::Refused { refusal: Refusal::Snapshot(_), .. })) =
+            &answer
+        {
+            source.refused(linked).await?;
+        }
+        let vote = decode_finished(answer?)?;
         progress.installed();
         Ok(vote)
     }

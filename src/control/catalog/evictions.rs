@@ -7,9 +7,9 @@
 //!
 //! Not here: looking (`evershard_shard::eviction`).
 
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_config::ServerConfig;
@@ -20,12 +20,20 @@ use evershard_node::group::Proposer;
 use evershard_node::replica::{MetaView, Replicas, ShardReplica};
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::EVICTED_ROWS_MAX;
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, ShardCommand};
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, EvictedRow, ShardCommand};
 use evershard_proto::v1::ErrorKind;
-use evershard_shard::eviction::{CutOff, Found, look};
+use evershard_shard::eviction::{CutOff, Found, Outlook, look};
 use evershard_storage::mutants::Mutant;
 use evershard_telemetry::metric_definitions as metric;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
+
+/// While pushes fill a shard's queue, an entry is retried instead of starting the scan again.
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// By table.
+type Outlooks = HashMap<u32, Outlook>;
 
 /// Evicts rows from the shards that this node leads.
 #[derive(new)]
@@ -43,7 +51,9 @@ impl Evictor {
             0 => Duration::from_secs(10),
             millis => Duration::from_millis(millis),
         };
+        let mut by_group = HashMap::<u64, Outlooks>::new();
         while sleep_unless(&stop, interval).await {
+            by_group.retain(|group, _| self.replicas.raft(*group).is_some());
             let state = self.view.meta_state();
             for replica in self.replicas.shards() {
                 // What a restore builds is held to a manifest first: nothing goes from it.
@@ -51,24 +61,25 @@ impl Evictor {
                 if serves && replica.raft.leadership().is_ready {
                     tokio::select! {
                         () = stop.cancelled() => return,
-                        () = self.evict(&replica) => {}
+                        () = self.evict(&replica, by_group.entry(replica.listed.group).or_default()) => {}
                     }
                 }
             }
         }
     }
 
-    async fn evict(&self, replica: &Arc<ShardReplica>) {
+    async fn evict(&self, replica: &Arc<ShardReplica>, outlooks: &mut Outlooks) {
         self.release_tombstones(replica).await;
         if self.config.eviction_interval_ms == 0 {
             return;
         }
         let goes = |schema: &Arc<TableSchema>| schema.rules().evicts() && !schema.is_loading();
         let tables: Vec<u32> = replica.machine.rows().schemas().keys().copied().collect();
+        outlooks.retain(|table, _| tables.binary_search(table).is_ok());
         for table in tables {
             // The looks before this one may have taken minutes.
             let Some(schema) = replica.reader.schema(table).filter(goes) else { continue };
-            if let Err(error) = self.evict_table(replica, &schema).await {
+            if let Err(error) = self.evict_table(replica, &schema, outlooks).await {
                 // Leadership moved, or the shard has enough to do: the next look is soon.
                 let shard = replica.listed.shard;
                 if error.kind().is_transient() {
@@ -100,6 +111,7 @@ impl Evictor {
         &self,
         replica: &Arc<ShardReplica>,
         schema: &Arc<TableSchema>,
+        outlooks: &mut Outlooks,
     ) -> Result<(), RequestError> {
         let group = replica.listed.group;
         let table = schema.number();
@@ -120,24 +132,81 @@ impl Evictor {
             let step = metadata.clocks.get(&table).copied().unwrap_or(0);
             CutOff { clock_ms: metadata.table_time_ms(table, metadata.clock_ms), step }
         };
-        let Some(found) = look_apart(replica, schema, cut_off).await? else { return Ok(()) };
-        for rows in found.rows.chunks(EVICTED_ROWS_MAX) {
-            let CutOff { clock_ms, step } = found.cut_off;
+        let (rows, last) = (replica.machine.rows(), outlooks.get(&table));
+        let is_due = last.is_none_or(|last| last.is_due(rows, schema, cut_off, Instant::now()));
+        if replica.machine.is_paused() || !(is_due || Mutant::OutdatedRuleEvicts.is_on()) {
+            return Ok(());
+        }
+        let (next, counted_ids) =
+            (Outlook::begin(rows, schema, cut_off), last.map_or(0, |last| last.counted_ids));
+        if let Some(found) = self.scan(replica, schema, cut_off, counted_ids).await?
+            && self.evict_rows(replica, schema, cut_off, &found.rows).await?
+        {
+            outlooks.insert(table, next.finish(&found));
+        }
+        Ok(())
+    }
+
+    /// Scans on another thread, and evicts its batches. The scan ends soon after this future is dropped.
+    async fn scan(
+        &self,
+        replica: &Arc<ShardReplica>,
+        schema: &Arc<TableSchema>,
+        cut_off: CutOff,
+        counted_ids: u64,
+    ) -> Result<Option<Found>, RequestError> {
+        let (sender, mut batches) = mpsc::channel(1);
+        let (scanned, definition) = (replica.clone(), schema.clone());
+        let scan = tokio::task::spawn_blocking(move || {
+            let mut evict = |rows: Vec<EvictedRow>| {
+                if rows.is_empty() {
+                    return !sender.is_closed() && scanned.raft.leadership().is_ready;
+                }
+                let (answer, goes_on) = oneshot::channel();
+                sender.blocking_send((rows, answer)).is_ok() && goes_on.blocking_recv().unwrap_or(false)
+            };
+            look(scanned.machine.rows(), &definition, (cut_off, counted_ids), &mut evict)
+        });
+        while let Some((rows, answer)) = batches.recv().await {
+            let _ = answer.send(self.evict_rows(replica, schema, cut_off, &rows).await?);
+        }
+        let found = scan.await.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))?;
+        found.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))
+    }
+
+    /// Returns once they are applied, or false if the table has other rules now.
+    async fn evict_rows(
+        &self,
+        replica: &ShardReplica,
+        schema: &TableSchema,
+        CutOff { clock_ms, step }: CutOff,
+        rows: &[EvictedRow],
+    ) -> Result<bool, RequestError> {
+        let (group, table) = (replica.listed.group, schema.number());
+        for rows in rows.chunks(EVICTED_ROWS_MAX) {
             let evict = ShardCommand::Evict { table, clock_ms, step, rows: rows.to_vec() }.encode();
-            let answer = {
+            let submit = || {
                 // Under the lock, so that the entry is queued before new rules are applied, or not at all.
                 let state = replica.machine.lock_state();
                 let is_current =
                     state.metadata.schemas.get(&table).is_some_and(|now| now.rules() == schema.rules());
-                if !is_current && !Mutant::OutdatedRuleEvicts.is_on() {
-                    break;
+                (is_current || Mutant::OutdatedRuleEvicts.is_on())
+                    .then(|| self.proposer.submit_here(group, evict.clone()))
+            };
+            let deadline = Instant::now() + BUSY_TIMEOUT;
+            let answer = loop {
+                match submit() {
+                    None => return Ok(false),
+                    Some(Err(error)) if error.kind() == ErrorKind::Exhausted && Instant::now() < deadline => {
+                    }
+                    Some(answer) => break answer?,
                 }
-                self.proposer.submit_here(group, evict)?
+                tokio::time::sleep(BUSY_PAUSE).await;
             };
             expect_done(group, &answer.await?)?;
             metrics::counter!(metric::EVICTIONS_TOTAL).increment(rows.len() as u64);
         }
-        Ok(())
+        Ok(true)
     }
 
     async fn propose_eviction(&self, group: u64, command: &ShardCommand) -> Result<(), RequestError> {
@@ -153,27 +222,4 @@ fn expect_done(group: u64, answer: &[u8]) -> Result<(), RequestError> {
             Err(RequestError::new(ErrorKind::Internal, what))
         }
     }
-}
-
-/// Looks on a thread of its own; ends soon when whoever waits for it is gone.
-async fn look_apart(
-    replica: &Arc<ShardReplica>,
-    schema: &Arc<TableSchema>,
-    cut_off: CutOff,
-) -> Result<Option<Found>, RequestError> {
-    struct Ends(Arc<AtomicBool>);
-    impl Drop for Ends {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Release);
-        }
-    }
-    let ended = Arc::new(AtomicBool::new(false));
-    let _ends = Ends(ended.clone());
-    let (replica, schema) = (replica.clone(), schema.clone());
-    let looked = tokio::task::spawn_blocking(move || {
-        let mut go_on = || !ended.load(Ordering::Acquire) && replica.raft.leadership().is_ready;
-        look(replica.machine.rows(), &schema, cut_off, &mut go_on)
-    });
-    let found = looked.await.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))?;
-    found.map_err(|error| RequestError::new(ErrorKind::Internal, error.to_string()))
 }

@@ -330,7 +330,7 @@ impl Greeter {
             self.identity.listed().into_iter().filter(|it| !it.damaged && replicas.contains(&it.replica))
         {
             let reason = format!("its disk was rolled back: node {witness} remembers a later state");
-            self.manager.lose_for(listed, reason).await?;
+            self.manager.lose_rolled_back(listed, reason).await?;
         }
         Ok(())
     }

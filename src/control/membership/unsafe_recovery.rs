@@ -14,6 +14,7 @@
 //! - the meta group gives no number away that its lost entries may have given away (`meta/after_loss.rs`);
 //! - a learner, or a replica that lacks rows which its group began with, never goes on alone. The exception is a half whose
 //!   parent is still on this node: it is filled from there (`placement::splitter`);
+//! - a replica that is out of service because its disk was rolled back, or a witness, is used if no other is left;
 //! - what was begun is finished, whether anybody waits for it or not, and before the next one begins;
 //! - what was done is in the log, as a warning, a line for each group.
 //!
@@ -186,7 +187,8 @@ impl UnsafeRecovery {
         let held: BTreeSet<u64> = held.into_iter().flatten().collect();
         let lost = (&request.lost_nodes[..], &held);
         let plan = self.plan(lost)?;
-        if plan.recovered.is_empty() && plan.incomplete.is_empty() {
+        let last_copies = self.last_copies(&plan, lost).await;
+        if plan.recovered.is_empty() && plan.incomplete.is_empty() && last_copies.is_empty() {
             let groups =
                 self.identity.listed().into_iter().filter_map(|listed| self.replicas.raft(listed.group));
             let mut voters = groups.flat_map(|raft| raft.members().voters);
@@ -198,6 +200,11 @@ impl UnsafeRecovery {
             }
         }
         self.give_up_others(&plan).await?;
+        for (listed, others) in last_copies {
+            self.fencing.give_up(&Vec::from_iter(others)).await?;
+            self.manager.revive(listed).await?;
+            self.open_again(listed).await?;
+        }
         // The meta group first. The end of its log may finish a split, which changes what the other replicas are.
         let mut groups = Vec::new();
         if let Some((listed, members)) =
@@ -242,7 +249,9 @@ impl UnsafeRecovery {
         listed.sort_by_key(|listed| std::cmp::Reverse(listed.group));
         for listed in listed {
             let group = listed.group;
-            let Some(raft) = self.replicas.raft(group).filter(|raft| raft.replica() == listed.replica) else {
+            let witness = self.replicas.witness(listed.replica);
+            let running = self.replicas.raft(group).filter(|raft| raft.replica() == listed.replica);
+            let Some(raft) = running.or_else(|| Some(witness.clone()?.raft)) else {
                 continue;
             };
             let placement = find_group(&state, group);
@@ -255,8 +264,9 @@ impl UnsafeRecovery {
             }
             let members = Some(raft.members()).filter(|members| !members.voters.is_empty());
             let members = members.or_else(|| placement.map(placed_members)).unwrap_or_default();
-            let lacks_rows =
-                !is_building && self.replicas.shard(group).is_ok_and(|shard| !shard.is_complete());
+            let lacks_rows = !is_building
+                && (self.replicas.shard(group).is_ok_and(|shard| !shard.is_complete())
+                    || witness.is_some_and(|it| !it.is_complete()));
             let parent = self.replicas.complete_ancestor(&state, group).filter(|_| lacks_rows);
             let parent = parent.map(|parent| parent.listed.group);
             match verdict(&members, listed.replica, lost_nodes, held) {
@@ -281,6 +291,28 @@ impl UnsafeRecovery {
             }
         }
         Ok(plan)
+    }
+
+    /// The rolled-back replicas that are all that is left of their shards, each with the replicas to give up for it.
+    async fn last_copies(
+        &self,
+        plan: &Plan,
+        (lost_nodes, held): (&[u64], &BTreeSet<u64>),
+    ) -> Vec<(ListedReplica, BTreeSet<u64>)> {
+        let (state, mut found) = (self.view.meta_state(), Vec::new());
+        for listed in self.identity.listed() {
+            let ListedReplica { group, replica, .. } = listed;
+            let is_rolled_back = self.manager.is_rolled_back(listed).await;
+            let members = find_group(&state, group).filter(|_| is_rolled_back).map(placed_members);
+            let is_replaced = plan.recovered.iter().any(|(other, _)| other.group == group)
+                || self.replicas.raft(group).is_some_and(|successor| successor.votes());
+            if let Some(members) = members.filter(|_| !is_replaced && !is_gone(&state, group))
+                && verdict(&members, replica, lost_nodes, held) == Verdict::Recover
+            {
+                found.push((listed, others_of(&state, group, replica, &members)));
+            }
+        }
+        found
     }
 
     /// Before a group is touched, and durably: from here on the old nodes find nobody who talks to them.

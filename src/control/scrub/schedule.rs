@@ -25,7 +25,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::coordinator::ScrubCoordinator;
 
-/// For one shard, both passes over it: a replica of many gigabytes is read from its disk beside everything else.
+/// For one shard, both passes over it: a replica of many gigabytes is read from its disk beside everything else. It may
+/// also take a quarter of the interval.
 const SHARD_WITHIN: Duration = Duration::from_secs(3600);
 
 /// A random part of it.
@@ -73,7 +74,8 @@ async fn scrub_all(config: &ServerConfig, view: &MetaView, scrubs: &Arc<ScrubCoo
             // A restore onto fewer shards came in between.
             continue;
         }
-        let deadline = Instant::now() + SHARD_WITHIN;
+        let deadline =
+            Instant::now() + SHARD_WITHIN.max(Duration::from_secs(config.scrub_interval_seconds.into()) / 4);
         match scrubs.scrub(&[shard], config.scrub_repair, deadline).await {
             Ok(reply) => {
                 for found in &reply.shards {

@@ -3,6 +3,7 @@
 mod backpressure;
 mod monitor;
 mod probe;
+pub(crate) mod reserve;
 
 pub use backpressure::PushGate;
 pub use monitor::{DiskView, DiskWatch};

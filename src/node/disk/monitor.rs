@@ -13,11 +13,14 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use evershard_proto::v1::DiskStatus;
+use evershard_shard::flush::{DiskShare, StoreSizes};
 use evershard_storage::disk::FreeSpace;
 use evershard_storage::log::{Log, LogRoom};
 use evershard_telemetry::metric_definitions as metric;
+use parking_lot::Mutex;
 
 use super::probe::DiskProbe;
+use super::reserve;
 
 /// Between two looks at the file system.
 const LOOK: Duration = Duration::from_millis(100);
@@ -65,6 +68,12 @@ struct Seen {
     is_low: bool,
 }
 
+impl Seen {
+    fn spare(&self) -> u64 {
+        if self.is_low { 0 } else { self.free.bytes.saturating_sub(self.mark.bytes) }
+    }
+}
+
 /// The disk at a moment.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskView {
@@ -91,6 +100,7 @@ pub struct DiskWatch {
     probe: DiskProbe,
     stall_limit: Duration,
     seen: Arc<ArcSwap<Seen>>,
+    stores: Arc<Mutex<StoreSizes>>,
     stop: Arc<AtomicBool>,
     thread: Thread,
 }
@@ -107,12 +117,18 @@ impl DiskWatch {
         segment_bytes: u64,
         stall_limit: Duration,
     ) -> std::io::Result<Self> {
+        let stores = Arc::<Mutex<StoreSizes>>::default();
         let look = {
-            let data = data.to_owned();
+            let (data, stores) = (data.to_owned(), stores.clone());
             move |was_low: bool| -> std::io::Result<Seen> {
                 let free = FreeSpace::of(&data)?;
                 let mark = LowWater::of(low_water_bytes, segment_bytes, &free);
-                Ok(Seen { free, mark, is_low: mark.is_low(was_low, &free) })
+                let stores = if low_water_bytes == 0 { *stores.lock() } else { StoreSizes::default() };
+                let used = || reserve::bytes_under(&data.join("replicas"));
+                let reserve = reserve::for_compaction(stores, free.bytes.saturating_sub(mark.bytes), used);
+                let is_low =
+                    mark.is_low(was_low, &FreeSpace { bytes: free.bytes.saturating_sub(reserve), ..free });
+                Ok(Seen { free, mark: LowWater { bytes: mark.bytes + reserve, ..mark }, is_low })
             }
         };
         let seen = Arc::new(ArcSwap::from_pointee(look(false)?));
@@ -135,7 +151,7 @@ impl DiskWatch {
         };
         // As often as it takes to notice within two limits, and no more: each question costs the disk something.
         let probe = DiskProbe::start(data.join("replicas").join("disk-probe"), stall_limit, log_time)?;
-        Ok(DiskWatch { path: data.to_owned(), log, probe, stall_limit, seen, stop, thread })
+        Ok(DiskWatch { path: data.to_owned(), log, probe, stall_limit, seen, stores, stop, thread })
     }
 
     /// The disk now; never waits.
@@ -149,13 +165,20 @@ impl DiskWatch {
         DiskView { free, mark, is_low, room: self.log.room(), log_stalled, stalled, is_stalled }
     }
 
-    /// Returns a reader of the free bytes above the low-water mark. It gives 0 while the disk is low, and never waits.
-    pub(crate) fn spare_bytes(&self) -> impl Fn() -> u64 + use<> {
-        let seen = Arc::clone(&self.seen);
-        move || {
-            let Seen { free, mark, is_low } = **seen.load();
-            if is_low { 0 } else { free.bytes.saturating_sub(mark.bytes) }
+    /// Returns a function that records the size of the stores, and gives the share of one of `nodes`. It never waits.
+    pub(crate) fn share(&self, nodes: u64) -> impl Fn(StoreSizes) -> DiskShare + use<> {
+        let (seen, stores) = (Arc::clone(&self.seen), Arc::clone(&self.stores));
+        move |sizes| {
+            *stores.lock() = sizes;
+            let seen = **seen.load();
+            let total = if seen.free.bytes_total == 0 { u64::MAX } else { seen.free.bytes_total / nodes };
+            DiskShare { total, spare: seen.spare() / nodes, free: seen.free.bytes }
         }
+    }
+
+    /// The free bytes that neither the low-water mark nor a compaction needs.
+    pub(crate) fn unneeded_bytes(&self) -> u64 {
+        self.seen.load().spare().saturating_sub(self.stores.lock().largest)
     }
 
     /// For `evershardctl status` and the other nodes.

@@ -205,12 +205,17 @@ impl Peers {
             replica.voters = then.map_or(0, |then| then.voters);
         }
         let is_same_start = running(&before).id == running(&greeting).id;
-        if !is_same_start {
-            if !before.incarnations.is_empty() && !continues(&greeting, &before) {
-                former.push(before);
-            }
-            former.iter_mut().for_each(|disk| disk.replicas.retain(|then| !has(&greeting, then.replica)));
+        if !is_same_start && !before.incarnations.is_empty() && !continues(&greeting, &before) {
+            former.push(before);
         }
+        // An unsafe recovery can revive a rolled-back replica without a new start.
+        let is_back = |then: &IntactReplica| {
+            greeting
+                .replicas
+                .iter()
+                .any(|now| now.replica == then.replica && (!is_same_start || now.voters > 0))
+        };
+        former.iter_mut().for_each(|disk| disk.replicas.retain(|then| !is_back(then)));
         greeting.incarnations = vec![running(&greeting)];
         let greeted_at = Some(Instant::now());
         self.known.insert(greeting.node, Peer { greeting, greeted_at, former, is_rolled_back: false });

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_config::ServerConfig;
-use evershard_proto::v1::{DiskStatus, MetaState, NodeStatus};
+use evershard_proto::v1::{DiskStatus, MetaState, NodeStatus, ReplicaStatus};
 use parking_lot::Mutex;
 
 /// A node not heard of for this long is shown as down.
@@ -20,6 +20,8 @@ pub(super) struct Heard {
     zone: String,
     /// Of which it has replicas, whether they run or not.
     groups: HashSet<u64>,
+    /// By replica, the highest index that it has reported as applied.
+    applied: HashMap<u64, u64>,
     recovery_epoch: u64,
     meta_version: u64,
     has_expired: bool,
@@ -43,6 +45,8 @@ impl Liveness {
 
     pub fn hear(&self, status: NodeStatus) {
         let groups = status.replicas.iter().map(|replica| replica.group).collect();
+        let highest = |it: &ReplicaStatus| it.applied.max(self.applied(status.node, it.replica).unwrap_or(0));
+        let applied = status.replicas.iter().map(|it| (it.replica, highest(it))).collect();
         let (recovery_epoch, meta_version) = (status.given_up.len() as u64, status.meta_version);
         // Looks ahead, because certificates that were issued together expire together.
         let has_expired = evershard_health::has_expired(
@@ -55,11 +59,17 @@ impl Liveness {
             disk,
             zone: status.zone,
             groups,
+            applied,
             recovery_epoch,
             meta_version,
             has_expired,
         };
         self.heard.lock().insert(status.node, heard);
+    }
+
+    /// An index that a replica of another node has reached. `None` if it has reported none, as releases before 0.7.0 do not.
+    pub fn applied(&self, node: u64, replica: u64) -> Option<u64> {
+        self.heard.lock().get(&node)?.applied.get(&replica).copied().filter(|index| *index > 0)
     }
 
     /// The live node with the newest meta state, if that is newer than `version`. Versions of different recovery epochs

@@ -11,20 +11,19 @@
 
 use std::collections::HashSet;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use derive_new::new;
 use evershard_config::ServerConfig;
+use evershard_meta::MetaMachine;
 use evershard_meta::state::{META_GROUP, is_gone};
-use evershard_meta::{MetaMachine, MetaRecordError};
-use evershard_model::{CLUSTER_VERSION_MAX, KeyRange};
+use evershard_model::KeyRange;
 use evershard_raft::Group;
 use evershard_shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
 use evershard_shard::{ShardMachine, ShardOptions};
-use evershard_storage::durable_file::DurableFileError;
-use evershard_storage::log::{GroupKey, GroupLog};
+use evershard_storage::log::GroupKey;
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore};
 use evershard_telemetry::Stopwatch;
 use futures_util::StreamExt;
@@ -34,6 +33,7 @@ use super::error::{NodeError, blocking};
 use super::identity::ListedReplica;
 use super::identity_store::{GIVEN_UP, IdentityStore};
 use super::meta_view::MetaView;
+use super::open_checks::{expect_known_version, expect_no_gap};
 use super::orphans::forget_later;
 use super::raft_host::RaftHost;
 use super::registry::{MetaReplica, Quarantined, Replicas, ShardReplica};
@@ -42,6 +42,9 @@ use super::storage::Storage;
 
 /// For the log of a new replica to be on the disk.
 const LOG_MADE_WITHIN: Duration = Duration::from_secs(10);
+
+/// An empty marker file in a replica's directory.
+const ROLLED_BACK_FILE: &str = "rolled-back";
 
 /// A replica that is flushed and whose group is not open: dropping this ends that.
 struct Unopened<'a> {
@@ -145,7 +148,7 @@ impl ReplicaManager {
         else {
             return Ok(());
         };
-        if self.replicas.raft(listed.group).is_some() {
+        if self.replicas.raft(listed.group).is_some() || self.replicas.witness(listed.replica).is_some() {
             return Ok(());
         }
         let key = GroupKey { group: listed.group, replica: listed.replica };
@@ -208,19 +211,21 @@ impl ReplicaManager {
 
     async fn open_shard(self: &Arc<Self>, listed: ListedReplica) -> Result<(), NodeError> {
         let this = self.clone();
-        let failing = self.clone();
-        // The agent writes down that it is lost, and closes its group.
-        let damage: Arc<OnceLock<String>> = Arc::default();
-        let found = damage.clone();
+        // A replica that is still opening is checked below, and one that is being deleted only misses its files.
+        let running = move |replicas: &Replicas| {
+            replicas.shard(listed.group).ok().filter(|it| it.listed.replica == listed.replica)
+        };
+        let replicas = self.replicas.clone();
         let on_damage = Arc::new(move |reason: String| {
-            // Who still reads a replica that is being deleted misses its files; nobody misses the replica.
-            if failing.identity.listed().iter().all(|known| known.replica != listed.replica) {
-                return;
-            }
-            found.get_or_init(|| reason.clone());
-            failing.replicas.quarantine(Quarantined { listed, reason, is_lost: true });
+            running(&replicas).map(|it| replicas.withdraw(listed, &it.raft, &it.machine, &reason));
         });
-        let on_failed = on_damage.clone();
+        let (replicas, has_failed) = (self.replicas.clone(), Arc::new(AtomicBool::new(false)));
+        let failed = has_failed.clone();
+        // An only voter is still running, and flushes again once it is reopened.
+        let on_failed = Arc::new(move |reason: String| {
+            failed.store(true, Ordering::SeqCst);
+            running(&replicas).map(|_| replicas.quarantine(Quarantined { listed, reason, is_lost: false }));
+        });
         let mut steps = Stopwatch::start();
         let (machine, log) = blocking("opening a shard", move || {
             let options = ShardOptions {
@@ -238,7 +243,10 @@ impl ReplicaManager {
             expect_no_gap(listed, &directory, machine.flushed_index(), &log)?;
             fail::fail_point!("replica_start::before_replay");
             let is_wanted = || !this.storage.flusher.is_stopping();
-            evershard_shard::preload(&machine, log.bytes_since(machine.flushed_index()), &is_wanted)?;
+            match evershard_shard::preload(&machine, log.bytes_since(machine.flushed_index()), &is_wanted) {
+                Err(error) if error.is_damage() => machine.rows().damage.report(&error),
+                loaded => loaded?,
+            }
             Ok((Arc::new(machine), log))
         })
         .await?;
@@ -257,16 +265,26 @@ impl ReplicaManager {
         // Also when nobody waits for the end of this any more.
         let unopened = Unopened { storage: &self.storage, listed };
         let registry = self.raft_host.registry()?;
-        let raft = registry.open(listed.group, listed.replica, machine.clone(), log).await?;
+        let damage = &machine.rows().damage;
+        let damaged =
+            |reason: &str| NodeError::Damaged { replica: listed.replica, reason: reason.to_owned() };
+        let raft = registry.open(listed.group, listed.replica, machine.clone(), log).await;
+        let raft = raft.map_err(|error| damage.reason().map_or_else(|| error.into(), damaged))?;
         steps.ended(format_args!("replaying the log of shard {}", listed.shard));
         fail::fail_point!("replica_start::before_it_counts");
-        if let Some(reason) = damage.get() {
-            // Its flush found it meanwhile. It must neither vote nor serve.
-            registry.close(listed.group).await?;
-            return Err(NodeError::Damaged { replica: listed.replica, reason: reason.clone() });
+        raft.allow_sleep();
+        if let Some(reason) = damage.reason() {
+            if self.replicas.withdraw(listed, &raft, &machine, reason) {
+                return Ok(());
+            }
+            if has_failed.load(Ordering::SeqCst) {
+                registry.close(listed.group).await?;
+                return Err(damaged(reason));
+            }
         }
         std::mem::forget(unopened);
-        raft.allow_sleep();
+        // Until the positions of the other voters are known.
+        raft.hold_log(super::held_log::is_enabled(&self.config).then_some(0));
         opened.get_or_init(|| raft.clone());
         // What was flushed meanwhile.
         raft.flushed();
@@ -369,6 +387,43 @@ impl ReplicaManager {
         .await
     }
 
+    /// Quarantines a replica that lacks entries which it had acknowledged. Its data is consistent, so an unsafe recovery can use it.
+    pub async fn lose_rolled_back(
+        self: &Arc<Self>,
+        listed: ListedReplica,
+        reason: String,
+    ) -> Result<(), NodeError> {
+        if listed.group != META_GROUP
+            && let Err(error) =
+                tokio::fs::write(self.identity.directory_of(listed).join(ROLLED_BACK_FILE), "").await
+        {
+            tracing::warn!(replica = listed.replica, %error, "cannot mark a replica as rolled back");
+        }
+        self.lose_for(listed, reason).await
+    }
+
+    /// Whether [`Self::revive`] can use this replica.
+    pub async fn is_rolled_back(&self, listed: ListedReplica) -> bool {
+        listed.damaged
+            && !self.identity.is_given_up(listed.replica)
+            && tokio::fs::try_exists(self.identity.directory_of(listed).join(ROLLED_BACK_FILE))
+                .await
+                .unwrap_or(false)
+    }
+
+    /// Lets a rolled-back replica start again. All other replicas of its group must have been fenced.
+    pub async fn revive(self: &Arc<Self>, listed: ListedReplica) -> Result<(), NodeError> {
+        let _one_at_a_time = self.changing.lock().await;
+        let (this, revived) = (self.clone(), ListedReplica { damaged: false, ..listed });
+        self.replicas.remove(listed);
+        blocking("reviving a replica", move || {
+            this.identity.change_identity(|identity| identity.with(revived))?;
+            let _ = std::fs::remove_file(this.identity.directory_of(listed).join(ROLLED_BACK_FILE));
+            Ok(())
+        })
+        .await
+    }
+
     /// Keeps replicas from being made, opened or destroyed.
     pub async fn lock_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.changing.lock().await
@@ -416,23 +471,6 @@ impl ReplicaManager {
     }
 }
 
-/// Where the state on disk ends, the log must go on. What it lacks between them was purged because the state had it, and is nowhere else
-/// on this node: no later try would find it.
-fn expect_no_gap(
-    listed: ListedReplica,
-    directory: &Path,
-    flushed: u64,
-    log: &GroupLog,
-) -> Result<(), NodeError> {
-    let Some(purged) = log.state().last_purged.filter(|purged| purged.index > flushed) else { return Ok(()) };
-    let reason = format!(
-        "{} has the state up to entry {flushed}, and its log begins behind entry {}",
-        directory.display(),
-        purged.index
-    );
-    Err(NodeError::Damaged { replica: listed.replica, reason })
-}
-
 /// Fine when there is none.
 fn remove_folder(path: &Path) -> Result<(), NodeError> {
     match std::fs::remove_dir_all(path) {
@@ -441,16 +479,6 @@ fn remove_folder(path: &Path) -> Result<(), NodeError> {
         }
         _ => Ok(()),
     }
-}
-
-/// A build halts at the entry that raises the cluster version above what it knows. A state from behind that entry does not bring it there.
-fn expect_known_version(directory: &Path, found: u32) -> Result<(), NodeError> {
-    let known = CLUSTER_VERSION_MAX;
-    if found <= known {
-        return Ok(());
-    }
-    let path = directory.to_owned();
-    Err(MetaRecordError::File(DurableFileError::OtherVersion { path, found, known }).into())
 }
 
 #[cfg(test)]
@@ -494,13 +522,5 @@ mod tests {
         std::fs::remove_dir(&in_the_way).expect("removed");
         node.destroy_replica(listed).await.expect("deleted");
         assert!(identity.listed().is_empty());
-    }
-
-    #[test]
-    fn a_state_of_a_cluster_version_to_come_is_named_and_no_damage() {
-        let expect = |found| expect_known_version(Path::new("replicas/0-1"), found);
-        assert!(expect(CLUSTER_VERSION_MAX).is_ok());
-        let refused = expect(CLUSTER_VERSION_MAX + 1).expect_err("nobody knows it yet");
-        assert!(refused.is_other_version() && !refused.is_damage(), "{refused}");
     }
 }

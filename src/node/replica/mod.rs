@@ -2,10 +2,12 @@
 
 pub mod clone;
 mod error;
+mod held_log;
 mod identity;
 mod identity_store;
 mod manager;
 mod meta_view;
+mod open_checks;
 mod orphans;
 mod quarantine;
 mod raft_host;
@@ -13,9 +15,11 @@ mod registry;
 mod retries;
 mod status;
 mod storage;
+mod witness;
 
 pub use error::NodeError;
 pub use error::blocking;
+pub(crate) use held_log::LogHolder;
 pub use identity::{Identity, IdentityError, ListedReplica};
 pub use identity_store::GIVEN_UP;
 pub use identity_store::IdentityStore;
@@ -27,3 +31,4 @@ pub use registry::{MetaReplica, Replicas, ShardReplica};
 pub use status::StatusReporter;
 pub use storage::REPLAYS_FOLDER;
 pub use storage::Storage;
+pub(crate) use witness::Witnesses;

@@ -34,6 +34,12 @@ impl Quarantine {
     /// and opened again after a pause, as at the start of the node.
     pub async fn quarantine_halted(&self) {
         self.lose_damaged_logs();
+        // Corruption that was found just as a replica was opened, or while it was the only voter.
+        for shard in self.replicas.shards() {
+            if let Some(reason) = shard.machine.rows().damage.reason() {
+                self.replicas.withdraw(shard.listed, &shard.raft, &shard.machine, reason);
+            }
+        }
         let shards = self.replicas.shards();
         let meta = self.replicas.meta();
         let all = shards
@@ -49,6 +55,10 @@ impl Quarantine {
         // A quarantined replica's group must not go on voting.
         let Ok(registry) = self.raft_host.registry() else { return };
         for found in self.replicas.quarantined() {
+            if self.replicas.witness(found.listed.replica).is_some() {
+                self.storage.flusher.remove(found.listed.group, found.listed.replica).await;
+                continue;
+            }
             let open = registry.group(found.listed.group).filter(|g| g.replica() == found.listed.replica);
             if open.is_some() {
                 // It may have been added in the moment in which its damage was found, and its successor needs the place.

@@ -3,13 +3,14 @@
 //! Invariants:
 //! - one replica of a group at a time;
 //! - a quarantined replica neither votes nor serves: it is listed here with its reason, and has no group. It may stand beside
-//!   its successor until that has what it had.
+//!   its successor until that has what it had. A witness is listed with them, but still votes (`witness.rs`).
 //!
 //! Not here: opening and closing them (`manager.rs`), deciding which there should be (`placement::local`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use evershard_meta::MetaMachine;
@@ -58,7 +59,7 @@ impl ShardReplica {
 
     /// Whether it has all the rows that its group began with. It may still lack later pushes.
     pub fn is_complete(&self) -> bool {
-        begins_empty(self.listed.group, self.listed.shard) || self.machine.lock_state().metadata.is_filled()
+        is_complete(self.listed, &self.machine)
     }
 
     /// The seal of one that is left may not be applied yet, or was never taken.
@@ -122,6 +123,29 @@ pub struct Quarantined {
     pub is_lost: bool,
 }
 
+/// A replica whose store is corrupt, and that only votes and stores the log.
+#[derive(Clone)]
+pub struct Witness {
+    pub listed: ListedReplica,
+    pub raft: Group,
+    machine: Arc<ShardMachine>,
+    pub(super) reason: String,
+    /// When the corruption was found, and the commit index then.
+    pub(super) since: Instant,
+    pub(super) index: u64,
+}
+
+impl Witness {
+    /// See [`ShardReplica::is_complete`].
+    pub fn is_complete(&self) -> bool {
+        is_complete(self.listed, &self.machine)
+    }
+}
+
+fn is_complete(listed: ListedReplica, machine: &ShardMachine) -> bool {
+    begins_empty(listed.group, listed.shard) || machine.lock_state().metadata.is_filled()
+}
+
 /// Everything that runs here.
 #[derive(Default)]
 pub struct Replicas {
@@ -129,6 +153,8 @@ pub struct Replicas {
     meta: ArcSwapOption<MetaReplica>,
     /// By replica id.
     quarantined: Mutex<HashMap<u64, Quarantined>>,
+    witnesses: Mutex<HashMap<u64, Witness>>,
+    pub(super) new_witness: tokio::sync::Notify,
 }
 
 impl Replicas {
@@ -203,6 +229,52 @@ impl Replicas {
         self.meta.store(Some(Arc::new(replica)));
     }
 
+    /// Makes a replica with a corrupt store a witness. Returns false for an only voter, which serves the rows that it can read.
+    pub(super) fn withdraw(
+        &self,
+        listed: ListedReplica,
+        raft: &Group,
+        machine: &Arc<ShardMachine>,
+        reason: &str,
+    ) -> bool {
+        if raft.votes() && raft.members().voters.len() == 1 && !machine.rows().are_given_up() {
+            return false;
+        }
+        raft.set_may_stand(false);
+        raft.state_machine().abandon_if_corrupt();
+        let (reason, index) = (reason.to_owned(), raft.status().committed.unwrap_or(0));
+        let mut quarantined = self.quarantined.lock();
+        quarantined.entry(listed.replica).or_insert_with(|| {
+            tracing::error!(
+                group = listed.group,
+                replica = listed.replica,
+                reason,
+                "replica is corrupt: it serves nothing, and votes until its group can spare it"
+            );
+            let witness = Witness {
+                listed,
+                raft: raft.clone(),
+                reason: reason.clone(),
+                since: Instant::now(),
+                index,
+                machine: machine.clone(),
+            };
+            self.witnesses.lock().insert(listed.replica, witness);
+            Quarantined { listed, reason, is_lost: false }
+        });
+        self.take_down(listed);
+        self.new_witness.notify_one();
+        true
+    }
+
+    pub fn witnesses(&self) -> Vec<Witness> {
+        self.witnesses.lock().values().cloned().collect()
+    }
+
+    pub fn witness(&self, replica: u64) -> Option<Witness> {
+        self.witnesses.lock().get(&replica).cloned()
+    }
+
     /// Takes a replica down. What was known already is not said again: true when it was news.
     pub(crate) fn quarantine(&self, found: Quarantined) -> bool {
         let listed = found.listed;
@@ -220,6 +292,9 @@ impl Replicas {
         }
         self.take_down(listed);
         let mut quarantined = self.quarantined.lock();
+        if found.is_lost {
+            self.witnesses.lock().remove(&listed.replica);
+        }
         // A lost replica also halts: it stays lost.
         if found.is_lost || !quarantined.get(&listed.replica).is_some_and(|known| known.is_lost) {
             quarantined.insert(listed.replica, found);
@@ -231,6 +306,7 @@ impl Replicas {
     pub fn remove(&self, listed: ListedReplica) {
         self.take_down(listed);
         self.quarantined.lock().remove(&listed.replica);
+        self.witnesses.lock().remove(&listed.replica);
     }
 
     /// From here on nobody finds it as one that runs.

@@ -14,7 +14,7 @@ use evershard_process::ticker::sleep_unless;
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{CopyProgress, GetNodeStatusRequest, NodeStatus, ReplicaStatus, TableCount};
 use evershard_raft::{Group, RebuildPhase, RebuildStatus, Role};
-use evershard_shard::{ScrubResult, ShardStatus, SkipReason, own_scans};
+use evershard_shard::{ScrubResult, ShardStatus, SkipReason, TableStatus, eviction, own_scans};
 use evershard_storage::rocks::table_bytes;
 use evershard_telemetry::Readiness;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,26 @@ const MEASURE_PAUSE_FACTOR: u32 = 100;
 const MEASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// By replica and table.
-type DiskBytes = HashMap<(u64, u32), u64>;
+type Measurements = HashMap<(u64, u32), Measured>;
+
+#[derive(Clone, Copy, Default)]
+struct Measured {
+    disk_bytes: u64,
+    /// Since when it has been more than a tenth above its share of `max_rows`.
+    excess_since: Option<Instant>,
+}
+
+fn measure(shard: &ShardReplica, table: &TableStatus, before: Option<&Measured>) -> Measured {
+    let max_rows =
+        shard.reader.schema(table.table).filter(|it| !it.is_loading()).map_or(0, |it| it.rules().max_rows);
+    let cap = eviction::share(max_rows, shard.machine.rows().scope().range);
+    let has_excess = cap > 0 && table.rows.saturating_sub(cap) > cap / 10;
+    let since = || before.and_then(|before| before.excess_since).unwrap_or_else(Instant::now);
+    Measured {
+        disk_bytes: table_bytes(shard.machine.store(), table.table),
+        excess_since: has_excess.then(since),
+    }
+}
 
 /// Reports the node's status.
 #[derive(new)]
@@ -42,7 +61,7 @@ pub struct StatusReporter {
     disk: Arc<DiskWatch>,
     identity: Arc<IdentityStore>,
     #[new(default)]
-    disk_bytes: ArcSwap<DiskBytes>,
+    measured: ArcSwap<Measurements>,
 }
 
 impl StatusReporter {
@@ -51,18 +70,19 @@ impl StatusReporter {
         let mut pause = MEASURE_EVERY;
         while sleep_unless(&stop, pause).await {
             let (shards, began) = (self.replicas.shards(), Instant::now());
+            let before = self.measured.load_full();
             let measured = tokio::task::spawn_blocking(move || {
-                let mut sizes = DiskBytes::new();
+                let mut sizes = Measurements::new();
                 for shard in shards {
-                    for table in ShardStatus::of(&shard.machine).tables.iter().map(|status| status.table) {
-                        sizes
-                            .insert((shard.listed.replica, table), table_bytes(shard.machine.store(), table));
+                    for table in ShardStatus::of(&shard.machine).tables {
+                        let key = (shard.listed.replica, table.table);
+                        sizes.insert(key, measure(&shard, &table, before.get(&key)));
                     }
                 }
                 sizes
             });
             if let Some(Ok(sizes)) = stop.run_until_cancelled(measured).await {
-                self.disk_bytes.store(Arc::new(sizes));
+                self.measured.store(Arc::new(sizes));
             }
             pause = (began.elapsed() * MEASURE_PAUSE_FACTOR).clamp(MEASURE_EVERY, MEASURE_PAUSE_MAX);
         }
@@ -79,11 +99,19 @@ impl StatusReporter {
                 let quarantine_reason = found.reason.clone();
                 // Admission gives a successor to what is quarantined, and to nothing else.
                 let role = if found.is_lost { ReplicaRole::Quarantined } else { ReplicaRole::Stopped };
-                replicas.push(ReplicaStatus { role: role.into(), quarantine_reason, ..named(listed) });
+                let status = self.replicas.witness(listed.replica).map_or_else(
+                    || named(listed),
+                    |witness| ReplicaStatus {
+                        corruption: witness.reason,
+                        applied: 0,
+                        ..raft_status(listed, &witness.raft)
+                    },
+                );
+                replicas.push(ReplicaStatus { role: role.into(), quarantine_reason, ..status });
             } else if let Some(shard) =
                 self.replicas.shard(listed.group).ok().filter(|s| s.listed.replica == listed.replica)
             {
-                replicas.push(shard_status(&shard, request, &self.disk_bytes.load_full()));
+                replicas.push(shard_status(&shard, request, &self.measured.load_full()));
             } else if let Some(meta) = self.replicas.meta().filter(|m| m.listed.replica == listed.replica) {
                 let mut status = raft_status(listed, &meta.raft);
                 status.applied = meta.machine.applied_index();
@@ -96,9 +124,16 @@ impl StatusReporter {
         self.with_replicas(replicas)
     }
 
-    /// The same, with only the ids of the replicas.
+    /// The same, with only the ids of the replicas, and what those of shards have applied and synced.
     pub fn brief(&self) -> NodeStatus {
-        self.with_replicas(self.identity.listed().into_iter().map(named).collect())
+        let brief = |listed: ListedReplica| {
+            let shard =
+                self.replicas.shard(listed.group).ok().filter(|it| it.listed.replica == listed.replica);
+            let applied =
+                shard.and_then(|it| Some(it.raft.log().durable_index()?.min(it.machine.rows().applied())));
+            ReplicaStatus { applied: applied.unwrap_or(0), ..named(listed) }
+        };
+        self.with_replicas(self.identity.listed().into_iter().map(brief).collect())
     }
 
     fn with_replicas(&self, replicas: Vec<ReplicaStatus>) -> NodeStatus {
@@ -162,7 +197,7 @@ fn raft_status(listed: ListedReplica, raft: &Group) -> ReplicaStatus {
 fn shard_status(
     replica: &ShardReplica,
     request: &GetNodeStatusRequest,
-    disk_bytes: &DiskBytes,
+    measured: &Measurements,
 ) -> ReplicaStatus {
     let mut status = raft_status(replica.listed, &replica.raft);
     let shard = ShardStatus::of(&replica.machine);
@@ -174,7 +209,9 @@ fn shard_status(
         phase: if round.is_first { "rows" } else { "changes" }.into(),
         bytes_left: round.bytes_left,
     }));
-    let count = |t: &evershard_shard::TableStatus| TableCount {
+    status.corruption = replica.machine.rows().damage.reason().unwrap_or_default().to_owned();
+    let measured = |table| measured.get(&(replica.listed.replica, table)).copied().unwrap_or_default();
+    let count = |t: &TableStatus| TableCount {
         table: t.table,
         rows: t.rows,
         memory_bytes: t.memory_bytes,
@@ -182,7 +219,8 @@ fn shard_status(
         free_bytes: t.free_bytes,
         overhead_bytes: t.overhead_bytes,
         uncounted: !t.is_counted,
-        disk_bytes: disk_bytes.get(&(replica.listed.replica, t.table)).copied().unwrap_or(0),
+        disk_bytes: measured(t.table).disk_bytes,
+        excess_seconds: measured(t.table).excess_since.map_or(0, |since| since.elapsed().as_secs()),
     };
     status.tables = shard.tables.iter().map(count).collect();
     let digest = if request.scrub_id != 0 {

@@ -3,14 +3,13 @@
 //! A directory with an identity but no log is refused, because the node would forget acknowledged pushes. So is one with data but no identity.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_config::{Durability, ServerConfig};
 use evershard_process::failpoints::scaled;
 use evershard_process::open_files;
-use evershard_shard::flush::{DiskShare, Flusher, Limits};
+use evershard_shard::flush::{Flusher, Limits};
 use evershard_shard::memory::MemoryBudget;
 use evershard_shard::{Prefetcher, Scrubber, Sweeper};
 use evershard_storage::disk::{DirectDisk, Disk, RealDisk};
@@ -22,6 +21,7 @@ use super::error::NodeError;
 use super::identity::{Identity, IdentityError};
 use super::orphans::remove_leftovers;
 use crate::disk::DiskWatch;
+use crate::disk::reserve::bytes_under;
 
 /// Scratch space of replays in the data directory, emptied at every start.
 pub const REPLAYS_FOLDER: &str = "replays";
@@ -31,16 +31,16 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
     let defaults = RocksOptions::default();
     // A full disk then has about 4096 files.
     let file_bytes = (disk_size / 4096).clamp(defaults.file_bytes, 2 << 30);
-    // A file that is closed loses its index and filter. No replica has more than a few of the node's files, so one
-    // limit for all is close to a shared budget.
-    let open_files = (open_files::raise_limit() / 4).clamp(defaults.open_files_per_replica.into(), 4096);
+    let descriptors = open_files::raise_limit().clamp(256, 1 << 20) as u32;
     let is_large = bytes_under(&config.data.join("replicas")) > config.direct_reads_above_bytes;
     RocksOptions {
         background_threads: (config.apply_threads / 2).clamp(1, 32) as u8,
         // With filters in memory, another run costs a read little, and a merge costs a whole copy of the shard.
         level_0_files: 24,
-        level_0_files_if_large: 80,
-        open_files_per_replica: open_files as u16,
+        // Each scan and each compaction opens all runs of its store.
+        level_0_files_if_large: scaled("store::runs_max", (descriptors / 32).clamp(24, 80) as u8),
+        // The rest is for those, the log and the connections.
+        open_files: descriptors / 3,
         run_file_bytes_max: file_bytes.max(defaults.run_file_bytes_max),
         file_bytes,
         compaction_bytes_per_s: config.compaction_bytes_per_s,
@@ -50,7 +50,7 @@ fn rocks_options(config: &ServerConfig, disk_size: u64) -> RocksOptions {
     }
 }
 
-fn start_flusher(config: &ServerConfig, disk: &DiskWatch, disk_size: u64) -> std::io::Result<Flusher> {
+fn start_flusher(config: &ServerConfig, disk: &DiskWatch) -> std::io::Result<Flusher> {
     let replay = Duration::from_secs(config.restart_seconds.into());
     let limits = Limits {
         interval: Duration::from_millis(config.flush_interval_ms),
@@ -65,18 +65,7 @@ fn start_flusher(config: &ServerConfig, disk: &DiskWatch, disk_size: u64) -> std
         long_log_row_bytes: scaled("flush::long_log_row_bytes", 4 << 20),
         hold_bytes: config.log_hold_bytes,
     };
-    let (nodes, spare) = (config.nodes_on_host.map_or(1, u64::from), disk.spare_bytes());
-    let total = if disk_size == 0 { u64::MAX } else { disk_size / nodes };
-    Flusher::with_limits(limits, Box::new(move || DiskShare { total, spare: spare() / nodes }))
-}
-
-/// Ignores what it cannot read.
-fn bytes_under(directory: &Path) -> u64 {
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => bytes_under(&entry.path()),
-        metadata => metadata.map_or(0, |metadata| metadata.len()),
-    };
-    std::fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
+    Flusher::with_limits(limits, Box::new(disk.share(config.nodes_on_host.map_or(1, u64::from))))
 }
 
 /// The log, the store and their background threads.
@@ -170,7 +159,7 @@ impl Storage {
         .map_err(io_error)?;
         let disk_size = evershard_config::disk_bytes(data);
         let rocks = RocksShared::new(rocks_options(config, disk_size))?;
-        let flusher = start_flusher(config, &disk, disk_size).map_err(io_error)?;
+        let flusher = start_flusher(config, &disk).map_err(io_error)?;
         let budget = MemoryBudget::new(config.memory_budget);
         let sweeper = Sweeper::start(&budget).map_err(io_error)?;
         let prefetcher = Prefetcher::with_threads(config.disk_read_threads).map_err(io_error)?;
@@ -208,6 +197,7 @@ impl Storage {
         self.rocks.pause().set(false);
         let ended = tokio::task::spawn_blocking(move || {
             self.flusher.finish(flush_within);
+            self.rocks.cancel_compactions();
             self.log.close()
         });
         match ended.await {

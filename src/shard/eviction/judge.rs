@@ -6,15 +6,12 @@
 //!
 //! Not here: finding the records (`look`).
 
-use std::collections::BinaryHeap;
-
 use evershard_model::{KeyRange, RowNotes, RowRules};
 use evershard_proto::precision::Precision;
 use evershard_proto::shard_command::EvictedRow;
 use evershard_storage::table::RowRef;
 
-/// Records that `max_rows` lets go of in one look, at the most: what it takes to remember them is bounded.
-const RARE_MAX: usize = if cfg!(test) { 8 } else { 1 << 16 };
+use super::rarest::{Rank, Rarest, heap_max};
 
 /// What a leader decides by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,13 +33,38 @@ pub(super) struct Judge {
     rows_going: u64,
     rows: Rarest,
     counting: Rarest,
+    /// No record that stays is older, in seconds of the table's time.
+    pub(super) oldest_seconds: u64,
 }
 
 impl Judge {
     pub(super) fn new(rules: RowRules, cut_off: CutOff, range: KeyRange) -> Self {
         let share = share(rules.max_rows, range);
-        let (rows, counting) = (Rarest::new(share), Rarest::new(share));
-        Judge { rules, cut_off, precision: Precision::F32, going: Vec::new(), rows_going: 0, rows, counting }
+        let (rows, counting) = (Rarest::new(share, false), Rarest::new(share, false));
+        let (precision, oldest_seconds) = (Precision::F32, cut_off.clock_ms / 1000);
+        Judge { rules, cut_off, precision, going: Vec::new(), rows_going: 0, rows, counting, oldest_seconds }
+    }
+
+    /// A judge for a sample, if this many records exceed `max_rows` by more than a scan can remember.
+    pub(super) fn sampler(&self, records: u64) -> Option<Judge> {
+        let cap = self.rows.cap;
+        let (rows, counting) = (Rarest::new(cap, true), Rarest::new(cap, true));
+        (cap > 0 && records.saturating_sub(cap) > heap_max()).then(|| Judge {
+            going: Vec::new(),
+            rows,
+            counting,
+            ..*self
+        })
+    }
+
+    /// Takes the thresholds from a sample of this `fraction` of the keys.
+    pub(super) fn learn(&mut self, sample: Judge, fraction: f64, live_rows: u64) {
+        let (cap, going) = (self.rows.cap as f64, sample.rows_going as f64);
+        let excess = (sample.rows.seen as f64 + going) * (1.0 - cap / live_rows as f64).max(0.0);
+        self.rows.threshold = sample.rows.into_threshold(excess - going, excess * (1.0 - fraction));
+        // These have no exact count.
+        let (seen, kept) = (sample.counting.seen as f64, cap * fraction);
+        self.counting.threshold = sample.counting.into_threshold(seen - kept, kept + 1.0);
     }
 
     pub(super) fn with_precision(self, precision: Precision) -> Self {
@@ -63,11 +85,40 @@ impl Judge {
         if self.is_over(&notes) || (header.is_live() && self.is_small(row.weights())) {
             self.going.push(evicted);
             self.rows_going += u64::from(header.is_live());
-        } else if header.is_counting() {
-            self.counting.hear(recent(header.steps), &notes, evicted);
-        } else {
-            self.rows.hear(recent(notes.frequency), &notes, evicted);
+            return;
         }
+        self.oldest_seconds = self.oldest_seconds.min(notes.seconds.into());
+        if header.is_counting() {
+            self.counting.add(Rank::new(recent(header.steps), &notes, evicted));
+        } else {
+            self.rows.add(Rank::new(recent(notes.frequency), &notes, evicted));
+        }
+    }
+
+    /// The number of records that [`Self::take`] has ready.
+    pub(super) fn pending(&self) -> usize {
+        self.going.len() + self.rows.pending() + self.counting.pending()
+    }
+
+    /// Frees the memory of a sample's expired records, of which only the number matters.
+    pub(super) fn forget_going(&mut self) {
+        self.going.clear();
+    }
+
+    /// What can go before the scan ends. All that was taken earlier must have been applied.
+    pub(super) fn take(&mut self, live_rows: Option<u64>) -> Vec<EvictedRow> {
+        let mut going = std::mem::take(&mut self.going);
+        going.extend(
+            self.rows.take(live_rows.unwrap_or(0).saturating_sub(std::mem::take(&mut self.rows_going))),
+        );
+        going.extend(self.counting.take(u64::MAX));
+        going.sort_unstable();
+        going
+    }
+
+    /// The ids that are counted for admission and stay. Only with `max_rows`.
+    pub(super) fn counted_ids(&self) -> u64 {
+        self.counting.seen
     }
 
     fn is_over(&self, notes: &RowNotes) -> bool {
@@ -91,12 +142,12 @@ impl Judge {
             }
     }
 
-    /// Everything that is to go, in order of the keys. `max_rows` goes by the table's exact count, and waits while there is none:
+    /// Everything else that is to go, in order of the keys. `max_rows` goes by the table's exact count, and waits while there is none:
     /// the rows that were heard need not have existed at the same time.
-    pub(super) fn finish(self, live_rows: Option<u64>) -> Vec<EvictedRow> {
-        let mut going = self.going;
-        going.extend(self.rows.excess(live_rows.unwrap_or(0).saturating_sub(self.rows_going)));
-        going.extend(self.counting.excess(u64::MAX));
+    pub(super) fn finish(&mut self, live_rows: Option<u64>) -> Vec<EvictedRow> {
+        let mut going = std::mem::take(&mut self.going);
+        going.extend(self.rows.take_rest(live_rows.unwrap_or(0).saturating_sub(self.rows_going)));
+        going.extend(self.counting.take_rest(u64::MAX));
         going.sort_unstable();
         going.dedup();
         going
@@ -104,43 +155,10 @@ impl Judge {
 }
 
 /// A shard's share of a cap on the rows of all shards: by its part of the keys, which are spread evenly; rounded up.
-fn share(max_rows: u64, range: KeyRange) -> u64 {
+pub fn share(max_rows: u64, range: KeyRange) -> u64 {
     let width = u128::from(range.end - range.start) + 1;
     let share = (u128::from(max_rows) * width).div_ceil(1 << 64);
     u64::try_from(share).unwrap_or(u64::MAX)
-}
-
-/// The records that came least often, of them the oldest; as many as are too many.
-#[derive(Debug)]
-struct Rarest {
-    /// Records that may be; 0: any number.
-    cap: u64,
-    heard: u64,
-    /// The rarest so far, the most frequent of them on top.
-    rarest: BinaryHeap<([u32; 3], u64, u64)>,
-}
-
-impl Rarest {
-    fn new(cap: u64) -> Self {
-        Rarest { cap, heard: 0, rarest: BinaryHeap::new() }
-    }
-
-    fn hear(&mut self, frequency: u32, notes: &RowNotes, row: EvictedRow) {
-        if self.cap == 0 {
-            return;
-        }
-        self.heard += 1;
-        self.rarest.push(([frequency, notes.seconds, notes.moment], row.version, row.key));
-        if self.rarest.len() > RARE_MAX {
-            self.rarest.pop();
-        }
-    }
-
-    fn excess(self, existing: u64) -> impl Iterator<Item = EvictedRow> {
-        let excess = usize::try_from(self.heard.min(existing).saturating_sub(self.cap)).unwrap_or(usize::MAX);
-        let rarest = self.rarest.into_sorted_vec().into_iter();
-        rarest.take(excess).map(|(_, version, key)| EvictedRow { key, version })
-    }
 }
 
 #[cfg(test)]

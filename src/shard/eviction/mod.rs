@@ -2,7 +2,7 @@
 //!
 //! Once an interval, and table by table: a look over the replica's records (`look`), in memory and on disk, at a bounded rate ->
 //! whether a rule lets go of each (`judge`) -> [`EVICTED_ROWS_MAX`](evershard_proto::limits::EVICTED_ROWS_MAX) of them an entry,
-//! each with its version.
+//! each with its version, while the scan goes on. `rarest` chooses the rows above `max_rows`, and `outlook` skips needless scans.
 //!
 //! Invariants:
 //! - a row that changed since it was looked at has another version, and stays;
@@ -13,6 +13,9 @@
 
 mod judge;
 mod look;
+mod outlook;
+mod rarest;
 
-pub use judge::CutOff;
-pub use look::{Found, look};
+pub use judge::{CutOff, share};
+pub use look::{Evict, Found, look};
+pub use outlook::Outlook;

@@ -10,7 +10,7 @@ use evershard_storage::rocks::{FlushedState, RunWriter, StoreError};
 use evershard_storage::table::{DirtyRow, FlushCursor, RowHeader, Table};
 
 use super::{DurableIndex, space};
-use crate::state::rows_a_lock;
+use crate::state::{RowSet, rows_a_lock};
 use crate::{PendingCleanup, ShardError, ShardMachine, store_position};
 
 /// Rows copied under one taking of the lock for reading.
@@ -45,7 +45,7 @@ struct Noted {
     /// The run will hold everything that is still needed of the store.
     is_complete: bool,
     /// See [`PendingCleanup`].
-    growth: i64,
+    live_bytes: Option<u64>,
 }
 
 /// Runs one cycle; `None` when there was nothing to flush, or while a snapshot is linked or installed: other replicas must not wait for
@@ -105,7 +105,7 @@ pub fn spill_replica(machine: &ShardMachine, log: &dyn DurableIndex) -> Result<O
             cleanup.tombstones_to =
                 cycle.tombstones.iter().map(|(_, version)| *version).fold(cleanup.tombstones_to, u64::max);
             cleanup.tombstones.extend(cycle.tombstones);
-            space::count_run(machine, &mut cleanup, bytes, cycle.noted.growth);
+            space::count_run(machine, &mut cleanup, bytes, cycle.noted.live_bytes);
             space::reclaim(machine, &mut cleanup);
             Ok(Some(bytes))
         }
@@ -148,9 +148,15 @@ fn note_cold(machine: &ShardMachine, cleanup: &PendingCleanup) -> Option<Noted> 
     Some(Noted {
         position,
         tables,
-        growth: set.tables().values().map(space::growth).sum(),
+        // A spill writes no tombstones and drops no tables.
+        live_bytes: live_bytes(&set, cleanup, false),
         ..Noted::default()
     })
+}
+
+/// Removed rows count as live until a run `has_removals`: no compaction could free them before.
+fn live_bytes(set: &RowSet, cleanup: &PendingCleanup, has_removals: bool) -> Option<u64> {
+    space::live_bytes(set).map(|live| if has_removals { live } else { live.max(cleanup.live_bytes) })
 }
 
 /// Dropped tables that have nothing on disk need no clearing: after a restart that is to be found out.
@@ -196,7 +202,11 @@ fn note(machine: &ShardMachine, cleanup: &PendingCleanup, wants_rewrite: bool) -
         floors: state.metadata.floors.clone(),
         kept_above,
         is_complete,
-        growth: set.tables().values().map(space::growth).sum(),
+        live_bytes: live_bytes(
+            &set,
+            cleanup,
+            !set.scans_need_the_store() || cleanup.is_empty(&state.metadata),
+        ),
         tables,
         // A scan that has not opened the store yet may need the rows of a table that was dropped since it began.
         unsettled: if set.scans_need_the_store() { Vec::new() } else { cleanup.unsettled(&state.metadata) },
@@ -359,9 +369,9 @@ impl Cycle<'_> {
     fn finish(self, cleanup: &mut PendingCleanup, run_bytes: u64) {
         self.commit_tables();
         if self.noted.is_complete {
-            space::count_rewrite(cleanup, self.tombstones.len(), self.noted.growth);
+            space::count_rewrite(cleanup, self.tombstones.len(), self.noted.live_bytes);
         } else {
-            space::count_run(self.machine, cleanup, run_bytes, self.noted.growth);
+            space::count_run(self.machine, cleanup, run_bytes, self.noted.live_bytes);
         }
         cleanup.tombstones.extend(self.tombstones);
         // Replay begins behind these: nobody needs them any more. The store forgets its own when it compacts.

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 
 use super::meter::{Counters, Meter};
 use super::pacer::{self, Dirtying, Paced};
-use super::policy::{self, Backlog, Decision, DiskShare, Limits, Node};
+use super::policy::{self, Backlog, Decision, DiskShare, Limits, Node, StoreSizes};
 use super::{DurableIndex, flush_replica, spill_replica};
 use crate::{ShardMachine, status, warm_up};
 
@@ -63,7 +63,7 @@ struct Shared {
     state: Mutex<State>,
     roused: Condvar,
     limits: Limits,
-    disk: Box<dyn Fn() -> DiskShare + Send + Sync>,
+    disk: Box<dyn Fn(StoreSizes) -> DiskShare + Send + Sync>,
     dirtying: Mutex<Dirtying>,
 }
 
@@ -103,13 +103,16 @@ impl Flusher {
             long_log_row_bytes: u64::MAX,
             hold_bytes: u64::MAX,
         };
-        Self::with_limits(limits, Box::new(|| DiskShare { total: u64::MAX, spare: u64::MAX }))
+        Self::with_limits(
+            limits,
+            Box::new(|_| DiskShare { total: u64::MAX, spare: u64::MAX, free: u64::MAX }),
+        )
     }
 
-    /// Starts a thread for every four apply threads. `disk` must not block.
+    /// Starts a thread for every four apply threads. `disk` learns the size of the stores, and must not block.
     pub fn with_limits(
         limits: Limits,
-        disk: Box<dyn Fn() -> DiskShare + Send + Sync>,
+        disk: Box<dyn Fn(StoreSizes) -> DiskShare + Send + Sync>,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             state: Mutex::default(),
@@ -264,7 +267,13 @@ fn run(shared: &Shared) {
 
 /// One round: whoever is due has a turn.
 fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
-    let Some(first) = replicas.first() else { return };
+    let Some(first) = replicas.first() else {
+        (shared.disk)(StoreSizes::default());
+        return;
+    };
+    let live = Vec::from_iter(replicas.iter().map(|replica| replica.live_bytes()));
+    let sizes =
+        StoreSizes { stored: 0, live: live.iter().sum(), largest: live.iter().copied().max().unwrap_or(0) };
     let (budget, stores) = (first.machine.rows().budget(), first.machine.store().shared());
     let mut backlogs: Vec<_> = replicas.iter().map(|replica| replica.backlog(false)).collect();
     let (mut looked_at, dirty_bytes) =
@@ -279,7 +288,7 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
     while !shared.is_out_of_time() {
         let node = Node {
             limits: shared.limits,
-            disk: (shared.disk)(),
+            disk: (shared.disk)(StoreSizes { stored: stores.stored_bytes(), ..sizes }),
             memory_used: budget.used(),
             memory_limit: budget.limit().unwrap_or(u64::MAX),
             stored_bytes: stores.stored_bytes(),
@@ -289,7 +298,15 @@ fn flush_due(shared: &Shared, replicas: &[Arc<Replica>]) {
         stores.pause().set_pace(pace.filter(|_| node.has_disk_room()));
         let Some(decision) = policy::next(&node, &backlogs) else { return };
         let replica = &replicas[decision.replica];
-        replica.machine.backlog.lock().has_disk_room = stores.is_large() && node.has_disk_room();
+        let running = replicas.iter().zip(&live).filter(|(other, _)| other.machine.store().is_reclaiming());
+        let lacks_disk = node.disk.free < sizes.live
+            && node.disk.free < live[decision.replica] + running.map(|(_, live)| live).sum::<u64>();
+        {
+            let mut backlog = replica.machine.backlog.lock();
+            backlog.has_disk_room = stores.is_large() && node.has_disk_room();
+            backlog.spare_percent = node.disk.spare.checked_div(node.stored_bytes / 100);
+            backlog.lacks_disk = lacks_disk;
+        }
         if replica.begin() {
             let failed = replica.flush(shared, decision, rate);
             replica.state.lock().removed |= failed;
@@ -330,6 +347,12 @@ impl Shared {
 impl Replica {
     fn backlog(&self, had_turn: bool) -> Backlog {
         Backlog { had_turn, ..self.meter.lock().read(&self.machine, &*self.log) }
+    }
+
+    /// 0 for the second copy of rows that a split or a restore leaves for a while.
+    fn live_bytes(&self) -> u64 {
+        let is_copy = self.machine.is_sealed() || self.machine.is_paused();
+        super::space::live_bytes(&self.machine.rows().read()).filter(|_| !is_copy).unwrap_or(0)
     }
 
     fn has_work(&self) -> bool {
@@ -392,6 +415,7 @@ impl Replica {
             Ok(None) => false,
             Err(error) if error.is_damage() => {
                 tracing::error!(%error, "the replica cannot be flushed any more");
+                rows.report(&error);
                 (self.on_failed)(error.to_string());
                 true
             }

@@ -25,4 +25,4 @@ mod space;
 pub use cycle::{FlushReport, flush_replica, spill_replica};
 pub use durable_index::DurableIndex;
 pub use flusher::{Flusher, OnFailed, OnFlushed};
-pub use policy::{DiskShare, Limits};
+pub use policy::{DiskShare, Limits, StoreSizes};

@@ -67,6 +67,18 @@ pub struct DiskShare {
     pub total: u64,
     /// Free bytes above the low-water mark; 0 while the disk is low.
     pub spare: u64,
+    /// All free bytes, which a compaction may use.
+    pub free: u64,
+}
+
+/// What a node's stores take on disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StoreSizes {
+    /// Their files, without the output of running compactions.
+    pub stored: u64,
+    /// Their live rows, and those of the largest one.
+    pub live: u64,
+    pub largest: u64,
 }
 
 /// A node at one moment.

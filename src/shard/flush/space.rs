@@ -3,17 +3,26 @@
 //! If all rows of a replica are in memory, the flush can write all of them and discard the older files. This *rewrite*
 //! is chosen when a third of the rows is dirty, or when the store is due for compaction. No other flush runs beside it,
 //! so it needs less disk space than a compaction under load. All other stores rely on RocksDB's compaction, which is
-//! started here when half of a store is obsolete, or 40 % if the disk is short. If it is that obsolete again before the
-//! compaction ends, pushes are slowed until then.
+//! started here when half of a store is obsolete, or 40 % if the disk is short, and down to 3 % as it fills. If the store is that
+//! obsolete again before the compaction ends, pushes are slowed until then. A compaction that fails is started again.
 
+use std::time::{Duration, Instant};
+
+use evershard_process::failpoints::scaled;
 use evershard_storage::table::Table;
 
 use super::policy::phase;
+use crate::recovery::Backlog;
+use crate::state::RowSet;
 use crate::{PendingCleanup, ShardMachine, status};
 
 /// The obsolete share at which a store is compacted, and a large one on a disk with room.
 const OBSOLETE_PERCENT: u64 = 40;
 const LARGE_OBSOLETE_PERCENT: u64 = 52;
+/// The same on a full disk.
+const OBSOLETE_PERCENT_MIN: u64 = 3;
+/// After a failed compaction, the next one waits as long as that took, and at least this long.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 /// Below this size, compacting a store is cheaper than creating a new one.
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
 /// Less is not worth a compaction.
@@ -46,8 +55,8 @@ pub(super) fn prepare_rewrite(machine: &ShardMachine, cleanup: &PendingCleanup) 
             && !set.scans_need_the_store()
             && !needs_tombstones(cleanup, kept_above);
         // Dirty rows cannot be evicted, so new rows need room while the flush runs.
-        let added = set.tables().values().map(growth).sum::<i64>() - cleanup.growth;
-        let room = (added.max(0) as u64).saturating_mul(resident.div_ceil(dirty)).min(resident);
+        let added = live_bytes(&set).unwrap_or(0).saturating_sub(cleanup.live_bytes);
+        let room = added.saturating_mul(resident.div_ceil(dirty)).min(resident);
         if !is_worthwhile || !is_possible || !machine.rows().budget().has_room_for(room) {
             return false;
         }
@@ -68,9 +77,9 @@ pub(super) fn needs_tombstones(cleanup: &PendingCleanup, kept_above: Option<u64>
     kept_above.is_some_and(|index| cleanup.tombstones_to > index)
 }
 
-/// By how many bytes a table's live rows have grown since it was opened.
-pub(super) fn growth(table: &Table) -> i64 {
-    table.live_changes() * row_bytes(table) as i64
+/// What the live rows take on disk, without the files' overhead. `None` until they are counted.
+pub(super) fn live_bytes(set: &RowSet) -> Option<u64> {
+    set.tables().iter().map(|(number, table)| Some(set.live_rows(*number)? * row_bytes(table))).sum()
 }
 
 /// What a row takes on disk.
@@ -79,33 +88,55 @@ pub(super) fn row_bytes(table: &Table) -> u64 {
 }
 
 /// Accounts for a committed run: whatever it added beyond the growth of the live rows made as many bytes obsolete.
-pub(super) fn count_run(machine: &ShardMachine, cleanup: &mut PendingCleanup, run_bytes: u64, growth: i64) {
-    let before = cleanup.obsolete_bytes.unwrap_or_else(|| {
-        // The count does not survive a restart. Guess from the files that were never merged.
-        let metrics = machine.store().metrics();
-        metrics.compaction_pending_bytes.saturating_sub(run_bytes).min(metrics.disk_bytes / 4)
-    });
-    cleanup.obsolete_bytes = Some((before + run_bytes).saturating_add_signed(cleanup.growth - growth));
-    cleanup.growth = growth;
+pub(super) fn count_run(
+    machine: &ShardMachine,
+    cleanup: &mut PendingCleanup,
+    run_bytes: u64,
+    live: Option<u64>,
+) {
     cleanup.disk_bytes = machine.store().disk_bytes();
+    // After a restart, everything but the live rows counts, so an interrupted compaction is due again.
+    let stored =
+        cleanup.obsolete_bytes.map_or(cleanup.disk_bytes, |before| before + cleanup.live_bytes + run_bytes);
+    cleanup.obsolete_bytes = live.map(|live| stored.saturating_sub(live));
+    cleanup.live_bytes = live.unwrap_or(0);
 }
 
-/// Accounts for RocksDB's own merges since the last run: what the store has lost was obsolete.
+/// Accounts for the compactions that have ended since the last run: what the store has lost was obsolete.
 pub(super) fn count_merges(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
     // In this order, so that the end of a compaction that `reclaim` has counted is not taken for a merge.
     let (is_reclaiming, now) = (machine.store().is_reclaiming(), machine.store().disk_bytes());
     let freed = std::mem::replace(&mut cleanup.disk_bytes, now).saturating_sub(now);
     // A rewrite of resident rows is cheaper than further merges.
-    if !cleanup.was_reclaiming && machine.rows().may_lack_rows() {
+    if cleanup.reclaiming_since.is_none() && machine.rows().may_lack_rows() {
         cleanup.obsolete_bytes = cleanup.obsolete_bytes.map(|obsolete| obsolete.saturating_sub(freed));
     }
-    cleanup.was_reclaiming = is_reclaiming;
+    if let Some(since) = cleanup.reclaiming_since.take_if(|_| !is_reclaiming)
+        && !machine.store().has_reclaimed()
+    {
+        tracing::warn!(
+            shard = machine.identity().shard,
+            "a compaction did not finish; it will be started again"
+        );
+        cleanup.obsolete_bytes =
+            cleanup.obsolete_bytes.map(|obsolete| obsolete + machine.backlog.lock().started);
+        // The threshold that it has reached applies again.
+        cleanup.has_reclaimed = false;
+        cleanup.retry_at = Some(Instant::now() + since.elapsed().max(RETRY_PAUSE_MIN));
+    }
+    // An idle store has no run to be measured after.
+    if cleanup.obsolete_bytes.is_none() {
+        let live = live_bytes(&machine.rows().read());
+        if machine.ready() && machine.rows().applied() == machine.flushed_index() {
+            count_run(machine, cleanup, 0, live);
+        }
+    }
 }
 
 /// Accounts for a committed rewrite, which leaves nothing obsolete but its tombstones.
-pub(super) fn count_rewrite(cleanup: &mut PendingCleanup, tombstones: usize, growth: i64) {
+pub(super) fn count_rewrite(cleanup: &mut PendingCleanup, tombstones: usize, live: Option<u64>) {
     (cleanup.obsolete_bytes, cleanup.disk_bytes) = (Some(tombstones as u64 * STORED_HEAD_BYTES), 0);
-    cleanup.growth = growth;
+    (cleanup.live_bytes, cleanup.reclaiming_since) = (live.unwrap_or(0), None);
 }
 
 /// Compacts the store if it is due. RocksDB can tell neither new rows from overwritten ones, nor tombstones from small
@@ -113,17 +144,25 @@ pub(super) fn count_rewrite(cleanup: &mut PendingCleanup, tombstones: usize, gro
 pub(super) fn reclaim(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
     let (store, obsolete) = (machine.store(), cleanup.obsolete_bytes.unwrap_or(0));
     store.delete_obsolete_files();
-    let has_room = machine.backlog.lock().has_disk_room;
+    let Backlog { has_disk_room, spare_percent, lacks_disk, .. } = *machine.backlog.lock();
     let shard = (!cleanup.has_reclaimed).then_some(machine.identity().shard);
-    let percent = if has_room { large_percent(shard) } else { OBSOLETE_PERCENT };
-    let is_due = obsolete >= OBSOLETE_BYTES_MIN && is_due(obsolete, store.disk_bytes(), percent);
-    let has_started = is_due && store.reclaim_space();
+    let usual = if has_disk_room { large_percent(shard) } else { OBSOLETE_PERCENT };
+    let percent =
+        spare_percent.map_or(usual, |spare| spare.saturating_mul(2).clamp(OBSOLETE_PERCENT_MIN, usual));
+    let is_due = |percent| {
+        obsolete >= scaled("space::obsolete_bytes_min", OBSOLETE_BYTES_MIN)
+            && is_due(obsolete, store.disk_bytes(), percent)
+    };
+    let may_start = !lacks_disk
+        && cleanup.reclaiming_since.is_none()
+        && cleanup.retry_at.is_none_or(|at| at <= Instant::now());
+    let has_started = may_start && is_due(percent) && store.reclaim_space();
+    let is_late = !has_started && obsolete >= LATE_BYTES_MIN && is_due(usual);
     let mut backlog = machine.backlog.lock();
-    backlog.is_late = is_due && !has_started && obsolete >= LATE_BYTES_MIN;
-    backlog.waiting = obsolete;
+    (backlog.is_late, backlog.waiting) = (is_late, obsolete);
     if has_started {
         (backlog.waiting, backlog.started, cleanup.obsolete_bytes) = (0, obsolete, Some(0));
-        (cleanup.was_reclaiming, cleanup.has_reclaimed) = (true, true);
+        (cleanup.reclaiming_since, cleanup.has_reclaimed) = (Some(Instant::now()), true);
     }
 }
 

@@ -85,7 +85,7 @@ pub enum ReadError {
         complete_at: u64,
     },
     /// The replica took in a snapshot that it cannot use, and has no rows any more.
-    #[error("shard {shard}: this replica failed to install a snapshot, and must be rebuilt")]
+    #[error("shard {shard}: this replica is corrupt or failed to install a snapshot, and must be rebuilt")]
     GivenUp {
         /// The shard.
         shard: u32,

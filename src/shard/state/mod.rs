@@ -3,6 +3,7 @@
 mod changes;
 pub(crate) mod cold;
 mod cut;
+mod damage;
 mod digest;
 mod error;
 mod footprint;
@@ -28,6 +29,7 @@ pub use cold::Fetched;
 pub(crate) use cold::{Absent, rows_a_lock};
 pub(crate) use cut::{AwaitedCuts, cleared_above, tables_of};
 pub use cut::{CutBegun, CutRows, CutSink, CutTable, CutTicket};
+pub use damage::OnDamage;
 #[cfg(test)]
 pub(crate) use digest::AddRow;
 pub use digest::Digest;
@@ -42,7 +44,7 @@ pub use non_finite_journal::{NonFiniteHistory, NonFiniteJournal, NonFiniteTableH
 pub use prefetcher::{Prefetcher, Prefetches};
 pub(crate) use rows::RowSet;
 pub use rows::Schemas;
-pub use rows::{OnDamage, Rows, ShardScope};
+pub use rows::{Rows, ShardScope};
 pub(crate) use scan_outcome::ScanId;
 pub use scan_outcome::{ScrubResult, SkipReason};
 pub(crate) use sweep::Demand;

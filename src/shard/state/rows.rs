@@ -26,6 +26,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use super::changes::ChangeTracker;
 use super::cold::ColdCounts;
 use super::cut::CutCopies;
+use super::damage::{Damage, OnDamage};
 use super::digest::Digest;
 use super::error::ShardError;
 use super::footprint::Footprint;
@@ -40,9 +41,6 @@ pub type Schemas = BTreeMap<u32, Arc<TableSchema>>;
 
 /// By table that was cleared, the entry that did it: rows of lower versions are no rows.
 pub(crate) type Floors = BTreeMap<u32, u64>;
-
-/// Called with the reason when the store turns out to be damaged.
-pub type OnDamage = Arc<dyn Fn(String) + Send + Sync>;
 
 /// The `complete_at` of rows that are gone for good.
 const NEVER: u64 = u64::MAX;
@@ -64,8 +62,7 @@ pub struct Rows {
     budget: Arc<MemoryBudget>,
     lacking: Arc<AtomicBool>,
     cold_counts: ColdCounts,
-    on_damage: Option<OnDamage>,
-    damaged: AtomicBool,
+    pub damage: Damage,
     pub changes: ChangeTracker,
 }
 
@@ -228,8 +225,7 @@ impl Rows {
             budget,
             lacking,
             cold_counts: ColdCounts::default(),
-            on_damage,
-            damaged: AtomicBool::new(false),
+            damage: Damage::new(on_damage),
             changes: ChangeTracker::default(),
         };
         rows.use_saved_counts();
@@ -335,14 +331,12 @@ impl Rows {
 
     /// Tells whoever looks after the replica that its store is damaged, once. Other errors may pass.
     pub(crate) fn report(&self, error: &ShardError) {
-        if !error.is_damage() {
-            tracing::warn!(%error, "reading the store failed");
-        } else if !self.damaged.swap(true, Ordering::AcqRel) {
-            tracing::error!(%error, "the store is corrupt");
-            if let Some(on_damage) = &self.on_damage {
-                on_damage(error.to_string());
-            }
-        }
+        self.damage.report(error);
+    }
+
+    /// See `StateMachine::abandon_if_corrupt`. The rows stay in memory, because a flush may be copying them.
+    pub(crate) fn abandon_if_corrupt(&self) -> bool {
+        self.damage.reason().inspect(|_| self.complete_at.store(NEVER, Ordering::Release)).is_some()
     }
 
     pub fn read(&self) -> RwLockReadGuard<'_, RowSet> {
@@ -450,7 +444,7 @@ impl Rows {
     }
 
     /// Whether they were given up: the replica must be rebuilt.
-    pub(crate) fn are_given_up(&self) -> bool {
+    pub fn are_given_up(&self) -> bool {
         self.complete_at() == NEVER
     }
 

@@ -2,7 +2,8 @@
 //! memory on the way, or, when it is a checkpoint's, handing them over.
 //!
 //! A warm-up takes in rows as long as there is room, and as much for each replica whose turn is yet to come; it lets go of nothing for
-//! it. When it took in all there are, the table is whole again: an absent key needs no look at the disk.
+//! it. When it took in all there are, the table is whole again: an absent key needs no look at the disk. Once memory is
+//! full, it reads on only if the rows must be counted.
 //!
 //! Invariants:
 //! - no lock is held over I/O;
@@ -57,6 +58,8 @@ struct Warm {
     brought: u64,
     /// There was not room for everything.
     partial: bool,
+    /// Memory was the reason.
+    is_full: bool,
 }
 
 /// Runs one of the pending scans to its end, on this thread; false when there is none. `go_on` is asked between slices,
@@ -208,6 +211,9 @@ impl<'a, 's> Pass<'a, 's> {
         if let Some(warm) = &mut self.warm {
             if warm.table != number || warm.keys.len() >= rows_a_lock(TAKEN_IN_AT_ONCE, shape) {
                 self.take_in();
+                if self.warm.as_ref().is_some_and(|warm| warm.is_full) && self.rows.are_counted() {
+                    return Ok(ControlFlow::Break(()));
+                }
             }
             if let Some(warm) = &mut self.warm {
                 warm.table = number;
@@ -248,7 +254,7 @@ impl<'a, 's> Pass<'a, 's> {
                         warm.brought += u64::from(is_in) * row_bytes;
                     }
                 } else {
-                    warm.partial = true;
+                    (warm.partial, warm.is_full) = (true, true);
                 }
                 set.account();
             }

@@ -11,6 +11,7 @@ mod harness;
 mod hostile;
 mod hot;
 mod known_bugs;
+mod large_evictions;
 mod load;
 mod non_finite;
 mod overtaken;

@@ -13,7 +13,7 @@ use super::script::one;
 use crate::eviction::{CutOff, look};
 use crate::{ShardStatus, own_scans};
 
-const TABLE: u32 = 1;
+pub(super) const TABLE: u32 = 1;
 
 /// SGD with lr = 1 from zero: weights are the negated sums of gradients.
 fn definition(admission: Option<Admission>, eviction: Option<Eviction>) -> v1::TableDefinition {
@@ -23,7 +23,7 @@ fn definition(admission: Option<Admission>, eviction: Option<Eviction>) -> v1::T
 }
 
 /// A replica with the table; the next index is 2.
-fn replica(admission: Option<Admission>, eviction: Option<Eviction>) -> Replica {
+pub(super) fn replica(admission: Option<Admission>, eviction: Option<Eviction>) -> Replica {
     let replica = Replica::new(1, KeyRange::ALL);
     let definition = Some(definition(admission, eviction));
     let table =
@@ -34,12 +34,12 @@ fn replica(admission: Option<Admission>, eviction: Option<Eviction>) -> Replica 
     replica
 }
 
-fn filter(filter_freq: u32) -> Option<Admission> {
+pub(super) fn filter(filter_freq: u32) -> Option<Admission> {
     Some(Admission { filter_freq, ..Default::default() })
 }
 
 /// Gradients of -1, as entry `index`.
-fn push(replica: &Replica, index: u64, ids: &[u64]) {
+pub(super) fn push(replica: &Replica, index: u64, ids: &[u64]) {
     let rows: Vec<(u64, &[f32])> = ids.iter().map(|id| (*id, &[-1.0][..])).collect();
     let body = one(1, replica.machine().last_seq(1) + 1, TABLE, Operation::Gradient, &rows);
     applied(replica, index, body);
@@ -57,7 +57,7 @@ fn counted(replica: &Replica, id: u64) -> Option<u32> {
     header.filter(|header| header.is_counting()).map(|header| header.steps)
 }
 
-fn weight(replica: &Replica, id: u64) -> Option<f32> {
+pub(super) fn weight(replica: &Replica, id: u64) -> Option<f32> {
     let (weights, exists) = pull(replica.machine(), TABLE, id);
     exists.then_some(weights[0])
 }
@@ -223,7 +223,7 @@ fn a_look_finds_what_is_in_memory_and_what_is_on_disk_only() {
     let looked = |replica: &Replica, clock_ms| {
         let machine = replica.machine();
         let schema = machine.rows().schemas()[&TABLE].clone();
-        let found = look(machine.rows(), &schema, CutOff { clock_ms, step: 0 }, &mut || true);
+        let found = look(machine.rows(), &schema, (CutOff { clock_ms, step: 0 }, 0), &mut |_| true);
         found.expect("read").expect("looked to the end").rows
     };
     assert!(looked(&replica, 105_000).is_empty());
@@ -249,7 +249,7 @@ fn a_look_finds_what_is_in_memory_and_what_is_on_disk_only() {
 /// What a look over the table finds, with `between` called between its slices.
 fn going(replica: &Replica, mut between: impl FnMut()) -> Vec<EvictedRow> {
     let (rows, cut_off) = (replica.machine().rows(), CutOff { clock_ms: 0, step: 0 });
-    let found = look(rows, &rows.schemas()[&TABLE], cut_off, &mut || {
+    let found = look(rows, &rows.schemas()[&TABLE], (cut_off, 0), &mut |_| {
         between();
         true
     });
@@ -308,7 +308,8 @@ fn the_step_of_a_table_is_the_highest_clock_of_its_pushes() {
     assert_eq!(replica.machine().table_step(TABLE), 9);
     let schema = replica.machine().rows().schemas()[&TABLE].clone();
     let cut_off = CutOff { clock_ms: 0, step: 9 };
-    let found = look(replica.machine().rows(), &schema, cut_off, &mut || true).expect("read").expect("whole");
+    let found =
+        look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| true).expect("read").expect("whole");
     assert_eq!(found.rows.len(), 5, "those of clocks 1 to 5");
     assert!(found.rows.iter().all(|row| row.version <= 6));
 }
@@ -334,7 +335,8 @@ fn a_second_job_continues_the_step_of_the_table() {
     assert_eq!(replica.machine().table_step(TABLE), 25);
     let schema = replica.machine().rows().schemas()[&TABLE].clone();
     let cut_off = CutOff { clock_ms: 0, step: 25 };
-    let found = look(replica.machine().rows(), &schema, cut_off, &mut || true).expect("read").expect("whole");
+    let found =
+        look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| true).expect("read").expect("whole");
     let mut evicted: Vec<u64> = found.rows.iter().map(|row| row.version).collect();
     evicted.sort_unstable();
     assert_eq!(evicted, (3..=24).collect::<Vec<_>>());
@@ -346,8 +348,9 @@ fn a_look_that_is_told_to_stop_finds_nothing() {
     push(&replica, 2, &(0..100).collect::<Vec<_>>());
     let schema = replica.machine().rows().schemas()[&TABLE].clone();
     let cut_off = CutOff { clock_ms: 0, step: 0 };
-    assert_eq!(look(replica.machine().rows(), &schema, cut_off, &mut || false).expect("read"), None);
-    let found = look(replica.machine().rows(), &schema, cut_off, &mut || true).expect("read").expect("whole");
+    assert_eq!(look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| false).expect("read"), None);
+    let found =
+        look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| true).expect("read").expect("whole");
     assert_eq!(found.rows.len(), 100);
 }
 

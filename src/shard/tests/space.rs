@@ -55,3 +55,30 @@ fn pushes_are_slowed_while_compaction_is_late() {
     assert_eq!((slowed_when_started, is_slowed), (Some(false), true));
     super::harness::wait_until(|| !machine.is_copy_outrun());
 }
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn a_compaction_starts_again_after_a_failure_or_a_restart() {
+    for restarts in [false, true] {
+        let mut replica = Replica::new(1, KeyRange::ALL);
+        apply(replica.machine(), command(1, schema(2, false)));
+        let rows = Vec::from_iter((0..15 * ROWS).map(|id| (id, &[1.0f32][..])));
+        apply(replica.machine(), command(2, one(1, 1, 2, Operation::Gradient, &rows)));
+        flush(replica.machine());
+        replica.machine().rows().let_go(u32::MAX);
+        let before = replica.machine().store().disk_bytes();
+        fail::cfg("store::before_reclaim", "return").expect("a failpoint");
+        apply(replica.machine(), command(3, one(1, 2, 2, Operation::Remove, &rows[4000..])));
+        flush(replica.machine());
+        super::harness::wait_until(|| !replica.machine().store().is_reclaiming());
+        fail::remove("store::before_reclaim");
+        assert!(replica.machine().store().disk_bytes() > before);
+        if restarts {
+            replica.crash();
+        }
+        super::harness::wait_until(|| {
+            flush(replica.machine());
+            replica.machine().store().disk_bytes() < before / 2
+        });
+    }
+}

@@ -195,3 +195,24 @@ fn hot_rows_stay_remembered_until_they_come_to_memory() {
     assert_eq!(resident(&replica), ROWS_MAX as u64);
     warm_up::remember_hottest(replica.machine()).expect("written");
 }
+
+#[test]
+fn a_warm_up_ends_when_memory_is_full_unless_it_must_count() {
+    for has_counts in [false, true] {
+        let mut replica = cold(1, 300);
+        if has_counts {
+            assert!(crate::own_scans::digest(replica.machine()).is_some());
+            apply(replica.machine(), command(302, one(1, 301, 2, Operation::Gradient, &[(1, &[1.0])])));
+            flush(replica.machine());
+        }
+        replica.crash_within(&MemoryBudget::new(1));
+        assert!(warm_up::warm_up(replica.machine()));
+        let mut slices = 0;
+        replica.machine().run_scan(&mut || {
+            slices += 1;
+            true
+        });
+        assert_eq!(slices < 10, has_counts, "{slices}");
+        assert_eq!(ShardStatus::of(replica.machine()).tables[0].rows, 300);
+    }
+}

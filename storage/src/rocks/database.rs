@@ -39,6 +39,8 @@ pub(super) struct Database {
     dead: Dead,
     /// Compacted before the last reopening.
     compacted_before: AtomicU64,
+    /// The last compaction of all files has succeeded.
+    pub(super) has_compacted: Arc<AtomicBool>,
     retired: AtomicBool,
     /// How often files were dropped, which can uncover older rows.
     drops: AtomicU64,
@@ -65,6 +67,7 @@ impl Database {
             scans: RwLock::default(),
             dead,
             compacted_before: AtomicU64::new(0),
+            has_compacted: Arc::default(),
             retired: AtomicBool::new(false),
             drops: AtomicU64::new(0),
             counted_bytes: AtomicU64::new(0),
@@ -193,11 +196,11 @@ impl Database {
         Ok(db.latest_sequence_number())
     }
 
-    /// Calls `found` with every row in order, of one table from a key on or of all, until it says to stop. `opened` is called once what is to
+    /// Calls `found` with every row in order, of one table in a range of keys or of all, until it says to stop. `opened` is called once what is to
     /// be seen is settled: runs that are taken in after it are not seen.
     pub(super) fn scan(
         &self,
-        table: Option<(u32, u64)>,
+        table: Option<(u32, u64, u64)>,
         opened: impl FnOnce(),
         mut found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
@@ -268,7 +271,7 @@ impl Database {
     /// Whether anything of a table is here.
     pub(super) fn has_rows(&self, table: u32) -> Result<bool, StoreError> {
         let db = self.db()?;
-        let mut rows = db.raw_iterator_opt(scan_options(Some((table, 0))));
+        let mut rows = db.raw_iterator_opt(scan_options(Some((table, 0, u64::MAX))));
         rows.seek_to_first();
         rows.status().map_err(|error| self.read_error(&error))?;
         Ok(rows.valid())
@@ -342,7 +345,8 @@ impl Database {
     pub(super) fn link_to(&self, directory: &Path) -> Result<(), StoreError> {
         let db = self.db()?;
         let checkpoint = Checkpoint::new(&db).map_err(self.error("prepare links"))?;
-        checkpoint.create_checkpoint(directory).map_err(self.error("link"))
+        // Without the size, RocksDB flushes its empty memtable, and first waits for compaction if there are many runs.
+        checkpoint.create_checkpoint_with_log_size(directory, u64::MAX).map_err(self.error("link"))
     }
 
     /// Drops files that hold nothing but a table's rows. Quick, and leaves the rest to a range tombstone.
@@ -355,31 +359,20 @@ impl Database {
 
     /// Starts a compaction of all files. Returns false if the previous one is still running, or none could be started.
     pub(super) fn compact_in_background(&self) -> bool {
-        let open = self.open.read_recursive();
-        let Some(open) = open.as_ref() else { return false };
-        let mut compacting = open.compacting.lock();
-        if compacting.as_ref().is_some_and(|thread| !thread.is_finished()) {
-            return false;
-        }
-        let db = Arc::clone(&open.db);
-        let compact = move || {
-            fail::fail_point!("store::before_reclaim");
-            db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        };
-        *compacting = std::thread::Builder::new().name("rocksdb:reclaim".into()).spawn(compact).ok();
-        compacting.is_some()
+        self.open.read_recursive().as_ref().is_some_and(|open| open.compact(&self.has_compacted))
     }
 
     /// Whether that compaction is running. Does not wait for a reopening.
     pub(super) fn is_compacting(&self) -> bool {
         let Some(open) = self.open.try_read_recursive() else { return false };
-        open.as_ref().is_some_and(|open| open.compacting.lock().as_ref().is_some_and(|it| !it.is_finished()))
+        open.as_ref().is_some_and(Open::is_compacting)
     }
 
     /// RocksDB leaves the inputs of a compaction until its next one if a read or an ingestion was using them.
     pub(super) fn delete_obsolete_files(&self) -> Result<(), StoreError> {
         self.count_bytes();
         self.refresh_view();
+        self.opened(self.open.read_recursive())?.limit_open_files(&self.shared);
         if self.number("rocksdb.obsolete-sst-files-size") == 0 {
             return Ok(());
         }
@@ -445,16 +438,21 @@ impl Database {
     }
 }
 
-/// For reading in order, with readahead.
-fn scan_options(table: Option<(u32, u64)>) -> ReadOptions {
+/// For reading in order. `table` has its first and last key.
+fn scan_options(table: Option<(u32, u64, u64)>) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_verify_checksums(true);
     options.set_readahead_size(1 << 20);
     options.set_total_order_seek(true);
-    if let Some((table, key)) = table {
-        let (_, end) = DiskKey::table_range(table);
+    if let Some((table, key, last)) = table {
         options.set_iterate_lower_bound(DiskKey::Row { table, key }.to_bytes());
-        options.set_iterate_upper_bound(end);
+        if let Some(key) = last.checked_add(1) {
+            options.set_iterate_upper_bound(DiskKey::Row { table, key }.to_bytes());
+            // The range may be short, so RocksDB begins with small reads.
+            options.set_readahead_size(0);
+        } else {
+            options.set_iterate_upper_bound(DiskKey::table_range(table).1);
+        }
     }
     options
 }

@@ -100,6 +100,7 @@ impl Filter {
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
+        fail::fail_point!("compaction::between_rows");
         self.unpaid += key.len() + value.len();
         self.pause.throttle(&mut self.unpaid);
         let is_old = tombstone_version(value).is_some_and(|version| version <= self.forgotten_to);

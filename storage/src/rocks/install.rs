@@ -15,12 +15,14 @@ use std::sync::Arc;
 use parking_lot::MutexGuard;
 
 use super::database::Database;
-use super::durable;
+use super::dead_rows::Dead;
 use super::error::StoreError;
 use super::meta_record::MetaRecord;
-use super::open::Access;
+use super::open::{Access, open_whole};
+use super::options::RocksShared;
 use super::state::FlushedState;
 use super::store::{Changes, Current, ReplicaStore};
+use super::{durable, ffi};
 use crate::disk::RealDisk;
 use crate::keyspace::ReplicaFile;
 
@@ -63,6 +65,23 @@ impl Drop for Installed<'_> {
     fn drop(&mut self) {
         self.show();
     }
+}
+
+/// Verifies the checksum of every block of a snapshot, whether it was linked or received. Changes no file.
+///
+/// # Errors
+/// [`StoreError::Corrupt`] naming the file; others if it cannot be read now.
+pub fn verify_snapshot(directory: &Path, shared: &RocksShared) -> Result<(), StoreError> {
+    let record = super::folder::find_record(&RealDisk, directory)?;
+    let path = directory.join(ReplicaFile::LinkedRocks.to_string());
+    let open = open_whole(&path, shared, Access::Read, &Dead::default(), &record)?;
+    ffi::verify_blocks(&open.db).map_err(|message| {
+        if message.starts_with("Corruption") {
+            StoreError::corrupt(&path, message)
+        } else {
+            StoreError::Rocks { path, doing: "verify its blocks", message }
+        }
+    })
 }
 
 impl ReplicaStore {

@@ -1,7 +1,9 @@
 //! Opens a RocksDB folder, and checks that it is whole.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
@@ -10,6 +12,7 @@ use rocksdb::{DB, Options};
 
 use super::dead_rows::Dead;
 use super::error::{StoreError, misses_file};
+use super::ffi;
 use super::locate::{View, open_direct};
 use super::meta_record::MetaRecord;
 use super::options::RocksShared;
@@ -31,8 +34,10 @@ pub(super) enum Access {
 
 pub(super) struct Open {
     pub(super) db: Arc<DB>,
-    /// Waits for the compaction that `Database::compact_in_background` started last.
-    pub(super) compacting: Mutex<Option<JoinHandle<()>>>,
+    /// Waits for the last compaction of all files.
+    compacting: Mutex<Option<JoinHandle<()>>>,
+    /// RocksDB's current limit.
+    open_files: AtomicU32,
     /// The options it was opened with: they hold its counters.
     pub(super) options: Options,
     /// Whether these are those of large stores, and whether they use direct I/O.
@@ -43,7 +48,7 @@ pub(super) struct Open {
 }
 
 impl Open {
-    /// The current files. `None` if RocksDB must do all lookups, because it can close files and there are too many.
+    /// The current files. `None` if RocksDB cannot list them.
     pub(super) fn view(&self, path: &Path, shared: &RocksShared) -> Option<Arc<View>> {
         // Read first, so that the files are at least as new.
         let version = self.db.property_int_value("rocksdb.current-super-version-number").ok()??;
@@ -52,14 +57,45 @@ impl Open {
         let (mut view, is_direct) = (self.view.lock(), shared.is_large());
         if view.as_ref().is_none_or(|view| view.version < version || view.is_direct != is_direct) {
             earlier = view.take();
-            let files = self
-                .db
-                .live_files()
-                .ok()
-                .filter(|files| files.len() <= shared.options().open_files_per_replica.into())?;
-            *view = Some(Arc::new(View::new(path, files, (version, is_direct), earlier.as_deref())));
+            let (files, descriptors) = (self.db.live_files().ok()?, shared.stores.for_lookups.clone());
+            *view =
+                Some(Arc::new(View::new(path, files, (version, is_direct), descriptors, earlier.as_deref())));
         }
         view.clone()
+    }
+
+    /// Starts a compaction of all files, which sets `has_succeeded`. Returns false if one is running, or none could be started.
+    pub(super) fn compact(&self, has_succeeded: &Arc<AtomicBool>) -> bool {
+        let mut compacting = self.compacting.lock();
+        if compacting.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return false;
+        }
+        let (db, has_succeeded) = (Arc::clone(&self.db), Arc::clone(has_succeeded));
+        has_succeeded.store(false, Ordering::Release);
+        let compact = move || {
+            fail::fail_point!("store::before_reclaim", |_| ());
+            let files = || db.live_files().into_iter().flatten().map(|file| file.name);
+            let inputs: HashSet<String> = files().collect();
+            // It returns no status.
+            db.compact_range(None::<&[u8]>, None::<&[u8]>);
+            has_succeeded.store(!files().any(|name| inputs.contains(&name)), Ordering::Release);
+        };
+        *compacting = std::thread::Builder::new().name("rocksdb:reclaim".into()).spawn(compact).ok();
+        compacting.is_some()
+    }
+
+    pub(super) fn is_compacting(&self) -> bool {
+        self.compacting.lock().as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
+    /// Applies this store's share of the descriptors, if that has changed.
+    pub(super) fn limit_open_files(&self, shared: &RocksShared) {
+        let share = shared.stores.share();
+        if self.open_files.swap(share, Ordering::Relaxed) != share
+            && let Err(error) = ffi::set_max_open_files(&self.db, share)
+        {
+            tracing::warn!(error, "cannot change a store's limit of open files");
+        }
     }
 
     pub(super) fn compacted_bytes(&self) -> u64 {
@@ -70,7 +106,7 @@ impl Open {
 impl Drop for Open {
     fn drop(&mut self) {
         if let Some(thread) = self.compacting.get_mut().take() {
-            self.db.cancel_all_background_work(false);
+            ffi::cancel_compactions(&self.db);
             if thread.join().is_err() {
                 tracing::error!("a compaction thread panicked");
             }
@@ -116,7 +152,9 @@ fn open_folder(
     let is_large = shared.is_large();
     let is_direct = is_large && open_direct(&path.with_file_name(ReplicaFile::Meta.to_string())).is_some();
     // By name, so that batched reads have a handle; it is the only family there is.
-    let options = shared.database(access == Access::Create, dead, (is_large, is_direct));
+    let mut options = shared.database(access == Access::Create, dead, (is_large, is_direct));
+    let open_files = shared.stores.share();
+    options.set_max_open_files(open_files.cast_signed());
     let families = [(FAMILY, options.clone())];
     let db = match access {
         Access::Read => DB::open_cf_with_opts_for_read_only(&options, path, families, false),
@@ -129,8 +167,13 @@ fn open_folder(
         // A bit of CURRENT names another MANIFEST; one that was cut names files that a compaction has replaced since.
         StoreError::corrupt(path, format_args!("a file is gone that CURRENT or {manifest} names: {error}"))
     })?;
+    let db = Arc::new(db);
+    if access != Access::Read {
+        shared.stores.add(&db);
+    }
     Ok(Open {
-        db: Arc::new(db),
+        db,
+        open_files: open_files.into(),
         compacting: Mutex::default(),
         options,
         is_large,

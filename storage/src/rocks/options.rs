@@ -15,6 +15,7 @@ use rocksdb::{BlockBasedOptions, DBCompressionType, Env, LogLevel, Options, Writ
 
 use super::dead_rows::{Dead, DeadRows};
 use super::error::StoreError;
+use super::open_stores::OpenStores;
 use super::pause::Pause;
 use super::read_time::ReadTime;
 use crate::disk::stop_process;
@@ -46,8 +47,8 @@ fn tiered(runs_max: u8) -> String {
 pub struct RocksOptions {
     /// Threads that compact, for all replicas together.
     pub background_threads: u8,
-    /// Files that each replica keeps open.
-    pub open_files_per_replica: u16,
+    /// Files that all replicas together keep open. A scan or a compaction adds one for each sorted run.
+    pub open_files: u32,
     /// A sorted run longer than this goes on in another file.
     pub run_file_bytes_max: u64,
     /// Files of this size come out of compaction.
@@ -75,7 +76,7 @@ impl Default for RocksOptions {
     fn default() -> Self {
         Self {
             background_threads: 2,
-            open_files_per_replica: 128,
+            open_files: 4096,
             run_file_bytes_max: 256 << 20,
             file_bytes: 64 << 20,
             first_level_bytes: 64 << 20,
@@ -103,6 +104,7 @@ pub struct RocksShared {
     run: Arc<[Options; 2]>,
     pause: Pause,
     usage: Arc<Usage>,
+    pub(super) stores: Arc<OpenStores>,
 }
 
 /// What a node's stores have done.
@@ -150,8 +152,17 @@ impl RocksShared {
         let direct = large.get_options_from_string(DIRECT).map_err(refused)?;
         let usage = Usage { is_large: (options.direct_reads_above_bytes == 0).into(), ..Usage::default() };
         let (bases, usage) = (Arc::new([small, large, direct]), Arc::new(usage));
-        let mut shared =
-            Self { options, env, write_buffers, bases, run: Arc::default(), pause: Pause::default(), usage };
+        let stores = Arc::new(OpenStores::new(options.open_files));
+        let mut shared = Self {
+            options,
+            env,
+            write_buffers,
+            bases,
+            run: Arc::default(),
+            pause: Pause::default(),
+            usage,
+            stores,
+        };
         shared.run = Arc::new([packed, shared.bases[0].clone()].map(|base| {
             let mut run = shared.complete(base, false, &Dead::default());
             // A run is compacted soon, and floats hardly compress: no time for it where training competes for the processor.
@@ -179,6 +190,11 @@ impl RocksShared {
     #[must_use]
     pub fn pause(&self) -> &Pause {
         &self.pause
+    }
+
+    /// Aborts the compactions of all stores, which the exit of the process would wait for. No store accepts a run afterwards.
+    pub fn cancel_compactions(&self) {
+        self.stores.cancel_compactions();
     }
 
     /// The size of all open stores, as of their last flushes.
@@ -237,7 +253,6 @@ impl RocksShared {
         options.set_arena_block_size(16 << 10);
         options.set_max_write_buffer_number(2);
         options.set_write_buffer_manager(&self.write_buffers);
-        options.set_max_open_files(i32::from(self.options.open_files_per_replica));
         options.set_max_file_opening_threads(2);
         // Opening reads no table properties: restart time must not depend on the size of the table.
         options.set_skip_stats_update_on_db_open(true);

@@ -198,10 +198,19 @@ impl ReplicaStore {
         &self,
         (table, from_key): (u32, u64),
         opened: impl FnOnce(),
+        found: impl FnMut(u64, RowHeader, &[f32]) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.scan_range((table, from_key, u64::MAX), opened, found)
+    }
+
+    /// As [`ReplicaStore::scan_table`], from the first key to the last one.
+    pub fn scan_range(
+        &self,
+        range: (u32, u64, u64),
+        opened: impl FnOnce(),
         mut found: impl FnMut(u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let found = |_, key, header, floats: &[f32]| found(key, header, floats);
-        self.database().scan(Some((table, from_key)), opened, found)
+        self.database().scan(Some(range), opened, |_, key, header, floats| found(key, header, floats))
     }
 
     /// Whether there is a row or tombstone of a table: one seek.
@@ -349,7 +358,14 @@ impl ReplicaStore {
     /// Starts to compact the whole store in the background, which frees the space of overwritten and removed rows. Returns false if it
     /// cannot start now.
     pub fn reclaim_space(&self) -> bool {
-        self.database().compact_in_background()
+        let (Ok(mut changes), database) = (self.changes(), self.database()) else { return false };
+        changes.reopen |= database.has_failed();
+        self.shared.watch(self.reopen_after_failure(&mut changes)).is_ok() && database.compact_in_background()
+    }
+
+    /// Whether the last compaction that [`Self::reclaim_space`] started has succeeded.
+    pub fn has_reclaimed(&self) -> bool {
+        self.database().has_compacted.load(std::sync::atomic::Ordering::Acquire)
     }
 
     /// Whether the compaction that [`Self::reclaim_space`] started is still running.

@@ -62,6 +62,7 @@ pub struct Table {
     /// Which of them are no live rows.
     census: Census,
     residency: Residency,
+    writes: u64,
 }
 
 impl Table {
@@ -76,6 +77,7 @@ impl Table {
             arena: Arena::new(shape),
             dirty: Dirty::default(),
             entries: 0,
+            writes: 0,
             census: Census::default(),
             residency: Residency::new(true),
         }
@@ -85,6 +87,12 @@ impl Table {
     #[must_use]
     pub fn on_disk(shape: RowShape) -> Self {
         Self { residency: Residency::new(false), ..Self::new(shape) }
+    }
+
+    /// Grows whenever a row changes.
+    #[must_use]
+    pub fn writes(&self) -> u64 {
+        self.writes
     }
 
     /// What its rows look like.
@@ -161,6 +169,7 @@ impl Table {
     /// When the slot was not handed out by this table since it was last cleared.
     #[inline]
     pub fn row_mut(&mut self, slot: Slot) -> RowMut<'_> {
+        self.writes += 1;
         self.dirty.mark(slot.number());
         let shape = self.arena.shape();
         let (head, floats) = self.arena.row_mut(slot);

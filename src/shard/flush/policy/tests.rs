@@ -18,7 +18,7 @@ const NODE: Node = Node {
         long_log_row_bytes: 4 * MIB,
         hold_bytes: 256 * GIB,
     },
-    disk: DiskShare { total: 2048 * GIB, spare: 1024 * GIB },
+    disk: DiskShare { total: 2048 * GIB, spare: 1024 * GIB, free: 1024 * GIB },
     memory_used: 0,
     memory_limit: 256 * GIB,
     stored_bytes: 0,

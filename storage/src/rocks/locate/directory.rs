@@ -2,15 +2,18 @@
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::filter::{Filter, Hash};
 use super::format::{self, Block, FOOTER_BYTES, Key, Salt, Span};
+use crate::rocks::open_stores::{Descriptors, Permit};
 
 const ALIGNMENT_MAX: usize = 4096;
 
 pub(super) struct Directory {
-    pub(super) file: File,
+    path: PathBuf,
+    /// `None` if the node had no descriptor to spare. Each read then opens the file.
+    file: Option<(File, Permit)>,
     /// Of offsets, lengths and buffers. 1 unless reads bypass the page cache.
     pub(super) alignment: usize,
     pub(super) salt: Salt,
@@ -20,7 +23,13 @@ pub(super) struct Directory {
 
 impl Directory {
     /// `None` if RocksDB must read this file. `ends` are its first and last key.
-    pub(super) fn load(path: &Path, file_bytes: u64, ends: [Key; 2], is_direct: bool) -> Option<Self> {
+    pub(super) fn load(
+        path: &Path,
+        file_bytes: u64,
+        ends: [Key; 2],
+        is_direct: bool,
+        descriptors: &Descriptors,
+    ) -> Option<Self> {
         let file = File::open(path).ok()?;
         let (mut footer, end) =
             ([0; FOOTER_BYTES], u32::try_from(file_bytes.checked_sub(FOOTER_BYTES as u64)?).ok()?);
@@ -45,8 +54,29 @@ impl Directory {
         {
             return None;
         }
-        let (file, alignment) = is_direct.then(|| open_direct(path)).flatten().unwrap_or((file, 1));
-        Some(Directory { file, alignment, salt, filter, blocks })
+        let permit = descriptors.take();
+        let (file, alignment) =
+            (is_direct && permit.is_some()).then(|| open_direct(path)).flatten().unwrap_or((file, 1));
+        Some(Directory {
+            path: path.to_owned(),
+            file: Some(file).zip(permit),
+            alignment,
+            salt,
+            filter,
+            blocks,
+        })
+    }
+
+    /// Its descriptor, if that bypasses the page cache.
+    pub(super) fn direct_file(&self) -> Option<&File> {
+        self.file.as_ref().filter(|_| self.alignment > 1).map(|(file, _)| file)
+    }
+
+    pub(super) fn read_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<usize> {
+        match &self.file {
+            Some((file, _)) => file.read_at(buffer, offset),
+            None => File::open(&self.path)?.read_at(buffer, offset),
+        }
     }
 
     /// The only block that can have the key's newest entry.

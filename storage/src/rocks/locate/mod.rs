@@ -24,6 +24,7 @@ use filter::Hash;
 use format::{Entry, Key, key_of};
 use rocksdb::LiveFile;
 
+use super::open_stores::Descriptors;
 use super::read_time::ReadTime;
 
 struct TableFile {
@@ -39,6 +40,7 @@ pub(super) struct View {
     /// RocksDB's number of that version.
     pub(super) version: u64,
     pub(super) is_direct: bool,
+    descriptors: Descriptors,
     /// Newest first, each in the order of the keys.
     runs: Vec<Vec<Arc<TableFile>>>,
 }
@@ -68,6 +70,7 @@ impl View {
         folder: &Path,
         files: Vec<LiveFile>,
         (version, is_direct): (u64, bool),
+        descriptors: Descriptors,
         earlier: Option<&View>,
     ) -> Self {
         let loaded =
@@ -88,7 +91,12 @@ impl View {
             })
         };
         let runs = files.chunk_by(|file, next| file.level == next.level && file.level > 0);
-        View { version, is_direct, runs: runs.map(|run| run.iter().map(file_of).collect()).collect() }
+        View {
+            version,
+            is_direct,
+            descriptors,
+            runs: runs.map(|run| run.iter().map(file_of).collect()).collect(),
+        }
     }
 
     fn files(&self) -> impl Iterator<Item = &Arc<TableFile>> {
@@ -141,7 +149,8 @@ impl View {
             directories.extend(left.iter().map(|search| {
                 let file = files.get(files.partition_point(|file| file.ends[1] < search.key));
                 let file = file.filter(|file| search.run <= run && file.ends[0] <= search.key)?;
-                let load = || Directory::load(&file.path, file.bytes, file.ends, self.is_direct);
+                let load =
+                    || Directory::load(&file.path, file.bytes, file.ends, self.is_direct, &self.descriptors);
                 Some(file.directory.get_or_init(load).as_ref().inspect(|one| one.filter.touch(search.hash)))
             }));
             let mut directories = directories.drain(..);

@@ -1,8 +1,6 @@
 //! Reads data blocks, and verifies them. Direct reads are submitted together, which costs the kernel 4 µs each instead of 21.
 
 use std::cell::RefCell;
-use std::os::unix::fs::FileExt;
-use std::sync::Once;
 
 use super::aio::{self, READS_MAX};
 use super::directory::Directory;
@@ -14,8 +12,6 @@ const BATCH_BYTES_MAX: usize = 2 << 20;
 #[derive(Default)]
 struct Reader {
     buffer: Vec<u8>,
-    context: Option<aio::Context>,
-    is_refused: bool,
 }
 
 thread_local! {
@@ -50,45 +46,26 @@ impl Reader {
         room: usize,
         mut take: impl FnMut(usize, Option<&[u8]>),
     ) {
-        let is_direct = blocks.len() > 1 && blocks.iter().all(|(directory, _)| directory.alignment > 1);
-        let context = if is_direct { self.context() } else { None };
         self.buffer.resize(room.max(self.buffer.len()), 0);
         let (mut rest, mut reads) = (&mut self.buffer[..], Vec::with_capacity(blocks.len()));
-        for (Directory { file, alignment, .. }, span) in blocks {
+        for (directory, span) in blocks {
+            let (file, alignment) = (directory.direct_file(), &directory.alignment);
             let (lead, padding) = (span.offset as usize % alignment, rest.as_ptr().align_offset(*alignment));
             let buffer;
             (buffer, rest) =
                 rest[padding..].split_at_mut((lead + span.bytes as usize).next_multiple_of(*alignment));
             reads.push(aio::Read { file, offset: u64::from(span.offset) - lead as u64, buffer });
         }
-        let mut filled = vec![0; reads.len()];
-        if let Some(Ok((context, counts))) = context.map(|context| context.read(&mut reads)) {
-            (self.context, filled) = (Some(context), counts);
-        }
+        let filled = aio::read(&mut reads);
         for (at, (read, (directory, span))) in reads.into_iter().zip(blocks).enumerate() {
             let lead = span.offset as usize % directory.alignment;
             let bytes = if filled[at] > 0 {
                 filled[at]
             } else {
-                read.file.read_at(read.buffer, read.offset).unwrap_or(0)
+                directory.read_at(read.buffer, read.offset).unwrap_or(0)
             };
             let block = read.buffer[..bytes].get(lead..lead + span.bytes as usize);
             take(at, block.and_then(|block| directory.salt.verify(block, span.offset)));
         }
-    }
-
-    /// `None` if the kernel allows no batches.
-    fn context(&mut self) -> Option<aio::Context> {
-        static WARNING: Once = Once::new();
-        if self.context.is_some() || self.is_refused {
-            return self.context.take();
-        }
-        let warn = |error: &std::io::Error| {
-            WARNING
-                .call_once(|| tracing::warn!(%error, "no asynchronous I/O; cold rows are read one by one"));
-        };
-        let context = aio::Context::new().inspect_err(warn).ok();
-        self.is_refused = context.is_none();
-        context
     }
 }

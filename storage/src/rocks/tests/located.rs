@@ -15,10 +15,10 @@ const WIDTHS: [usize; 3] = [1, 130, 9000];
 
 type Found = Vec<Option<(RowHeader, Vec<f32>)>>;
 
-fn shared_with(is_large: bool, open_files_per_replica: u16) -> RocksShared {
+fn shared_with(is_large: bool, open_files: u32) -> RocksShared {
     let direct_reads_above_bytes = if is_large { 0 } else { u64::MAX };
     let small = RocksOptions { file_bytes: 256 << 10, run_file_bytes_max: 256 << 10, ..Default::default() };
-    RocksShared::new(RocksOptions { direct_reads_above_bytes, open_files_per_replica, ..small }).unwrap()
+    RocksShared::new(RocksOptions { direct_reads_above_bytes, open_files, ..small }).unwrap()
 }
 
 /// Hashed keys, and adjacent ones whose separators in the index cannot be shortened.
@@ -127,15 +127,14 @@ fn plain_files_need_no_lookup_of_rocksdb_and_their_directories_count_as_memory()
         };
         let before = store.index_bytes();
         check();
-        assert!(open_files == 20 || store.index_bytes() > before + 4 * keys.len() as u64);
+        assert!(store.index_bytes() > before + 4 * keys.len() as u64);
         assert!(store.reclaim_space());
         while store.is_reclaiming() {
             check();
         }
         let before = asked(&store);
         check();
-        // RocksDB can close files, so it takes over where there are too many.
-        assert_eq!(asked(&store) - before, if open_files == 20 { keys.len() as u64 } else { 0 });
+        assert_eq!(asked(&store), before);
     }
 }
 

@@ -5,6 +5,7 @@ mod filters;
 mod full_disk;
 mod inspection;
 mod located;
+mod operations;
 mod snapshots;
 
 use std::fs;

@@ -29,6 +29,9 @@ leave those nodes running and name them in --lost-nodes. A replica that was stil
 - If it was receiving a moved replica or catching up on a restore, the command recovers the other groups and
   fails, naming these shards. Recover them on another node, or restore a checkpoint with --force.
 
+If no other replica of a shard is left, the command also uses one that was quarantined because its disk was
+rolled back, such as a volume snapshot.
+
 Clients that predate recovery epochs are locked out afterwards. Groups of a restore that only the lost nodes
 knew of occupy disk until their node is wiped.
 
