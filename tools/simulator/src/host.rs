@@ -1,5 +1,6 @@
 //! Starts `evershard server`, `evershardctl` and `evershard-doctor clone` as simulated processes.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
@@ -26,6 +27,9 @@ use crate::system::power;
 /// Where memory is scarce, scans pause after this many rows.
 const SLICE_ROWS: u64 = 2;
 
+/// The link through which each server reaches its directory.
+static ALIASES: Mutex<BTreeMap<ProcessId, PathBuf>> = Mutex::new(BTreeMap::new());
+
 type Fallible = Result<(), Box<dyn std::error::Error>>;
 
 #[derive(Debug)]
@@ -48,6 +52,13 @@ impl SimulatedHost {
                 ("scan::slice_rows", "return", SLICE_ROWS),
                 ("scan::between_slices", "sleep", 1),
                 ("eviction::between_slices", "sleep", eviction_pause_ms),
+                ("eviction::heap_max", "return", 8),
+                ("eviction::batch_rows", "return", 6),
+                // A compaction of a few hundred rows starts often, and takes seconds.
+                ("compaction::between_rows", "sleep", 10),
+                ("space::obsolete_bytes_min", "return", 16 << 10),
+                ("store::runs_max", "return", 20),
+                ("log::usual_retain_bytes", "return", 0),
             ] {
                 fail::cfg(point, &format!("{action}({number})"))?;
             }
@@ -153,6 +164,7 @@ fn serve(words: Vec<OsString>, is_scarce: bool, stop: CancellationToken) -> Fall
         let alias = parent.join(format!("as-{}", kernel::process()));
         std::os::unix::fs::symlink(".", &alias)?;
         config.data = alias.join(name);
+        ALIASES.lock().insert(kernel::process(), alias);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(server::run_with(config, recorders::create()?, stop))?)
@@ -176,7 +188,12 @@ impl Process for SimulatedProcess {
             libc::SIGTERM => self.stop.cancel(),
             libc::SIGSTOP => kernel::suspend(self.id),
             libc::SIGCONT => kernel::resume(self.id),
-            _ => kernel::end_process(self.id, signal),
+            _ => {
+                // Its compaction runs on a thread that all servers share, and must not reach the files after the kill.
+                let alias = ALIASES.lock().remove(&self.id);
+                let _ = alias.map(std::fs::remove_file);
+                kernel::end_process(self.id, signal);
+            }
         }
     }
 

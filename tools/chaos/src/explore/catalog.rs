@@ -62,7 +62,8 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 20] = [
+pub(super) const SIMULATED: [&str; 21] = [
+    "corrupt-block",
     "crash",
     "power-cut",
     "target-fault",
@@ -220,6 +221,11 @@ pub(super) const KINDS: &[Kind] = &[
     .only(is_replicated),
     kind("wipe", |dice| Operation::Wipe { node: dice.pick(), is_read: dice.random.random() })
         .only(is_replicated),
+    kind("corrupt-block", |dice| Operation::CorruptBlock {
+        node: dice.pick(),
+        wipes_another: dice.random.random(),
+    })
+    .only(|setup| is_replicated(setup) && (setup.scarcity.is_some() || !setup.is_compact)),
     kind("lose", |dice| Operation::Lose { node: dice.pick() }).only(repairs_soon),
     kind("outage", |dice| Operation::Outage { first: dice.early() }).only(repairs_soon),
     kind("kill", |dice| dice.fault(&[Fault::Kill])),

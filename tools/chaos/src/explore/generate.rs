@@ -82,8 +82,13 @@ pub(super) fn generate(
     // It fits only a cluster of an older version, and every such cluster is raised.
     let raise = kinds.iter().copied().find(|kind| kind.name == "raise-version");
     let raise_at = random.random_range(0..steps.max(1));
+    // Only a quarter of the simulated histories can have it, so half of those do.
+    let corrupt = kinds
+        .iter()
+        .copied()
+        .find(|kind| kind.name == "corrupt-block" && is_compact && seed.is_multiple_of(2));
     for at in 0..steps {
-        let due = raise.filter(|_| at == raise_at);
+        let due = raise.filter(|_| at == raise_at).or(corrupt.filter(|_| at == steps / 2));
         let Some(mut kind) = due.or_else(|| swarm.choose(random).copied()) else { break };
         if let Some(covered) = &mut covered {
             let met = neighbors(&history.steps);

@@ -19,8 +19,8 @@ use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
 use super::operations::unattended::{self, Recovery};
 use super::operations::{
-    aged, ageing, any_reads, audit, crashes, follow, losses, race, recovery, reshape, rules, seeks, target,
-    tenants,
+    aged, ageing, any_reads, audit, corruption, crashes, follow, losses, race, recovery, reshape, rules,
+    seeks, target, tenants,
 };
 use super::turn::Turn;
 use crate::fault::Fault;
@@ -160,6 +160,10 @@ pub(super) enum Operation {
         survivor: u32,
         #[serde(default)]
         lags: bool,
+    },
+    CorruptBlock {
+        node: u32,
+        wipes_another: bool,
     },
     Wipe {
         node: u32,
@@ -315,6 +319,9 @@ impl Operation {
             Self::TransferLeader { shard, to } => placement::transfer_leader(turn, shard, to).await,
             Self::UnsafeRecover { survivor, lags } => recovery::unsafe_recover(turn, survivor, lags).await,
             Self::Wipe { node, is_read } => losses::wipe(turn, node, is_read).await,
+            Self::CorruptBlock { node, wipes_another } => {
+                corruption::corrupt_block(turn, node, wipes_another).await
+            }
             Self::Lose { node } => losses::lose(turn, Pick::Nth(node)).await,
             Self::Outage { first } => faults::outage(turn, first).await,
             Self::Fault { fault, target, shard, millis, after_ms } => {

@@ -36,3 +36,15 @@ fn a_rebuilt_replica_answers_with_all_older_rows() {
     flags.retain(|flag| !flag.as_str().unwrap().starts_with("--log-retain-bytes"));
     Run::of(&history).expect_valid();
 }
+
+#[test]
+fn a_corrupt_block_and_a_new_disk_cost_no_shard_its_majority() {
+    for node in 0..3 {
+        let corrupt = step(1, json!({"corrupt-block": {"node": node, "wipes_another": true}}));
+        let mut history = scarce(1, 3, &[write_bulk(2), corrupt, write_bulk(1)]);
+        history["setup"]["scarcity"]["waits_for_flushes"] = json!(true);
+        let mut run = Run::of(&history);
+        run.expect_valid();
+        assert!(run.logs(1).contains("votes until its group can spare it"), "{}", run.events(1));
+    }
+}

@@ -7,6 +7,7 @@ pub(super) mod ageing;
 pub(super) mod any_reads;
 pub(super) mod audit;
 pub(super) mod backups;
+pub(super) mod corruption;
 pub(super) mod crashes;
 pub(super) mod edges;
 pub(super) mod faults;
