@@ -39,8 +39,12 @@ COLD_LOG_OVER_ROWS, COLD_DIRTY_SHARE = 8, {True: 3 / 4, False: 1 / 2}
 COLD_OBSOLETE_SHARE, COLD_RUNS = 0.52, 80
 #: The CPU time in which a replay reads a row.
 READ_SECONDS = 15e-6
-#: Indexes and filters per live row, on average over a compaction cycle.
-INDEX_BYTES_PER_ROW = 7
+#: Such a store over its live rows, on average over a compaction cycle and at its peak.
+COLD_STORE_MEAN, COLD_STORE_PEAK = 1.6, 2.4
+#: RocksDB and the direct reads each hold a file's filter and index. These are both copies.
+FILTER_BYTES_PER_ROW, INDEX_BYTES_PER_BLOCK, BLOCK_BYTES = 4, 32, 4096
+#: A node's limit for eviction scans, and a planning rate for one scrub.
+EVICTION_ROWS_PER_S, SCRUB_BYTES_PER_S = 1e6, 300e6
 
 THREAD_KINDS = ("runtime", "read", "apply", "log")
 #: CPU time by kind of server thread.
@@ -159,12 +163,19 @@ def replicas_per_node(job: Job) -> int:
     return math.ceil(job.shards * job.replicas / job.nodes)
 
 
+def index_bytes(job: Job, stored_over_live: float = COLD_STORE_PEAK) -> float:
+    """The memory of a node's filters and indexes."""
+    per_row = FILTER_BYTES_PER_ROW + INDEX_BYTES_PER_BLOCK * min(1, job.row_bytes / BLOCK_BYTES)
+    return stored_over_live * replicas_per_node(job) * job.rows / job.shards * per_row
+
+
 def resident_share(job: Job) -> float:
     """The share of a replica's rows that are in memory."""
     budget, rows = job.memory_gb * 1e9, replicas_per_node(job) * job.rows / job.shards
     if not budget or budget >= rows * job.row_bytes:
         return 1.0
-    return (budget - min(max(0.0, rows * INDEX_BYTES_PER_ROW - budget / 8), budget / 2)) / (rows * job.row_bytes)
+    charged = max(0.0, index_bytes(job, COLD_STORE_MEAN) - max(budget / 8, 64 * MIB))
+    return (budget - min(charged, budget / 2)) / (rows * job.row_bytes)
 
 
 def cold_rows(job: Job) -> float:
@@ -312,7 +323,7 @@ def estimate(job: Job, costs: Costs, is_shared: bool = False) -> Estimate:
     # The bounds of docs/operations/sizing.md.
     shard_bytes = job.rows / job.shards * job.row_bytes
     budget = job.memory_gb * 1e9 if cold else hosted * (shard_bytes + 1024 * job.tables)
-    memory = 1.2 * budget + (500 + 512 + 512) * MIB
+    memory = 1.2 * budget + (500 + 512 + 512) * MIB + max(0.0, index_bytes(job) - 5 / 8 * budget)
     return Estimate(
         phases,
         totals,

@@ -4,6 +4,7 @@ cycle    steps on 30 M rows with a budget of 2 GiB, over whole compaction cycles
 table    load, step, restart, trainer and checkpoint times of one such node, just after the load
 move     a 2.5 GiB shard with three replicas moves under two pushing threads
 reshape  a 6 GiB shard with one replica moves, then splits, under two pushing threads
+operate  a follower restarts, a shard moves and rows are evicted under load, at 1 M and at 10 M rows
 bytes    disk space per row of 64 with row-wise Adagrad, by dtype
 workers  server CPU per shard and worker, with 32 workers on 64 shards
 
@@ -29,6 +30,7 @@ import cli
 import job_model
 import monitor
 import numpy as np
+import operations
 import runner
 import slices
 import system_evershard as system
@@ -338,4 +340,12 @@ def options(add: cli.Add) -> None:
     add("--baseline", type=Path, metavar="PROGRAM", help="also run table and workers on this server")
 
 
-CASES = {"cycle": cycle, "table": table, "move": move, "reshape": reshape, "bytes": row_bytes, "workers": workers}
+CASES = {
+    "cycle": cycle,
+    "table": table,
+    "move": move,
+    "reshape": reshape,
+    "operate": operations.compare,
+    "bytes": row_bytes,
+    "workers": workers,
+}

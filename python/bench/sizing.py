@@ -157,6 +157,12 @@ def describe(job: Job, estimate: Estimate) -> str:
             f"cold rows: memory holds {job_model.resident_share(job):.1%} of the rows, "
             f"and a node reads {estimate.reads_per_step:,.0f} per step"
         )
+        indexes, stored = job_model.index_bytes(job), job_model.COLD_STORE_MEAN * job.rows * job.row_bytes
+        lines += [
+            f"filters and indexes: up to {gb(indexes)} of that memory; a restart reads {gb(indexes / 2)} of them",
+            f"scans: a scrub of all shards takes {stored / job_model.SCRUB_BYTES_PER_S / 3600:.1f} h, and eviction "
+            f"{job.rows / job.nodes / job_model.EVICTION_ROWS_PER_S / 60:.1f} min or more for all rows",
+        ]
     if estimate.behind:
         lines.append(
             f"overlap: a step waits for {estimate.waited_ms:.1f} ms, and computation can hide "

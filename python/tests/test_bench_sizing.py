@@ -238,3 +238,10 @@ def test_bad_input_is_named(words: str, message: str, tmp_path: Path, capsys: py
 def test_sizing_runs_only_on_request() -> None:
     default = [case for case in scale.CASES if case not in scale.OPTIONAL]
     assert default == ["shards", "workers", "failover", "pause", "memory", "tls"]
+
+
+def test_filters_and_indexes_beyond_the_budget_add_to_the_memory() -> None:
+    job = Job(rows=128 * 160_000_000, shards=128, nodes=32, memory_gb=16)
+    found = estimate(job, FREE)
+    assert found.memory == pytest.approx(1.2 * 16e9 + 1.6e9 + 38e9 - 10e9, rel=1e-2)
+    assert "filters and indexes: up to 38.0 GB" in sizing.describe(job, found)
