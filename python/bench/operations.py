@@ -49,7 +49,8 @@ def pusher(table: es.Table, rows: int, pause: float, _rank: int) -> Iterator[run
 
 
 def replicas(cluster: es.LocalCluster) -> dict[int, dict[str, int]]:
-    return {replica["node"]: replica for replica in monitor.ctl(cluster, "status")["shards"][0]["replicas"]}
+    (shard,) = monitor.ctl(cluster, "status", "--no-digest")["shards"]
+    return {replica["node"]: replica for replica in shard["replicas"]}
 
 
 def restart_follower(cluster: es.LocalCluster, table: es.Table) -> float:
