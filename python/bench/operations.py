@@ -78,10 +78,10 @@ def restart_follower(cluster: es.LocalCluster, table: es.Table) -> float:
 
 
 def evict(cluster: es.LocalCluster, table: es.Table, rows: int) -> float:
-    """Returns the rows evicted per scanned row, until a twentieth of the excess is left."""
+    """Returns the rows evicted per scanned row, until a tenth of the excess is left."""
     limit, start = round(rows / (1 + EXCESS)), time.monotonic()
     table.set_rules(eviction=es.Eviction(max_rows=limit))
-    wait_until(lambda: table.size() <= limit + (rows - limit) / 20, "the eviction")
+    wait_until(lambda: table.size() <= limit + (rows - limit) / 10, "the eviction")
     seconds = time.monotonic() - start
     evicted, scanned = rows - table.size(), monitor.metrics(cluster)["eviction_scanned_rows_total"]
     print(f"  eviction: {evicted:,} of {scanned:,.0f} scanned rows ({evicted / scanned:.3f}), {seconds:.0f} s")
