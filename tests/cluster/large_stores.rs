@@ -240,7 +240,7 @@ async fn held_log_is_released_before_the_disk_is_low() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removing_a_few_rows_frees_a_full_disk() {
+async fn removing_rows_frees_a_full_disk() {
     let options = Options { nodes: 1, replicas: 1, ..options() }.arg("--log-retain-bytes", 1);
     let Some((_disk, cluster)) = with_small_first_disk(options, 100).await else { return };
     let (table, mut mibs) = (create(&cluster, "items").await, 0);
@@ -250,11 +250,15 @@ async fn removing_a_few_rows_frees_a_full_disk() {
     {
         mibs += 1;
     }
-    let (operator, removed) = (create(&cluster, "items").await, mibs / 4);
+    // A fast writer passes the mark before the disk is measured again, so `mibs` varies. The kept rows fit in any case, but copying
+    // them takes twice the space that the mark alone leaves.
+    let kept = 26;
+    assert!(mibs > kept + 4, "refused after {mibs} MiB");
+    let (operator, removed) = (create(&cluster, "items").await, mibs - kept);
     operator.table.remove(&Vec::from_iter(0..removed * ROWS_PER_MIB)).await.unwrap();
     eventually("the space returns", || async {
         let stored = cluster.replica(1, 0).await.unwrap().tables[0].disk_bytes / MIB;
-        if (mibs / 2..mibs - 2).contains(&stored) { Ok(()) } else { Err(format!("{stored} MiB of {mibs}")) }
+        if (kept / 2..kept + 3).contains(&stored) { Ok(()) } else { Err(format!("{stored} MiB of {mibs}")) }
     })
     .await;
     write(&operator, 0..2).await;
