@@ -67,11 +67,12 @@ export function stepRates(before, after) {
   const seconds = (after.time_ms - before.time_ms) / 1000;
   const liveWorkers = (job) => job?.workers.filter((worker) => worker.state === "live") ?? [];
   for (const job of after.jobs ?? []) {
+    if (job.internal) continue;
     const old = before.jobs?.find(({ name }) => name === job.name);
     const clocks = new Map(liveWorkers(old).map(({ rank, clock }) => [rank, clock]));
     const steps = liveWorkers(job)
       .filter(({ rank }) => clocks.has(rank))
-      .map(({ rank, clock }) => clock - clocks.get(rank));
+      .map(({ rank, clock }) => (job.position && old.position ? job.position.step - old.position.step : clock - clocks.get(rank)));
     if (steps.length > 0 && steps.every((step) => step >= 0)) {
       rates.set(job.name, steps.reduce((sum, step) => sum + step) / steps.length / seconds);
     }

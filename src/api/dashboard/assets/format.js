@@ -10,6 +10,7 @@ export const count = (value) => (value == null ? UNKNOWN : whole.format(value));
 export const compact = (value) => (value == null ? UNKNOWN : short.format(value));
 export const plural = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
+export const percent = (share) => `${Math.floor(1000 * share) / 10}%`;
 export const groupName = (shard) => (shard === null ? "meta group" : `shard ${shard}`);
 export const joined = (...parts) => parts.filter(Boolean).join(" · ");
 
@@ -31,6 +32,15 @@ export function duration(ms) {
   if (seconds < 7200) return `${Math.floor(seconds / 60)} min`;
   if (seconds < 172800) return `${Math.floor(seconds / 3600)} h`;
   return `${Math.floor(seconds / 86400)} d`;
+}
+
+/** Like `duration`, with tenths of a second for short times. */
+export const span = (ms) => (ms < 10_000 ? `${(ms / 1000).toFixed(1)} s` : duration(ms));
+
+/** The time of day, after the date unless that is the date of `now`. */
+export function moment(ms, now) {
+  const day = (ms) => new Date(ms).toLocaleDateString("en-GB", { day: "numeric", month: "short" });
+  return day(ms) === day(now) ? clock(ms) : `${day(ms)} ${clock(ms)}`;
 }
 
 /** "shard 3", "shards 3, 5", or "40 shards" when there are too many to list. */
@@ -55,8 +65,10 @@ const toNodes = (children) =>
     .map((child) => (child instanceof Node ? child : new Text(child)));
 
 /** Builds an element. `attributes` is an object or a class name; null, false and empty children are dropped. */
-export function el(tag, attributes, ...children) {
-  const element = document.createElement(tag);
+export const el = (tag, ...rest) => build(document.createElement(tag), ...rest);
+export const svg = (tag, ...rest) => build(document.createElementNS("http://www.w3.org/2000/svg", tag), ...rest);
+
+function build(element, attributes, ...children) {
   const named = typeof attributes === "string" ? { class: attributes } : attributes;
   for (const [name, value] of Object.entries(named)) {
     if (value !== "") element.setAttribute(name, value);

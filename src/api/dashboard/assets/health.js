@@ -1,6 +1,7 @@
 // Builds the banner from the server's verdict and the jobs' progress, which only successive polls show.
 
-import { duration, listed, plural } from "./format.js";
+import { duration, listed, percent, plural } from "./format.js";
+import { runEvents } from "./timeline.js";
 
 const PAUSE_MS = 5000;
 const STALL_MS = 30_000;
@@ -9,6 +10,8 @@ const WINDOW_POLLS = 20;
 const AWAITED_POLLS = 14;
 const OVERDUE_INTERVALS = 3;
 const OVERDUE_MS = 30_000;
+const RECENT_MS = 15 * 60_000;
+const NAMED_MAX = 3;
 
 /** The most severe first. */
 const VERDICTS = {
@@ -21,7 +24,8 @@ const VERDICTS = {
 const finding = (verdict, text) => ({ verdict, text });
 const median = (values) => [...values].sort((a, b) => a - b)[values.length >> 1];
 const isLive = (worker) => worker.state === "live";
-const ranks = (workers) => listed("worker", workers.map((worker) => worker.rank));
+const withHost = ({ rank, name }) => (name ? `${rank} (${name})` : rank);
+const ranks = (workers) => listed("worker", workers.map(workers.length > NAMED_MAX ? ({ rank }) => rank : withHost));
 
 export const votes = (replica) => ["leader", "follower", "candidate"].includes(replica.role);
 
@@ -55,7 +59,9 @@ class JobWatch {
     const progress = ({ polls }) => (polls.length < WINDOW_POLLS ? null : polls.at(-1).clock - polls[0].clock);
     const usual = median([...this.#workers.values()].map(progress).filter((steps) => steps !== null));
     const condition = (worker) => {
-      if (!isLive(worker) || job.aborted || worker.waits_for.length > 0) return worker.state;
+      if (!isLive(worker) || job.aborted) return worker.state;
+      if (worker.delay) return worker.delay;
+      if (worker.waits_for.length > 0) return worker.state;
       const watched = this.#workers.get(worker.rank);
       if (now - watched.excusedAt > stallMs && idleMs(worker) > stallMs) return "stalled";
       // A worker without events ticks only after the others, so they wait for it and it trails them.
@@ -74,7 +80,7 @@ class JobWatch {
       })),
       isRunning: live.length > 0 && !job.aborted,
       isQuiet,
-      step: live.length > 0 ? Math.min(...clocks) : Math.max(0, ...clocks),
+      clock: live.length > 0 ? Math.min(...clocks) : Math.max(0, ...clocks),
     };
     judged.isOverdue = this.#isOverdue(judged, now);
     const jobIdleMs = Math.min(...live.map(idleMs));
@@ -106,9 +112,9 @@ class JobWatch {
     if (stepTimes.length > 0) this.#stepTimes = [...this.#stepTimes, median(stepTimes)].slice(-WINDOW_POLLS);
   }
 
-  #isOverdue({ checkpoint, isRunning, step }, now) {
+  #isOverdue({ checkpoint, isRunning, clock }, now) {
     // The servers make no checkpoint of a job that has not advanced.
-    const steps = checkpoint && isRunning ? step - (checkpoint.step ?? 0) : 0;
+    const steps = checkpoint && isRunning ? clock - (checkpoint.step ?? 0) : 0;
     this.#noCheckpointSince = steps > 0 && checkpoint.age_ms === null ? (this.#noCheckpointSince ?? now) : null;
     if (steps <= 0) return false;
     const age = checkpoint.age_ms ?? now - this.#noCheckpointSince;
@@ -126,7 +132,10 @@ function jobFindings(job, stalledMs) {
     const workers = job.workers.filter((worker) => worker.condition === condition && select(worker));
     if (workers.length > 0) found.push(about(verdict, `${ranks(workers)} ${text}`));
   };
+  if (job.run?.problem) found.push(about("stopped", job.run.problem));
+  report("stopped", "hung", "hung");
   if (stalledMs === null) {
+    report("degraded", "slow", "slow");
     report("degraded", "stalled", "stalled");
     report("degraded", "straggling", "straggling");
   } else {
@@ -148,7 +157,7 @@ function jobFindings(job, stalledMs) {
 let watches = new Map();
 let latest = { jobs: null, time_ms: 0 };
 
-/** Call once per poll. Returns the jobs with their step, findings and each worker's condition; null if unknown. */
+/** Call once per poll. Returns the jobs with their clock, findings and each worker's condition; null if unknown. */
 export function judgeJobs(cluster) {
   // A busy meta leader misses single polls, which must not make the verdict flicker.
   if (cluster.jobs === null) return cluster.time_ms - latest.time_ms <= PAUSE_MS ? latest.jobs : null;
@@ -156,6 +165,21 @@ export function judgeJobs(cluster) {
   const { time_ms } = cluster;
   latest = { jobs: cluster.jobs.map((job) => watches.get(job.name).judge(job, time_ms)), time_ms };
   return latest.jobs;
+}
+
+/** What interrupted a run in the last minutes, as a reason for the banner. Short stalls, such as validations, do not count. */
+function interruptions({ name, run }, now) {
+  if (!run) return [];
+  const recent = runEvents(run)
+    .filter(({ time_ms, duration_ms }) => now - time_ms - (duration_ms ?? 0) <= RECENT_MS)
+    .filter(({ kind, duration_ms }) => kind !== "stall" || duration_ms > STALL_MS);
+  const tallies = ["restart", "rewind", "stall", "failover"].flatMap((kind) => {
+    const found = recent.filter((event) => event.kind === kind).length;
+    return found > 0 ? plural(found, kind) : [];
+  });
+  if (tallies.length === 0) return [];
+  const goodput = run.goodput === null ? "" : `; goodput ${percent(run.goodput)}`;
+  return { text: `job “${name}”: ${tallies.join(", ")} in the last ${duration(RECENT_MS)}${goodput}` };
 }
 
 /** The banner: a tone, a headline and the reasons, causes first. */
@@ -168,9 +192,10 @@ export function verdict(cluster, jobs) {
   const warnings = cluster.health.findings
     .filter(({ verdict }) => verdict === "healthy")
     .map(({ text, remedy }) => ({ text: `warning: ${text}`, remedy }));
-  const reasons = [...problems, ...warnings];
+  const running = (jobs ?? []).filter((job) => job.isRunning && !job.internal);
+  const recent = running.flatMap((job) => interruptions(job, cluster.time_ms));
+  const reasons = [...problems, ...recent, ...warnings];
   const worst = Object.keys(VERDICTS).find((verdict) => problems.some((found) => found.verdict === verdict));
-  const running = (jobs ?? []).filter((job) => job.isRunning);
   if (worst === "degraded" && running.length > 0 && running.every((job) => job.isAdvancing)) {
     return { tone: "warn", headline: "Degraded, but training continues", reasons };
   }
@@ -179,6 +204,7 @@ export function verdict(cluster, jobs) {
   const active = `${plural(workers.length, "live worker")} in ${plural(running.length, "job")}`;
   const training = running.length > 0 ? active : "no job is running";
   const text = `${plural(cluster.nodes.length, "node")} ready, every shard fully replicated, ${training}`;
+  if (recent.length > 0) return { tone: "warn", headline: "Training was interrupted recently", reasons: [...reasons, { text }] };
   return {
     tone: "good",
     headline: running.length > 0 ? "Training is healthy" : "The cluster is healthy",

@@ -1,9 +1,10 @@
 // The panels for nodes, jobs, failovers, moves, namespaces and tables. Each returns the children of its section.
 
 import {
-  UNKNOWN, bytes, clock, compact, count, duration, el, groupBy, groupName, joined, listed, plural,
+  UNKNOWN, bytes, clock, compact, count, duration, el, groupBy, groupName, joined, latency, listed, plural,
 } from "./format.js";
 import { votes } from "./health.js";
+import { timeline } from "./timeline.js";
 
 /** Failovers from one node that are at most this far apart belong to one event. */
 const EVENT_MS = 10_000;
@@ -13,9 +14,11 @@ const FAILOVERS_KEPT = 8192;
 const NO_ZONE = "No zone";
 const WORKER_ROWS_MAX = 8;
 const WORKER_ROWS_WITH_GRID = 5;
-/** Worker conditions and their tones, the most urgent first. */
 const JOB_STATES = { running: "good", stalled: "bad", dead: "bad", finished: "idle", waiting: "idle" };
-const CONDITIONS = { dead: "bad", stalled: "bad", straggling: "warn", absent: "idle", live: "good", done: "idle" };
+/** Worker conditions and their tones, the most urgent first. */
+const CONDITIONS = {
+  dead: "bad", hung: "bad", stalled: "bad", slow: "warn", straggling: "warn", absent: "idle", live: "good", done: "idle",
+};
 
 const heading = (title, note) => el("div", "heading", el("h2", "", title), el("span", "muted", note));
 const muted = (text) => el("p", "muted", text);
@@ -80,11 +83,13 @@ export function nodesPanel({ nodes, shards, time_ms }) {
   return [heading("Nodes", joined(up(nodes), authority)), scrolling(table(titles, rows))];
 }
 
-function checkpointStatus({ checkpoint, isOverdue }) {
+function checkpointStatus({ checkpoint, run, isOverdue }) {
   if (!checkpoint) return el("span", "muted", "No checkpoint schedule");
   const { every_ms, every_steps, name, step, age_ms, failure } = checkpoint;
   const every = [every_ms > 0 && duration(every_ms), every_steps > 0 && plural(every_steps, "step")].filter(Boolean);
-  const last = age_ms === null ? "No checkpoint yet" : `Checkpoint ${duration(age_ms)} ago at step ${count(step)}`;
+  const made = run ? run.last_checkpoint : age_ms !== null && { age_ms, step };
+  const at = made && `${run ? "step" : "clock"} ${count(made.step)}`;
+  const last = made ? `Checkpoint ${duration(made.age_ms)} ago at ${at}` : "No checkpoint yet";
   const problem = failure ? "the last attempt failed" : isOverdue && "overdue";
   const text = joined(last, `every ${every.join(" or ")}`, problem);
   return el("span", { class: problem ? "mark warn" : "muted", title: failure ?? name ?? "" }, text);
@@ -92,7 +97,8 @@ function checkpointStatus({ checkpoint, isOverdue }) {
 
 function workerViews(workers) {
   const fastest = Math.max(...workers.map((worker) => worker.clock));
-  const row = ({ rank, name, condition, clock, waits_for }) =>
+  const isTimed = workers.some((worker) => worker.busy_ms > 0);
+  const row = ({ rank, name, condition, clock, busy_ms, waits_for }) =>
     el(
       "tr",
       "",
@@ -101,12 +107,14 @@ function workerViews(workers) {
       cell(status(CONDITIONS[condition], condition)),
       number(count(clock)),
       number(condition === "done" ? UNKNOWN : count(fastest - clock)),
+      isTimed && number(busy_ms > 0 ? latency(busy_ms / 1000) : UNKNOWN),
       el("td", "waits muted", waits_for.length > 0 && listed("worker", waits_for)),
     );
-  const rows = (shown) => table(["Worker", "Name", "State", ">Step", ">Behind", "Waits for"], shown.map(row));
+  const titles = ["Worker", "Name", "State", ">Clock", ">Behind", ...(isTimed ? [">Busy"] : []), "Waits for"];
+  const rows = (shown) => table(titles, shown.map(row));
   if (workers.length <= WORKER_ROWS_MAX) return rows(workers);
   const square = ({ rank, name, condition, clock }) => {
-    const title = joined(`worker ${rank}`, name, condition, `step ${count(clock)}`);
+    const title = joined(`worker ${rank}`, name, condition, `clock ${count(clock)}`);
     return el("span", { class: `worker ${condition} ${CONDITIONS[condition]}`, title });
   };
   const urgency = (worker) => Object.keys(CONDITIONS).indexOf(worker.condition);
@@ -114,7 +122,14 @@ function workerViews(workers) {
   return [el("div", "workers", workers.map(square)), rows(worst.slice(0, WORKER_ROWS_WITH_GRID))];
 }
 
-function jobView(job) {
+function progress({ position, clock }) {
+  if (!position) return `clock ${count(clock)}`;
+  const known = ["step", "epoch", "batch"].filter((key) => position[key] != null);
+  return known.map((key) => `${key} ${count(position[key])}`).join(", ");
+}
+
+function jobView(job, now) {
+  const problem = job.aborted ? "aborted" : job.run?.problem;
   const byCondition = groupBy(job.workers, (worker) => worker.condition);
   const present = Object.keys(CONDITIONS).filter((condition) => byCondition.has(condition));
   const tallies = present.map((condition) => `${count(byCondition.get(condition).length)} ${condition}`);
@@ -128,24 +143,26 @@ function jobView(job) {
       "div",
       "heading",
       el("h3", "", job.name),
-      job.aborted ? status("bad", "aborted") : job.state && status(JOB_STATES[job.state], job.state),
-      el("span", "muted", joined(mode, `step ${count(job.step)}`, tallies.join(", "), lag)),
+      problem ? status("bad", problem) : job.state && status(JOB_STATES[job.state], job.state),
+      el("span", "muted", joined(mode, progress(job), tallies.join(", "), lag)),
       checkpointStatus(job),
     ),
+    job.run && timeline(job, now),
     (job.isRunning || job.findings.length > 0) && workerViews(job.workers),
   );
 }
 
 /** Takes the result of `judgeJobs`. */
-export function jobsPanel(jobs, { nodes }) {
+export function jobsPanel(jobs, { nodes, time_ms }) {
   const times = nodes.map((node) => node.metrics.evershard_last_checkpoint_timestamp_seconds ?? 0);
   const latest = new Date(1000 * Math.max(0, ...times));
   const date = latest.toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
   const title = heading("Jobs", latest > 0 && `Latest known checkpoint: ${date}`);
   if (jobs === null) return [title, muted("Unknown until the meta leader answers.")];
-  if (jobs.length === 0) return [title, muted("None.")];
+  const shown = jobs.filter((job) => !job.internal || job.findings.length > 0);
+  if (shown.length === 0) return [title, muted("None.")];
   const order = (job) => (job.isRunning ? 0 : job.findings.length > 0 ? 1 : 2);
-  return [title, scrolling([...jobs].sort((a, b) => order(a) - order(b)).map(jobView))];
+  return [title, scrolling(shown.sort((a, b) => order(a) - order(b)).map((job) => jobView(job, time_ms)))];
 }
 
 /** Kept across polls, because a node's elections leave the answer when it fails or restarts. */
@@ -251,8 +268,11 @@ export function namespacesPanel({ namespaces }) {
 export function tablesPanel({ tables, shards }) {
   // The sizes omit shards that have no running replica.
   const isComplete = shards.every((group) => group.replicas.some(votes));
-  const sorted = [...tables].sort((a, b) => b.memory_bytes - a.memory_bytes);
-  const total = tables.reduce((sum, table) => sum + table.memory_bytes, 0);
+  const sorted = tables.filter((table) => !table.internal).sort((a, b) => b.memory_bytes - a.memory_bytes);
+  const internal = tables.filter((table) => table.internal);
+  const memory = (tables) => tables.reduce((sum, table) => sum + table.memory_bytes, 0);
+  const total = memory(tables);
+  const others = joined(plural(internal.length, "internal table"), isComplete && `${bytes(memory(internal))} in memory`);
   const row = ({ name, kind, dim, rows, rows_counted, memory_bytes, disk_bytes }) =>
     el(
       "tr",
@@ -266,6 +286,7 @@ export function tablesPanel({ tables, shards }) {
   const titles = ["Name", ">Dim", ">Rows", ">Memory", ">Disk"];
   return [
     heading("Tables", tables.length > 0 && isComplete && `${bytes(total)} in memory per copy`),
-    tables.length > 0 ? scrolling(table(titles, sorted.map(row))) : muted("None."),
+    sorted.length > 0 ? scrolling(table(titles, sorted.map(row))) : muted("None."),
+    internal.length > 0 && el("p", { class: "key muted", title: internal.map(({ name }) => name).join("\n") }, others),
   ];
 }
