@@ -227,10 +227,10 @@ def test_an_exception_returns_the_layers_to_the_last_commit(team, steps):
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_an_interrupted_commit_leaves_whole_steps(team, monkeypatch, has_ended):
-    def interrupted(worker):
+    def interrupted(worker, cursor):
         is_second = (worker.job.name, worker.clock) == ("run", 1)
         if has_ended or not is_second:
-            tick(worker)
+            tick(worker, cursor)
         if is_second:
             raise Crash
 

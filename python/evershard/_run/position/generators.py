@@ -74,6 +74,10 @@ class Generators:
         """As `get`, without the kept iterators."""
         return {at: state for at, state in self.get().items() if not isinstance(self.all[at], ItemCount)}
 
+    def item_counts(self) -> dict[int, int]:
+        """The states of the kept iterators."""
+        return {at: one.wanted for at, one in enumerate(self.all) if isinstance(one, ItemCount)}
+
     @contextlib.contextmanager
     def replaying(self) -> Iterator[None]:
         """A kept iterator that this block reads stays where it is then, even if it had been read further ahead."""

@@ -87,9 +87,12 @@ class Position:
         """Fields that an earlier release lacks keep their values. Those of a later release are passed on unread."""
         vars(self).update(state)
 
+    @property
+    def epoch(self) -> int | None:
+        return self.place[1] if EPOCH_START in self.marks or self.place[1] else None
+
     def describe(self) -> str:
-        has_epoch = EPOCH_START in self.marks or self.place[1]
-        text = f"step {self.steps}" + (f", epoch {self.place[1]}" if has_epoch else "")
+        text = f"step {self.steps}" + ("" if self.epoch is None else f", epoch {self.epoch}")
         if self.moment == BEFORE:
             return text
         length = (self.start or {}).get("length")

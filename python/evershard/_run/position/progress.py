@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from evershard._resume import placement
+from evershard._run.position.cursor import cursor_of
 from evershard._run.position.generators import Generators
 from evershard._run.position.position import BROKEN, Draws, Place, Position
 from evershard._run.position.script_changes import ScriptChanges
@@ -184,7 +185,7 @@ class Progress:
             self.is_committing = True
             self.at.count_steps(steps, self.token)
             self._steps.clear()
-            self._worker.tick()
+            self._worker.tick(cursor_of(self.at, self.generators.item_counts()).encode())
             self.is_committing = False
             for function in self.after_commit:
                 function()
