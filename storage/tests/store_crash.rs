@@ -7,8 +7,6 @@
 //!
 //! Here the steps are failpoints. Every system call, every order of syncs and every failed sync: `store_crash/every_io.rs`.
 //! Power cuts: `store_crash/power.rs`.
-//!
-//! Needs `--features failpoints`.
 
 #[path = "store_crash/every_io.rs"]
 mod every_io;
@@ -296,6 +294,7 @@ fn child() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn a_kill_at_any_step_of_a_flush_recovers_exactly() {
     let mut kills = 0;
     for point in FLUSH_POINTS {
@@ -330,6 +329,7 @@ fn prepare_install(folder: &Path) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn a_kill_at_any_step_of_an_install_leaves_the_old_state_or_the_new() {
     for point in INSTALL_POINTS {
         let folder = tempfile::tempdir().unwrap();

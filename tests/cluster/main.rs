@@ -1,7 +1,6 @@
-//! The promises of the product, on real clusters of real processes: a module for each, one program for all of them, since each
-//! program links the whole server.
+//! The product's guarantees, on clusters of real processes, with a module for each.
 //!
-//! `cargo nextest run --test cluster -E 'test(/^kill_leader::/)'` runs a module. Every test has a process of its own there, and a cluster
+//! `make one IN=tests/cluster ONLY=kill_leader::` runs a module. Every test has a process of its own there, and a cluster
 //! of its own (`support`).
 
 mod admission;
@@ -111,3 +110,11 @@ mod worker_killed;
 mod write_amplification;
 
 mod support;
+
+/// Shows in the results that this build lacks tests.
+#[cfg(not(feature = "failpoints"))]
+#[test]
+#[ignore = "more tests are compiled with --features failpoints"]
+fn tests_that_need_failpoints() {
+    panic!("run `make test`, or `cargo nextest run --features failpoints`");
+}

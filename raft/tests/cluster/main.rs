@@ -399,3 +399,11 @@ async fn exchange(
     frames.send(frame).await.expect("open");
     Ok(replies.message().await?.expect("an answer"))
 }
+
+/// Shows in the results that this build lacks tests.
+#[cfg(not(feature = "failpoints"))]
+#[test]
+#[ignore = "more tests are compiled with --features failpoints"]
+fn tests_that_need_failpoints() {
+    panic!("run `make test`, or `cargo nextest run --features failpoints`");
+}

@@ -196,6 +196,7 @@ fn a_flush_that_the_clear_comes_into_recovers_exactly() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn rows_that_are_ahead_of_the_clear_stay_in_replay() {
     let mut replica = filled();
     let machine = replica.machine().clone();
@@ -205,10 +206,7 @@ fn rows_that_are_ahead_of_the_clear_stay_in_replay() {
     let crashed = super::harness::crash_at("flush::before_meta", || {
         flush(&machine);
     });
-    if !crashed {
-        // Crash points are not compiled in.
-        return;
-    }
+    assert!(crashed, "the flush did not reach the failpoint");
     drop(machine);
     replica.crash();
     set(replica.machine(), 8, TABLE, DIRTY, 30.0);

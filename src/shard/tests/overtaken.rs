@@ -60,14 +60,11 @@ fn snapshot(sender: &Replica) -> (SnapshotMark, PathBuf) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn what_reads_while_a_snapshot_is_installed_finds_rows_of_one_state() {
     thread_local! {
         static INSTALLING: RefCell<Option<Arc<ShardMachine>>> = const { RefCell::new(None) };
         static PULLED: RefCell<Option<(Vec<f32>, bool)>> = const { RefCell::new(None) };
-    }
-    if !cfg!(feature = "failpoints") {
-        // Nobody gets in between.
-        return;
     }
     let read = || {
         if let Some(machine) = INSTALLING.take() {

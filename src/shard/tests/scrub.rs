@@ -139,9 +139,10 @@ fn the_scrubber_takes_digests_by_itself() {
 
 /// The scrubber is awake for another replica, and done with this one's scan before apply goes on.
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn a_digest_that_is_there_at_once_stays() {
     thread_local! { static SCANNED: RefCell<Option<Arc<ShardMachine>>> = const { RefCell::new(None) }; }
-    // Without crash points the scan comes later, and shows nothing. Other threads pass them by.
+    // The failpoint does nothing in other threads.
     let scan = || SCANNED.take().into_iter().for_each(|machine| machine.run_scans());
     fail::cfg_callback("scan::begun", scan).expect("a crash point");
     let replica = Replica::new(1, KeyRange::ALL);

@@ -25,8 +25,8 @@ fn resident_rows_are_rewritten_instead_of_compacted() {
     assert!((7..=20).contains(&flushes), "{flushes}");
 }
 
-#[cfg(feature = "failpoints")]
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn pushes_are_slowed_while_compaction_is_late() {
     use evershard_raft::state_machine::StateMachine;
 
@@ -56,8 +56,8 @@ fn pushes_are_slowed_while_compaction_is_late() {
     super::harness::wait_until(|| !machine.is_copy_outrun());
 }
 
-#[cfg(feature = "failpoints")]
 #[test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 fn a_compaction_starts_again_after_a_failure_or_a_restart() {
     for restarts in [false, true] {
         let mut replica = Replica::new(1, KeyRange::ALL);

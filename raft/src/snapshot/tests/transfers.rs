@@ -425,9 +425,8 @@ fn nothing_is_received_where_an_earlier_snapshot_is_yet_to_be_removed() {
     assert!(incoming.exists());
 }
 
-/// Needs `--features failpoints`: a disk that is full.
-#[cfg(feature = "failpoints")]
 #[tokio::test]
+#[cfg_attr(not(feature = "failpoints"), ignore = "needs --features failpoints")]
 async fn a_full_disk_is_said_and_a_later_attempt_succeeds() {
     let scene = Scene::new();
     fail::cfg("snapshot::no_room", "1*return").expect("armed");
