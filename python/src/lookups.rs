@@ -5,6 +5,7 @@
 
 use numpy::ndarray::ArrayView2;
 use numpy::{PyArray1, PyReadonlyArray1, PyReadonlyArray2, PyReadwriteArray1};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use rustc_hash::FxHashMap;
 
@@ -14,6 +15,7 @@ use crate::parts::{Floats, Ids, Rows};
 const ALIGNMENT: usize = 64;
 
 type Integers<'py> = Bound<'py, PyArray1<i64>>;
+type Sum<'py> = (Bound<'py, PyArray1<u64>>, Rows<'py>);
 
 /// How the outputs of one lookup are made from its distinct rows.
 #[derive(FromPyObject)]
@@ -125,6 +127,30 @@ fn sum_gradients(lookups: &[(Pooling<'_>, ArrayView2<'_, f32>)]) -> Vec<Vec<f32>
     all
 }
 
+/// Adds gradients by id, in the order of the parts. The ids ascend, and a row of zeros follows their sums.
+#[multiversion::multiversion(targets("x86_64+avx2"))]
+fn merge(parts: &[(&[u64], &[f32])], dim: usize) -> (Vec<u64>, Vec<f32>) {
+    let mut terms: Vec<(u64, u32, u32)> = Vec::with_capacity(parts.iter().map(|(ids, _)| ids.len()).sum());
+    for (part, (ids, _)) in parts.iter().enumerate() {
+        terms.extend(ids.iter().enumerate().map(|(row, id)| (*id, part as u32, row as u32)));
+    }
+    // The stable sort merges the parts' sorted runs. The sums are then written once, and sequentially.
+    terms.sort_by_key(|term| term.0);
+    let ids: Vec<u64> = terms.chunk_by(|a, b| a.0 == b.0).map(|same| same[0].0).collect();
+    let (mut sums, zeros) = (Vec::<f32>::with_capacity((ids.len() + 1) * dim), vec![0.0_f32; dim]);
+    let row = |(_, part, at): (u64, u32, u32)| &parts[part as usize].1[at as usize * dim..][..dim];
+    for same in terms.chunk_by(|a, b| a.0 == b.0) {
+        // An id that the first part lacks starts from 0, which matters to the sign of a zero.
+        let (start, is_in_first) = (sums.len(), same[0].1 == 0);
+        sums.extend_from_slice(if is_in_first { row(same[0]) } else { zeros.as_slice() });
+        for term in &same[usize::from(is_in_first)..] {
+            add(&mut sums[start..], row(*term));
+        }
+    }
+    sums.extend_from_slice(&zeros);
+    (ids, sums)
+}
+
 #[inline(always)]
 pub(crate) fn add(sum: &mut [f32], row: &[f32]) {
     sum.iter_mut().zip(row).for_each(|(sum, value)| *sum += value);
@@ -166,6 +192,22 @@ impl Lookups {
         let found: Vec<_> = py.detach(|| all.iter().map(|ids| distinct(ids, &mut seen)).collect());
         let array = |values| PyArray1::from_vec(py, values);
         Ok(found.into_iter().map(|(ids, inverse)| (array(ids), array(inverse))).collect())
+    }
+
+    /// The distinct ids of several gradients of one table, and their sums followed by a row of zeros.
+    #[staticmethod]
+    fn merge<'py>(py: Python<'py>, parts: Vec<(Ids<'py>, Floats<'py>)>, dim: usize) -> PyResult<Sum<'py>> {
+        let mut all = Vec::with_capacity(parts.len());
+        for (ids, rows) in &parts {
+            let (ids, rows) = (ids.as_slice()?, rows.as_slice()?);
+            if rows.len() != ids.len() * dim || u32::try_from(ids.len()).is_err() {
+                let what = format!("cannot add {} values as {} rows of {dim}", rows.len(), ids.len());
+                return Err(PyValueError::new_err(what));
+            }
+            all.push((ids, rows));
+        }
+        let (ids, sums) = py.detach(|| merge(&all, dim));
+        Ok((PyArray1::from_vec(py, ids), PyArray1::from_vec(py, sums)))
     }
 
     /// The output of each lookup, given its rows: a buffer, and where the output starts in it.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use evershard::{Binding, Encoding, Table};
 use evershard_proto::precision::Precision;
+use numpy::PyReadonlyArray1;
 use pyo3::prelude::*;
 
 use crate::errors::InvalidArgument;
@@ -57,6 +58,12 @@ impl TableHandle {
         };
         let table = self.table()?.clone().with_encoding(encoding);
         Ok(TableHandle { encoding: encoding.name(), ..TableHandle::new(table) })
+    }
+
+    /// The same table, for one push in which each row stands for this many occurrences of its id.
+    fn with_counts(&self, times: PyReadonlyArray1<'_, u32>) -> PyResult<TableHandle> {
+        let table = self.table()?.clone().with_counts(times.as_slice()?);
+        Ok(TableHandle { encoding: self.encoding, ..TableHandle::new(table) })
     }
 }
 

@@ -20,18 +20,19 @@ use crate::scan::{self, ScanOptions, TableScan};
 pub struct Table {
     pub(crate) bound: Bound,
     encoding: Encoding,
+    times: Option<Arc<[u32]>>,
 }
 
 impl Table {
     pub(crate) fn new(inner: Arc<Inner>, description: &TableDescription) -> Self {
         let binding = Arc::new(Binding::new(description));
         let definition = Arc::new(description.definition.clone().unwrap_or_default());
-        Table { bound: Bound { inner, binding, definition }, encoding: Encoding::F32 }
+        Table { bound: Bound { inner, binding, definition }, encoding: Encoding::F32, times: None }
     }
 
     /// The same table through another client.
     pub(crate) fn through(&self, inner: Arc<Inner>) -> Self {
-        Table { bound: Bound { inner, ..self.bound.clone() }, ..*self }
+        Table { bound: Bound { inner, ..self.bound.clone() }, ..self.clone() }
     }
 
     /// Runs `call` with the table's number, and again if a restore has changed it.
@@ -52,6 +53,15 @@ impl Table {
     #[must_use]
     pub fn with_encoding(mut self, encoding: Encoding) -> Self {
         self.encoding = encoding;
+        self
+    }
+
+    /// A handle for one push of gradients, in which row `i` is the sum of `times[i]` occurrences of its id. The result is
+    /// that of pushing a row of zeros for each repeat.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_counts(mut self, times: &[u32]) -> Self {
+        self.times = Some(times.into());
         self
     }
 
@@ -133,7 +143,7 @@ impl Table {
         };
         let description = self.with_number(set).await?;
         let definition = description.definition.map_or_else(|| self.bound.definition.clone(), Arc::new);
-        Ok(Table { bound: Bound { definition, ..self.bound.clone() }, ..*self })
+        Ok(Table { bound: Bound { definition, ..self.bound.clone() }, ..self.clone() })
     }
 
     /// Replaces the table's admission rule, its eviction rule, or both, as [`Table::set_optimizer`] replaces its optimizer.
@@ -158,7 +168,7 @@ impl Table {
         };
         let description = self.with_number(set).await?;
         let definition = description.definition.map_or_else(|| self.bound.definition.clone(), Arc::new);
-        Ok(Table { bound: Bound { definition, ..self.bound.clone() }, ..*self })
+        Ok(Table { bound: Bound { definition, ..self.bound.clone() }, ..self.clone() })
     }
 
     /// The client that this handle belongs to.
@@ -422,6 +432,7 @@ impl Table {
             continues: false,
             urgent: None,
             rate: None,
+            times: self.times.as_deref().filter(|_| operation == Operation::Gradient),
         }
     }
 }

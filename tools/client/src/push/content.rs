@@ -34,6 +34,8 @@ pub(crate) struct Content<'a> {
     pub(crate) urgent: Option<&'a [u64]>,
     /// A learning rate for this table alone.
     pub(crate) rate: Option<f32>,
+    /// How many occurrences of its id each row stands for, unless that is 1 for all.
+    pub(crate) times: Option<&'a [u32]>,
 }
 
 impl Content<'_> {
@@ -45,6 +47,10 @@ impl Content<'_> {
 
     fn check(&self, found: &mut Found) -> Result<bool, Error> {
         check_count(self.ids)?;
+        if self.times.is_some_and(|times| times.len() != self.ids.len()) {
+            let what = format!("table {:?}: {} ids need as many counts", self.name, self.ids.len());
+            return Err(Error::refused(ErrorKind::LengthMismatch, what));
+        }
         let expected = if self.operation.has_values() { self.ids.len() * self.dim } else { 0 };
         if self.values.len() == expected {
             return self.check_finite(found);

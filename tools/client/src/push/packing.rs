@@ -268,8 +268,8 @@ fn occurrences(content: &Content<'_>, batch: &Batch, d: u32) -> u32 {
         content.non_finite == NonFinitePolicy::SkipRow
             && content.values[row * dim..(row + 1) * dim].iter().any(|value| !value.is_finite())
     };
-    let rows = batch.rows(d).filter(|row| !is_left_out(row)).count();
-    u32::try_from(rows).unwrap_or(u32::MAX).max(1)
+    let times = |row: usize| content.times.map_or(1, |times| times[row]);
+    batch.rows(d).filter(|row| !is_left_out(row)).map(times).fold(0, u32::saturating_add).max(1)
 }
 
 #[cfg(test)]

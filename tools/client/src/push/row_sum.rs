@@ -34,6 +34,7 @@ pub(super) fn sum_rows(
     }
     if content.non_finite != NonFinitePolicy::Reject {
         let unseen = sum_by_policy(place, batch.rows(d).map(row), content.non_finite);
+        add_repeats(content, batch, d, place);
         let Some((count, column, value)) = unseen else { return Ok(false) };
         let id = content.ids[batch.first_row(d)];
         let action = match content.non_finite {
@@ -52,6 +53,7 @@ pub(super) fn sum_rows(
         add_row(place, row(again));
         is_sum = true;
     }
+    add_repeats(content, batch, d, place);
     // A row that stands alone was checked with the push.
     if is_sum && let Some(column) = first_not_finite(place) {
         let first = batch.first_row(d);
@@ -60,6 +62,15 @@ pub(super) fn sum_rows(
         return Err(sum_refused(content, first, column));
     }
     Ok(false)
+}
+
+/// A repeat counts as a row of zeros, which turns -0 into 0.
+fn add_repeats(content: &Content<'_>, batch: &Batch, d: u32, place: &mut [u8]) {
+    if content.times.is_some_and(|times| batch.rows(d).any(|row| times[row] > 1)) {
+        for raw in place.as_chunks_mut::<4>().0 {
+            *raw = (f32::from_le_bytes(*raw) + 0.0).to_le_bytes();
+        }
+    }
 }
 
 fn first_not_finite(row: &[u8]) -> Option<usize> {
@@ -161,6 +172,7 @@ mod tests {
                     continues: false,
                     urgent: None,
                     rate: None,
+                    times: None,
                     table: 1,
                     name: "t",
                     dim: 2,

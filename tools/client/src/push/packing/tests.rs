@@ -13,6 +13,7 @@ fn more_tables_than_a_message_takes_go_in_several() {
         continues: false,
         urgent: None,
         rate: None,
+        times: None,
         table,
         name: "t",
         dim: 1,
@@ -58,6 +59,7 @@ fn gradients<'a>(ids: &'a [u64], values: &'a [f32], encoding: Encoding) -> Conte
         continues: false,
         urgent: None,
         rate: None,
+        times: None,
         table: 1,
         name: "t",
         dim,
@@ -176,6 +178,7 @@ fn each_section_is_named_for_itself_and_the_last_value_of_an_id_counts() {
         continues: false,
         urgent: None,
         rate: None,
+        times: None,
         table,
         operation,
         counts: false,
@@ -233,6 +236,7 @@ fn a_table_that_counts_is_told_how_often_each_id_came() {
         continues: false,
         urgent: None,
         rate: None,
+        times: None,
         table: 1,
         name: "t",
         dim: 1,
@@ -261,6 +265,18 @@ fn a_table_that_counts_is_told_how_often_each_id_came() {
 }
 
 #[test]
+fn counts_give_the_same_messages_as_rows_of_zeros() {
+    for encoding in Encoding::ALL {
+        let repeated = gradients(&[5, 6, 7, 5, 5, 5, 6], &[1.0, -0.0, -0.0, 2.0, 0.0, 0.0, 0.0], encoding);
+        let counted = gradients(&repeated.ids[..4], &repeated.values[..4], encoding);
+        let counted = Content { times: Some(&[2, 2, 1, 2]), ..counted };
+        let [expected, sent] =
+            [repeated, counted].map(|content| packed(content, CLUSTER_VERSION_IDS, &mut Residuals::new(0)));
+        assert_eq!(sent, expected);
+    }
+}
+
+#[test]
 fn a_push_with_a_sum_beyond_the_range_is_refused_whole() {
     let pack_as = |operation, non_finite, values: &[f32]| {
         let ids = &[7, 8, 7];
@@ -269,6 +285,7 @@ fn a_push_with_a_sum_beyond_the_range_is_refused_whole() {
             continues: false,
             urgent: None,
             rate: None,
+            times: None,
             table: 1,
             name: "t",
             dim: 1,
@@ -324,6 +341,7 @@ fn decoded_and_found(
         continues: false,
         urgent: None,
         rate: None,
+        times: None,
         table: 1,
         name: "t",
         dim: 2,
@@ -436,6 +454,7 @@ fn a_refused_push_leaves_residuals_as_they_were_and_values_end_them() {
         continues: false,
         urgent: None,
         rate: None,
+        times: None,
         table: 1,
         name: "t",
         dim: 2,
