@@ -27,6 +27,7 @@ use evershard_proto::v1::{
 use futures_util::future::BoxFuture;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 use crate::Error;
@@ -40,6 +41,9 @@ use crate::routing_cache::{META_GROUP, RoutingCache, RoutingTable};
 const WAIT_MS: u32 = 500;
 /// For telling the shards that a push was withdrawn.
 const TELL_WITHIN: Duration = Duration::from_secs(1);
+
+/// Of a worker's parts that are sent and unanswered.
+const WINDOW_BYTES: usize = 32 << 20;
 
 #[derive(Debug)]
 struct Part {
@@ -142,6 +146,7 @@ pub(crate) enum Progress {
 pub(crate) struct Contribution {
     worker: WorkerIdentity,
     kept: Arc<Mutex<Kept>>,
+    window: Arc<Semaphore>,
 }
 
 /// A push whose parts are kept, and not yet taken in by the shards.
@@ -170,7 +175,8 @@ impl Drop for Begun {
 
 impl Contribution {
     pub(crate) fn new(worker: WorkerIdentity, step: u64) -> Self {
-        Contribution { worker, kept: Arc::new(Mutex::new(Kept { step, ..Kept::default() })) }
+        let window = Arc::new(Semaphore::new(WINDOW_BYTES));
+        Contribution { worker, window, kept: Arc::new(Mutex::new(Kept { step, ..Kept::default() })) }
     }
 
     /// Keeps a push as part of the step.
@@ -360,8 +366,9 @@ impl Contribution {
         inner: &Arc<Inner>,
         group: u64,
         publication: Option<&StepPublication>,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<Progress, Error> {
+        let mut is_first = true;
         loop {
             let (progress, lacking) = self.ask(inner, group, publication, deadline).await?;
             if progress == Progress::Applied || lacking.is_empty() {
@@ -369,6 +376,9 @@ impl Contribution {
             }
             let sent = lacking.into_iter().map(|body| self.send(inner, group, (body, true), deadline));
             try_join_all(sent).await?;
+            if std::mem::take(&mut is_first) {
+                deadline = inner.deadline();
+            }
         }
     }
 
@@ -419,6 +429,10 @@ impl Contribution {
         (body, resent): (Bytes, bool),
         deadline: Instant,
     ) -> Result<(), Error> {
+        let (pushes, bytes) = (&inner.channels.pushes, body.len().min(WINDOW_BYTES) as u32);
+        let room = pushes.await_room((&self.window, bytes), deadline, inner.options.deadline).await;
+        // Without room the deadline is over, and the call says so.
+        let deadline = room.as_ref().map_or(deadline, |(_, extended)| *extended);
         let request = ContributeRequest { group, worker: Some(self.worker), body, resent };
         let call = GroupCall { operation: "contribute to a step at", group, to: To::Leader, deadline };
         call.ask(inner, Request::Contribute(request), |reply| match reply {
@@ -426,6 +440,12 @@ impl Contribution {
             _ => Err("the reply does not match the request".into()),
         })
         .await
+        .inspect(|()| pushes.advance())
+        .inspect_err(|error| {
+            if matches!(error, Error::Unavailable { .. }) {
+                pushes.fail()
+            }
+        })
     }
 }
 

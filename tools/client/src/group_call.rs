@@ -47,7 +47,7 @@ impl GroupCall {
         take: impl Fn(Reply) -> Result<T, String>,
     ) -> Result<T, Error> {
         let started = Instant::now();
-        let group = self.group;
+        let (group, mut deadline) = (self.group, self.deadline);
         let mut backoff = Backoff::default();
         let mut tried: Vec<String> = Vec::new();
         let mut last = String::new();
@@ -65,8 +65,13 @@ impl GroupCall {
                 if !tried.contains(&address) {
                     tried.push(address.clone());
                 }
-                let reply =
-                    self.attempt(inner, &address, request.clone(), inner.options.attempt_timeout).await;
+                let left =
+                    deadline.saturating_duration_since(Instant::now()).min(inner.options.attempt_timeout);
+                let (reply, queued) = self.exchange(inner, &address, request.clone(), left).await;
+                // Only once, so that the call ends.
+                if last.is_empty() {
+                    deadline += queued;
+                }
                 let taken =
                     reply.and_then(|reply| take(reply).map_err(|what| passing(format!("{address}: {what}"))));
                 match taken {
@@ -92,10 +97,10 @@ impl GroupCall {
             }
             let pause = backoff.pause_after(&detail);
             // A try that the deadline cut short says nothing: what was said before does.
-            if last.is_empty() || Instant::now() < self.deadline {
+            if last.is_empty() || Instant::now() < deadline {
                 last = detail.message;
             }
-            if Instant::now() + pause >= self.deadline {
+            if Instant::now() + pause >= deadline {
                 return Err(Error::Unavailable {
                     operation: format!("{} group {group}", self.operation),
                     tried,
@@ -117,7 +122,7 @@ impl GroupCall {
             }
             if action != Action::BackOff && detail.leader_address.is_empty() {
                 // Whoever answers knows more than we do; nobody answering is known at the next try.
-                if let Err(error) = Box::pin(inner.routing.refresh(self.deadline)).await
+                if let Err(error) = Box::pin(inner.routing.refresh(deadline)).await
                     && error.kind() == ErrorKind::WrongCluster
                 {
                     return Err(Error::refused(error.kind(), error.message));
@@ -135,20 +140,32 @@ impl GroupCall {
         within: Duration,
     ) -> Result<Reply, ErrorDetail> {
         let left = self.deadline.saturating_duration_since(Instant::now()).min(within);
+        self.exchange(inner, address, request, left).await.0
+    }
+
+    /// Also returns how long the request was queued behind others.
+    async fn exchange(
+        &self,
+        inner: &Inner,
+        address: &str,
+        request: Request,
+        left: Duration,
+    ) -> (Result<Reply, ErrorDetail>, Duration) {
         let exchanged = async {
             let pending = inner.channels.send(address, request).await;
             pending.await.unwrap_or_else(|_| Err(passing(format!("{address}: the connection broke"))))
         };
-        let reply =
-            failover::unless_replaced(&inner.routing, (self.group, address), left, std::pin::pin!(exchanged))
+        let (reply, queued) =
+            failover::unless_silent(&inner.routing, (self.group, address), left, std::pin::pin!(exchanged))
                 .await;
-        match reply {
+        let reply = match reply {
             // A request for this group alone fails with it.
             Some(Ok(Reply::PullMany(mut many))) if many.shards.len() == 1 => {
                 many.shards[0].error.take().map_or(Ok(Reply::PullMany(many)), Err)
             }
             Some(reply) => reply,
             None => Err(passing(format!("{address}: no answer within {left:.1?}"))),
-        }
+        };
+        (reply, queued)
     }
 }

@@ -62,6 +62,7 @@ mod nonce;
 mod options;
 mod parts;
 mod paths;
+mod progress;
 mod pull;
 mod push;
 mod push_lane;

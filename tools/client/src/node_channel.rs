@@ -28,11 +28,15 @@ use tonic::transport::Endpoint;
 
 use crate::cluster_pin::ClusterPin;
 use crate::paths::{Path, Paths};
+use crate::progress::{Answers, PushProgress};
 
 /// Requests queued for a node.
 const QUEUE_MAX: usize = 1024;
 
+type Queue = (mpsc::Sender<Outgoing>, Arc<Answers>);
+
 struct Outgoing {
+    id: u64,
     request: Request,
     reply: oneshot::Sender<Result<Reply, ErrorDetail>>,
 }
@@ -43,7 +47,8 @@ pub(crate) struct NodeChannels {
     connect_timeout: Duration,
     pub(crate) paths: Arc<Paths>,
     pub(crate) pin: Arc<ClusterPin>,
-    queues: Mutex<HashMap<String, mpsc::Sender<Outgoing>>>,
+    pub(crate) pushes: PushProgress,
+    queues: Mutex<HashMap<String, Queue>>,
     recovery: Arc<AtomicU64>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -65,6 +70,7 @@ impl NodeChannels {
             connect_timeout,
             pin,
             paths: Paths::new(connect_timeout, connector, tasks.clone(), stop.clone()),
+            pushes: PushProgress::default(),
             queues: Mutex::default(),
             recovery: Arc::default(),
             tasks,
@@ -104,20 +110,26 @@ impl NodeChannels {
     /// Queues a request for the node at `address`.
     pub(crate) async fn send(self: &Arc<Self>, address: &str, request: Request) -> Pending {
         let (reply, pending) = oneshot::channel();
-        let queue = self.queue(address);
+        let (queue, answers) = self.queue(address);
         // A send that fails drops the reply's sender: the caller sees a closed channel and tries again.
-        let _ = queue.send(Outgoing { request, reply }).await;
+        let _ = queue.send(Outgoing { id: answers.next_number(), request, reply }).await;
         pending
     }
 
-    fn queue(self: &Arc<Self>, address: &str) -> mpsc::Sender<Outgoing> {
+    pub(crate) fn answers(self: &Arc<Self>, address: &str) -> Arc<Answers> {
+        self.queue(address).1
+    }
+
+    fn queue(self: &Arc<Self>, address: &str) -> Queue {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(address)
-            && !queue.is_closed()
+            && !queue.0.is_closed()
         {
             return queue.clone();
         }
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
+        let answers = Arc::<Answers>::default();
+        let queue = (queue, answers.clone());
         queues.insert(address.to_string(), queue.clone());
         let channels = self.clone();
         let address = address.to_string();
@@ -125,14 +137,14 @@ impl NodeChannels {
         self.tasks.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = channels.run(&address, waiting) => {}
+                () = channels.run(&address, waiting, &answers) => {}
             }
         });
         queue
     }
 
     /// Connects when there is something to send, exchanges until the stream breaks, and again.
-    async fn run(&self, address: &str, mut waiting: mpsc::Receiver<Outgoing>) {
+    async fn run(&self, address: &str, mut waiting: mpsc::Receiver<Outgoing>, answers: &Answers) {
         while let Some(first) = waiting.recv().await {
             let mut path = match self.path(address) {
                 Ok(path) => path,
@@ -145,7 +157,8 @@ impl NodeChannels {
             let used = async {
                 match self.connect(address, &connector, &path.endpoint).await {
                     Ok((requests, replies)) => {
-                        exchange(address, first, &mut waiting, requests, replies, &self.recovery).await;
+                        exchange(address, first, &mut waiting, requests, replies, &self.recovery, answers)
+                            .await;
                     }
                     Err(error) => {
                         fail(first, &error);
@@ -201,17 +214,17 @@ async fn exchange(
     requests: mpsc::Sender<ExchangeRequest>,
     mut replies: Incoming<evershard_proto::v1::ExchangeReply>,
     recovery: &AtomicU64,
+    answers: &Answers,
 ) {
     let mut unanswered: HashMap<u64, oneshot::Sender<Result<Reply, ErrorDetail>>> = HashMap::new();
-    let mut next_id = 0;
     let mut outgoing = Some(first);
     let why = 'open: loop {
         // Who has stopped waiting has asked again, or wants it no more: on a node that was stuck such requests would come before all others.
-        if let Some(Outgoing { request, reply }) = outgoing.take().filter(|next| !next.reply.is_closed()) {
-            next_id += 1;
-            unanswered.insert(next_id, reply);
+        if let Some(Outgoing { id, request, reply }) = outgoing.take().filter(|next| !next.reply.is_closed())
+        {
+            unanswered.insert(id, reply);
             let message = ExchangeRequest {
-                id: next_id,
+                id,
                 request: Some(request),
                 recovery_epoch: recovery.load(Ordering::SeqCst),
             };
@@ -226,7 +239,7 @@ async fn exchange(
                         break;
                     }
                     reply = replies.message() => match reply {
-                        Ok(Some(reply)) => answer(&mut unanswered, reply),
+                        Ok(Some(reply)) => answer(&mut unanswered, answers, reply),
                         ended => break 'open ended.err(),
                     },
                 }
@@ -238,7 +251,7 @@ async fn exchange(
                 None => return,
             },
             reply = replies.message() => match reply {
-                Ok(Some(reply)) => answer(&mut unanswered, reply),
+                Ok(Some(reply)) => answer(&mut unanswered, answers, reply),
                 ended => break ended.err(),
             },
         }
@@ -255,6 +268,7 @@ async fn exchange(
 
 fn answer(
     unanswered: &mut HashMap<u64, oneshot::Sender<Result<Reply, ErrorDetail>>>,
+    answers: &Answers,
     reply: evershard_proto::v1::ExchangeReply,
 ) {
     let Some(waiting) = unanswered.remove(&reply.id) else { return };
@@ -263,6 +277,9 @@ fn answer(
         Some(other) => Ok(other),
         None => Err(passing("unknown reply: the server may be newer than this client".into())),
     };
+    if result.is_ok() {
+        answers.record(reply.id);
+    }
     // Whoever asked may have stopped waiting.
     let _ = waiting.send(result);
 }

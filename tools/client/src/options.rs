@@ -13,12 +13,13 @@ const TIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 /// Settings of a [`crate::Client`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientOptions {
-    /// The time limit for an operation, including its retries during a failover. Defaults to 30 seconds.
+    /// The time limit for an operation, including its retries during a failover. For a large pull or push, it
+    /// counts from the last progress. Defaults to 30 seconds.
     pub deadline: Duration,
     /// How long a node may take to accept a connection. Defaults to 1 second.
     pub connect_timeout: Duration,
-    /// How long to wait for a reply before resending a request. A resent push keeps its sequence number, so
-    /// it is applied only once. Defaults to 3 seconds.
+    /// How long to wait for a reply before resending a request, counted from the node's last reply to an earlier
+    /// one. A resent push keeps its sequence number, so it is applied only once. Defaults to 3 seconds.
     pub attempt_timeout: Duration,
     /// The maximum number of unacknowledged push messages per shard, from 1 to 64. Defaults to 32.
     pub pushes_in_flight: usize,
@@ -28,8 +29,8 @@ pub struct ClientOptions {
     /// The memory limit for the rounding errors of int8 gradients, which are added to each id's next
     /// gradient. At the limit, the least recently pushed ids lose theirs. Defaults to 256 MiB.
     pub residual_bytes: usize,
-    /// Limits the rows that a pull has requested but not yet received, in units of 512 KiB per table.
-    /// Defaults to 32.
+    /// Limits the rows that a pull has requested but not yet received, in units of 512 KiB, or 1 MiB for a
+    /// pull of several tables. Defaults to 32.
     pub pulls_in_flight: usize,
 }
 

@@ -140,9 +140,9 @@ pub(crate) async fn pull_each(
     options: PullOptions,
     mut take: impl FnMut(usize, usize, &[u8]),
 ) -> Result<Pulled, Error> {
-    let deadline = inner.deadline();
+    let mut deadline = inner.deadline();
     loop {
-        match pull_once(inner, wanted, options, deadline, &mut take).await {
+        match pull_once(inner, wanted, options, &mut deadline, &mut take).await {
             Err(error) if error.is_gone() && Instant::now() < deadline => {}
             pulled => return pulled,
         }
@@ -153,7 +153,7 @@ async fn pull_once(
     inner: &Inner,
     wanted: &[Wanted<'_>],
     options: PullOptions,
-    deadline: Instant,
+    deadline: &mut Instant,
     take: &mut impl FnMut(usize, usize, &[u8]),
 ) -> Result<Pulled, Error> {
     let terms = options.terms();
@@ -167,7 +167,7 @@ async fn pull_once(
         return Ok(pulled);
     }
     let (since, mut taken) = (Instant::now(), 0);
-    let routing = inner.routing.table(deadline).await?;
+    let routing = inner.routing.table(*deadline).await?;
     // Followers are chosen shard by shard.
     let shares_requests = routing.routing.cluster_version >= CLUSTER_VERSION_LARGE_JOBS
         && matches!(terms.consistency, Consistency::Leader | Consistency::Linearizable);
@@ -191,10 +191,10 @@ async fn pull_once(
         want_exists: options.want_exists || options.absent == Absent::Zeros,
         absent_is_newer: wanted.iter().any(|table| table.may_be_removed),
     };
-    let asking = Asking { inner, terms, marking, deadline, after_step: wanted[0].after_step };
+    let mut asking = Asking { inner, terms, marking, deadline: *deadline, after_step: wanted[0].after_step };
     let (mut pieces, mut asked) = (cutter.finish().into_iter(), FuturesUnordered::new());
     // Counted in bytes, so that a batch over many shards still takes one round trip.
-    let window = inner.options.pulls_in_flight.saturating_mul(PULL_PART_BYTES * wanted.len());
+    let window = inner.options.pulls_in_flight.saturating_mul(PULL_PART_BYTES * wanted.len().min(2));
     let mut in_flight = 0;
     loop {
         let mut round = Vec::new();
@@ -212,6 +212,11 @@ async fn pull_once(
         asked.extend(bundles.into_iter().map(|bundle| asking.ask(bundle)));
         let Some(first) = asked.next().await else { break };
         let mut answers = first?;
+        if pieces.len() > 0 {
+            // Those have had to wait for the window.
+            *deadline = inner.deadline();
+            asking.deadline = *deadline;
+        }
         while let Some(more) = asked.next().now_or_never().flatten() {
             answers.extend(more?);
         }

@@ -282,13 +282,13 @@ async fn submit(
 ) -> Result<oneshot::Receiver<Settled>, Error> {
     let (done, settles) = oneshot::channel();
     let bytes = content.builder.len().min(inner.options.push_bytes_in_flight) as u32;
-    let acquiring = inner.push_bytes.clone().acquire_many_owned(bytes);
-    match tokio::time::timeout_at(deadline.into(), acquiring).await {
-        Ok(Ok(permit)) => {
+    match inner.channels.pushes.await_room((&inner.push_bytes, bytes), deadline, inner.options.deadline).await
+    {
+        Some((permit, deadline)) => {
             inner.lanes.submit(group, Submission { content, deadline, done, permit: Some(permit) }).await;
         }
-        Ok(Err(_)) => return Err(Error::Closed),
-        Err(_) => {
+        None if inner.push_bytes.is_closed() => return Err(Error::Closed),
+        None => {
             let why = format!(
                 "{} bytes of earlier pushes were not acknowledged until the deadline, and no more are sent",
                 inner.options.push_bytes_in_flight

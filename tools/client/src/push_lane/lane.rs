@@ -73,6 +73,8 @@ pub(super) struct Lane {
     /// Grows with every new round of sending: failures of older rounds are old news.
     epoch: u64,
     resend_at: Option<Instant>,
+    /// No deadline ends before this, because the messages ahead are being acknowledged.
+    patient_until: Instant,
     refresh: bool,
     /// The node whose failover ends the pause before resending.
     suspect: String,
@@ -104,6 +106,7 @@ impl Lane {
             settled: HashMap::new(),
             epoch: 0,
             resend_at: None,
+            patient_until: Instant::now(),
             refresh: false,
             suspect: String::new(),
             backoff: Backoff::default(),
@@ -210,7 +213,7 @@ impl Lane {
         self.unacked[at].attempts += u32::from(!empty);
         let (routing, group) = (self.context.routing.clone(), self.group);
         self.attempts.push(Box::pin(async move {
-            let result = match failover::unless_replaced(&routing, (group, &address), within, pending).await {
+            let result = match failover::unless_silent(&routing, (group, &address), within, pending).await.0 {
                 Some(Ok(result)) => result,
                 Some(Err(_)) => Err(passing(format!("{address}: the connection broke"))),
                 None => Err(passing(format!("{address}: no answer within {within:?}"))),
@@ -228,6 +231,8 @@ impl Lane {
                 self.backoff.reset();
                 self.context.routing.acked.note(self.group, reply.index, reply.applied_index);
                 self.context.stats.acked(self.unacked[at].rows);
+                self.context.channels.pushes.advance();
+                self.patient_until = Instant::now() + self.context.options.deadline;
                 return self.settle_at(at, Settled::Applied);
             }
             Ok(_) => passing(format!("{}: the reply does not match the request", attempt.address)),
@@ -406,11 +411,15 @@ impl Lane {
 
     fn next_deadline(&self) -> Option<Instant> {
         let unacked = self.unacked.iter().filter_map(|m| m.waiter.as_ref().map(|(deadline, _)| *deadline));
-        unacked.chain(self.waiting.iter().map(|s| s.deadline)).min()
+        unacked
+            .chain(self.waiting.iter().map(|s| s.deadline))
+            .min()
+            .map(|first| first.max(self.patient_until))
     }
 
     /// Messages whose deadline is over: unsent ones are failed, sent ones parked.
     fn expire(&mut self) {
+        self.context.channels.pushes.fail();
         let now = Instant::now();
         let (over, waiting): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.waiting).into_iter().partition(|s| s.deadline <= now);

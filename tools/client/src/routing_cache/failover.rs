@@ -1,7 +1,7 @@
 //! Learns of a failover from the surviving nodes, so that no request waits for a dead leader until its timeout.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use evershard_proto::v1::AwaitFailoverRequest;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -34,6 +34,38 @@ pub(crate) async fn unless_replaced<T>(
         biased;
         reply = reply => Some(reply),
         _ = pause(routing, (group, address), within.saturating_sub(SLOW)) => None,
+    }
+}
+
+/// The same for a request on the node's stream. `within` starts again whenever the node answers a request that is ahead of this
+/// one, or began with it. Also returns by how much that has prolonged the wait.
+pub(crate) async fn unless_silent<T>(
+    routing: &Arc<RoutingCache>,
+    (group, address): (u64, &str),
+    within: Duration,
+    mut reply: impl Future<Output = T> + Unpin,
+) -> (Option<T>, Duration) {
+    let began = Instant::now();
+    if let Ok(reply) = timeout(SLOW.min(within), &mut reply).await {
+        return (Some(reply), Duration::ZERO);
+    }
+    let answers = routing.channels.answers(address);
+    let horizon = answers.next_number();
+    let prolonged =
+        || answers.last_before(horizon).map_or(Duration::ZERO, |at| at.saturating_duration_since(began));
+    let silence = async {
+        let mut known = Duration::ZERO;
+        while !pause(routing, (group, address), (known + within).saturating_sub(began.elapsed())).await {
+            if prolonged() <= known {
+                break;
+            }
+            known = prolonged();
+        }
+    };
+    tokio::select! {
+        biased;
+        reply = reply => (Some(reply), prolonged()),
+        () = silence => (None, prolonged()),
     }
 }
 
