@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 17] = [
+const FILES: [&str; 19] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -20,6 +20,8 @@ const FILES: [&str; 17] = [
     "evershard/v1/local_state.proto",
     "evershard/v1/stream.proto",
     "evershard/v1/link.proto",
+    "evershard/v1/mirror.proto",
+    "evershard/v1/history.proto",
 ];
 
 /// Repeated fields that get a collection of `crate::persistent` instead of a `Vec`: the message, the field and its type.

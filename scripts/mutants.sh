@@ -76,7 +76,9 @@ idle-copy-holds-lease evershard-simulator::histories operator::an_idle_copy_leav
 first-interval-restarts evershard-simulator::histories operator::a_schedule_by_time_makes_its_first_checkpoint_through_restarts
 failover-loses-step evershard-tests::cluster summed_steps::a_run_with_killed_leaders_ends_with_the_bits_of_an_undisturbed_one
 snapshot-unverified evershard-tests::cluster large_stores::a_corrupt_sender_votes_until_the_new_disk_is_filled_and_is_then_rebuilt
-absence-holds-nothing evershard-tests::cluster large_stores::a_rolling_restart_sends_a_snapshot_only_if_the_missed_log_exceeds_the_store"
+absence-holds-nothing evershard-tests::cluster large_stores::a_rolling_restart_sends_a_snapshot_only_if_the_missed_log_exceeds_the_store
+stale-mirror-stored evershard-tests::cluster mirrors::a_stale_copy_never_loads
+abandoned-is-ancestor evershard-simulator::histories unattended::runs_are_rewound_and_lose_their_hosts_beside_a_split"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

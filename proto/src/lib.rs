@@ -21,6 +21,7 @@ pub mod persistent;
 pub mod precision;
 pub mod push_body;
 pub mod role;
+pub mod run;
 pub mod shard_command;
 pub mod slots;
 pub mod stream;

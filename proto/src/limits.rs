@@ -58,6 +58,10 @@ pub const JOB_STATE_BYTES_MAX: usize = 128 << 20;
 pub const JOBS_REPLY_BYTES_MAX: usize = 1 << 30;
 /// Bytes of the record of a worker's local state, encoded.
 pub const LOCAL_STATE_BYTES_MAX: usize = 2 * 1024;
+/// Bytes of each part of a mirrored state but the last: 21 rows of its table.
+pub const MIRROR_PART_BYTES: usize = 21 * 3 * 4096;
+/// Bytes of the text that says why a worker stops.
+pub const END_CAUSE_BYTES_MAX: usize = 300;
 /// Bytes of the URL of a schedule's target.
 pub const URL_BYTES_MAX: usize = 2 * 1024;
 /// Bytes of what a worker calls itself.

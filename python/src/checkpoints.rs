@@ -1,8 +1,8 @@
-//! What became of checkpoints, as dictionaries.
+//! Checkpoints and schedules, to and from Python values.
 //!
 //! Not here: asking for them (`connection`).
 
-use evershard::{CheckpointDone, RestoreDone};
+use evershard::{CheckpointDone, CheckpointSchedule, Error, Job, RestoreDone, Retention};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 
@@ -41,4 +41,13 @@ pub(crate) fn restored<'py>(py: Python<'py>, done: &RestoreDone) -> PyResult<Bou
         all.set_item("incomplete", &done.incomplete)?;
     }
     Ok(all)
+}
+
+pub(crate) async fn schedule(
+    job: &Job,
+    (url, every_ms, every_steps, keep_last): (String, u64, u64, u32),
+    (keep_hourly, keep_daily, prune_archive): (u32, u32, bool),
+) -> Result<(), Error> {
+    let schedule = CheckpointSchedule { url, every_ms, every_steps, keep_last };
+    job.set_checkpoints_with(schedule, Retention { keep_hourly, keep_daily, prune_archive }).await
 }

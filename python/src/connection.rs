@@ -7,11 +7,10 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use evershard::{
-    Absent, CheckpointOptions, CheckpointSchedule, Client, ClientOptions, Credentials, Error, PullOptions,
-    PushOptions, RestoreOptions, ScanOptions, TableDefinition,
+    Absent, CheckpointOptions, Client, ClientOptions, Credentials, Error, PullOptions, PushOptions,
+    RestoreOptions, ScanOptions, TableDefinition,
 };
 use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
 use pyo3::prelude::*;
@@ -28,6 +27,7 @@ use crate::runtime::{transfer, wait};
 use crate::scan::ScanHandle;
 use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
+use crate::timeouts::{seconds, tokio_timeout};
 use crate::worker::{self, WorkerHandle};
 use crate::{checkpoints, optimizers, routing};
 
@@ -37,7 +37,7 @@ type Exists<'py> = Bound<'py, PyArray1<bool>>;
 #[pyclass(frozen, module = "evershard._evershard")]
 #[derive(Debug)]
 pub(crate) struct Connection {
-    client: ProcessBound<Client>,
+    pub(crate) client: ProcessBound<Client>,
 }
 
 impl Connection {
@@ -377,7 +377,7 @@ impl Connection {
     }
 
     /// A worker of a job, which is made when it is not there.
-    #[pyo3(signature = (job, rank, workers, staleness, dead_worker, lease, aggregate, sums, checkpoints))]
+    #[pyo3(signature = (job, rank, workers, staleness, dead_worker, lease, aggregate, sums, checkpoints, retention = None))]
     #[allow(clippy::too_many_arguments)] // As Python calls it.
     fn join_job(
         &self,
@@ -391,14 +391,14 @@ impl Connection {
         aggregate: Option<&str>,
         sums: &str,
         checkpoints: Option<(String, u64, u64, u32)>,
+        retention: Option<(u32, u32, bool)>,
     ) -> PyResult<WorkerHandle> {
         let lease = seconds("lease", lease)?;
         let options = worker::options(workers, staleness, dead_worker, lease, aggregate)?;
         let client = self.client.get()?;
         let job = self.run(py, client.job_with_sums(job, options, worker::sums(sums)?))?;
-        if let Some((url, every_ms, every_steps, keep_last)) = checkpoints {
-            let schedule = CheckpointSchedule { url, every_ms, every_steps, keep_last };
-            self.run(py, job.set_checkpoints(schedule))?;
+        if let Some(schedule) = checkpoints {
+            self.run(py, checkpoints::schedule(&job, schedule, retention.unwrap_or_default()))?;
         }
         WorkerHandle::join(py, &job, rank)
     }
@@ -448,6 +448,10 @@ impl Connection {
         Ok((reply.clock, reply.state.map(|state| state.record.to_vec())))
     }
 
+    fn mirrored(&self, py: Python<'_>, job: &str, rank: u32) -> PyResult<Option<String>> {
+        self.run(py, evershard::local_state::mirrored(self.client.get()?, job, rank))
+    }
+
     fn remove_job(&self, py: Python<'_>, name: &str) -> PyResult<()> {
         let client = self.client.get()?;
         self.run(py, client.remove_job(name))
@@ -479,18 +483,5 @@ impl Connection {
     fn close(&self, py: Python<'_>) -> PyResult<()> {
         let client = self.client.get()?;
         wait(py, client.close())
-    }
-}
-
-async fn tokio_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
-    tokio::time::timeout(limit, future).await.ok()
-}
-
-fn seconds(name: &str, value: f64) -> PyResult<Duration> {
-    match Duration::try_from_secs_f64(value) {
-        Ok(duration) if !duration.is_zero() => Ok(duration),
-        _ => {
-            Err(InvalidArgument::new_err(format!("{name} must be a positive number of seconds, not {value}")))
-        }
     }
 }

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard::local_state::{LocalState, LocalStates};
+use evershard::mirror::Mirror;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use tokio::sync::watch;
 
+use crate::connection::Connection;
 use crate::errors::exception;
+use crate::mirror::MirrorHandle;
 use crate::process_bound::ProcessBound;
 use crate::runtime::{wait, wait_apart};
 
@@ -64,6 +67,16 @@ impl LocalStateHandle {
                 _ = is_stopped.wait_for(|is_stopped| *is_stopped) => Ok(false),
             }
         })
+    }
+
+    fn has_schedule(&self, py: Python<'_>) -> PyResult<bool> {
+        let reply = wait(py, self.states.get()?.watch(0, Duration::ZERO))?;
+        Ok(reply.map_err(|error| exception(py, error))?.is_scheduled)
+    }
+
+    fn mirror(&self, connection: &Connection, rank: u32, has_index: bool) -> PyResult<MirrorHandle> {
+        let mirror = Mirror::new(connection.client.get()?.clone(), self.states.get()?, rank, has_index);
+        Ok(MirrorHandle(ProcessBound::new(Arc::new(mirror))))
     }
 
     fn after_fencing(&self) -> PyResult<Self> {

@@ -28,6 +28,7 @@ use crate::errors::{InvalidArgument, exception};
 use crate::local_state::LocalStateHandle;
 use crate::parts::{OwnedPush, Weights, push_parts};
 use crate::process_bound::ProcessBound;
+use crate::reporter::Reporter;
 use crate::runtime::{transfer, wait};
 use crate::streams::StreamHandle;
 use crate::table_handle::TableHandle;
@@ -218,6 +219,10 @@ impl WorkerHandle {
         self.look(py, LocalStates::of).map(LocalStateHandle::new)
     }
 
+    fn reporter(&self, py: Python<'_>) -> PyResult<Reporter> {
+        self.look(py, evershard::report::Reporter::of).map(|reporter| Reporter(ProcessBound::new(reporter)))
+    }
+
     fn early_step(&self, py: Python<'_>) -> PyResult<Option<EarlyStep>> {
         Ok(self.look(py, evershard::early_step::EarlyStep::of)?.map(EarlyStep::new))
     }
@@ -319,6 +324,12 @@ impl WorkerHandle {
             place.as_mut().ok_or(Error::Closed)?.barrier().await
         })?
         .map_err(|error| exception(py, error))
+    }
+
+    fn repeat_tick(&self, py: Python<'_>) -> PyResult<()> {
+        let worker = self.call()?;
+        wait(py, async { worker.lock().await.as_mut().ok_or(Error::Closed)?.repeat_tick().await })?
+            .map_err(|error| exception(py, error))
     }
 
     /// Its part is done. A call that failed leaves the worker here, and the next one tries again.

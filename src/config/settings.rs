@@ -204,6 +204,10 @@ settings! { |host|
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     node_in_flight_bytes: u64 = 512 << 20,
+    /// Memory for mirrors of jobs' local state, in addition to memory_budget. 0 refuses all mirrors.
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    #[serde(deserialize_with = "size::deserialize")]
+    mirror_bytes: u64 = 1 << 30,
     /// Gradients of unfinished BSP steps that a node keeps in memory. The rest spill to disk.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]

@@ -208,6 +208,10 @@ fn commands() -> Vec<Command> {
             }),
         }),
         Command::FinishTables(v1::FinishTables { id: 9 }),
+        Command::StoreMirror(v1::StoreMirror { job: 1, table: 1, ..Default::default() }),
+        Command::RecordHistory(v1::RecordHistory { job: 1, history: "history".into() }),
+        Command::SetClusterRetention(Default::default()),
+        Command::RecordTarget("file:///a".into()),
         Command::RecordSchedule(v1::RecordSchedule { job: 1, progress: Some(Default::default()) }),
     ]);
     let (moves, step) = (

@@ -14,98 +14,24 @@
 //! Not here: leases, waiting, telling the shards of ended sessions (`job::coordinator`).
 
 use evershard_proto::limits::{
-    CURSOR_BYTES_MAX, JOBS_MAX, STORED_JOBS_MAX, TABLE_NAME_BYTES_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
+    CURSOR_BYTES_MAX, JOBS_MAX, STORED_JOBS_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
 };
-use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_LARGE_JOBS, CLUSTER_VERSION_RESTORES,
-};
+use evershard_proto::namespace::split;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTORES};
 use evershard_proto::v1::{
-    self, Aggregation, DeadWorkerPolicy, ErrorKind, JobDefinition, MetaJob, MetaOutcome, MetaState,
-    MetaWorker, WorkerIdentity, WorkerState,
+    self, DeadWorkerPolicy, ErrorKind, JobDefinition, MetaJob, MetaOutcome, MetaState, MetaWorker,
+    WorkerIdentity, WorkerState,
 };
 
-use super::partitions;
+use super::job_definition::in_words;
+pub use super::job_definition::{CHECKPOINT_EVERY_MS_MIN, check_definition, needed_cluster_version};
 use super::state::{conflict, refused};
 use super::steps::{job_sums_steps, publish_on_arrival, sums_steps};
-
-/// The shortest lease a job may give: shorter ones end by themselves on a busy machine.
-const LEASE_MS_MIN: u32 = 1000;
-/// The shortest time between two checkpoints of a schedule.
-pub const CHECKPOINT_EVERY_MS_MIN: u64 = 1000;
-/// The longest.
-const LEASE_MS_MAX: u32 = 24 * 3600 * 1000;
+use super::{partitions, progress};
 
 /// Why a worker's call is refused.
 pub(super) fn of_kind(kind: ErrorKind, error: String) -> MetaOutcome {
     MetaOutcome { kind: kind as u32, ..refused(error) }
-}
-
-/// Checks a definition.
-///
-/// # Errors
-/// What is wrong with it, naming the field.
-pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
-    let (_, name) = evershard_proto::namespace::split(&definition.name);
-    let is_bad = name.is_empty()
-        || name.len() > TABLE_NAME_BYTES_MAX
-        || name.chars().any(char::is_control)
-        || name.trim() != name;
-    if is_bad {
-        return Err(format!(
-            "a job's name has 1 to {TABLE_NAME_BYTES_MAX} bytes, no control characters, and no blanks at its ends: {name:?}"
-        ));
-    }
-    if !(1..=WORKERS_MAX).contains(&definition.workers) {
-        return Err(format!("job {name:?}: workers is {}, must be 1 to {WORKERS_MAX}", definition.workers));
-    }
-    if definition.asynchronous && definition.staleness != 0 {
-        return Err(format!("job {name:?}: an asynchronous job has no staleness"));
-    }
-    if let Some(schedule) = definition.checkpoints.as_ref().filter(|schedule| !schedule.url.is_empty()) {
-        if schedule.every_ms == 0 && schedule.every_steps == 0 {
-            return Err(format!("job {name:?}: a checkpoint schedule needs an interval in seconds or steps"));
-        }
-        if (1..CHECKPOINT_EVERY_MS_MIN).contains(&schedule.every_ms) {
-            return Err(format!(
-                "job {name:?}: the checkpoint interval is {} ms, must be at least {CHECKPOINT_EVERY_MS_MIN} \
-                 ms",
-                schedule.every_ms
-            ));
-        }
-    }
-    if Aggregation::try_from(definition.aggregation).is_err() {
-        return Err(format!("job {name:?}: aggregation {} is not known", definition.aggregation));
-    }
-    if sums_steps(definition) && (definition.asynchronous || definition.staleness != 0) {
-        return Err(format!("job {name:?}: aggregating gradients over workers needs staleness 0"));
-    }
-    if definition.bf16_sums && !sums_steps(definition) {
-        return Err(format!("job {name:?}: bf16 sums need staleness 0, and the aggregation sum or mean"));
-    }
-    if DeadWorkerPolicy::try_from(definition.dead_worker).is_err() {
-        return Err(format!("job {name:?}: dead_worker {} is not known", definition.dead_worker));
-    }
-    if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&definition.lease_ms) {
-        return Err(format!(
-            "job {name:?}: lease_ms is {}, must be {LEASE_MS_MIN} to {LEASE_MS_MAX}",
-            definition.lease_ms
-        ));
-    }
-    Ok(())
-}
-
-/// The cluster version that a job's definition needs: builds that know no restores know no schedules either.
-#[must_use]
-pub fn needed_cluster_version(definition: &JobDefinition) -> u32 {
-    if definition.bf16_sums {
-        return CLUSTER_VERSION_LARGE_JOBS;
-    }
-    if !Scope::default().contains(&definition.name) {
-        return evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
-    }
-    let has_schedule = definition.checkpoints.as_ref().is_some_and(|schedule| !schedule.url.is_empty());
-    if has_schedule { CLUSTER_VERSION_RESTORES } else { 0 }
 }
 
 /// A job by its name.
@@ -127,14 +53,12 @@ pub fn live_worker<'a>(
     identity: &WorkerIdentity,
 ) -> Result<(&'a MetaJob, &'a MetaWorker), (ErrorKind, String)> {
     let Some(job) = state.jobs.numbered(identity.job) else {
-        if super::namespace_restore::has_replaced(state, identity.job) {
-            let what =
-                format!("worker {} is fenced, because its namespace was restored: join again", identity.rank);
-            return Err((ErrorKind::Fenced, what));
+        if let Some(job) = state.jobs.iter().find(|job| job.former_numbers.contains(&identity.job)) {
+            return Err(restored(job, identity));
         }
         return Err((ErrorKind::UnknownJob, format!("job number {} no longer exists", identity.job)));
     };
-    let (name, rank, epoch) = (name_of(job), identity.rank, identity.epoch);
+    let (name, rank, epoch) = (split(name_of(job)).1, identity.rank, identity.epoch);
     let worker = job.workers.get(rank as usize);
     match worker {
         Some(worker) if worker.epoch == epoch && worker.state() == WorkerState::Live => {
@@ -152,6 +76,8 @@ pub fn live_worker<'a>(
         Some(worker) if worker.epoch == epoch => {
             Err((ErrorKind::Fenced, format!("worker {rank} of job {name:?} has left (epoch {epoch})")))
         }
+        // Only a restore changes the epoch without a join.
+        Some(worker) if worker.nonce.is_empty() && job.rollback.is_some() => Err(restored(job, identity)),
         Some(worker) => {
             let what = format!(
                 "worker {rank} of job {name:?} is fenced: another worker joined with its rank (epoch {}; \
@@ -162,6 +88,20 @@ pub fn live_worker<'a>(
         }
         None => Err((ErrorKind::Invalid, format!("job {name:?} has no rank {rank}"))),
     }
+}
+
+fn restored(job: &MetaJob, worker: &WorkerIdentity) -> (ErrorKind, String) {
+    let clock = job.rollback.map_or(0, |rollback| rollback.step);
+    let point = match progress::position(job).filter(|_| !runs(job)) {
+        Some(position) => format!("step {}", position.step),
+        None => format!("clock {clock}"),
+    };
+    let what = format!(
+        "worker {} of job {:?} is fenced, because its job was restored from a checkpoint (to {point}): start it again",
+        worker.rank,
+        split(name_of(job)).1
+    );
+    (ErrorKind::Fenced, what)
 }
 
 /// What happens when a worker dies. Ranks that share their local state cannot continue without each other.
@@ -239,11 +179,15 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
     if let Some(job) = state.jobs.find_mut(|job| name_of(job) == definition.name) {
         let known = job.definition.get_or_insert_default();
         // Its schedule is no part of what it is.
-        let asked = JobDefinition { checkpoints: known.checkpoints.clone(), ..definition.clone() };
+        let asked = JobDefinition {
+            checkpoints: known.checkpoints.clone(),
+            retention: known.retention,
+            ..definition.clone()
+        };
         if *known != asked {
             return conflict(format!(
                 "job {:?} exists with another definition: it has {}, asked for was {}",
-                definition.name,
+                split(&definition.name).1,
                 in_words(known),
                 in_words(&definition)
             ));
@@ -253,7 +197,7 @@ pub(super) fn apply_create(state: &mut MetaState, create: v1::CreateJob) -> Meta
                 job.paused_url.clear();
             }
             job.schedule_progress.iter_mut().for_each(|progress| progress.is_inherited = false);
-            known.checkpoints = definition.checkpoints;
+            (known.checkpoints, known.retention) = (definition.checkpoints, definition.retention);
         }
         return MetaOutcome::default();
     }
@@ -281,23 +225,6 @@ fn runs(job: &MetaJob) -> bool {
 fn check_one_more_running(state: &MetaState) -> Option<MetaOutcome> {
     (state.jobs.iter().filter(|job| runs(job)).count() >= JOBS_MAX)
         .then(|| refused(format!("{JOBS_MAX} jobs are running already: wait until one has stopped")))
-}
-
-fn in_words(definition: &JobDefinition) -> String {
-    let mode = if definition.asynchronous {
-        "no bound".to_owned()
-    } else if definition.aggregation() != Aggregation::Apart {
-        let sums = if definition.bf16_sums { " in bf16" } else { "" };
-        format!("staleness 0, {}{sums}", definition.aggregation().as_str_name().to_lowercase())
-    } else {
-        format!("staleness {}", definition.staleness)
-    };
-    let policy = match definition.dead_worker() {
-        DeadWorkerPolicy::Continue => "continue",
-        DeadWorkerPolicy::Wait => "wait",
-        DeadWorkerPolicy::Abort => "abort",
-    };
-    format!("{} workers, {mode}, {policy}, a lease of {} ms", definition.workers, definition.lease_ms)
 }
 
 pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOutcome {
@@ -478,18 +405,19 @@ pub fn describe(job: &MetaJob, with_cursors: bool) -> v1::JobDescription {
         cursor: if with_cursors { worker.cursor.clone() } else { Default::default() },
         name: worker.name.clone(),
         waits_for: if worker.state() == WorkerState::Live { waits_for(job, rank) } else { Vec::new() },
-        // Not in the state: the meta leader adds it.
-        held_back: 0,
+        // The meta leader adds the rest.
+        ..Default::default()
     };
     v1::JobDescription {
         definition: job.definition.clone(),
         workers: (0..).zip(&job.workers).map(describe).collect(),
         aborted: job.aborted.clone(),
         number: job.number,
-        // No part of the state: whoever makes them knows.
-        scheduled: None,
-        stalled_ms: 0,
         stream: super::streams::describe(job),
+        position: progress::position(job),
+        is_state_stored: !job.local_states.is_empty() && super::local_state::unsaved(job).next().is_none(),
+        // The meta leader adds the rest.
+        ..Default::default()
     }
 }
 

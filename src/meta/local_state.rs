@@ -10,15 +10,15 @@
 //!
 //! Invariants:
 //! - a record is changed only from the version that was read: by a live worker, or by a fenced one whose successor has not
-//!   set it yet;
+//!   set it yet, or by a node that stores a mirrored copy;
 //! - a job has one shared record, or at most one for each rank.
 
 use evershard_proto::limits::LOCAL_STATE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::v1::{
-    LocalState, MetaJob, MetaOutcome, MetaState, MetaWorker, SetLocalStateRequest, WorkerIdentity,
-    WorkerState,
+    LocalState, MetaJob, MetaOutcome, MetaState, MetaTable, MetaWorker, SetLocalStateRequest, StoreMirror,
+    WorkerIdentity, WorkerState,
 };
 use prost::Message;
 
@@ -150,6 +150,29 @@ pub(super) fn apply_set(state: &mut MetaState, set: SetLocalStateRequest) -> Met
     MetaOutcome::default()
 }
 
+/// The table that holds a state of this job.
+pub fn table_of<'a>(state: &'a MetaState, job: &MetaJob, local: &LocalState) -> Option<&'a MetaTable> {
+    find_table(state, &Scope::of(jobs::name_of(job)).stored(&local.table)?)
+}
+
+pub(super) fn apply_mirror(state: &mut MetaState, store: StoreMirror) -> MetaOutcome {
+    let StoreMirror { job, before, table, rollback, clocks, record } = store;
+    let before = before.unwrap_or_default();
+    let is_unchanged = state.jobs.numbered(job).is_some_and(|job| {
+        job.rollback == rollback && table_of(state, job, &before).is_some_and(|known| known.number == table)
+    });
+    let new = LocalState { version: before.version.saturating_add(1), clocks, record, ..before.clone() };
+    if let Err(error) = check(&new) {
+        return refused(error);
+    }
+    let job = state.jobs.numbered_mut(job).filter(|_| is_unchanged);
+    match job.and_then(|job| job.local_states.iter_mut().find(|known| **known == before || **known == new)) {
+        Some(known) => *known = new,
+        None => return conflict("the job or its local state has changed"),
+    }
+    MetaOutcome::default()
+}
+
 /// Called when a worker ends a step. If it does not keep the state that its predecessor kept, checkpoints must not wait for it.
 pub(super) fn forget_unkept(job: &mut MetaJob, rank: u32, epoch: u64) {
     job.local_states.retain(|state| state.rank != rank || state.epoch >= epoch);
@@ -157,9 +180,8 @@ pub(super) fn forget_unkept(job: &mut MetaJob, rank: u32, epoch: u64) {
 
 /// Drops the tables with the state of a job that is removed. The meta leader tells the shards.
 pub(super) fn drop_tables(state: &mut MetaState, job: &MetaJob) {
-    let scope = Scope::of(jobs::name_of(job));
-    for name in job.local_states.iter().filter_map(|local| scope.stored(&local.table)) {
-        let Some(number) = find_table(state, &name).map(|table| table.number) else { continue };
+    for local in &job.local_states {
+        let Some(number) = table_of(state, job, local).map(|table| table.number) else { continue };
         for table in state.tables.iter_mut().filter(|table| table.number == number) {
             (table.dropped, table.active) = (true, false);
         }
@@ -316,6 +338,22 @@ mod tests {
         assert_eq!(lacking(&state), [0]);
         forget_unkept(&mut state.jobs[0], 0, successor.epoch);
         assert!(state.jobs[0].local_states.is_empty());
+    }
+
+    #[test]
+    fn a_mirror_is_recorded_only_over_what_its_node_has_read() {
+        let (mut state, [first, _]) = job();
+        let definition = Some(v1::TableDefinition { name: TABLE.into(), dim: 1, ..Default::default() });
+        run(&mut state, Command::CreateTable(v1::CreateTable { definition }));
+        run(&mut state, set(first, true, 1, &[]));
+        let before = find(&state.jobs[0], 0).cloned();
+        let store = StoreMirror { job: first.job, before, table: 1, clocks: vec![7], ..Default::default() };
+        let mut conflicts = |store| run(&mut state, Command::StoreMirror(store)).conflict;
+        assert!(conflicts(StoreMirror { table: 2, ..store.clone() }));
+        assert!(conflicts(StoreMirror { rollback: Some(Default::default()), ..store.clone() }));
+        assert!(!conflicts(store.clone()) && !conflicts(store.clone()));
+        assert!(conflicts(StoreMirror { clocks: vec![8], ..store }));
+        assert!(lacking(&state).is_empty());
     }
 
     #[test]

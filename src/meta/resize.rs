@@ -19,7 +19,9 @@ pub(super) fn apply(state: &mut MetaState, resize: CreateJob) -> MetaOutcome {
         if let Some(rank) = job.workers.iter().position(|worker| worker.state() == WorkerState::Live) {
             return conflict(format!(
                 "job {:?} cannot change from {} workers to {} while worker {rank} is live: stop its workers first",
-                known.name, known.workers, asked.workers
+                evershard_proto::namespace::split(&known.name).1,
+                known.workers,
+                asked.workers
             ));
         }
         let (before, after) = (known.workers as usize, asked.workers as usize);
@@ -44,6 +46,7 @@ fn differs_in_size(known: &JobDefinition, asked: &JobDefinition) -> bool {
             == JobDefinition {
                 workers: known.workers,
                 checkpoints: known.checkpoints.clone(),
+                retention: known.retention,
                 ..asked.clone()
             }
 }

@@ -288,10 +288,10 @@ pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> Meta
     });
     let workers = workers.collect();
     let mut definition = job.definition;
-    let said = known.and_then(|known| known.definition.as_ref()?.checkpoints.clone());
+    let said = known.and_then(|known| known.definition.as_ref()).filter(|said| said.checkpoints.is_some());
     if let (Some(definition), Some(said)) = (&mut definition, said) {
         // No part of what a job is: what was said last counts, also that there is to be none.
-        definition.checkpoints = Some(said);
+        (definition.checkpoints, definition.retention) = (said.checkpoints.clone(), said.retention);
     }
     MetaJob {
         number,
@@ -308,6 +308,7 @@ pub(super) fn job_of(job: MetaJob, number: u64, known: Option<&MetaJob>) -> Meta
         rollback: job.rollback,
         lineage: job.lineage,
         id: job.id,
+        history: known.map(|known| known.history.clone()).unwrap_or_default(),
         schedule_progress,
         paused_url: known.map(|known| known.paused_url.clone()).unwrap_or_default(),
         // Publications are told from each other by their numbers: they go on.

@@ -1,6 +1,13 @@
 //! How far each job's schedule has saved it. The meta leader records that after each checkpoint, and a restore sets it.
 
-use evershard_proto::v1::{MetaJob, MetaOutcome, MetaState, RecordSchedule, ScheduleProgress};
+use evershard_proto::v1::{
+    CheckpointSchedule, MetaJob, MetaOutcome, MetaState, RecordSchedule, ScheduleProgress,
+};
+
+/// `None` if it is turned off.
+pub fn schedule_of(job: &MetaJob) -> Option<&CheckpointSchedule> {
+    job.definition.as_ref()?.checkpoints.as_ref().filter(|schedule| !schedule.url.is_empty())
+}
 
 /// What is recorded for the job's current target.
 pub fn of(job: &MetaJob) -> Option<&ScheduleProgress> {
@@ -20,8 +27,8 @@ pub(super) fn after_restore(restored: &MetaJob, known: Option<&MetaJob>) -> Opti
     let progress = restored.schedule_progress.clone()?;
     let before = known.filter(|known| known.id == restored.id).and_then(of);
     Some(match before.filter(|before| before.url == progress.url) {
-        Some(&ScheduleProgress { has_written, is_inherited, .. }) => {
-            ScheduleProgress { has_written, is_inherited, ..progress }
+        Some(&ScheduleProgress { has_written, is_inherited, restore, .. }) => {
+            ScheduleProgress { has_written, is_inherited, restore, ..progress }
         }
         None => progress,
     })

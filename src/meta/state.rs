@@ -47,7 +47,13 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::Identified(identified) => super::identity::apply_identified(state, *identified),
         Command::AdoptClone(clone) => super::identity::apply_clone(state, clone),
         Command::ForkArchive(fork) => super::identity::apply_fork(state, fork),
-        Command::SetClusterSchedule(schedule) => super::cluster_schedule::apply_set(state, schedule),
+        Command::SetClusterSchedule(new) => super::cluster_schedule::apply_set(state, Some(new), None),
+        Command::SetClusterRetention(new) => {
+            super::cluster_schedule::apply_set(state, new.checkpoints, new.retention)
+        }
+        Command::RecordTarget(url) => super::targets::apply_record(state, url),
+        Command::RecordHistory(record) => super::progress::apply_history(state, record),
+        Command::StoreMirror(store) => super::local_state::apply_mirror(state, store),
         Command::RecordSchedule(record) => super::schedule_progress::apply_record(state, record),
         Command::Part(part) => super::staging::apply_part(state, part),
         Command::Placement(change) => moves::apply(state, change),
@@ -154,7 +160,7 @@ pub fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> Met
         let known_definition = known.definition.clone().unwrap_or_default();
         if known_definition != definition {
             let differing = evershard_model::differences(&known_definition, &definition);
-            let name = &definition.name;
+            let name = evershard_proto::namespace::split(&definition.name).1;
             let rules = |table: &v1::TableDefinition| (table.admission, table.eviction);
             let how = if known.definition_version == 0 {
                 ""

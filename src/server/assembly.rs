@@ -40,7 +40,7 @@ pub(super) struct Assembly {
     pub(super) disk: Arc<DiskWatch>,
     pub(super) pages: axum::Router,
     pub(super) agents: Vec<BoxFuture<'static, ()>>,
-    /// Precedes the shutdown: waits for workers to upload their local state.
+    /// Precedes the shutdown: waits for workers to upload their local state, and stores the mirrors.
     pub(super) uploads: BoxFuture<'static, ()>,
     /// Moves leadership away, then ends the groups, the flusher and the log. Replays are given up meanwhile.
     pub(super) shutdown: BoxFuture<'static, ()>,
@@ -62,16 +62,19 @@ pub(super) fn assemble(
     let mut gauges =
         wire!(Gauges(node.storage, node.replicas, node.raft_host, node.view, control.jobs.holds));
     let (view, backups, jobs) = (node.view.clone(), control.backups.clone(), control.jobs.clone());
-    let exporter = Exporter::new(recorder, move || {
-        gauges.sample() + &cluster_gauges::sample(&view, &backups, &jobs.streams)
-    });
-    let (routes, relayed_steps) = evershard_api::routes(&node, &control, &exporter, streams, doors_stop)?;
+    let exporter =
+        Exporter::new(recorder, move || gauges.sample() + &cluster_gauges::sample(&view, &backups, &jobs));
+    let mirrors = evershard_api::mirror::Mirrors::new(&node, &control);
+    tasks.add(|stop| mirrors.clone().run(stop));
+    let (routes, relayed_steps) =
+        evershard_api::routes(&node, &control, &mirrors, &exporter, streams, doors_stop)?;
     let health = wire!(HealthGauges(node.peers, node.view));
     let pages =
         http::routes(node.readiness.clone(), exporter.clone(), health).merge(dashboard::routes(&node));
     let stop_wait = Duration::from_secs(node.config.stop_wait_seconds.into());
     let flush_within = Duration::from_secs(node.config.stop_flush_seconds.into());
-    let uploads = wait_for_uploads(node.view.clone(), stop_wait).boxed();
+    let uploads =
+        wait_for_uploads(node.view.clone(), stop_wait).then(|()| mirrors.store_before_stop()).boxed();
 
     let NodeParts { config, readiness, storage, disk, raft_host, replicas, view, manager, .. } = node;
     let Control { membership, backups, placement, .. } = control;

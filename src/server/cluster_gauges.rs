@@ -1,17 +1,17 @@
 //! Samples the metrics of the cluster's jobs.
 
 use evershard_control::backup::Backups;
-use evershard_control::job::Streams;
+use evershard_control::job::Jobs;
 use evershard_meta::jobs;
 use evershard_node::replica::MetaView;
-use evershard_proto::v1::{JobDescription, WorkerState};
+use evershard_proto::v1::{Delay, JobDescription, WorkerState};
 use evershard_telemetry::{metric_definitions as metric, render_once};
 use metrics::gauge;
 
 use super::labels::label_of;
 
 /// Returns the series of jobs, which only the meta leader has.
-pub(super) fn sample(view: &MetaView, backups: &Backups, streams: &Streams) -> String {
+pub(super) fn sample(view: &MetaView, backups: &Backups, services: &Jobs) -> String {
     let state = view.meta_state();
     render_once(|| {
         metric::describe_jobs();
@@ -19,7 +19,9 @@ pub(super) fn sample(view: &MetaView, backups: &Backups, streams: &Streams) -> S
         let known = if view.leads_meta() { state.jobs.clone() } else { Default::default() };
         for mut job in known.iter().map(|job| jobs::describe(job, false)) {
             backups.scheduler.annotate(&mut job);
-            streams.annotate(&mut job);
+            services.streams.annotate(&mut job);
+            services.stalls.annotate(&mut job);
+            job.history = services.histories.describe(job.number);
             let name = job.definition.as_ref().map_or("", |definition| &definition.name);
             record(&job, &label_of(name, known.iter().map(jobs::name_of)));
         }
@@ -45,6 +47,22 @@ fn record(job: &JobDescription, job_name: &str) {
     gauge!(metric::JOB_STEP, &label).set(step as f64);
     gauge!(metric::JOB_STEP_SPREAD, &label).set(live().max().map_or(0, |fastest| fastest - step) as f64);
     gauge!(metric::JOB_ABORTED, &label).set(u8::from(!job.aborted.is_empty()));
+    if let Some(position) = job.position {
+        gauge!(metric::JOB_RUN_STEP, &label).set(position.step as f64);
+    }
+    if let Some(history) = &job.history {
+        let (since, is_recent) = (history.waiting_since_ms, history.is_recent());
+        let waiting_ms = if since == 0 { 0 } else { history.as_of_ms.saturating_sub(since) };
+        let delaying = job.workers.iter().filter(|worker| worker.delay() != Delay::None);
+        gauge!(metric::JOB_STARTS, &label).set(history.starts_total as f64);
+        gauge!(metric::JOB_FAILED_STARTS, &label).set(if is_recent { history.failed_starts } else { 0 });
+        gauge!(metric::JOB_SECONDS_SINCE_STEP, &label).set(waiting_ms as f64 / 1e3);
+        gauge!(metric::JOB_DIVERGED, &label).set(u8::from(is_recent && history.skipped_batches > 0));
+        gauge!(metric::JOB_DELAYING_WORKERS, &label).set(delaying.count() as f64);
+        if let Some(goodput) = history.goodput() {
+            gauge!(metric::JOB_GOODPUT_RATIO, &label).set(goodput);
+        }
+    }
     if let Some((lag, ready)) = job.stream_lag().zip(job.ready_lag()) {
         gauge!(metric::JOB_STREAM_LAG, &label).set(lag as f64);
         gauge!(metric::JOB_STREAM_READY_LAG, &label).set(ready as f64);

@@ -1,6 +1,6 @@
 //! Samples the metrics of replicas, memory and snapshots.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use derive_new::new;
@@ -14,6 +14,9 @@ use evershard_telemetry::{metric_definitions as metric, render_once};
 
 /// Of replicas, as the metric has them.
 const ROLES: [&str; 5] = ["leader", "follower", "learner", "candidate", "stopped"];
+
+/// Bounds the series of table sizes.
+const SIZED_TABLES_MAX: usize = 100;
 
 /// Samples metrics.
 #[derive(new)]
@@ -108,7 +111,33 @@ impl Gauges {
         render_once(|| {
             metric::describe_tables();
             replicas.iter().for_each(|replica| count_non_finite(replica));
+            measure_tables(&replicas);
         })
+    }
+}
+
+fn measure_tables(replicas: &[Arc<ShardReplica>]) {
+    let mut tables = BTreeMap::new();
+    for replica in replicas.iter().filter(|replica| replica.raft.leadership().is_self) {
+        for table in ShardStatus::of(&replica.machine).tables {
+            let Some(schema) = replica.reader.schema(table.table).filter(|it| !it.is_loading()) else {
+                continue;
+            };
+            let (_, rows) = tables.entry(table.table).or_insert((schema, Some(0)));
+            // A restarted replica may not have counted its rows yet.
+            *rows = rows.filter(|_| table.is_counted).map(|rows| rows + table.rows);
+        }
+    }
+    let counted = tables.values().filter_map(|(schema, rows)| Some((schema, (*rows)?)));
+    let mut sizes = Vec::from_iter(
+        counted.map(|(schema, rows)| (rows * 4 * schema.shape().floats() as u64, rows, schema.name())),
+    );
+    sizes.sort_unstable();
+    for (bytes, rows, name) in sizes.into_iter().rev().take(SIZED_TABLES_MAX) {
+        let label =
+            [("table", super::labels::label_of(name, tables.values().map(|(other, _)| other.name())))];
+        metrics::gauge!(metric::TABLE_ROWS, &label).set(rows as f64);
+        metrics::gauge!(metric::TABLE_BYTES, &label).set(bytes as f64);
     }
 }
 

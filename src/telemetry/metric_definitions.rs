@@ -47,6 +47,9 @@ define! { describe_node:
         "Estimated bytes of overwritten and removed rows that compaction has yet to free";
     DIRTY_ROWS = gauge("evershard_dirty_rows", Count), "Rows changed since their last flush";
     UNFLUSHED_LOG_BYTES = gauge("evershard_unflushed_log_bytes", Bytes), "Log that a restart would replay";
+    MIRROR_BYTES = gauge("evershard_mirror_bytes", Bytes), "Memory reserved for mirrors; limited by mirror_bytes";
+    MIRROR_RECEIVED_BYTES_TOTAL = counter("evershard_mirror_received_bytes_total", Bytes), "Local state received";
+    MIRRORS_STORED_TOTAL = counter("evershard_mirrors_stored_total", Count), "Local states written to their tables";
     MEMORY_USED_BYTES = gauge("evershard_memory_used_bytes", Bytes), "Row memory";
     MEMORY_BUDGET_BYTES = gauge("evershard_memory_budget_bytes", Bytes), "Row memory limit; 0 is unlimited";
     ALLOCATOR_USED_BYTES = gauge("evershard_allocator_used_bytes", Bytes),
@@ -128,6 +131,9 @@ define! { describe_node:
 
 // These are rebuilt for each scrape.
 define! { describe_tables:
+    TABLE_ROWS = gauge("evershard_table_rows"),
+        "Rows in the shards that this node leads, by table, for its 100 largest; sum over the nodes";
+    TABLE_BYTES = gauge("evershard_table_bytes", Bytes), "Weights and optimizer state of the rows in evershard_table_rows";
     NON_FINITE_TOTAL = counter("evershard_non_finite_total", Count),
         "Non-finite values by shard, table and action: rejected (pushes), skipped, clipped (rows). Every \
          replica counts them, so take max by (shard, table, action)";
@@ -135,9 +141,19 @@ define! { describe_tables:
 
 define! { describe_jobs:
     JOB_STEP = gauge("evershard_job_step"),
-        "Steps done by the slowest live worker, or by the fastest if none is live";
+        "Clock of the slowest live worker, or of the fastest if none is live";
     JOB_STEP_SPREAD = gauge("evershard_job_step_spread"),
         "Steps between the fastest and the slowest live worker";
+    JOB_RUN_STEP = gauge("evershard_job_run_step"), "run.step of the furthest worker; absent unless the job is a run";
+    JOB_STARTS = gauge("evershard_job_starts"), "Starts of the workers; only for jobs with local state";
+    JOB_FAILED_STARTS = gauge("evershard_job_failed_starts"),
+        "Starts in a row that failed without a step; 0 from an hour after the last";
+    JOB_GOODPUT_RATIO = gauge("evershard_job_goodput_ratio"),
+        "Share of the time since the first step that was not lost to restarts, stalls and discarded steps";
+    JOB_SECONDS_SINCE_STEP = gauge("evershard_job_seconds_since_step"),
+        "Time without a step, across restarts; 0 for a finished job or a quiet stream";
+    JOB_DIVERGED = gauge("evershard_job_diverged"), "1 if the run has passed an epoch or 1,000 batches without a step";
+    JOB_DELAYING_WORKERS = gauge("evershard_job_delaying_workers"), "Slow or hung ranks under DDP";
     JOB_WORKERS = gauge("evershard_job_workers"), "Workers by state: absent, live, dead, done";
     JOB_ABORTED = gauge("evershard_job_aborted"), "1 if the job was aborted";
     JOB_STREAM_LAG = gauge("evershard_job_stream_lag"),

@@ -57,6 +57,7 @@ mod large_stores;
 mod late_attempts;
 mod lying_disk;
 mod many_tables;
+mod mirrors;
 #[cfg(feature = "failpoints")]
 mod move_backups;
 mod moving_members;

@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use evershard::{Client, ClientOptions, Credentials, JobOptions, definition};
 use evershard_proto::stream::{self, Incoming};
+use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::local_state_service_client::LocalStateServiceClient;
+use evershard_proto::v1::mirror_service_client::MirrorServiceClient;
 use evershard_proto::v1::{
-    ExchangeReply, ExchangeRequest, FILE_DESCRIPTORS, LocalState, SetLocalStateRequest,
-    WatchLocalStateRequest, WorkerIdentity,
+    ExchangeReply, ExchangeRequest, FILE_DESCRIPTORS, ListMirrorsRequest, LocalState, MirrorHead, MirrorPart,
+    RewindJobRequest, SetLocalStateRequest, WatchLocalStateRequest, WorkerIdentity,
 };
 use evershard_security::{Channel, Connector, NodeTls, Permissions, Role};
 use prost::Message;
@@ -23,11 +25,11 @@ use crate::support::{Options, PATIENCE};
 /// Restated here so that opening a method to more callers takes two changes.
 const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminService/GetNonFinite ClusterService/AwaitFailover
     ClusterService/GetPlacement JobService/ListJobs LinkService/Probe LinkService/Tunnel MonitorService/GetActivity
-    ParameterService/Pull ParameterService/Exchange LocalStateService/ReadLocalState
+    ParameterService/Pull ParameterService/Exchange LocalStateService/ReadLocalState MirrorService/ListMirrors
     NamespaceService/ListNamespaces SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint
-    CheckpointService/GetReach CheckpointService/ClusterSchedule
+    CheckpointService/GetReach CheckpointService/ClusterSchedule CheckpointService/RewindJob
     ClusterService/ChangePlacement NamespaceService/SetQuota";
 /// What the admin of a namespace may not call.
 const CLUSTER_WIDE: &str = "AdminService/InitCluster AdminService/Scrub AdminService/TransferLeader AdminService/RaiseVersion
@@ -173,7 +175,15 @@ async fn a_scoped_token_cannot_use_the_local_state_of_another_namespace() {
         LocalStateServiceClient::new(channel(&cluster.endpoints(), &connector))
     });
 
+    let connector = Connector::for_client(certs.authority.credentials("ads")).in_namespace("ads");
+    let other = channel(&cluster.endpoints(), &connector);
+    let (mut mirrors, mut checkpoints) =
+        (MirrorServiceClient::new(other.clone()), CheckpointServiceClient::new(other));
+    let copy = MirrorPart { head: Some(MirrorHead { worker, ..Default::default() }), ..Default::default() };
     let refusals = [
+        mirrors.mirror(tokio_stream::iter([copy])).await.unwrap_err(),
+        mirrors.list_mirrors(ListMirrorsRequest { jobs: vec![number] }).await.unwrap_err(),
+        checkpoints.rewind_job(RewindJobRequest { job: number, ..Default::default() }).await.unwrap_err(),
         stranger.set_local_state(set.clone()).await.expect_err("it set another namespace's record"),
         stranger.watch_local_state(watch).await.expect_err("it read another namespace's record"),
     ];

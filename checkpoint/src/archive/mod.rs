@@ -29,7 +29,7 @@ pub use entries::{Batch, Entries};
 pub use error::{ArchiveError, SegmentFault};
 pub use group::{Found, GroupArchive};
 pub use segment::{Entry, Segment, SegmentKind};
-pub use trim::{Trimmed, trim};
+pub use trim::{Trimmed, trim, trim_for};
 
 pub use crate::manifest::REPLAYED_SINCE;
 

@@ -105,29 +105,41 @@ pub async fn trim(
     archive: Option<&Target>,
     dry_run: bool,
 ) -> Result<Trimmed, ArchiveError> {
+    let roots = Vec::from_iter(archive.into_iter().chain([checkpoints]).cloned());
+    trim_for(&roots, archive.unwrap_or(checkpoints), None, dry_run).await
+}
+
+/// Removes from the archive at `target` the log that no checkpoint under `roots` needs. With `floor`, it touches only that
+/// checkpoint's log, and keeps what that checkpoint needs, even if it was deleted.
+///
+/// # Errors
+/// As [`trim`].
+pub async fn trim_for(
+    roots: &[Target],
+    target: &Target,
+    floor: Option<&Content>,
+    dry_run: bool,
+) -> Result<Trimmed, ArchiveError> {
     let mut clusters: BTreeMap<String, Needed> = BTreeMap::new();
-    let (target, mut scopes) = (archive.unwrap_or(checkpoints), Vec::new());
-    for root in archive.into_iter().chain([checkpoints]) {
+    let first =
+        || Needed { since_ms: u64::MAX, horizon: u64::MAX, meta_index: u64::MAX, ..Needed::default() };
+    let mut add = |content: &Content| clusters.entry(content.log_name()).or_insert_with(first).add(content);
+    let mut scopes = Vec::new();
+    for root in roots {
         // All namespaces share the archive.
         scopes.extend(namespaces(root).await?.into_iter().chain([root.clone()]));
     }
     for scope in &scopes {
         for name in manifest_names(scope).await? {
             match scope.get_manifest(&name).await {
-                Ok(content) => {
-                    let first = || Needed {
-                        since_ms: u64::MAX,
-                        horizon: u64::MAX,
-                        meta_index: u64::MAX,
-                        ..Needed::default()
-                    };
-                    clusters.entry(content.log_name()).or_insert_with(first).add(&content);
-                }
+                Ok(content) => add(&content),
                 Err(error) if error.is_no_checkpoint() => {}
                 Err(error) => return Err(error.into()),
             }
         }
     }
+    floor.into_iter().for_each(add);
+    clusters.retain(|name, _| floor.is_none_or(|floor| floor.log_name() == *name));
     let mut trimmed = Trimmed::default();
     for (cluster, needed) in clusters {
         let groups = archived_groups(target, &cluster).await?;

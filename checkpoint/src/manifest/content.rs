@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use evershard_proto::precision::Precision;
-use evershard_proto::v1::{JobDefinition, JobStream, TableDefinition};
+use evershard_proto::v1::{JobDefinition, JobStream, RunPosition, TableDefinition};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use super::descent::Ancestor;
 use super::part::{FileEntry, ShardEntry};
 use super::text;
 use crate::name::CheckpointName;
@@ -132,6 +133,9 @@ pub struct JobEntry {
     /// Of a job with an id: identifies its latest restore, if it had one.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub restore: u64,
+    /// The restored checkpoints that it descends from. From cluster version 12 on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestors: Vec<Ancestor>,
     /// The local state of its step is missing, so it cannot resume exactly from here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
@@ -245,6 +249,18 @@ impl TableEntry {
 }
 
 impl JobEntry {
+    /// `None` unless it is a run, of release 0.7.0 or later.
+    #[must_use]
+    pub fn position(&self) -> Option<RunPosition> {
+        RunPosition::of_cursors(self.workers.iter().map(|worker| &worker.cursor[..]))
+    }
+
+    /// The clock of its fastest worker.
+    #[must_use]
+    pub fn clock(&self) -> u64 {
+        self.workers.iter().map(|worker| worker.clock).fold(self.step, u64::max)
+    }
+
     /// Whether it trains on a stream.
     #[must_use]
     pub fn has_stream(&self) -> bool {

@@ -20,6 +20,7 @@
 mod check;
 mod codec;
 mod content;
+mod descent;
 mod error;
 mod order;
 mod part;
@@ -30,6 +31,7 @@ mod text;
 pub use codec::{decode, encode};
 pub(crate) use codec::{is_foreign, may_begin_manifest};
 pub use content::{Content, History, JobEntry, Standing, TableEntry, WorkerEntry, log_name};
+pub use descent::{Ancestor, Descent};
 pub use error::ManifestError;
 pub(crate) use order::Start;
 pub use order::{REPLAYED_SINCE, Rank};

@@ -90,6 +90,7 @@ pub(crate) fn sample() -> Content {
         archive: String::new(),
         history: None,
         jobs: vec![JobEntry {
+            ancestors: Vec::new(),
             first_cluster: String::new(),
             id: 0,
             restore: 0,

@@ -32,9 +32,16 @@ impl Keep {
         if last == 0 && hourly == 0 && daily == 0 { Err(KeepError) } else { Ok(Keep { last, hourly, daily }) }
     }
 
+    /// How many of the newest checkpoints stay.
+    #[must_use]
+    pub fn last(self) -> usize {
+        self.last
+    }
+
     /// Decides which checkpoints stay. Each comes with its date. A date well after `now_ms` is wrong, so the calendar rules
     /// keep its checkpoint without counting it.
-    pub(super) fn part(self, mut checkpoints: Vec<(Rank, CheckpointName, u64)>, now_ms: u64) -> PruneReport {
+    #[must_use]
+    pub fn part(self, mut checkpoints: Vec<(Rank, CheckpointName, u64)>, now_ms: u64) -> PruneReport {
         checkpoints.sort_by(|a, b| b.cmp(a));
         let (mut hours, mut days) = (BTreeSet::new(), BTreeSet::new());
         let is_newest_of = |periods: &mut BTreeSet<u64>, period: u64, most: usize| {

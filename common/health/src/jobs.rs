@@ -1,6 +1,7 @@
-//! Rules for jobs. They give warnings, because the cluster serves all the same.
+//! Rules for jobs. Most give only warnings, because the cluster serves all the same.
 
-use evershard_proto::v1::JobProblem;
+use evershard_proto::v1::run_problem::Kind;
+use evershard_proto::v1::{JobProblem, RunProblem};
 
 use crate::{Finding, Survey, Verdict, display_name, meta_leader};
 
@@ -20,7 +21,26 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
             "see `evershardctl job list`",
         )
     });
-    problems.into_iter().take(LISTED_MAX).map(finding).chain(more).collect()
+    let mut runs = Vec::from_iter(leader.into_iter().flat_map(|status| status.run_problems.iter().rev()));
+    runs.sort_by_key(|problem| problem.kind() == Kind::SlowRank);
+    let runs = runs.into_iter().take(LISTED_MAX).map(run_finding);
+    runs.chain(problems.into_iter().take(LISTED_MAX).map(finding)).chain(more).collect()
+}
+
+/// A crash loop and a diverged run look alive, and no launcher repairs them.
+fn run_finding(problem: &RunProblem) -> Finding {
+    let (verdict, state, remedy) = match problem.kind() {
+        Kind::SlowRank => (Verdict::Healthy, "has a slow rank", "check that rank's host, device and data"),
+        Kind::CrashLoop => {
+            (Verdict::Degraded, "is in a crash loop", "`evershardctl run show` says why each start ended")
+        }
+        Kind::Diverged => (
+            Verdict::Degraded,
+            "may have diverged",
+            "check its loss, and go back with `evershardctl run rewind`",
+        ),
+    };
+    Finding::new(verdict, format!("job {:?} {state}: {}", display_name(&problem.job), problem.detail), remedy)
 }
 
 fn finding(problem: &JobProblem) -> Finding {

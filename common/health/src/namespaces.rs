@@ -44,7 +44,14 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
         let subject = (problem.kind() != Kind::Archive).then_some((&problem.namespace, &problem.subject));
         problems.entry((problem.kind, subject)).or_insert(problem);
     }
-    let others = problems.into_values().map(backup);
+    let remedy = "give a schedule --prune-archive and keep its cluster's targets readable, or run `evershardctl checkpoint \
+                  prune --archive`";
+    let excess =
+        survey.answers.values().map(|status| status.archive_excess.clone()).find(|text| !text.is_empty());
+    let others = problems
+        .into_values()
+        .map(backup)
+        .chain(excess.map(|text| Finding::new(Verdict::Healthy, text, remedy)));
     missing_tables(survey).into_iter().chain(others).chain(usage(survey).iter().flat_map(quotas)).collect()
 }
 

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 72] = [
+const NAMES: [(&str, Mutant); 74] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -86,6 +86,8 @@ const NAMES: [(&str, Mutant); 72] = [
     ("failover-loses-step", Mutant::FailoverLosesStep),
     ("snapshot-unverified", Mutant::SnapshotUnverified),
     ("absence-holds-nothing", Mutant::AbsenceHoldsNothing),
+    ("stale-mirror-stored", Mutant::StaleMirrorStored),
+    ("abandoned-is-ancestor", Mutant::AbandonedIsAncestor),
 ];
 
 /// A known bug.
@@ -235,6 +237,10 @@ pub enum Mutant {
     SnapshotUnverified,
     /// The log is purged although an absent voter still needs it.
     AbsenceHoldsNothing,
+    /// A mirrored copy counts for its clock, whichever start of the workers made it.
+    StaleMirrorStored,
+    /// Rewinds and retention ignore which checkpoints a restore has abandoned.
+    AbandonedIsAncestor,
 }
 
 impl Mutant {

@@ -48,7 +48,7 @@ services! {
     SetLocalStateReply SetLocalStateRequest WatchLocalStateReply WatchLocalStateRequest ReadLocalStateReply ReadLocalStateRequest
     AwaitDemandReply AwaitDemandRequest SeekStreamReply SeekStreamRequest SetRulesRequest SyncStreamReply SyncStreamRequest
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest ProbeReply ProbeRequest TunnelBytes
-    ClusterScheduleRequest RestoreJobRequest
+    ClusterScheduleRequest RestoreJobRequest RewindJobRequest MirrorPart MirrorEvent ListMirrorsRequest ListMirrorsReply
 }
 
 /// What a field holds, by its wire type.

@@ -33,6 +33,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("JobService", "ListJobs")
         | ("LinkService", "Probe" | "Tunnel")
         | ("LocalStateService", "ReadLocalState")
+        | ("MirrorService", "ListMirrors")
         | ("NamespaceService", "ListNamespaces")
         | ("MonitorService", "GetActivity")
         | ("ParameterService", "Pull" | "Exchange")
@@ -45,12 +46,14 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("JobService", "CreateJob" | "JoinJob" | "RenewWorker" | "LeaveJob" | "RemoveJob")
         | ("JobService", "Tick" | "ArriveAtStep" | "CompleteStep" | "LeasePartition")
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
+        | ("MirrorService", "Mirror")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
         | ("StreamService", "SyncStream" | "AwaitDemand" | "SeekStream")
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
         | ("AdminService", "RaiseVersion" | "UnsafeRecover")
         | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint" | "GetReach" | "ClusterSchedule")
+        | ("CheckpointService", "RewindJob")
         | ("NamespaceService", "SetQuota")
         | ("ClusterService", "ChangePlacement") => Role::Admin,
         _ => return Need::Node,
@@ -59,7 +62,7 @@ pub(crate) fn of_method(path: &str) -> Need {
 
 /// Whether a method needs its role on the whole cluster, instead of in the call's namespace.
 pub(super) fn is_cluster_wide(path: &str) -> bool {
-    let is_within = ["/DropTable", "/RestoreCheckpoint", "/ReplayCheckpoint", "/GetReach"]
+    let is_within = ["/DropTable", "/RestoreCheckpoint", "/ReplayCheckpoint", "/GetReach", "/RewindJob"]
         .iter()
         .any(|method| path.ends_with(method));
     (of_method(path) >= Need::Token(Role::Admin) && !is_within) || path.ends_with("/GetActivity")

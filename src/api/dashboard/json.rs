@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use evershard_health::{Report, Survey, display_name, usage};
+use evershard_health::{HistoryView, PositionView, Report, Survey, display_name, usage};
+use evershard_meta::bookkeeping;
 use evershard_meta::moves::{is_draining, move_of};
 use evershard_meta::state::{META_GROUP, find_group, serving};
 use evershard_proto::role::ReplicaRole;
@@ -142,6 +143,7 @@ impl Snapshot {
                 let kind = if table.tensor.is_some() { "dense" } else { "sparse" };
                 json!({
                     "name": display_name(&table.name),
+                    "internal": bookkeeping::has(&table.name),
                     "kind": kind,
                     "dim": table.dim,
                     "rows": sum.rows,
@@ -252,6 +254,8 @@ fn job(job: &JobDescription) -> Value {
             "clock": worker.clock,
             "name": worker.name,
             "waits_for": worker.waits_for,
+            "delay": worker.delay().word(),
+            "busy_ms": (worker.busy_us > 0).then_some(worker.busy_us as f64 / 1e3),
             "ready_lag": ready_lags.get(worker.rank as usize),
         })
     };
@@ -262,6 +266,9 @@ fn job(job: &JobDescription) -> Value {
     };
     json!({
         "name": display_name(&definition.name),
+        "internal": bookkeeping::has(&definition.name),
+        "position": job.position.map(PositionView::from),
+        "run": job.history.as_ref().map(HistoryView::of),
         "mode": mode,
         "staleness": definition.staleness,
         "state": evershard_proto::job_state::JobState::of(job).word(),

@@ -83,7 +83,10 @@ impl Dashboard {
             let reply = self
                 .peers
                 .jobs(&address)?
-                .list_jobs(in_scope(&Scope::all(), ListJobsRequest::default()))
+                .list_jobs(in_scope(
+                    &Scope::all(),
+                    ListJobsRequest { with_history: true, ..Default::default() },
+                ))
                 .await;
             Ok(reply.map_err(|status| RequestError::from_status(&status))?.into_inner().jobs)
         };

@@ -5,4 +5,5 @@ mod router;
 mod service;
 mod sessions;
 
+pub(super) use router::Router;
 pub(super) use service::Gateway;

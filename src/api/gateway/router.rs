@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(25);
 type Found = (TableSchema, Vec<ShardDescription>);
 
 #[derive(new)]
-pub(super) struct Router {
+pub(crate) struct Router {
     view: Arc<MetaView>,
     peers: Arc<PeerClients>,
     liveness: Arc<Liveness>,
@@ -39,7 +39,7 @@ pub(super) struct Router {
 
 impl Router {
     /// Repeats an idempotent call, given an address, until the group's leader answers it.
-    pub(super) async fn call<T, F>(&self, group: u64, call: impl Fn(String) -> F) -> Result<T, RequestError>
+    pub(crate) async fn call<T, F>(&self, group: u64, call: impl Fn(String) -> F) -> Result<T, RequestError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {

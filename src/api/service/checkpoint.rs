@@ -16,7 +16,8 @@ use evershard_proto::v1::checkpoint_service_server::CheckpointService;
 use evershard_proto::v1::{
     ClusterScheduleRequest, CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, JobDescription, Reach,
     ReplayCheckpointEvent, ReplayCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest,
-    RestoreJobRequest, create_checkpoint_event, replay_checkpoint_event, restore_checkpoint_event,
+    RestoreJobRequest, RewindJobRequest, create_checkpoint_event, replay_checkpoint_event,
+    restore_checkpoint_event,
 };
 use evershard_security::Role;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
@@ -105,6 +106,7 @@ service!(
     impl CheckpointService for CheckpointHandler {
         type CreateCheckpointStream = Events<CreateCheckpointEvent>;
         type RestoreCheckpointStream = Events<RestoreCheckpointEvent>;
+        type RewindJobStream = Events<RestoreCheckpointEvent>;
         type RestoreJobStream = Events<RestoreCheckpointEvent>;
         type GetReachStream = Events<Reach>;
         type ReplayCheckpointStream = Events<ReplayCheckpointEvent>;
@@ -209,6 +211,40 @@ service!(
             Ok(audited(audit, events, is_done))
         }
 
+        async fn rewind_job(
+            &self,
+            request: Request<RewindJobRequest>,
+        ) -> Result<Response<Events<RestoreCheckpointEvent>>, Status> {
+            use restore_checkpoint_event::Event;
+            let RewindJobRequest { job, dry_run, before_step, .. } = *request.get_ref();
+            Tenant::of(&request).check_job(job)?;
+            Tenant::check_url(&request.get_ref().url)?;
+            self.view.expect_current().await?;
+            let job = self.view.meta_state().jobs.numbered(job).cloned().ok_or_else(|| {
+                RequestError::new(ErrorKind::UnknownJob, "the job was removed or restored meanwhile")
+            })?;
+            let name = evershard_health::display_name(jobs::name_of(&job));
+            set_subject(&request, |_| format!("{name} (before_step={before_step}, dry_run={dry_run})"));
+            let (audit, backups) = (Audit::of_stream(&request), self.backups.clone());
+            let request = request.into_inner();
+            let events = events_of(|events| async move {
+                let point = backups.schedules.rewind_point(&job, &request).await?;
+                let restore = RestoreCheckpointRequest {
+                    url: Scope::of(jobs::name_of(&job)).location(&point.url),
+                    name: point.name.clone(),
+                    tables: request.tables,
+                    dry_run,
+                    ..Default::default()
+                };
+                // If the caller is gone, the restore notices.
+                let _ = events.send(Ok(RestoreCheckpointEvent { event: Some(Event::Rewind(point)) })).await;
+                backups.restorer.restore_job(&job, restore, &events).await
+            });
+            Ok(audited(audit, events, move |it| {
+                matches!((&it.event, dry_run), (Some(Event::Done(_)), _) | (Some(Event::Plan(_)), true))
+            }))
+        }
+
         async fn cluster_schedule(
             &self,
             request: Request<ClusterScheduleRequest>,
@@ -217,7 +253,7 @@ service!(
                 set_subject(&request, |_| format!("every_ms={}, keep_last={}", new.every_ms, new.keep_last));
                 Tenant::check_url(&new.url)?;
             }
-            Ok(Response::new(self.backups.schedules.of_cluster(request.into_inner().schedule).await?))
+            Ok(Response::new(self.backups.schedules.of_cluster(request.into_inner()).await?))
         }
 
         async fn get_reach(

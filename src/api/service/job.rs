@@ -48,8 +48,9 @@ service!(
                 }
                 Some(CheckpointSchedule { url, every_ms, every_steps, keep_last }) => {
                     set_subject(&request, |_| {
+                        let rules = definition.retention.map(|it| format!(", {it:?}")).unwrap_or_default();
                         format!(
-                            "{} (schedule: every_ms={every_ms}, every_steps={every_steps}, keep_last={keep_last})",
+                            "{} (schedule: every_ms={every_ms}, every_steps={every_steps}, keep_last={keep_last}{rules})",
                             definition.name
                         )
                     });
@@ -68,6 +69,7 @@ service!(
             let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
             tenant.qualify(&mut request.job)?;
             let mut reply = self.jobs.coordinator.join_job_here(request, follows_splits).await?;
+            self.jobs.histories.refresh(reply.worker.unwrap_or_default().job);
             reply.definition.as_mut().map(|definition| tenant.localize(&mut definition.name));
             Ok(Response::new(reply))
         }
@@ -110,20 +112,31 @@ service!(
             request: Request<RenewWorkerRequest>,
         ) -> Result<Response<RenewWorkerReply>, Status> {
             Tenant::of(&request).check_worker(request.get_ref().worker)?;
-            self.jobs.coordinator.renew_worker_here(&RequestError::need_worker(request.into_inner().worker)?)?;
+            let RenewWorkerRequest { worker, report } = request.into_inner();
+            let worker = RequestError::need_worker(worker)?;
+            self.jobs.coordinator.renew_worker_here(&worker)?;
+            if let Some(report) = report {
+                if report.skipped_batches > 0 || !report.end.is_empty() {
+                    self.jobs.driver.settle(Some(worker)).await?;
+                    self.jobs.histories.report(&worker, &report);
+                }
+                self.jobs.stalls.report(&worker, &report);
+            }
             Ok(Response::new(RenewWorkerReply {}))
         }
 
         async fn leave_job(&self, request: Request<LeaveJobRequest>) -> Result<Response<LeaveJobReply>, Status> {
             Tenant::of(&request).check_worker(request.get_ref().worker)?;
             self.jobs.driver.settle(request.get_ref().worker).await?;
-            self.jobs.coordinator.leave_job_here(RequestError::need_worker(request.into_inner().worker)?).await?;
+            let worker = RequestError::need_worker(request.into_inner().worker)?;
+            self.jobs.coordinator.leave_job_here(worker).await?;
+            self.jobs.histories.refresh(worker.job);
             Ok(Response::new(LeaveJobReply {}))
         }
 
         async fn list_jobs(&self, request: Request<ListJobsRequest>) -> Result<Response<ListJobsReply>, Status> {
             let tenant = Tenant::of(&request);
-            let ListJobsRequest { mut name, with_cursors } = request.into_inner();
+            let ListJobsRequest { mut name, with_cursors, with_history } = request.into_inner();
             if !name.is_empty() {
                 tenant.qualify(&mut name)?;
             }
@@ -133,6 +146,10 @@ service!(
             for job in &mut jobs {
                 self.backups.scheduler.annotate(job);
                 self.jobs.streams.annotate(job);
+                if with_history {
+                    job.history = self.jobs.histories.describe(job.number);
+                    job.is_state_mirrored = !name.is_empty() && self.jobs.mirrors.covers(job.number).await;
+                }
                 self.jobs.stalls.annotate(job);
             }
             Ok(Response::new(ListJobsReply { jobs }))

@@ -36,10 +36,14 @@ service!(
             request: Request<ReadLocalStateRequest>,
         ) -> Result<Response<ReadLocalStateReply>, Status> {
             let tenant = Tenant::of(&request);
-            let ReadLocalStateRequest { mut job, wanted_clock } = request.into_inner();
+            let ReadLocalStateRequest { mut job, wanted_clock, mirrored_rank } = request.into_inner();
             tenant.qualify(&mut job)?;
             self.jobs.driver.settle_all().await;
-            Ok(Response::new(self.jobs.local_states.read(&job, wanted_clock).await?))
+            let mut reply = self.jobs.local_states.read(&job, wanted_clock).await?;
+            if let Some(rank) = mirrored_rank {
+                reply.mirrored = self.jobs.mirrors.pending(&job, rank).await;
+            }
+            Ok(Response::new(reply))
         }
 
         async fn set_local_state(

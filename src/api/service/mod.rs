@@ -19,6 +19,7 @@ mod import;
 mod job;
 mod link;
 mod local_state;
+mod mirror;
 mod monitor;
 mod namespace;
 mod node;

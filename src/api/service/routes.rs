@@ -15,6 +15,7 @@ use evershard_proto::v1::import_service_server::ImportServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
 use evershard_proto::v1::link_service_server::LinkServiceServer;
 use evershard_proto::v1::local_state_service_server::LocalStateServiceServer;
+use evershard_proto::v1::mirror_service_server::MirrorServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
@@ -38,6 +39,7 @@ use super::import::ImportHandler;
 use super::job::JobHandler;
 use super::link::LinkHandler;
 use super::local_state::LocalStateHandler;
+use super::mirror::MirrorHandler;
 use super::monitor::MonitorHandler;
 use super::namespace::NamespaceHandler;
 use super::node::NodeHandler;
@@ -50,11 +52,13 @@ use super::stream::StreamHandler;
 use super::{ClientBounds, ClientBudget, ParameterHandler, Puller, ReadConsistency, ReadPool, WriteAccess};
 use crate::access::{Fairness, KnownCluster, refuse_strangers, with_element_limit, with_tenants};
 use crate::gateway::Gateway;
+use crate::mirror::Mirrors;
 
 /// Also returns the handler of relayed steps, which serves until it is dropped.
 pub fn routes(
     node: &NodeParts,
     control: &Control,
+    mirrors: &Arc<Mirrors>,
     exporter: &Exporter,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -106,6 +110,7 @@ pub fn routes(
     )));
     let job = JobServiceServer::new(wire!(JobHandler(jobs, backups)));
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
+    let mirror = MirrorServiceServer::new(wire!(MirrorHandler(mirrors, tasks, stop)));
     let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));
     let checkpoint =
         CheckpointServiceServer::new(wire!(CheckpointHandler(node.peers, view, proposer, backups)));
@@ -130,6 +135,7 @@ pub fn routes(
         .add_service(InterceptedService::new(wire!(ParameterRoutes(parameter, streams)), admit.clone()))
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
+        .add_service(InterceptedService::new(mirror, admit.clone()))
         .add_service(InterceptedService::new(local_state, admit.clone()))
         .add_service(InterceptedService::new(stream.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))

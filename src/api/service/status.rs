@@ -108,13 +108,15 @@ impl StatusHandler {
         status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
         status.missing_tables = self.table_repair.missing(&state);
         status.missing_tables.retain(|table| tenant.may_read(split(&table.name).0));
-        status.job_problems = self.stalls.problems();
+        (status.job_problems, status.run_problems) = self.stalls.problems();
+        status.run_problems.retain(|problem| tenant.may_read(split(&problem.job).0));
         status.job_problems.retain(|problem| tenant.may_read(split(&problem.job).0));
         status.stalled_changes = self.placement.stalls.problems(Instant::now());
         status.identity_problems = self.incarnations.peers.read().problems();
         status.links = self.links.describe(|node| self.view.reaches(node));
         if tenant.may_read("*") {
             status.relayed = self.links.relayed();
+            status.archive_excess = self.backups.trimmer.problem();
         } else {
             let own: Vec<u32> =
                 evershard_meta::namespaces::tables(&state, &tenant.scope).map(|table| table.number).collect();

@@ -23,13 +23,14 @@ use evershard_config::ServerConfig;
 use evershard_meta::namespaces;
 use evershard_meta::state::find_group;
 use evershard_node::error::RequestError;
-use evershard_node::group::VersionGate;
+use evershard_node::group::{Proposer, VersionGate};
 use evershard_node::peer::RecoveryEpoch;
 use evershard_node::replica::MetaView;
 use evershard_process::turns::Turns;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_CUTS;
+use evershard_proto::shard_command::{CLUSTER_VERSION_CUTS, CLUSTER_VERSION_RUNS};
 use evershard_proto::v1::create_checkpoint_event::Event;
+use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     CheckpointCut, CheckpointDone, CheckpointHeld, CheckpointProgress, CreateCheckpointEvent,
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ReplicaPlacement,
@@ -45,6 +46,7 @@ use writer::Writer;
 use super::Archive;
 use super::lineage::split_of;
 use super::target::{Markers, create_target, target_error};
+use crate::job::Histories;
 
 mod chains;
 pub(super) mod content;
@@ -78,6 +80,7 @@ fn disconnected() -> RequestError {
 
 /// Coordinates checkpoints.
 #[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub struct Checkpointer {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
@@ -86,8 +89,12 @@ pub struct Checkpointer {
     archive: Arc<Archive>,
     markers: Arc<Markers>,
     recovery: RecoveryEpoch,
+    proposer: Arc<Proposer>,
+    histories: Arc<Histories>,
     #[new(default)]
     parents: Parents,
+    #[new(default)]
+    running: parking_lot::Mutex<tokio_util::task::TaskTracker>,
     /// Of two requests for one name, the second must not set aside the checkpoint of the first.
     #[new(default)]
     renaming: Turns<Scope>,
@@ -115,7 +122,6 @@ impl Checkpointer {
     ) -> Result<(), RequestError> {
         self.view.leading_meta()?;
         let name = request.name.clone();
-        let request = CreateCheckpointRequest { url: scope.location(&request.url), ..request };
         let created =
             self.markers.until_stop(self.create_checkpoint_of(scope, request, target, events)).await;
         match &created {
@@ -136,6 +142,8 @@ impl Checkpointer {
         target: Option<Target>,
         events: &Events,
     ) -> Result<(), RequestError> {
+        let root = request.url.clone();
+        let request = CreateCheckpointRequest { url: scope.location(&root), ..request };
         let name: CheckpointName = request
             .name
             .parse()
@@ -157,6 +165,8 @@ impl Checkpointer {
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         self.archive.begin(|| (self.view.meta_state().archive_fork, self.recovery.get())).await;
+        self.record_target(root).await?;
+        let _running = self.running.lock().token();
         let mut turn = Turn::new(&self.turns);
         tokio::select! {
             taken = tokio::time::timeout(TURN_WITHIN, turn.take()) => taken.map_err(|_| {
@@ -185,6 +195,7 @@ impl Checkpointer {
         };
         finished.await.map_err(|error| target_error(&error))?;
         fail::fail_point!("checkpoint::finished");
+        self.histories.add_checkpoint(&content);
         let done = CheckpointDone {
             name: content.name.to_string(),
             bytes_total: content.bytes_total,
@@ -196,6 +207,23 @@ impl Checkpointer {
             parent: content.parent.map_or(String::new(), |parent| parent.to_string()),
         };
         tell(events, Event::Done(done)).await
+    }
+
+    /// Schedules that prune the archive then spare the log that this target's checkpoints need.
+    async fn record_target(&self, url: String) -> Result<(), RequestError> {
+        let state = self.view.meta_state();
+        let is_needed = !self.config.archive.is_empty() && state.cluster_version >= CLUSTER_VERSION_RUNS;
+        if is_needed && evershard_meta::targets::is_new(&state, &url) {
+            self.proposer.propose_meta(Command::RecordTarget(url), Instant::now() + RAISE_WITHIN).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the checkpoints that are in progress now. False if that takes too long.
+    pub(super) async fn await_written(&self) -> bool {
+        let running = std::mem::take(&mut *self.running.lock());
+        running.close();
+        tokio::time::timeout(TURN_WITHIN, running.wait()).await.is_ok()
     }
 
     async fn cut_and_write(

@@ -1,9 +1,9 @@
 //! What became of a group. A split continues its history in two new groups, and a full restore ends it.
 
-use evershard_checkpoint::manifest::{Content, ShardEntry, log_name};
+use evershard_checkpoint::manifest::{Content, Descent, ShardEntry, log_name};
 use evershard_meta::identity::origin;
 use evershard_meta::state::{is_gone, serving};
-use evershard_proto::v1::{FinishedSplit, GroupPlacement, GroupStanding, MetaState};
+use evershard_proto::v1::{FinishedSplit, GroupPlacement, GroupStanding, MetaJob, MetaState};
 
 /// Names the cluster at its targets. Unlike its id, this differs between two clusters with the same settings.
 pub(super) fn origin_of(state: &MetaState) -> String {
@@ -13,6 +13,14 @@ pub(super) fn origin_of(state: &MetaState) -> String {
 /// [`origin_of`] the cluster that made a checkpoint.
 pub(super) fn maker_of(content: &Content) -> String {
     origin(&content.cluster, content.shards.iter().map(|shard| shard.group))
+}
+
+pub(super) fn descent_of(job: &MetaJob) -> Descent {
+    let ancestors = job.lineage.iter().flat_map(|lineage| &lineage.ancestors);
+    Descent {
+        restore: evershard_meta::progress::restore(job),
+        ancestors: ancestors.map(|it| (*it).into()).collect(),
+    }
 }
 
 /// The name of the archived log that the cluster writes.

@@ -36,6 +36,7 @@ use target::Markers;
 
 use self::schedule::leases::Leases;
 use self::schedule::requests::ScheduleRequests;
+use self::schedule::trimmer::ArchiveTrimmer;
 use crate::catalog::Catalog;
 use crate::job::Jobs;
 
@@ -43,6 +44,7 @@ pub struct Backups {
     pub checkpointer: Arc<Checkpointer>,
     pub schedules: Arc<ScheduleRequests>,
     pub scheduler: Arc<CheckpointScheduler>,
+    pub trimmer: Arc<ArchiveTrimmer>,
     pub restorer: Arc<Restorer>,
     pub replayer: Arc<Replayer>,
     pub part_writer: Arc<PartWriter>,
@@ -66,19 +68,38 @@ impl Backups {
         let archive = Arc::new(Archive::new(&config.archive)?);
         let markers = shared!(Markers(tasks.stop));
         let rate = NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
-        let cutter = shared!(Cutter(peers, node.recovery, jobs.holds, view, proposer));
-        let checkpointer =
-            shared!(Checkpointer(config, view, versions, cutter, archive, markers, node.recovery));
+        let cutter = shared!(Cutter(peers, node.recovery, jobs.holds, jobs.mirrors, view, proposer));
+        let checkpointer = shared!(Checkpointer(
+            config,
+            view,
+            versions,
+            cutter,
+            archive,
+            markers,
+            node.recovery,
+            proposer,
+            jobs.histories
+        ));
         let filler = shared!(Filler(peers, identity, view));
         let context = shared!(Context(view, proposer, catalog, filler));
         let dispatcher = shared!(ReplayDispatcher(peers, liveness, identity, view));
         let retention = shared!(ArchiveRetention(config, replicas, archive, liveness, identity, view));
         let leases = shared!(Leases(config, view, markers));
-        let scheduler =
-            shared!(CheckpointScheduler(config, jobs.holds, proposer, view, checkpointer, markers, leases));
+        let trimmer = shared!(ArchiveTrimmer(config, view, checkpointer));
+        let scheduler = shared!(CheckpointScheduler(
+            config,
+            jobs.holds,
+            proposer,
+            view,
+            checkpointer,
+            markers,
+            leases,
+            trimmer
+        ));
         let backups = Backups {
             schedules: shared!(ScheduleRequests(config, view, proposer, versions, scheduler)),
             scheduler,
+            trimmer,
             restorer: shared!(Restorer(config, liveness, view, versions, context)),
             replayer: shared!(Replayer(config, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
@@ -104,6 +125,7 @@ impl Backups {
         tasks.add(|stop| backups.restorer.clone().run(stop));
         tasks.add(|stop| backups.scheduler.clone().run(stop));
         tasks.add(|stop| backups.archiver.clone().run(stop));
+        tasks.add(|stop| backups.trimmer.clone().run(stop));
         Ok(Arc::new(backups))
     }
 }

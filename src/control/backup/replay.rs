@@ -248,7 +248,7 @@ fn done(content: &Content, is_exact: impl Fn(&str) -> bool) -> ReplayDone {
     let job = |job: &evershard_checkpoint::manifest::JobEntry| ReplayedJob {
         name: job.name.clone(),
         steps: job.step,
-        exact: is_exact(&job.name),
+        exact: is_exact(&job.name) && !job.incomplete,
     };
     ReplayDone {
         name: content.name.to_string(),

@@ -175,6 +175,9 @@ impl Restorer {
         if rounds_sums && request.tables.is_empty() {
             self.require_version(CLUSTER_VERSION_LARGE_JOBS, &request).await?;
         }
+        if request.tables.is_empty() {
+            namespace::check_newer(&state, scope, &plan.content)?;
+        }
         let order = Order { request: &request, target: &target, plan: &plan, events };
         let done = if request.tables.is_empty() && is_cluster {
             self.restore_cluster(order).await?
@@ -209,14 +212,12 @@ impl Restorer {
         let mut wanted = plan.reports();
         wanted.retain(|table| request.tables.contains(&table.name));
         namespace::check_quota(&self.view.meta_state(), &scope, &wanted, 1)?;
-        tracing::warn!(
-            job = jobs::name_of(job),
-            checkpoint = request.name,
-            "restoring a job at its own request"
-        );
+        if !request.dry_run {
+            tracing::warn!(job = jobs::name_of(job), checkpoint = request.name, "restoring a job");
+        }
         let order = Order { request: &request, target: &target, plan: &plan, events };
-        let done = self.restore_tables(&scope, order, job.number).await?;
-        order.tell(Event::Done(done.unwrap_or_default())).await
+        let Some(done) = self.restore_tables(&scope, order, job.number).await? else { return Ok(()) };
+        order.tell(Event::Done(done)).await
     }
 
     async fn restore_cluster(&self, order: Order<'_>) -> Result<Option<RestoreDone>, RequestError> {

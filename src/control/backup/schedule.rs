@@ -7,7 +7,7 @@
 //! Invariants:
 //! - one checkpoint at a time per namespace and target;
 //! - a schedule runs in one cluster at a time (`leases`);
-//! - a job that got no further since the last one has none made;
+//! - a job that got no further since the last one has none made, unless it was restored since;
 //! - one that fails changes nothing but the log, a metric and the time of the next try: training never waits for a target;
 //! - only checkpoints that the same schedule made are removed by it (`retention`), and only after a newer one is there;
 //! - a schedule is taken only when the node that is asked can write to its target: the one before stays otherwise.
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::prune;
+use evershard_checkpoint::prune::{self, Keep};
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_config::ServerConfig;
 use evershard_meta::{cluster_schedule, jobs, local_state, schedule_progress};
@@ -42,8 +42,8 @@ use evershard_telemetry::metric_definitions as metric;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use names::{numbered, slug};
 use outcomes::Outcomes;
-use retention::Owner;
 pub(super) use retention::SCHEDULED_BY;
+use retention::{Owner, keep_of};
 use retry::{Retry, with_time_held};
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
@@ -62,6 +62,7 @@ pub(super) mod outcomes;
 pub(super) mod requests;
 mod retention;
 mod retry;
+pub(super) mod trimmer;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// While this node has schedules to tend: the delay adds to that of a serving copy.
@@ -98,8 +99,7 @@ fn find(state: &MetaState, number: u64) -> Option<(&MetaJob, &CheckpointSchedule
 }
 
 fn with_schedule(job: &MetaJob) -> Option<(&MetaJob, &CheckpointSchedule)> {
-    let schedule = job.definition.as_ref()?.checkpoints.as_ref()?;
-    (!schedule.url.is_empty()).then_some((job, schedule))
+    Some((job, schedule_progress::schedule_of(job)?))
 }
 
 /// Within its namespace.
@@ -136,6 +136,7 @@ async fn newest_scheduled(
 
 /// Runs the checkpoint schedules of jobs.
 #[derive(new)]
+#[allow(clippy::too_many_arguments)] // One per handle.
 pub struct CheckpointScheduler {
     config: Arc<ServerConfig>,
     holds: Holds,
@@ -144,6 +145,7 @@ pub struct CheckpointScheduler {
     checkpointer: Arc<Checkpointer>,
     markers: Arc<Markers>,
     leases: Arc<Leases>,
+    trimmer: Arc<trimmer::ArchiveTrimmer>,
     #[new(default)]
     outcomes: Arc<Outcomes>,
 }
@@ -265,8 +267,9 @@ impl CheckpointScheduler {
     /// The definition's schedule, unless the job has it already. Every worker that starts repeats it.
     pub fn changed_schedule<'a>(&self, definition: &'a JobDefinition) -> Option<&'a CheckpointSchedule> {
         let state = self.view.meta_state();
-        let known = jobs::find_job(&state, &definition.name)
-            .and_then(|job| job.definition.as_ref()?.checkpoints.as_ref());
+        let known = jobs::find_job(&state, &definition.name).and_then(|job| job.definition.as_ref());
+        let known =
+            known.filter(|it| it.retention == definition.retention).and_then(|it| it.checkpoints.as_ref());
         definition.checkpoints.as_ref().filter(|schedule| known != Some(*schedule))
     }
 
@@ -325,7 +328,8 @@ impl CheckpointScheduler {
         let known = known.map(|last| last.not_after(steps));
         // The job could not resume from a checkpoint without its local state.
         if let Some(last) = &known
-            && (!last.is_due(schedule, steps, Instant::now()) || local_state::is_stranded(job))
+            && (!(last.is_due(schedule, steps, Instant::now()) || last.is_rolled_back(job))
+                || local_state::is_stranded(job))
         {
             return Ok(last.clone());
         }
@@ -340,7 +344,7 @@ impl CheckpointScheduler {
         let numbered_name = |number: u64| format!("{slug}-{number:06}");
         // A schedule that keeps all checkpoints needs only a free number, and its listing would grow without end.
         let mut next =
-            known.as_ref().and_then(|last| last.number?.checked_add(1)).filter(|_| schedule.keep_last == 0);
+            known.as_ref().and_then(|last| last.number?.checked_add(1)).filter(|_| keep_of(job).is_none());
         if let Some(number) = next
             && target.has(&named(&numbered_name(number))?).await.map_err(|error| target_error(&error))?
         {
@@ -384,9 +388,12 @@ impl CheckpointScheduler {
         let mut newest = Last::of(&content, name, true);
         self.outcomes.made(job.number, &schedule.url, &content, newest.step);
         (newest.at, newest.step, newest.number) = (Some(began), newest.step.max(last.step), Some(number));
-        if let Some(spared) = self.leases.check(job, schedule).ok().filter(|_| schedule.keep_last > 0) {
+        // Until the job trains again, its owner may still choose another checkpoint.
+        let keep = keep_of(job).filter(|_| !last.is_rolled_back(job));
+        if let Some((spared, keep)) = self.leases.check(job, schedule).ok().zip(keep) {
             let made = made.into_iter().map(|(_, name)| name).chain([created]).collect();
-            self.prune(job, schedule, target, Some((owner.sparing(spared), made))).await;
+            self.prune(job, schedule, target, Some((owner.sparing(spared), made, keep))).await;
+            self.trimmer.request(content);
         }
         Ok(newest)
     }
@@ -414,7 +421,7 @@ impl CheckpointScheduler {
         tokio::join!(create, hear).0
     }
 
-    /// Removes what `keep_last` no longer covers of the checkpoints that were `made`, the latest last. After a failure there are
+    /// Removes what the rules no longer cover of the checkpoints that were `made`, the latest last. After a failure there are
     /// more than asked for, and the next prune tries again. Without `made`, removes only the files that no checkpoint needs.
     ///
     /// It has a task of its own, so that a node which stops can end it between two requests, and remove its marker.
@@ -423,9 +430,9 @@ impl CheckpointScheduler {
         job: &MetaJob,
         schedule: &CheckpointSchedule,
         target: Target,
-        made: Option<(Owner, Vec<CheckpointName>)>,
+        made: Option<(Owner, Vec<CheckpointName>, Keep)>,
     ) {
-        let (name, job, keep) = (name_of(job), job.number, schedule.keep_last as usize);
+        let (name, job) = (name_of(job), job.number);
         let is_retention = made.is_some();
         let (outcomes, url, stop) = (self.outcomes.clone(), schedule.url.clone(), self.markers.stop.clone());
         let pruning = self.markers.tasks.spawn(async move {
@@ -434,7 +441,7 @@ impl CheckpointScheduler {
                 if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             let pruned = match made {
-                Some((owner, made)) => owner.remove_older(&target, made, keep, watch).await,
+                Some((owner, made, keep)) => owner.remove_older(&target, made, keep, watch).await,
                 None => prune::remove(&target, &[], |_| watch()).await.map(|report| report.files_left),
             };
             pruned.map_err(|error| error.to_string())

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_health::display_name;
 use evershard_meta::capacity::WORKER_BYTES;
 use evershard_meta::{jobs, steps, streams};
 use evershard_node::error::RequestError;
@@ -458,8 +459,10 @@ impl JobCoordinator {
             }
         }
         for worker in dead {
+            let name = self.view.meta_state().jobs.numbered(worker.job).map(jobs::name_of).map(display_name);
             tracing::warn!(
                 job = worker.job,
+                name,
                 rank = worker.rank,
                 epoch = worker.epoch,
                 "a worker's lease expired"

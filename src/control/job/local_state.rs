@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
+use evershard_meta::schedule_progress::schedule_of;
 use evershard_meta::{jobs, local_state};
 use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, VersionGate, expect_job_room, expect_short_name};
@@ -43,12 +44,18 @@ impl LocalStates {
         let (worker, rank) = (RequestError::need_worker(request.worker)?, request.rank);
         self.view.expect_current().await?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
+        let has_cluster_schedule =
+            self.view.meta_state().cluster_schedule.as_ref().and_then(schedule_of).is_some();
         let look = |job: &MetaJob| {
             let has_reader = rank == 0 && self.has_reader(job);
             let wanted = (has_reader || self.holds.wants_local_state(job.number, rank))
                 && local_state::unsaved(job).any(|unsaved| unsaved == rank);
             let state = local_state::find(job, rank).cloned();
-            (wanted, WatchLocalStateReply { state, clock: local_state::clock_of(job, rank), wanted })
+            let is_scheduled = has_cluster_schedule || schedule_of(job).is_some();
+            (
+                wanted,
+                WatchLocalStateReply { state, clock: local_state::clock_of(job, rank), wanted, is_scheduled },
+            )
         };
         if request.after_fencing
             && let Some(job) = local_state::handed_over(&self.view.meta_state(), &worker, rank)
@@ -75,7 +82,7 @@ impl LocalStates {
             let earlier = requests.get(&job.number).map_or(0, |request| request.0);
             requests.insert(job.number, (wanted.max(earlier).min(clock), Instant::now()));
         }
-        Ok(ReadLocalStateReply { state: local_state::find(job, 0).cloned(), clock })
+        Ok(ReadLocalStateReply { state: local_state::find(job, 0).cloned(), clock, mirrored: None })
     }
 
     /// Whether a reader waits for a newer state than the cluster has.

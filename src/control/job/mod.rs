@@ -2,8 +2,11 @@
 
 mod coordinator;
 mod decider;
+mod delays;
+mod history;
 mod holds;
 mod local_state;
+mod mirrors;
 mod relay;
 mod sessions;
 mod stalls;
@@ -19,9 +22,11 @@ use coordinator::{JobCoordinator, WorkerLeases};
 use decider::StepDecider;
 use evershard_node::NodeParts;
 use evershard_process::wiring::{Tasks, shared};
+pub use history::Histories;
 pub use holds::Holds;
-pub(crate) use holds::places;
+pub(crate) use holds::{Held, places};
 use local_state::LocalStates;
+pub use mirrors::MirrorFinder;
 use relay::StepRelay;
 use sessions::Sessions;
 pub use stalls::Stalls;
@@ -38,6 +43,8 @@ pub struct Jobs {
     pub local_states: Arc<LocalStates>,
     pub streams: Arc<Streams>,
     pub stalls: Arc<Stalls>,
+    pub histories: Arc<Histories>,
+    pub mirrors: Arc<MirrorFinder>,
     pub holds: Holds,
 }
 
@@ -55,11 +62,24 @@ impl Jobs {
         let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
         let local_states = shared!(LocalStates(holds, view, proposer, versions, coordinator));
         let streams = shared!(Streams(holds, view, proposer, versions, coordinator, driver));
-        let stalls = shared!(Stalls(view, streams));
-        tasks.add(|stop| stalls.clone().run(stop));
+        let histories = shared!(Histories(view, proposer, streams));
+        let stalls = shared!(Stalls(view, histories));
+        let mirrors = shared!(MirrorFinder(view, peers, node.liveness));
+        tasks.add(|stop| histories.clone().run(stop));
         tasks.add(|stop| coordinator.clone().run(stop));
         tasks.add(|stop| driver.clone().resume(stop));
         tasks.add(|stop| step_sweep::run(replicas.clone(), view.clone(), stop));
-        Arc::new(Jobs { sessions, coordinator, steps, driver, local_states, streams, stalls, holds })
+        Arc::new(Jobs {
+            sessions,
+            coordinator,
+            steps,
+            driver,
+            local_states,
+            streams,
+            stalls,
+            histories,
+            mirrors,
+            holds,
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! Notices jobs whose workers keep their leases but end no step, on the meta leader. A new leader starts over.
+//! Says which jobs make no progress, and which workers hold them up, on the meta leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,121 +7,150 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_meta::{bookkeeping, jobs, local_state};
 use evershard_node::replica::MetaView;
-use evershard_process::ticker::sleep_unless;
 use evershard_proto::job_state::JobState;
-use evershard_proto::v1::{JobDescription, JobProblem, MetaJob, WorkerState};
+use evershard_proto::v1::run_problem::Kind;
+use evershard_proto::v1::{
+    Delay, JobDescription, JobProblem, MetaJob, RunProblem, WorkerIdentity, WorkerReport, WorkerState,
+};
 use parking_lot::Mutex;
-use tokio_util::sync::CancellationToken;
 
-use super::streams::Streams;
+use super::delays::{self, Pace};
+use super::history::{Histories, Pulse};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A job is stalled after this long without a step, or after this many times its last step's duration if that is longer.
-const STALLED_AFTER: Duration = Duration::from_secs(30);
-const STALLED_STEPS: u32 = 5;
 /// Workers that a problem names.
 const NAMED_MAX: usize = 3;
 
-#[derive(Debug, Clone, Copy)]
-struct Progress {
-    /// The sums of the workers' epochs and clocks.
-    position: (u64, u64),
-    since: Instant,
-    step: Duration,
-}
-
-impl Progress {
-    fn after(before: Option<Progress>, position: (u64, u64), now: Instant) -> Progress {
-        match before {
-            Some(before) if before.position == position => before,
-            Some(before) if before.position.0 == position.0 => {
-                Progress { position, since: now, step: now - before.since }
-            }
-            _ => Progress { position, since: now, step: Duration::ZERO },
-        }
-    }
-
-    fn stalled_for(self, now: Instant) -> Option<Duration> {
-        Some(now - self.since).filter(|idle| *idle >= STALLED_AFTER.max(self.step * STALLED_STEPS))
-    }
-}
+/// By rank: the worker's epoch, its report, and when that came.
+type Reports = HashMap<u32, (u64, Pace, Instant)>;
 
 #[derive(new)]
 pub struct Stalls {
     view: Arc<MetaView>,
-    streams: Arc<Streams>,
-    /// By job, in milliseconds.
+    histories: Arc<Histories>,
+    /// By job.
     #[new(default)]
-    stalled: Mutex<HashMap<u64, u64>>,
+    reports: Mutex<HashMap<u64, Reports>>,
 }
 
 impl Stalls {
-    pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let mut seen = HashMap::new();
-        while sleep_unless(&stop, POLL_INTERVAL).await {
-            seen = self.poll(&seen);
-        }
-    }
-
-    fn poll(&self, before: &HashMap<u64, Progress>) -> HashMap<u64, Progress> {
-        let (state, leads, now) = (self.view.meta_state(), self.view.leads_meta(), Instant::now());
-        let (mut seen, mut stalled) = (HashMap::new(), HashMap::new());
-        for job in state.jobs.iter().filter(|job| leads && state_of(job, 0) == Some(JobState::Running)) {
-            let position = job.workers.iter().fold((0_u64, 0_u64), |(epochs, clocks), worker| {
-                (epochs.wrapping_add(worker.epoch), clocks.wrapping_add(worker.clock))
-            });
-            let mut progress = Progress::after(before.get(&job.number).copied(), position, now);
-            match progress.stalled_for(now) {
-                Some(_) if self.awaits_events(job) => progress.since = now,
-                idle => stalled.extend(idle.map(|idle| (job.number, idle.as_millis() as u64))),
+    /// Takes the report of a live worker.
+    pub fn report(&self, worker: &WorkerIdentity, report: &WorkerReport) {
+        let (pace, mut reports) =
+            (Pace { progress: report.progress, busy_us: report.busy_us }, self.reports.lock());
+        if !reports.contains_key(&worker.job) {
+            if pace == Pace::default() {
+                return;
             }
-            seen.insert(job.number, progress);
+            let state = self.view.meta_state();
+            reports.retain(|job, _| state.jobs.numbered(*job).is_some());
         }
-        *self.stalled.lock() = stalled;
-        seen
+        reports.entry(worker.job).or_default().insert(worker.rank, (worker.epoch, pace, Instant::now()));
     }
 
-    /// A stream ends no steps without events.
-    fn awaits_events(&self, job: &MetaJob) -> bool {
-        let mut described = jobs::describe(job, false);
-        self.streams.annotate(&mut described);
-        job.data.as_ref().is_some_and(|data| data.stream.is_some()) && described.ready_lag().unwrap_or(0) == 0
-    }
-
-    fn stalled_ms(&self, job: u64) -> u64 {
-        self.stalled.lock().get(&job).copied().unwrap_or(0)
-    }
-
-    pub fn annotate(&self, job: &mut JobDescription) {
-        job.stalled_ms = self.stalled_ms(job.number);
-    }
-
-    /// The stalled and the dead jobs.
-    pub fn problems(&self) -> Vec<JobProblem> {
-        let (state, leads) = (self.view.meta_state(), self.view.leads_meta());
-        let problem = |job: &MetaJob| {
-            let stalled_ms = self.stalled_ms(job.number);
-            let found =
-                state_of(job, stalled_ms).filter(|it| matches!(it, JobState::Stalled | JobState::Dead))?;
-            let suspects = (0_u32..).zip(&job.workers).filter(|(rank, worker)| match worker.state() {
-                WorkerState::Live => jobs::waits_for(job, *rank).is_empty(),
-                WorkerState::Absent => found == JobState::Stalled,
-                WorkerState::Dead => true,
-                WorkerState::Done => false,
-            });
-            let workers = suspects.take(NAMED_MAX).map(|(rank, worker)| match worker.name.as_str() {
-                "" => format!("worker {rank}"),
-                name => format!("worker {rank} ({name})"),
-            });
-            Some(JobProblem {
-                job: jobs::name_of(job).to_owned(),
-                stalled_ms: if found == JobState::Stalled { stalled_ms } else { 0 },
-                workers: workers.collect(),
-                is_incomplete: local_state::is_stranded(job),
-            })
+    /// By rank. Empty unless the job's live workers report their pace. Nobody is blamed while a rank is missing.
+    fn delays(&self, job: &MetaJob, pulse: &Pulse) -> (Vec<Pace>, Vec<Delay>) {
+        let all = self.reports.lock();
+        let Some((reports, definition)) = all.get(&job.number).zip(job.definition.as_ref()) else {
+            return Default::default();
         };
-        state.jobs.iter().filter(|_| leads).filter_map(problem).collect()
+        let lease = Duration::from_millis(definition.lease_ms.into());
+        let paces = Vec::from_iter((0..definition.workers).zip(&job.workers).map(|(rank, worker)| {
+            let (epoch, pace, at) = reports.get(&rank)?;
+            (worker.state() == WorkerState::Live && *epoch == worker.epoch && at.elapsed() < lease)
+                .then_some(*pace)
+        }));
+        if paces.iter().flatten().all(|pace| *pace == Pace::default()) {
+            return Default::default();
+        }
+        let paces = paces
+            .iter()
+            .copied()
+            .collect::<Option<_>>()
+            .unwrap_or_else(|| vec![Pace::default(); paces.len()]);
+        let delays = delays::judge(&paces, pulse.stalled_ms > 0, pulse.step_ms);
+        (paces, delays)
     }
+
+    pub fn annotate(&self, described: &mut JobDescription) {
+        let state = self.view.meta_state();
+        let job = state.jobs.numbered(described.number);
+        let Some(job) = job.filter(|job| state_of(job, 0) == Some(JobState::Running)) else { return };
+        let pulse = self.histories.pulse(job);
+        let (paces, delays) = self.delays(job, &pulse);
+        let blamed = Vec::from_iter(
+            (0..).zip(&delays).filter(|(_, delay)| **delay != Delay::None).map(|(rank, _)| rank),
+        );
+        described.stalled_ms = pulse.stalled_ms;
+        for ((worker, pace), delay) in described.workers.iter_mut().zip(paces).zip(delays) {
+            (worker.busy_us, worker.delay) = (pace.busy_us, delay.into());
+            if delay == Delay::None && !blamed.is_empty() {
+                worker.waits_for.clone_from(&blamed);
+            }
+        }
+    }
+
+    /// The stalled and the dead jobs, and the runs that crash, diverge or have a slow rank.
+    pub fn problems(&self) -> (Vec<JobProblem>, Vec<RunProblem>) {
+        let (state, leads) = (self.view.meta_state(), self.view.leads_meta());
+        let (mut of_jobs, mut of_runs) = (Vec::new(), Vec::new());
+        for job in state.jobs.iter().filter(|_| leads) {
+            let pulse = self.histories.pulse(job);
+            let (paces, delays) = self.delays(job, &pulse);
+            of_jobs.extend(job_problem(job, pulse.stalled_ms, &delays));
+            if let Some((kind, detail)) = trouble(&pulse).or_else(|| slow_ranks(job, &paces, &delays)) {
+                of_runs.push(RunProblem { kind: kind.into(), job: jobs::name_of(job).to_owned(), detail });
+            }
+        }
+        (of_jobs, of_runs)
+    }
+}
+
+fn worker_name(job: &MetaJob, rank: usize) -> String {
+    match job.workers[rank].name.as_str() {
+        "" => format!("worker {rank}"),
+        name => format!("worker {rank} ({})", name.escape_debug()),
+    }
+}
+
+fn job_problem(job: &MetaJob, stalled_ms: u64, delays: &[Delay]) -> Option<JobProblem> {
+    let found = state_of(job, stalled_ms).filter(|it| matches!(it, JobState::Stalled | JobState::Dead))?;
+    let suspects = (0..job.workers.len()).filter(|rank| match job.workers[*rank].state() {
+        WorkerState::Live if delays.is_empty() => jobs::waits_for(job, *rank as u32).is_empty(),
+        WorkerState::Live => delays.get(*rank) == Some(&Delay::Hung),
+        WorkerState::Absent => found == JobState::Stalled,
+        WorkerState::Dead => true,
+        WorkerState::Done => false,
+    });
+    Some(JobProblem {
+        job: jobs::name_of(job).to_owned(),
+        stalled_ms: if found == JobState::Stalled { stalled_ms } else { 0 },
+        workers: suspects.take(NAMED_MAX).map(|rank| worker_name(job, rank)).collect(),
+        is_incomplete: local_state::is_stranded(job),
+    })
+}
+
+/// Without the text of exceptions, because findings also go to logs and alerts.
+fn trouble(pulse: &Pulse) -> Option<(Kind, String)> {
+    let history = pulse.trouble.as_ref()?;
+    let (kind, step) = (history.problem()?, history.starts.last()?.end_step);
+    let detail = match kind {
+        Kind::CrashLoop => format!("{} starts in a row have failed at step {step}", history.failed_starts),
+        _ => format!(
+            "it has read at least {} batches without a step since step {step}",
+            history.skipped_batches
+        ),
+    };
+    Some((kind, detail))
+}
+
+fn slow_ranks(job: &MetaJob, paces: &[Pace], delays: &[Delay]) -> Option<(Kind, String)> {
+    let slow = (0..delays.len()).filter(|rank| delays[*rank] == Delay::Slow).take(NAMED_MAX);
+    let slow = Vec::from_iter(
+        slow.map(|rank| format!("{} takes {} ms", worker_name(job, rank), paces[rank].busy_us / 1000)),
+    );
+    let usual = delays::median_busy_us(paces).div_ceil(1000);
+    (!slow.is_empty())
+        .then(|| (Kind::SlowRank, format!("{} per step, and the others {usual} ms", slow.join(", "))))
 }
 
 /// `None` for the jobs that the tools use as locks.
@@ -129,20 +158,4 @@ fn state_of(job: &MetaJob, stalled_ms: u64) -> Option<JobState> {
     let workers = Vec::from_iter(job.workers.iter().map(|worker| worker.state()));
     (!bookkeeping::has(jobs::name_of(job)))
         .then(|| JobState::new(&workers, !job.aborted.is_empty(), stalled_ms > 0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stall_is_measured_against_the_last_step_of_the_same_workers() {
-        let start = Instant::now();
-        let at = |seconds: u64| start + Duration::from_secs(seconds);
-        let stalls_at = |position| {
-            let progress = Progress::after(Some(Progress::after(None, (1, 0), at(0))), position, at(20));
-            (20..200).find(|seconds| progress.stalled_for(at(*seconds)).is_some())
-        };
-        assert_eq!([(1, 0), (1, 1), (2, 0)].map(stalls_at), [Some(30), Some(120), Some(50)]);
-    }
 }

@@ -15,6 +15,7 @@ use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
 use evershard_proto::v1::job_service_client::JobServiceClient;
 use evershard_proto::v1::link_service_client::LinkServiceClient;
+use evershard_proto::v1::mirror_service_client::MirrorServiceClient;
 use evershard_proto::v1::monitor_service_client::MonitorServiceClient;
 use evershard_proto::v1::namespace_service_client::NamespaceServiceClient;
 use evershard_proto::v1::node_service_client::NodeServiceClient;
@@ -110,6 +111,10 @@ impl PeerClients {
 
     pub(crate) fn namespaces(&self, address: &str) -> Result<NamespaceServiceClient<Channel>, RequestError> {
         Ok(NamespaceServiceClient::new(self.channel(address)?))
+    }
+
+    pub fn mirrors(&self, address: &str) -> Result<MirrorServiceClient<Channel>, RequestError> {
+        Ok(MirrorServiceClient::new(self.channel(address)?))
     }
 
     pub fn monitor(&self, address: &str) -> Result<MonitorServiceClient<Channel>, RequestError> {

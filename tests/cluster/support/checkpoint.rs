@@ -139,7 +139,7 @@ pub(crate) async fn restore(
             match event.event.expect("of this build") {
                 Event::Plan(plan) => planned = Some(plan),
                 Event::Done(done) => return Ok((planned.expect("planned first"), Some(done))),
-                Event::Progress(_) | Event::Committed(_) => {}
+                Event::Progress(_) | Event::Committed(_) | Event::Rewind(_) => {}
             }
         }
         Ok((planned.expect("planned, or an error"), None))

@@ -23,6 +23,7 @@ mod fault;
 mod history;
 pub mod host;
 mod linearizability;
+pub mod mirrored_run;
 mod options;
 mod plan;
 pub mod ports;

@@ -16,7 +16,7 @@ use evershard_proto::v1::{
 };
 use futures_util::future::BoxFuture;
 
-pub use evershard_proto::v1::{CheckpointDone, CheckpointSchedule, RestoreDone, RestorePlan};
+pub use evershard_proto::v1::{CheckpointDone, CheckpointSchedule, RestoreDone, RestorePlan, Retention};
 
 use crate::Error;
 use crate::context::{Inner, require_namespaces};

@@ -39,6 +39,8 @@ pub(crate) struct Inner {
     pub(crate) residuals: Mutex<Residuals>,
     /// Tells of values that are not finite.
     pub(crate) reports: Reports,
+    /// Of a worker: what the renewals of its lease report.
+    pub(crate) pace: Mutex<evershard_proto::v1::WorkerReport>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -90,7 +92,18 @@ impl Inner {
         tasks.spawn(sessions.clone().renew(stop.clone()));
         let residuals = Mutex::new(Residuals::new(shared.options.residual_bytes));
         let renumbered_at_join = worker.map(|_| shared.routing.last_renumbered());
-        Inner { shared, lanes, residuals, reports, sessions, tasks, stop, of: None, renumbered_at_join }
+        Inner {
+            shared,
+            lanes,
+            residuals,
+            reports,
+            pace: Mutex::default(),
+            sessions,
+            tasks,
+            stop,
+            of: None,
+            renumbered_at_join,
+        }
     }
 
     /// A client over the same connections whose pushes are a worker's: they end when it is fenced.

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use evershard_proto::JOB_NUMBER_METADATA;
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
 use evershard_proto::push_body::Encoding;
+use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
 use evershard_proto::v1::{
     CheckpointSchedule, CreateJobRequest, ErrorKind, JobDefinition, JobDescription, JoinJobRequest,
-    ListJobsRequest, RemoveJobRequest,
+    ListJobsRequest, RemoveJobRequest, Retention, Routing,
 };
 use futures_util::future::BoxFuture;
 use tonic::Request;
@@ -85,6 +86,7 @@ pub(crate) fn create<'a>(
             lease_ms,
             aggregation: options.aggregation.unwrap_or(by_default) as i32,
             checkpoints: None,
+            retention: None,
             bf16_sums,
         };
         let create = |resize| {
@@ -119,8 +121,9 @@ pub(crate) fn create<'a>(
 
 async fn can_resize_to(inner: &Inner, asked: &JobDefinition) -> Result<bool, Error> {
     let known = list(inner, Some(&asked.name)).await?.pop().and_then(|job| job.definition);
-    Ok(known
-        .is_some_and(|known| JobDefinition { workers: asked.workers, checkpoints: None, ..known } == *asked))
+    Ok(known.is_some_and(|known| {
+        JobDefinition { workers: asked.workers, checkpoints: None, retention: None, ..known } == *asked
+    }))
 }
 
 pub(crate) fn list<'a>(
@@ -128,7 +131,11 @@ pub(crate) fn list<'a>(
     name: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Vec<JobDescription>, Error>> {
     Box::pin(async move {
-        let request = ListJobsRequest { name: name.unwrap_or_default().into(), with_cursors: true };
+        let request = ListJobsRequest {
+            name: name.unwrap_or_default().into(),
+            with_cursors: true,
+            with_history: false,
+        };
         let listed = call(inner, "list jobs", |mut client| {
             let request = request.clone();
             async move { client.list_jobs(request).await }
@@ -144,7 +151,7 @@ pub(crate) fn remove<'a>(inner: &'a Inner, name: &'a str) -> BoxFuture<'a, Resul
             return Err(Error::invalid(problem));
         }
         let listed = call(inner, "remove a job", |mut client| {
-            let request = ListJobsRequest { name: name.into(), with_cursors: false };
+            let request = ListJobsRequest { name: name.into(), ..Default::default() };
             async move { client.list_jobs(request).await }
         });
         let jobs = listed.await?.jobs;
@@ -201,7 +208,24 @@ impl Job {
     /// # Errors
     /// [`Error::Refused`] with `Invalid` for an invalid schedule. [`Error::Unavailable`] on a timeout.
     pub async fn set_checkpoints(&self, schedule: CheckpointSchedule) -> Result<(), Error> {
-        let definition = JobDefinition { checkpoints: Some(schedule), ..self.definition().clone() };
+        self.set_checkpoints_with(schedule, Retention::default()).await
+    }
+
+    /// Like [`Job::set_checkpoints`], with more rules for what the schedule keeps.
+    ///
+    /// # Errors
+    /// Also `Invalid` if `retention` has a rule and the cluster version is below 12.
+    pub async fn set_checkpoints_with(
+        &self,
+        schedule: CheckpointSchedule,
+        retention: Retention,
+    ) -> Result<(), Error> {
+        let retention = Some(retention).filter(|rules| *rules != Retention::default());
+        if retention.is_some() {
+            require_retention(&self.client.inner.admin.routing().await?)?;
+        }
+        let definition =
+            JobDefinition { checkpoints: Some(schedule), retention, ..self.definition().clone() };
         call(&self.client.inner, "schedule checkpoints", |mut client| {
             let request = CreateJobRequest { definition: Some(definition.clone()), resize: false };
             async move { client.create_job(request).await }
@@ -209,6 +233,18 @@ impl Job {
         .await
         .map(|_| ())
     }
+}
+
+/// An older node would ignore the rules, and delete what they keep.
+#[doc(hidden)]
+pub fn require_retention(routing: &Routing) -> Result<(), Error> {
+    if routing.cluster_version >= CLUSTER_VERSION_RUNS {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "hourly, daily and archive rules need cluster version {CLUSTER_VERSION_RUNS}: upgrade all nodes, then run \
+         `evershardctl cluster raise-version`"
+    )))
 }
 
 /// Tells operators where a worker runs. Host names have at most 64 bytes, so it fits a worker's name.

@@ -56,6 +56,8 @@ mod job_call;
 #[doc(hidden)]
 pub mod local_state;
 pub mod metrics;
+#[doc(hidden)]
+pub mod mirror;
 mod node_channel;
 mod non_finite;
 mod nonce;
@@ -68,6 +70,8 @@ mod push;
 mod push_lane;
 mod rates;
 mod replica_call;
+#[doc(hidden)]
+pub mod report;
 mod residuals;
 #[doc(hidden)]
 pub mod retry;
@@ -93,6 +97,7 @@ pub use binding::Binding;
 pub use cached_rows::CachedRows;
 pub use checkpoint::{
     CheckpointDone, CheckpointOptions, CheckpointSchedule, RestoreDone, RestoreOptions, RestorePlan,
+    Retention,
 };
 pub use context::Client;
 pub use error::{Error, PartialPush, Refusal};
@@ -105,7 +110,7 @@ pub use evershard_proto::v1::{
     WorkerState,
 };
 pub use evershard_security::Credentials;
-pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions};
+pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions, require_retention};
 pub use options::ClientOptions;
 pub use parts::{PullPart, PushPart};
 pub use pull::{Absent, PullInfo, PullOptions};

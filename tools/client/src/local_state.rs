@@ -13,8 +13,18 @@ use crate::{Client, Error, Worker};
 
 /// The record of a job's rank 0. Unless `wanted_clock` is 0, the workers are asked to upload that state or a later one.
 pub async fn read(client: &Client, job: &str, wanted_clock: u64) -> Result<ReadLocalStateReply, Error> {
+    ask(client, ReadLocalStateRequest { job: job.to_owned(), wanted_clock, mirrored_rank: None }).await
+}
+
+/// `Some` while a node has yet to store the state of a stopped worker. It has that node's last error, if any.
+pub async fn mirrored(client: &Client, job: &str, rank: u32) -> Result<Option<String>, Error> {
+    let request = ReadLocalStateRequest { job: job.to_owned(), wanted_clock: 0, mirrored_rank: Some(rank) };
+    Ok(ask(client, request).await?.mirrored)
+}
+
+async fn ask(client: &Client, request: ReadLocalStateRequest) -> Result<ReadLocalStateReply, Error> {
     let (inner, ask) = (&client.inner, |channel| {
-        let request = ReadLocalStateRequest { job: job.to_owned(), wanted_clock };
+        let request = request.clone();
         async move { LocalStateServiceClient::new(channel).read_local_state(request).await }
     });
     inner.jobs.ask("read a job's local state", inner.deadline(), PATIENCE, ask).await
@@ -24,7 +34,7 @@ pub async fn read(client: &Client, job: &str, wanted_clock: u64) -> Result<ReadL
 #[derive(Debug, Clone)]
 pub struct LocalStates {
     client: Client,
-    worker: WorkerIdentity,
+    pub(crate) worker: WorkerIdentity,
     after_fencing: bool,
 }
 

@@ -18,7 +18,7 @@ use crate::node_channel::passing;
 use crate::retry::{Attempt, Retries, Round};
 use crate::routing_cache::{META_GROUP, RoutingCache, failover};
 
-fn unavailable(operation: &str, since: Instant, retries: &Retries) -> Error {
+pub(crate) fn unavailable(operation: &str, since: Instant, retries: &Retries) -> Error {
     let tried = retries.failures().iter().map(|(address, _)| address.clone()).collect();
     Error::Unavailable {
         operation: operation.into(),

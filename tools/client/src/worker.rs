@@ -477,11 +477,11 @@ impl Worker {
 
     /// What is behind a push that failed: its session ends when the worker is fenced. What is known of its ids stays said.
     async fn judge(&self, error: Error) -> Error {
-        let request = RenewWorkerRequest { worker: Some(self.identity) };
+        let request = &RenewWorkerRequest { worker: Some(self.identity), report: None };
         let inner = &self.client.inner;
         let within = JUDGE_WITHIN.min(inner.options.deadline);
         let asked = call_within(inner, "renew a worker", within, |mut client| async move {
-            client.renew_worker(request).await
+            client.renew_worker(request.clone()).await
         });
         let Err(Error::Refused(refusal)) = asked.await else { return error };
         if refusal.kind.action() != Action::Rejoin {

@@ -87,6 +87,11 @@ pub(crate) enum CtlError {
     /// A run that cannot be removed yet.
     #[error("run {name} has live workers: stop them, or wait for their leases to end")]
     RunIsLive { name: String },
+    /// A rewind would change another job.
+    #[error(
+        "job {job:?} may also train table {table:?}: remove that job, or restore both with `checkpoint restore`"
+    )]
+    SharedTable { job: String, table: String },
     /// A second writer.
     #[error("table {table} changed while it was copied: nothing else may write to a copy")]
     CopyChanged { table: String },
@@ -157,6 +162,7 @@ impl CtlError {
             | CtlError::Import(_)
             | CtlError::OtherShape { .. }
             | CtlError::RunIsLive { .. }
+            | CtlError::SharedTable { .. }
             | CtlError::Client(_)
             | CtlError::NotWritten(_)
             | CtlError::NotWhole { .. }

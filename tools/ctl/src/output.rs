@@ -18,6 +18,13 @@ pub(crate) fn text_line(text: &str) -> Result<(), CtlError> {
     Ok(print_line(text).map(drop)?)
 }
 
+/// Escapes whatever in a user's text could control the terminal, or begin another line.
+pub(crate) fn printable(text: &str) -> String {
+    let escape =
+        |c: char| if matches!(c, '"' | '\'' | '\\') { c.to_string() } else { c.escape_debug().to_string() };
+    text.chars().map(escape).collect()
+}
+
 /// A table without lines, which scripts can cut too.
 pub(crate) fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> Table {
     toned(head, rows, |_, _| Tone::Plain)

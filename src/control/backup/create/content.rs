@@ -17,6 +17,7 @@ use evershard_shard::checkpoint::to_merge;
 use prost::Message;
 
 use super::cutting::{Cut, Moment};
+use crate::backup::lineage::descent_of;
 
 /// How long workers were waited for, and held.
 pub(super) struct Times {
@@ -169,6 +170,7 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
         id: job.id,
         incomplete: evershard_meta::local_state::unsaved(job).next().is_some(),
         restore: job.rollback.filter(|_| job.id != 0).map_or(0, |rollback| rollback.at_unix_ms),
+        ancestors: descent_of(job).ancestors,
         definition: definition.encode_to_vec(),
         step,
         workers: (0..).zip(&job.workers).map(worker).collect(),

@@ -17,7 +17,7 @@ use derive_new::new;
 use evershard_checkpoint::manifest::{Content, History, ShardEntry};
 use evershard_meta::state::{find_group, serving};
 use evershard_meta::table_restore::name_of;
-use evershard_meta::{handover, namespaces};
+use evershard_meta::{handover, local_state, namespaces};
 use evershard_node::error::RequestError;
 use evershard_node::group::Proposer;
 use evershard_node::peer::{PeerClients, RecoveryEpoch};
@@ -37,7 +37,7 @@ use super::content::Times;
 use super::turn::Turn;
 use super::writer::Writer;
 use crate::backup::lineage::{chain_of, horizon, is_splitting, split_of};
-use crate::job::{Holds, places};
+use crate::job::{Held, Holds, MirrorFinder, places};
 
 /// For workers to end their step, when nobody says.
 const HOLD_WITHIN: Duration = Duration::from_secs(60);
@@ -114,6 +114,7 @@ pub(crate) struct Cutter {
     peers: Arc<PeerClients>,
     recovery: RecoveryEpoch,
     holds: Holds,
+    mirrors: Arc<MirrorFinder>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
     #[new(default)]
@@ -121,6 +122,26 @@ pub(crate) struct Cutter {
 }
 
 impl Cutter {
+    /// Waits until the jobs are held, and the mirrors of those without workers are stored.
+    async fn await_jobs(
+        &self,
+        scope: &Scope,
+        held: &Held,
+        deadline: Instant,
+    ) -> Result<Arc<MetaState>, String> {
+        let mut awaited = Vec::new();
+        loop {
+            let state = self.holds.wait_until_held(&self.view, held, deadline).await?;
+            let stranded = namespaces::jobs(&state, scope).filter(|job| local_state::is_stranded(job));
+            let new = Vec::from_iter(stranded.map(|job| job.number).filter(|job| !awaited.contains(job)));
+            if new.is_empty() {
+                return Ok(state);
+            }
+            self.mirrors.await_stored(&new).await;
+            awaited.extend(new);
+        }
+    }
+
     /// Cuts all shards at a moment at which every job stands between two steps, looking for one for as long as the request lets it.
     ///
     /// # Errors
@@ -243,7 +264,7 @@ impl Cutter {
 
         let held = self.holds.begin(scope, &request.name).ok_or(Missed::Changed(ANOTHER))?;
         // Workers have all of their time, however long replicas took to open the target.
-        let workers = self.holds.wait_until_held(&self.view, &held, Instant::now() + within);
+        let workers = self.await_jobs(scope, &held, Instant::now() + within);
         let held_state = turn.lend_during(workers).await.map_err(|missing| {
             if self.view.leading_meta().ok() != Some(term) {
                 return Missed::Changed(LED_ELSEWHERE);

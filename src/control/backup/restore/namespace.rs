@@ -1,7 +1,8 @@
 //! Prepares a checkpoint's manifest for the namespace that it is restored into.
 
 use evershard_checkpoint::manifest::Content;
-use evershard_meta::namespaces::{excess, quota};
+use evershard_meta::namespaces::{self, excess, quota};
+use evershard_meta::{bookkeeping, jobs, table_restore};
 use evershard_node::error::RequestError;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState, RestoredTable};
@@ -57,4 +58,30 @@ pub(super) fn check_quota(
     what.map_or(Ok(()), |what| {
         Err(RequestError::new(ErrorKind::TooLarge, format!("after this restore, {what}")))
     })
+}
+
+/// Refuses to restore a whole scope that has a run which the checkpoint lacks. The meta group would too, one table at a time.
+pub(super) fn check_newer(state: &MetaState, scope: &Scope, content: &Content) -> Result<(), RequestError> {
+    let local = |stored| scope.local(stored).filter(|_| !bookkeeping::has(stored));
+    let runs = namespaces::jobs(state, scope).filter(|job| !job.local_states.is_empty()).map(jobs::name_of);
+    let runs =
+        Vec::from_iter(runs.filter_map(local).filter(|name| content.jobs.iter().all(|it| it.name != *name)));
+    if runs.is_empty() {
+        return Ok(());
+    }
+    let tables = namespaces::tables(state, scope).map(table_restore::name_of).filter_map(local);
+    let tables = Vec::from_iter(tables.filter(|name| content.tables.iter().all(|it| it.name != *name)));
+    let listed = |names: &[&str]| {
+        let first = Vec::from_iter(
+            names.iter().take(10).map(|name| format!("{:?}", evershard_health::display_name(name))),
+        );
+        first.join(", ") + if names.len() > first.len() { ", ..." } else { "" }
+    };
+    let tables = if tables.is_empty() { String::new() } else { format!(" and no table {}", listed(&tables)) };
+    let what = format!(
+        "the checkpoint has no job {}{tables}, and a restore replaces the whole namespace. To take one run back and leave the \
+         others alone, use `evershardctl run rewind`. Otherwise restore into another namespace, or remove those first",
+        listed(&runs)
+    );
+    Err(RequestError::new(ErrorKind::Conflict, what))
 }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-use evershard_checkpoint::manifest::{Content, Standing};
+use evershard_checkpoint::manifest::{Ancestor, Content, Descent, Standing};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_meta::state::serving;
@@ -16,7 +16,7 @@ use evershard_node::error::RequestError;
 use evershard_proto::digest::Digest;
 use evershard_proto::shard_command::{
     CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTING_SCHEDULES,
-    CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_RUNS, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::v1::{
     BeginRestore, ErrorKind, JobData, JobDefinition, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob,
@@ -52,8 +52,11 @@ impl Plan {
         let mut content = target.get_manifest(&name).await.map_err(|error| target_error(&error))?;
         for job in content.jobs.iter_mut().filter(|_| request.no_schedules) {
             let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
-            job.definition =
-                prost::Message::encode_to_vec(&JobDefinition { checkpoints: None, ..definition });
+            job.definition = prost::Message::encode_to_vec(&JobDefinition {
+                checkpoints: None,
+                retention: None,
+                ..definition
+            });
         }
         let (mut clock_ms, mut clocks, mut ages) = (0, BTreeMap::new(), Ages::default());
         for shard in &content.shards {
@@ -179,7 +182,14 @@ impl Plan {
     pub(super) fn jobs(&self, state: &MetaState) -> Result<Vec<MetaJob>, RequestError> {
         let at_unix_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let job = |job: &evershard_checkpoint::manifest::JobEntry| {
-            let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
+            let mut definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
+            let has_runs = state.cluster_version >= CLUSTER_VERSION_RUNS;
+            if definition.retention.take_if(|_| !has_runs).is_some() {
+                // By itself, `keep_last` would delete what the other rules have kept.
+                definition.checkpoints.iter_mut().for_each(|schedule| schedule.keep_last = 0);
+            }
+            let ancestors = Descent::of(job).continued(Ancestor::of(job, self.content.rank().state_ms));
+            let ancestors = ancestors.into_iter().filter(|_| has_runs && job.id != 0).map(Into::into);
             let ranks = job.workers.last().map_or(0, |worker| worker.rank as usize + 1);
             if ranks != job.workers.len() {
                 return Err(corrupt(&job.name, &"a rank is missing"));
@@ -219,6 +229,7 @@ impl Plan {
             let lineage = (state.cluster_version >= CLUSTER_VERSION_SAFE_BACKUPS).then(|| JobLineage {
                 first_cluster: self.content.first_cluster_of(job).to_owned(),
                 state_ms: self.content.rank().state_ms,
+                ancestors: ancestors.collect(),
             });
             let schedule = definition.checkpoints.as_ref();
             let schedule_progress =

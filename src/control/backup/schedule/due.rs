@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::Need;
 use evershard_meta::{cluster_schedule, jobs, local_state, schedule_progress, steps};
-use evershard_proto::shard_command::CLUSTER_VERSION_RESTING_SCHEDULES;
+use evershard_proto::shard_command::{CLUSTER_VERSION_RESTING_SCHEDULES, CLUSTER_VERSION_RUNS};
 use evershard_proto::v1::{CheckpointSchedule, MetaJob, MetaState, ScheduleProgress, WorkerState};
 use evershard_storage::mutants::Mutant;
 
@@ -20,6 +20,8 @@ pub(super) struct Last {
     created_ms: u64,
     /// This cluster made it.
     is_own: bool,
+    /// The job's latest restore then. Only if this cluster made it, from cluster version 12 on.
+    restore: Option<u64>,
 }
 
 impl Last {
@@ -31,15 +33,22 @@ impl Last {
     pub(super) fn of(content: &Content, job: &str, is_own: bool) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let age = now.saturating_sub(Duration::from_millis(content.created_ms));
-        let step = content.jobs.iter().find(|entry| entry.name == job).map_or(0, |entry| entry.step);
+        let entry = content.jobs.iter().find(|entry| entry.name == job);
+        let step = entry.map_or(0, |entry| entry.step);
+        let is_recorded = is_own && content.cluster_version >= CLUSTER_VERSION_RUNS;
+        let restore = entry.filter(|entry| is_recorded && entry.id != 0).map(|entry| entry.restore);
         let (name, created_ms) = (content.name.to_string(), content.created_ms);
         // An age above the machine's uptime may not fit an `Instant`. The next one is then due.
-        Last { at: Instant::now().checked_sub(age), step, number: None, name, created_ms, is_own }
+        Last { at: Instant::now().checked_sub(age), step, number: None, name, created_ms, is_own, restore }
     }
 
     /// A restore may have taken the job back.
     pub(super) fn not_after(self, steps: u64) -> Self {
         if self.step > steps { Last { step: steps, name: String::new(), ..self } } else { self }
+    }
+
+    pub(super) fn is_rolled_back(&self, job: &MetaJob) -> bool {
+        is_restored_since(self.restore, job)
     }
 
     pub(super) fn is_due(&self, schedule: &CheckpointSchedule, steps: u64, now: Instant) -> bool {
@@ -57,9 +66,15 @@ impl Last {
             created_ms: self.created_ms,
             has_written: self.is_own || known.is_some_and(|known| known.has_written),
             is_inherited: false,
+            restore: self.restore,
         };
         (Some(&progress) != known).then_some(progress)
     }
+}
+
+/// A checkpoint is then due at once, because serving copies follow the newest one.
+fn is_restored_since(saved: Option<u64>, job: &MetaJob) -> bool {
+    job.id != 0 && saved.is_some_and(|saved| saved != evershard_meta::progress::restore(job))
 }
 
 /// Whether the meta group records the progress of this job's schedule.
@@ -87,10 +102,12 @@ fn is_unsaved(schedule: &CheckpointSchedule, saved: u64, steps: u64, is_late: bo
 pub(super) fn need_of(state: &MetaState, job: &MetaJob, schedule: &CheckpointSchedule) -> Need {
     let progress = schedule_progress::of(job);
     let saved = progress.map_or(0, |progress| progress.step);
+    let is_due = is_unsaved(schedule, saved, steps_of(job), true)
+        || is_restored_since(progress.and_then(|it| it.restore), job);
     Need {
         runs: !is_recorded(state, job)
             || job.workers.iter().any(|worker| worker.state() == WorkerState::Live)
-            || (is_unsaved(schedule, saved, steps_of(job), true) && !local_state::is_stranded(job))
+            || (is_due && !local_state::is_stranded(job))
             || Mutant::IdleCopyHoldsLease.is_on(),
         owns: progress.is_some_and(|progress| progress.has_written),
         yields: progress.is_some_and(|progress| progress.is_inherited) && !Mutant::IdleCopyHoldsLease.is_on(),

@@ -1,26 +1,31 @@
-//! Requests that use schedules, on the meta leader: the whole cluster's schedule, and a job's last complete checkpoint.
+//! Requests that use schedules, on the meta leader: the whole cluster's schedule, and the checkpoint that a job returns to.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use derive_new::new;
-use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::manifest::{Content, JobEntry};
 use evershard_config::ServerConfig;
-use evershard_meta::jobs;
+use evershard_meta::{jobs, progress};
 use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, VersionGate};
 use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RUNS};
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{CheckpointSchedule, ErrorKind, JobDescription, MetaJob, RestoreCheckpointRequest};
+use evershard_proto::v1::{
+    ClusterScheduleRequest, ErrorKind, JobDefinition, JobDescription, MetaJob, RestoreCheckpointRequest,
+    RewindJobRequest, RewindPoint,
+};
+use futures_util::stream::{self, StreamExt};
 
 use super::retention::Owner;
 use super::{
-    CheckpointScheduler, RECORD_WITHIN, lane_of, name_of, newest_scheduled, numbered, slug, steps_of,
-    with_schedule,
+    CheckpointScheduler, RECORD_WITHIN, lane_of, name_of, newest_scheduled, numbered, slug, with_schedule,
 };
-use crate::backup::target::open_target;
+use crate::backup::target::{open_target, target_error};
+
+const MANIFESTS_AT_ONCE: usize = 8;
 
 #[derive(new)]
 pub struct ScheduleRequests {
@@ -32,10 +37,10 @@ pub struct ScheduleRequests {
 }
 
 impl ScheduleRequests {
-    /// Describes the whole cluster's schedule, after setting it to `new`.
-    pub async fn of_cluster(&self, new: Option<CheckpointSchedule>) -> Result<JobDescription, RequestError> {
+    /// Describes the whole cluster's schedule, after setting it if the request has one.
+    pub async fn of_cluster(&self, request: ClusterScheduleRequest) -> Result<JobDescription, RequestError> {
         self.view.expect_current().await?;
-        if let Some(new) = new {
+        if let Some(new) = request.schedule {
             if !new.url.is_empty() {
                 if new.every_steps > 0 || new.every_ms < jobs::CHECKPOINT_EVERY_MS_MIN {
                     let what =
@@ -45,8 +50,15 @@ impl ScheduleRequests {
                 self.scheduler.check_target("the cluster", &Scope::all(), &new).await?;
             }
             let deadline = Instant::now() + RECORD_WITHIN;
-            self.versions.require_cluster_version(CLUSTER_VERSION_IDENTITY, deadline).await?;
-            self.proposer.propose_meta(Command::SetClusterSchedule(new), deadline).await?;
+            let (version, command) = match request.retention {
+                None => (CLUSTER_VERSION_IDENTITY, Command::SetClusterSchedule(new)),
+                retention => {
+                    let new = JobDefinition { checkpoints: Some(new), retention, ..Default::default() };
+                    (CLUSTER_VERSION_RUNS, Command::SetClusterRetention(new))
+                }
+            };
+            self.versions.require_cluster_version(version, deadline).await?;
+            self.proposer.propose_meta(command, deadline).await?;
         }
         let mut described =
             jobs::describe(&self.view.meta_state().cluster_schedule.clone().unwrap_or_default(), false);
@@ -63,28 +75,70 @@ impl ScheduleRequests {
         let url = lane_of(job, schedule).0.location(&schedule.url);
         let target = open_target(&self.config, &url).await?;
         let owner = Owner::of(&self.view.meta_state(), job);
-        let fits = |content: &Content| owner.owns(content) && can_resume(job, content);
+        let fits = |content: &Content| owner.owns(content) && resumable(job, &owner, content).is_some();
         let made = numbered(&target, &slug(name)).await?;
         let found = newest_scheduled(&target, &fits, &made).await?;
         let found = found.ok_or_else(|| refused("its schedule has made no complete checkpoint"))?;
         Ok(RestoreCheckpointRequest { url, name: found.name.to_string(), ..Default::default() })
     }
+
+    /// The newest checkpoint before a step of the run's current stage from which it can resume, whoever asked for it.
+    pub async fn rewind_point(
+        &self,
+        job: &MetaJob,
+        request: &RewindJobRequest,
+    ) -> Result<RewindPoint, RequestError> {
+        let refused = |why: &str| {
+            RequestError::new(ErrorKind::Invalid, format!("run {:?} is unchanged: {why}", name_of(job)))
+        };
+        let url =
+            Some(&request.url).filter(|url| !url.is_empty()).or(with_schedule(job).map(|(_, it)| &it.url));
+        let url =
+            url.ok_or_else(|| refused("it has no checkpoint schedule, so give the URL of its checkpoints"))?;
+        let target = open_target(&self.config, &Scope::of(jobs::name_of(job)).location(url)).await?;
+        let (owner, stage) =
+            (Owner::of(&self.view.meta_state(), job), progress::position(job).map(|it| it.stage));
+        let mut listed = target.list().await.map_err(|error| target_error(&error))?;
+        listed.retain(|one| request.checkpoint.is_empty() || one.name.as_str() == request.checkpoint);
+        let reads = Vec::from_iter(listed.iter().map(|one| target.get_manifest(&one.name)));
+        let (mut reads, mut points) = (stream::iter(reads).buffer_unordered(MANIFESTS_AT_ONCE), Vec::new());
+        while let Some(read) = reads.next().await {
+            let content = match read {
+                Ok(content) if owner.is_saved_in(&content) && !content.is_replayed() => content,
+                Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
+                Ok(_) | Err(_) => continue,
+            };
+            let Some(then) = resumable(job, &owner, &content) else { continue };
+            let (name, clock, position) = (content.name.to_string(), then.clock(), then.position());
+            if position.is_none_or(|position| Some(position.stage) == stage) {
+                let point =
+                    RewindPoint { url: url.clone(), name, created_ms: content.created_ms, clock, position };
+                // Older checkpoints have only the clock, which also counts the ends of epochs.
+                points.push((position.map_or(clock, |position| position.step), content.rank(), point));
+            }
+        }
+        points.sort_by_key(|(step, rank, _)| (*step, *rank));
+        match (points.iter().rfind(|(step, ..)| *step < request.before_step), points.first()) {
+            (Some((.., point)), _) => Ok(point.clone()),
+            (None, Some((step, _, oldest))) => Err(refused(&format!(
+                "no complete checkpoint is from before step {}. The oldest is {}, at {} {step}",
+                request.before_step,
+                oldest.name,
+                if oldest.position.is_some() { "step" } else { "clock" }
+            ))),
+            (None, None) if !request.checkpoint.is_empty() => {
+                Err(refused("the checkpoint was deleted meanwhile"))
+            }
+            (None, None) => {
+                Err(refused(&format!("{} has no complete checkpoint of its current stage", target.url())))
+            }
+        }
+    }
 }
 
-/// Whether the job is complete in the checkpoint, and its last restore did not discard those steps.
-fn can_resume(job: &MetaJob, content: &Content) -> bool {
-    content.jobs.iter().filter(|then| then.name == name_of(job)).any(|then| {
-        let is_ancestor = job.rollback.is_none_or(|back| {
-            // Without an id, only the clock tells.
-            let is_later = if job.id == 0 {
-                content.created_ms > back.at_unix_ms
-            } else {
-                then.restore == back.at_unix_ms
-            };
-            is_later
-                || (then.step <= back.step
-                    && job.lineage.as_ref().is_none_or(|it| content.rank().state_ms <= it.state_ms))
-        });
-        !then.incomplete && then.step <= steps_of(job) && is_ancestor
-    })
+/// The job in a checkpoint, if it is complete there and no restore has discarded those steps.
+fn resumable<'a>(job: &MetaJob, owner: &Owner, content: &'a Content) -> Option<&'a JobEntry> {
+    let then = owner.entry_in(content)?;
+    (!then.incomplete && then.clock() <= progress::clock(job) && !owner.has_abandoned(content))
+        .then_some(then)
 }

@@ -62,7 +62,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 21] = [
+pub(super) const SIMULATED: [&str; 23] = [
     "corrupt-block",
     "crash",
     "power-cut",
@@ -82,6 +82,8 @@ pub(super) const SIMULATED: [&str; 21] = [
     "reuse-name",
     "step-clock",
     "restore-job",
+    "lose-host",
+    "rewind",
     "fenced-upload",
     "cluster-schedule",
 ];
@@ -287,6 +289,8 @@ pub(super) const KINDS: &[Kind] = &[
     kind("restore-job", |dice| dice.unattended(Recovery::RestoreJob)),
     kind("fenced-upload", |dice| dice.unattended(Recovery::FencedUpload)),
     kind("cluster-schedule", |dice| dice.unattended(Recovery::ClusterSchedule)),
+    kind("lose-host", |dice| dice.unattended(Recovery::LoseHost)),
+    kind("rewind", |dice| dice.unattended(Recovery::Rewind)),
 ];
 
 /// Draws the arguments of operations.

@@ -56,6 +56,21 @@ impl Worker {
         })
     }
 
+    /// Between two steps, waits as at the last tick, so that a checkpoint can be cut. Does nothing in the middle of a step.
+    #[doc(hidden)]
+    pub async fn repeat_tick(&mut self) -> Result<(), Error> {
+        if self.contribution.is_some()
+            || self.meeting.is_some()
+            || self.has_pushed()
+            || !self.begun.is_empty()
+        {
+            return Ok(());
+        }
+        let (worker, clock, barriers) = (Some(self.identity), self.clock, self.barriers);
+        self.wait_for_others(TickRequest { worker, clock, barriers, wait_ms: WAIT_MS, ..Default::default() })
+            .await
+    }
+
     /// Whether it has pushed since the end of its last step was begun.
     fn has_pushed(&self) -> bool {
         self.client.inner.lanes.submitted() != self.pushed_before

@@ -27,9 +27,14 @@ pub(super) async fn renew(
             () = tokio::time::sleep(every) => {}
         }
         let Some(inner) = inner.upgrade() else { return };
-        let request = RenewWorkerRequest { worker: Some(identity) };
+        let report = Some(inner.pace.lock().clone());
+        let request = &RenewWorkerRequest { worker: Some(identity), report };
         let asked =
-            call(&inner, "renew a worker", |mut client| async move { client.renew_worker(request).await });
+            call(
+                &inner,
+                "renew a worker",
+                |mut client| async move { client.renew_worker(request.clone()).await },
+            );
         let told = tokio::select! {
             () = stop.cancelled() => return,
             told = asked => told,

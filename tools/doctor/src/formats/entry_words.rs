@@ -146,7 +146,12 @@ fn meta_command(payload: &[u8]) -> Words {
             meta_command(&identified.command.unwrap_or_default().encode_to_vec())
         }
         Command::AdoptClone(clone) => words("clone", format!("the cluster becomes {}", clone.cluster_id)),
-        Command::SetClusterSchedule(_) => words("schedule", "of the whole cluster"),
+        Command::SetClusterSchedule(_) | Command::SetClusterRetention(_) => {
+            words("schedule", "of the whole cluster")
+        }
+        Command::StoreMirror(store) => words("mirror", format!("of job {} is stored", store.job)),
+        Command::RecordHistory(record) => words("history", format!("of job {}", record.job)),
+        Command::RecordTarget(_) => words("target", "of a checkpoint is recorded"),
         Command::RecordSchedule(record) => {
             let step = record.progress.map_or(0, |progress| progress.step);
             words("schedule", format!("of job {} has saved step {step}", record.job))

@@ -28,3 +28,18 @@ fn jobs_recover_during_a_split_and_a_failover() {
         assert!(events.contains(event), "{event}: {events}");
     }
 }
+
+#[test]
+fn runs_are_rewound_and_lose_their_hosts_beside_a_split() {
+    let recover = |span, recovery, expires| {
+        step(span, json!({"unattended": {"recovery": recovery, "expires": expires}}))
+    };
+    let steps = [
+        recover(0, "lose-host", true),
+        recover(2, "rewind", false),
+        recover(1, "lose-host", false),
+        step(0, json!({"split": {"shard": 0}})),
+    ];
+    let mut run = Run::of(&history(1, 3, 1, &steps));
+    assert_eq!(run.expect_valid()["operations"], json!({"unattended": 3, "split": 1}));
+}

@@ -173,6 +173,13 @@ pub(crate) async fn run(global: &Global, args: &ExportArgs) -> Result<ExitCode, 
         ["file", "size"],
         view.files.iter().map(|file| [file.path.clone(), bytes(file.bytes)]),
     ))?;
+    if let Some(job) = content.jobs.iter().find(|job| !job.local_states.is_empty() && !job.incomplete) {
+        eprintln!(
+            "\nThese files have the tables, but no usable dense layers. For a run's whole model, call \
+             evershard.torch.load(URL, {:?}, model, checkpoint={:?})",
+            job.name, view.name
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }
 

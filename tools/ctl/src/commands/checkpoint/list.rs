@@ -1,9 +1,11 @@
 //! `evershardctl checkpoint list`.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use evershard_checkpoint::manifest::Rank;
+use evershard_checkpoint::manifest::{Ancestor, Descent, Rank};
 use evershard_checkpoint::target::Target;
+use evershard_health::PositionView;
 use serde::Serialize;
 
 use super::{patience, when};
@@ -29,14 +31,45 @@ struct CheckpointView {
     bytes_added: u64,
     tables: usize,
     rows: u64,
-    /// By job, the step that it has done.
-    steps: std::collections::BTreeMap<String, u64>,
+    /// By job, its clock.
+    steps: BTreeMap<String, u64>,
+    runs: BTreeMap<String, PositionView>,
+    /// The jobs whose steps in it a restore has discarded.
+    abandoned: Vec<String>,
+    /// Those that have an id.
+    #[serde(skip)]
+    jobs: Vec<(JobKey, Ancestor, Descent)>,
     /// The jobs whose local state it lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     incomplete: Vec<String>,
     hold_ms: f64,
     #[serde(skip_serializing_if = "String::is_empty")]
     problem: String,
+}
+
+/// A job's name, id and cluster.
+type JobKey = (String, u64, String);
+
+/// Judges by each job's newest checkpoint, which is the last.
+fn mark_abandoned(checkpoints: &mut [CheckpointView]) {
+    let mut newest = BTreeMap::new();
+    for view in checkpoints.iter_mut().rev() {
+        for (key, place, descent) in std::mem::take(&mut view.jobs) {
+            if newest.entry(key.clone()).or_insert(descent).contains(place) == Some(false) {
+                view.abandoned.push(key.0);
+            }
+        }
+    }
+}
+
+impl CheckpointView {
+    fn describe_job(&self, job: &String, clock: u64) -> String {
+        let position = self.runs.get(job).map_or_else(|| format!("clock {clock}"), ToString::to_string);
+        let mark = |jobs: &[String], mark| if jobs.contains(job) { mark } else { "" };
+        let (incomplete, abandoned) =
+            (mark(&self.incomplete, " (incomplete)"), mark(&self.abandoned, " (abandoned)"));
+        format!("{} {position}{incomplete}{abandoned}", evershard_health::display_name(job))
+    }
 }
 
 pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, CtlError> {
@@ -50,7 +83,10 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
             bytes_added: 0,
             tables: 0,
             rows: 0,
-            steps: std::collections::BTreeMap::new(),
+            steps: BTreeMap::new(),
+            runs: BTreeMap::new(),
+            abandoned: Vec::new(),
+            jobs: Vec::new(),
             incomplete: Vec::new(),
             hold_ms: 0.0,
             problem: String::new(),
@@ -63,6 +99,13 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
                 view.rows = content.tables.iter().map(|table| table.rows).sum();
                 view.steps = content.jobs.iter().map(|job| (job.name.clone(), job.step)).collect();
                 view.incomplete = content.incomplete_jobs();
+                for job in &content.jobs {
+                    view.runs.extend(job.position().map(|position| (job.name.clone(), position.into())));
+                    let key = (job.name.clone(), job.id, content.cluster.clone());
+                    view.jobs.extend(
+                        (job.id != 0).then(|| (key, Ancestor::of(job, view.rank.state_ms), Descent::of(job))),
+                    );
+                }
             }
             Err(error) if error.is_no_checkpoint() => continue,
             Err(error) if error.is_of_the_store() => return Err(error.into()),
@@ -71,13 +114,14 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
         checkpoints.push(view);
     }
     checkpoints.sort_by(|a, b| (a.rank, &a.name).cmp(&(b.rank, &b.name)));
+    mark_abandoned(&mut checkpoints);
     let is_bad = checkpoints.iter().any(|view| !view.problem.is_empty());
     let view = ListView { checkpoints };
     match global.output {
         Output::Json => output::json(&view)?,
         Output::Table if view.checkpoints.is_empty() => eprintln!("no checkpoints in {}", target.url()),
         Output::Table => output::print(&output::toned(
-            ["name", "created (utc)", "size", "added", "tables", "rows", "steps"],
+            ["name", "created (utc)", "size", "added", "tables", "rows", "jobs"],
             view.checkpoints.iter().map(|view| {
                 if !view.problem.is_empty() {
                     let nothing = String::new;
@@ -91,9 +135,8 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
                         format!("CANNOT BE READ: {}", view.problem),
                     ];
                 }
-                let mark = |job: &String| if view.incomplete.contains(job) { " (incomplete)" } else { "" };
-                let steps: Vec<String> =
-                    view.steps.iter().map(|(job, step)| format!("{job} {step}{}", mark(job))).collect();
+                let steps =
+                    Vec::from_iter(view.steps.iter().map(|(job, clock)| view.describe_job(job, *clock)));
                 [
                     view.name.clone(),
                     when(view.created_ms),

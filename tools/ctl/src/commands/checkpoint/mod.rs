@@ -12,7 +12,7 @@ mod point;
 mod prune;
 mod reach;
 mod replay;
-mod restore;
+pub(crate) mod restore;
 mod show;
 mod verify;
 

@@ -8,8 +8,9 @@ use evershard_proto::v1::{ReplayToIndexes, ReplayToStep, ShardIndex};
 #[derive(Debug, Clone, Default, Args)]
 #[group(id = "point", multiple = false)]
 pub(super) struct PointArgs {
-    /// Replay until the job has completed this many steps. Bit-exact for a synchronous job (staleness 0).
-    #[arg(long, value_name = "JOB:STEPS", value_parser = step)]
+    /// Replay until the job has this clock, which is not run.step. The tables of a synchronous job (staleness 0) are
+    /// bit-exact, but dense layers are not replayed: for a run, use `run rewind`.
+    #[arg(long, value_name = "JOB:CLOCK", value_parser = step)]
     to_step: Option<ReplayToStep>,
     /// Replay to a time, such as 2026-12-20T09:30:00Z or 2026-12-20T10:30:00+01:00, or Unix milliseconds.
     /// Incomplete synchronous steps are excluded.

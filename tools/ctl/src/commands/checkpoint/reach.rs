@@ -63,7 +63,7 @@ pub(crate) async fn run(global: &Global, args: &ReachArgs) -> Result<ExitCode, C
         }
         Output::Table => {
             let steps = |job: &JobReach| {
-                [format!("steps of {}", job.name), job.first_step.to_string(), job.last_step.to_string()]
+                [format!("clock of {}", job.name), job.first_step.to_string(), job.last_step.to_string()]
             };
             let time = ["time (utc)".to_owned(), when(first_ms), when(last_ms)];
             output::print(&output::table(

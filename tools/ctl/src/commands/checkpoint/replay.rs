@@ -136,7 +136,7 @@ pub(crate) async fn run(global: &Global, args: &ReplayArgs) -> Result<ExitCode, 
             let jobs =
                 view.jobs.iter().map(|job| [job.name.clone(), job.steps.to_string(), job.exact.to_string()]);
             if !view.jobs.is_empty() {
-                output::print(&output::table(["job", "steps", "exact"], jobs))?;
+                output::print(&output::table(["job", "clock", "exact"], jobs))?;
             }
         }
     }
@@ -194,9 +194,17 @@ pub(super) async fn make(
         eprintln!("checkpoint {} was there already, of the same point", done.name);
     }
     for job in done.jobs.iter().filter(|job| !job.exact) {
+        if done.incomplete.contains(&job.name) {
+            eprintln!(
+                "job {:?} is not exact at clock {}: its dense layers and other local state are older than its tables, and \
+                 independent workers may repeat pushes. `evershardctl run rewind` takes a run back exactly",
+                job.name, job.steps
+            );
+            continue;
+        }
         eprintln!(
             "job {:?} was running at this point, so its state is not exact: some shards may have pushes \
-             after step {}, which its workers will repeat",
+             after clock {}, which its workers will repeat",
             job.name, job.steps
         );
     }

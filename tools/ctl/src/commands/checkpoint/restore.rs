@@ -9,7 +9,9 @@ use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::restore_checkpoint_event::Event;
-use evershard_proto::v1::{RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan};
+use evershard_proto::v1::{
+    RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan, RewindJobRequest, RewindPoint,
+};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
@@ -43,7 +45,7 @@ lost, and its workers are fenced: they rejoin and resume from their cursors. Oth
 --shards, --replicas and --force replace all shards, so they need --namespace '*', or a cluster that uses only
 the default namespace.
 With --to-step, --to-time, --to-index or --to-latest, the log after the checkpoint is first replayed to that
-point (see `checkpoint replay`).
+point (see `checkpoint replay`). To take one run back, use `run rewind` instead.
 Nodes temporarily need memory and disk for both copies. First drop any table or job that is not in the
 checkpoint.
 With --tables, only the named tables are loaded and replaced. Training on other tables continues and no worker
@@ -83,8 +85,8 @@ pub(crate) struct RestoreArgs {
     /// Replicas per shard after the restore [default: unchanged].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: Option<u32>,
-    /// Show the restore plan without running it.
-    #[arg(long, conflicts_with = "point")]
+    /// Show the restore plan without running it. With a point, it is the plan for the checkpoint itself.
+    #[arg(long)]
     dry_run: bool,
     /// Continue even if a shard cannot be sealed because a majority of its replicas is lost.
     #[arg(long)]
@@ -167,7 +169,13 @@ impl From<RestoreDone> for RestoredView {
 }
 
 pub(crate) async fn run(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlError> {
-    if args.point.to().is_some() || args.point.to_latest {
+    let has_point = args.point.to().is_some() || args.point.to_latest;
+    if has_point && args.dry_run {
+        eprintln!(
+            "a dry run replays nothing: `evershardctl checkpoint reach` shows which points {} can reach",
+            args.name
+        );
+    } else if has_point {
         // Nothing in the cluster changes by that: the question comes behind it.
         let namespace = args.from_namespace.as_ref().unwrap_or(&global.namespace).clone();
         let source = Global { namespace, ..global.clone() };
@@ -210,6 +218,14 @@ async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlErr
     {
         eprintln!("warning: this lowers the replicas per shard to {next}");
     }
+    if !plan.jobs.is_empty() {
+        let jobs = Vec::from_iter(plan.jobs.iter().map(|job| evershard_health::display_name(job)));
+        eprintln!(
+            "this restores every job of the checkpoint: {}. `run rewind` changes only one",
+            jobs.join(", ")
+        );
+    }
+    crate::commands::runs::warn_of_users(global, &connection, &args.tables).await;
     if !args.yes {
         confirm(&question(args, &plan))?;
     }
@@ -245,6 +261,7 @@ fn question(args: &RestoreArgs, plan: &RestorePlan) -> String {
 
 #[derive(Default)]
 struct Heard {
+    point: Option<RewindPoint>,
     plan: Option<RestorePlan>,
     done: Option<RestoreDone>,
 }
@@ -274,6 +291,19 @@ async fn ask(
     let mut events = begun.await?;
     let heard = hear(&mut events, dry_run).await?;
     Ok((events, heard))
+}
+
+/// The same for the restore of one run.
+pub(crate) async fn rewind(
+    connection: &Connection,
+    request: &RewindJobRequest,
+) -> Result<(RewindPoint, RestorePlan), CtlError> {
+    let work = Work { action: "rewind a run", look: "the outcome is unknown: check `evershardctl run show`" };
+    let begun =
+        work.begin(connection, |node| async move { node.checkpoints().rewind_job(request.clone()).await });
+    let mut events = begun.await?;
+    let Heard { point, plan, done } = hear(&mut events, request.dry_run).await?;
+    point.zip(plan).filter(|_| request.dry_run || done.is_some()).ok_or_else(|| events.no_result())
 }
 
 /// At a Ctrl-C; of a dry run nothing is known that is worth a word, and the question behind it must end at one as any program does.
@@ -309,6 +339,7 @@ async fn hear(events: &mut Events<RestoreCheckpointEvent>, dry_run: bool) -> Res
             other => other,
         })?;
         match event.and_then(|event| event.event) {
+            Some(Event::Rewind(point)) => heard.point = Some(point),
             Some(Event::Plan(planned)) => {
                 bar.set_length(planned.rows);
                 heard.plan = Some(planned);
@@ -348,6 +379,12 @@ fn print(global: &Global, view: &RestoredView) -> Result<ExitCode, CtlError> {
             let what = format!("{rows} rows on {shards} shards of {replicas} replicas; jobs: {jobs}");
             output::text_line("")?;
             output::text_line(&match view.away_ms {
+                Some(0.0) if !view.jobs.is_empty() => {
+                    format!(
+                        "checkpoint {} restored: {rows} rows; jobs: {jobs}. Their workers join again.",
+                        view.name
+                    )
+                }
                 Some(0.0) => format!(
                     "restored from checkpoint {}: {rows} rows; everything else is as it was.",
                     view.name

@@ -53,6 +53,7 @@ struct JobView<'a> {
     name: &'a str,
     step: u64,
     clocks: Vec<u64>,
+    position: Option<evershard_health::PositionView>,
 }
 
 fn view(content: &Content) -> ShowView<'_> {
@@ -93,6 +94,7 @@ fn view(content: &Content) -> ShowView<'_> {
             .map(|job| JobView {
                 name: &job.name,
                 step: job.step,
+                position: job.position().map(Into::into),
                 clocks: job.workers.iter().map(|worker| worker.clock).collect(),
             })
             .collect(),
@@ -136,11 +138,12 @@ pub(crate) async fn run(
     if !view.jobs.is_empty() {
         output::text_line("")?;
         output::print(&output::table(
-            ["job", "step", "clocks"],
+            ["job", "clock", "run", "workers' clocks"],
             view.jobs.iter().map(|job| {
                 let clocks: Vec<String> = job.clocks.iter().map(u64::to_string).collect();
                 let mark = if view.incomplete.iter().any(|it| it == job.name) { " (incomplete)" } else { "" };
-                [job.name.to_owned(), format!("{}{mark}", job.step), clocks.join(" ")]
+                let run = job.position.map_or_else(|| "-".to_owned(), |position| position.to_string());
+                [job.name.to_owned(), format!("{}{mark}", job.step), run, clocks.join(" ")]
             }),
         ))?;
     }

@@ -7,7 +7,7 @@ use evershard_proto::v1::{CheckpointSchedule, ClusterScheduleRequest};
 use serde_json::json;
 
 use crate::cli::{Global, Output};
-use crate::commands::job::JobView;
+use crate::commands::job::{JobView, RetentionArgs};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
@@ -27,11 +27,10 @@ pub(crate) struct ScheduleArgs {
     /// Interval between checkpoints. It may be a fraction.
     #[arg(long, value_name = "MINUTES", requires = "to")]
     every_minutes: Option<f64>,
-    /// Keep only the newest N checkpoints from this schedule [default: keep all].
-    #[arg(long, value_name = "N", requires = "to", value_parser = clap::value_parser!(u32).range(1..))]
-    keep_last: Option<u32>,
+    #[command(flatten)]
+    retention: RetentionArgs,
     /// Disable the schedule. Existing checkpoints are kept.
-    #[arg(long, conflicts_with_all = ["to", "every_minutes", "keep_last"])]
+    #[arg(long, conflicts_with_all = ["to", "every_minutes"])]
     off: bool,
 }
 
@@ -44,12 +43,13 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
             .filter(|it| it.is_finite())
             .map_or(0, |minutes| (minutes * 60_000.0) as u64),
         every_steps: 0,
-        keep_last: args.keep_last.unwrap_or(0),
+        keep_last: args.retention.keep_last.unwrap_or(0),
     });
     let connection = Connection::open(global).await?;
+    let retention = args.retention.rules(&connection.routing)?;
     let (described, _) = connection
         .call("schedule checkpoints of the cluster", |node| {
-            let request = ClusterScheduleRequest { schedule: schedule.clone() };
+            let request = ClusterScheduleRequest { schedule: schedule.clone(), retention };
             async move { node.checkpoints().cluster_schedule(request).await }
         })
         .await?;

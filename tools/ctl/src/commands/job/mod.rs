@@ -2,6 +2,7 @@
 
 pub(crate) mod list;
 pub(crate) mod remove;
+mod retention;
 mod schedule;
 mod seek;
 mod show;
@@ -16,7 +17,8 @@ use crate::cli::Global;
 use crate::connection::Connection;
 use crate::error::CtlError;
 
-pub(crate) use view::JobView;
+pub(crate) use retention::RetentionArgs;
+pub(crate) use view::{JobView, ago};
 
 /// Manage training jobs and inspect their workers, clocks and waits.
 #[derive(Debug, Subcommand)]
@@ -26,7 +28,7 @@ pub(crate) enum JobCommand {
 A job's state is one of:
 - running: a worker is live.
 - stalled: a worker is live, but no step has ended for 30 s, or for five times the last step's duration if
-  that is longer. A stream with nothing to train is not stalled, and a new meta leader starts the timer again.
+  that is longer. Restarts do not reset that timer. A stream with nothing to train is not stalled.
 - dead: no worker is live, and one has lost its lease.
 - finished: every worker has left.
 - waiting: a worker has yet to join, and none is live or dead.
@@ -72,6 +74,17 @@ pub(crate) async fn gather(connection: &Connection) -> Result<Vec<JobDescription
         .call("list the jobs", |node| async move { node.jobs().list_jobs(ListJobsRequest::default()).await })
         .await?;
     Ok(reply.jobs)
+}
+
+/// One job, with its history.
+pub(crate) async fn with_history(
+    connection: &Connection,
+    name: &str,
+) -> Result<Option<JobDescription>, CtlError> {
+    let request = &ListJobsRequest { name: name.to_owned(), with_cursors: false, with_history: true };
+    let listed =
+        connection.call("describe a job", |node| async move { node.jobs().list_jobs(request.clone()).await });
+    Ok(listed.await?.0.jobs.pop())
 }
 
 /// The job of this name.

@@ -6,6 +6,7 @@ use clap::Args;
 use evershard_proto::v1::{CheckpointSchedule, CreateJobRequest, JobDefinition};
 use serde_json::json;
 
+use super::RetentionArgs;
 use crate::cli::{Global, Output};
 use crate::confirm::announce;
 use crate::connection::Connection;
@@ -20,13 +21,16 @@ cannot write to the target, the command fails and the schedule is unchanged. `jo
 
 A failed checkpoint is retried after 15 s or, while workers train, after ten times the pause that it caused.
 
+The rules count neither checkpoints that a restore has abandoned nor those with the same run.step as a newer
+one. Those are deleted first.
+
 A restored job keeps its schedule. It continues within about 5 s if the original cluster was shut down, and 30
 s after it is lost. --keep-last then covers the job's earlier checkpoints up to the restored one. If ml-000002
 is restored, for example, ml-000001 and ml-000002 are deleted in time, but the old cluster's ml-000003 stays,
 because that cluster may still be training. A new job of the same name inherits nothing.
 
 Examples:
-  evershardctl job schedule ml --to file:///ckpt --every-minutes 10 --keep-last 6
+  evershardctl job schedule ml --to file:///ckpt --every-minutes 10 --keep-last 6 --keep-hourly 24
   evershardctl job schedule ml --to s3://bucket/ml --every-steps 5000
   evershardctl job schedule ml --off")]
 pub(crate) struct ScheduleArgs {
@@ -38,14 +42,13 @@ pub(crate) struct ScheduleArgs {
     /// Interval between checkpoints.
     #[arg(long, value_name = "MINUTES", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     every_minutes: Option<u64>,
-    /// Create a checkpoint each time all workers complete this many more steps.
+    /// Create a checkpoint each time the job's clock reaches a multiple of this.
     #[arg(long, value_name = "STEPS", value_parser = clap::value_parser!(u64).range(1..))]
     every_steps: Option<u64>,
-    /// Keep only the newest N checkpoints from this schedule [default: keep all].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    keep_last: Option<u32>,
+    #[command(flatten)]
+    retention: RetentionArgs,
     /// Disable the schedule. Existing checkpoints are kept.
-    #[arg(long, conflicts_with_all = ["to", "every_minutes", "every_steps", "keep_last"])]
+    #[arg(long, conflicts_with_all = ["to", "every_minutes", "every_steps"])]
     off: bool,
 }
 
@@ -61,9 +64,10 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
         url: args.to.clone().unwrap_or_default(),
         every_ms: args.every_minutes.unwrap_or(0) * 60_000,
         every_steps: args.every_steps.unwrap_or(0),
-        keep_last: args.keep_last.unwrap_or(0),
+        keep_last: args.retention.keep_last.unwrap_or(0),
     };
-    let definition = JobDefinition { checkpoints: Some(schedule.clone()), ..definition };
+    let retention = args.retention.rules(&connection.routing)?;
+    let definition = JobDefinition { checkpoints: Some(schedule.clone()), retention, ..definition };
     connection
         .call("schedule checkpoints", |node| {
             let request = CreateJobRequest { definition: Some(definition.clone()), resize: false };

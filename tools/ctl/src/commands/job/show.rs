@@ -30,6 +30,7 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
                     .as_ref()
                     .map_or_else(|| "no scheduled checkpoints".to_owned(), |it| it.to_text(true)),
             )?;
+            describe_progress(&connection, &job).await?;
             let rows = job.workers.iter().map(|worker| {
                 let waits: Vec<String> = worker.waits_for.iter().map(u32::to_string).collect();
                 [
@@ -39,10 +40,10 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
                     worker.lag.to_string(),
                     if waits.is_empty() { "-".to_owned() } else { waits.join(",") },
                     worker.epoch.to_string(),
-                    worker.name.clone(),
+                    output::printable(&worker.name),
                 ]
             });
-            let head = ["rank", "state", "clock", "lag", "waits for", "epoch", "name"];
+            let head = ["rank", "state", "clock", "lag", "waits for", "fencing", "name"];
             let tone = |title: &str, text: &str| {
                 if title == "state" { Tone::of_state(text) } else { Tone::Plain }
             };
@@ -58,4 +59,18 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn describe_progress(connection: &Connection, job: &super::JobView) -> Result<(), CtlError> {
+    let mut lines = Vec::from_iter(job.position.map(|position| format!("the run is at {position}")));
+    let history =
+        super::with_history(connection, &job.name).await?.and_then(|job| job.history).unwrap_or_default();
+    if let Some(last) = history.starts.iter().rfind(|start| !start.cause.is_empty()) {
+        let when = super::ago(history.as_of_ms.saturating_sub(last.end_ms));
+        lines.push(format!("starts: {}; the last end, {when}: {}", history.starts_total, last.cause));
+    }
+    for worker in &job.workers {
+        lines.extend(worker.delay.map(|delay| format!("rank {} is {delay}: {}", worker.rank, worker.name)));
+    }
+    lines.iter().try_for_each(|line| output::text_line(&output::printable(line)))
 }

@@ -1,9 +1,10 @@
 //! A job as it is shown: the JSON of `job list`, `job show` and `status`, and its words for people.
 
+use evershard_health::PositionView;
 use evershard_proto::job_state::JobState;
 use evershard_proto::v1::{
-    Aggregation, CheckpointSchedule, DeadWorkerPolicy, JobDescription, ScheduledCheckpoints, StreamPartition,
-    WorkerDescription, WorkerState,
+    Aggregation, CheckpointSchedule, DeadWorkerPolicy, JobDescription, Retention, ScheduledCheckpoints,
+    StreamPartition, WorkerDescription, WorkerState,
 };
 use serde::Serialize;
 
@@ -28,6 +29,8 @@ pub(crate) struct JobView {
     pub(crate) aborted: Option<String>,
     /// Null when none are made by themselves.
     pub(crate) checkpoints: Option<ScheduleView>,
+    /// Null unless it is a run.
+    pub(crate) position: Option<PositionView>,
     /// Clocks of the workers that are live.
     pub(crate) slowest: Option<u64>,
     pub(crate) fastest: Option<u64>,
@@ -56,8 +59,11 @@ pub(crate) struct ScheduleView {
     pub(crate) every_ms: u64,
     /// 0: not by steps.
     pub(crate) every_steps: u64,
-    /// 0: all stay.
+    /// If all three are 0, all stay.
     pub(crate) keep_last: u32,
+    pub(crate) keep_hourly: u32,
+    pub(crate) keep_daily: u32,
+    pub(crate) prune_archive: bool,
     /// Null when none is known there.
     pub(crate) last: Option<MadeView>,
     /// Null when none failed since the node leads that makes them.
@@ -94,6 +100,9 @@ pub(crate) struct WorkerView {
     pub(crate) lag: u64,
     pub(crate) barriers: u64,
     pub(crate) waits_for: Vec<u32>,
+    /// "slow" or "hung" if it holds up the other ranks.
+    pub(crate) delay: Option<&'static str>,
+    pub(crate) busy_ms: Option<f64>,
     pub(crate) name: String,
 }
 
@@ -122,10 +131,10 @@ impl JobView {
             },
             lease_ms: definition.lease_ms,
             aborted: Some(job.aborted.clone()).filter(|why| !why.is_empty()),
-            checkpoints: definition
-                .checkpoints
-                .filter(|schedule| !schedule.url.is_empty())
-                .map(|schedule| ScheduleView::of(schedule, job.scheduled.clone().unwrap_or_default())),
+            checkpoints: definition.checkpoints.filter(|schedule| !schedule.url.is_empty()).map(|schedule| {
+                ScheduleView::of(schedule, definition.retention, job.scheduled.clone().unwrap_or_default())
+            }),
+            position: job.position.map(PositionView::from),
             slowest: clocks.iter().min().copied(),
             fastest: clocks.iter().max().copied(),
             workers: job.workers.iter().map(|worker| WorkerView::of(worker, fastest)).collect(),
@@ -157,13 +166,17 @@ impl JobView {
 }
 
 impl ScheduleView {
-    fn of(schedule: CheckpointSchedule, lately: ScheduledCheckpoints) -> Self {
+    fn of(schedule: CheckpointSchedule, rules: Option<Retention>, lately: ScheduledCheckpoints) -> Self {
+        let Retention { keep_hourly, keep_daily, prune_archive } = rules.unwrap_or_default();
         let ScheduledCheckpoints { name, step, age_ms, failure, failure_age_ms, paused } = lately;
         ScheduleView {
             to: schedule.url,
             every_ms: schedule.every_ms,
             every_steps: schedule.every_steps,
             keep_last: schedule.keep_last,
+            keep_hourly,
+            keep_daily,
+            prune_archive,
             last: (!name.is_empty()).then_some(MadeView { name, step, age_ms }),
             last_failure: (!failure.is_empty())
                 .then_some(FailureView { error: failure, age_ms: failure_age_ms }),
@@ -176,14 +189,21 @@ impl ScheduleView {
         let by_time = (self.every_ms > 0).then(|| format!("{} s", self.every_ms as f64 / 1000.0));
         let by_steps = (self.every_steps > 0).then(|| format!("{} steps", self.every_steps));
         let every: Vec<String> = by_time.into_iter().chain(by_steps).collect();
-        let kept = match self.keep_last {
-            0 => "all stay".to_owned(),
-            count => format!("the last {count} stay"),
-        };
+        let rules = [
+            ("the last ", self.keep_last, ""),
+            ("", self.keep_hourly, " hourly"),
+            ("", self.keep_daily, " daily"),
+        ];
+        let rules = rules
+            .iter()
+            .filter(|rule| rule.1 > 0)
+            .map(|(before, count, after)| format!("{before}{count}{after}"));
+        let kept = rules.reduce(|all, rule| format!("{all} and {rule}")).unwrap_or_else(|| "all".to_owned())
+            + if self.prune_archive { " stay; the archive is pruned" } else { " stay" };
         let mut text = format!("checkpoints every {} to {}; {kept}", every.join(" or "), self.to);
         text += &match &self.last {
             Some(last) => {
-                let step = if has_steps { format!(", at step {}", last.step) } else { String::new() };
+                let step = if has_steps { format!(", at clock {}", last.step) } else { String::new() };
                 format!("\n  last made: {}{step}, {}", last.name, ago(last.age_ms))
             }
             None => "\n  last made: none that is known".to_owned(),
@@ -199,7 +219,7 @@ impl ScheduleView {
     }
 }
 
-fn ago(ms: u64) -> String {
+pub(crate) fn ago(ms: u64) -> String {
     match ms / 1000 {
         seconds @ 0..120 => format!("{seconds} s ago"),
         seconds @ 120..7200 => format!("{} min ago", seconds / 60),
@@ -222,6 +242,8 @@ impl WorkerView {
             lag: fastest - worker.clock,
             barriers: worker.barriers,
             waits_for: worker.waits_for.clone(),
+            delay: worker.delay().word(),
+            busy_ms: (worker.busy_us > 0).then_some(worker.busy_us as f64 / 1e3),
             name: worker.name.clone(),
         }
     }

@@ -13,6 +13,7 @@ use crate::output;
 
 pub(super) async fn run(global: &Global) -> Result<ExitCode, CtlError> {
     let runs = gather(global, &Connection::open(global).await?).await?;
+    let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     let rows = runs.iter().map(|run| {
         [
             display_name(&run.name),
@@ -21,9 +22,12 @@ pub(super) async fn run(global: &Global) -> Result<ExitCode, CtlError> {
             run.workers.to_string(),
             run.clock.to_string(),
             run.tables.len().to_string(),
+            number(run.step),
+            number(run.epoch),
+            number(run.batch),
         ]
     });
-    let head = ["run", "state", "stage", "workers", "clock", "tables"];
+    let head = ["run", "state", "stage", "workers", "clock", "tables", "step", "epoch", "batch"];
     match global.output {
         Output::Json => output::json(&json!({ "runs": runs }))?,
         Output::Table => output::print(&output::table(head, rows))?,

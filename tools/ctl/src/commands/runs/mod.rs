@@ -2,6 +2,8 @@
 
 mod list;
 mod remove;
+mod rewind;
+mod show;
 mod view;
 
 use std::process::ExitCode;
@@ -11,12 +13,28 @@ use clap::Subcommand;
 use crate::cli::Global;
 use crate::error::CtlError;
 
-/// List and remove the runs of `evershard.torch.Run`.
+pub(crate) use view::warn_of_users;
+
+/// Inspect, rewind and remove the runs of `evershard.torch.Run`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RunCommand {
     /// Show every run of the namespace.
     #[command(after_help = "Example:\n  evershardctl run list --output json | jq '.runs[] | {name, state}'")]
     List,
+    /// Show a run's progress, its goodput, and its last 50 starts and rewinds.
+    #[command(after_help = "\
+Goodput is the share of the time since the first step that was not lost to restarts, stalls and discarded
+steps. A stall is a gap of more than 2 s and five usual steps, whatever its cause, so a long validation counts.
+Discarded steps count at the run's mean step time. The time after an orderly end does not count, and neither
+does waiting for a stream. Below cluster version 12, the history starts over under each meta leader.
+
+Example:
+  evershardctl run show ranker")]
+    Show {
+        /// The run's name.
+        name: String,
+    },
+    Rewind(rewind::RewindArgs),
     /// Remove a stopped run: its job, its local state, and its tables unless another run uses them.
     #[command(after_help = "Example:\n  evershardctl run remove ranker --yes")]
     Remove {
@@ -34,6 +52,8 @@ pub(crate) async fn run(global: &Global, command: &RunCommand) -> Result<ExitCod
     }
     match command {
         RunCommand::List => list::run(global).await,
+        RunCommand::Show { name } => show::run(global, name).await,
+        RunCommand::Rewind(args) => rewind::run(global, args).await,
         RunCommand::Remove { name, yes } => remove::run(global, name, *yes).await,
     }
 }

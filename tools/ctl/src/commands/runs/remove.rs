@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use evershard_proto::v1::DropTableRequest;
 use serde_json::json;
 
-use super::view::{RUNNING, RunView, gather};
+use super::view::{RUNNING, RunView, find, gather};
 use crate::cli::{Global, Output};
 use crate::commands::{job, table};
 use crate::confirm::{announce, confirm};
@@ -48,15 +48,9 @@ pub(super) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCo
 }
 
 fn find_stopped<'a>(runs: &'a [RunView], name: &str) -> Result<&'a RunView, CtlError> {
-    match runs.iter().find(|run| run.name == name) {
-        Some(run) if run.state == RUNNING => Err(CtlError::RunIsLive { name: name.to_owned() }),
-        Some(run) => Ok(run),
-        None => {
-            let names: Vec<&str> = runs.iter().map(|run| run.name.as_str()).collect();
-            let existing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            Err(CtlError::Unknown { what: "run", name: name.to_owned(), existing })
-        }
-    }
+    Some(find(runs, name)?)
+        .filter(|run| run.state != RUNNING)
+        .ok_or_else(|| CtlError::RunIsLive { name: name.to_owned() })
 }
 
 /// Drops the table that had this name when the command began, if there was one.

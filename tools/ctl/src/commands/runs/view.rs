@@ -3,6 +3,7 @@
 
 use evershard::{Client, ErrorKind};
 use evershard_checkpoint::follow::is_local_state;
+use evershard_proto::v1::RunPosition;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::Global;
@@ -31,11 +32,21 @@ pub(super) struct RunView {
     pub(super) workers: usize,
     /// The commits of its fastest worker.
     pub(super) clock: u64,
+    /// `run.step`. Null before the first commit, and for a run of release 0.6.0 or earlier.
+    pub(super) step: Option<u64>,
+    pub(super) epoch: Option<u64>,
+    pub(super) batch: Option<u64>,
     pub(super) tables: Vec<String>,
     #[serde(skip)]
     pub(super) job: Option<u64>,
     #[serde(skip)]
     pub(super) state_table: String,
+}
+
+impl RunView {
+    pub(super) fn position(&self) -> Option<RunPosition> {
+        Some(RunPosition { stage: 0, step: self.step?, epoch: self.epoch, batch: self.batch })
+    }
 }
 
 /// In the order of their names.
@@ -54,6 +65,31 @@ pub(super) async fn gather(global: &Global, connection: &Connection) -> Result<V
     client.close().await;
     runs.sort_by(|one: &RunView, other: &RunView| one.name.cmp(&other.name));
     Ok(runs)
+}
+
+pub(super) fn find<'a>(runs: &'a [RunView], name: &str) -> Result<&'a RunView, CtlError> {
+    runs.iter().find(|run| run.name == name).ok_or_else(|| {
+        let names: Vec<&str> = runs.iter().map(|run| run.name.as_str()).collect();
+        let existing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        CtlError::Unknown { what: "run", name: name.to_owned(), existing }
+    })
+}
+
+/// Names the runs whose tables are about to be restored without them.
+pub(crate) async fn warn_of_users(global: &Global, connection: &Connection, tables: &[String]) {
+    let mut all = connection.routing.tables.iter().filter_map(|table| table.definition.as_ref());
+    if tables.is_empty() || !all.any(|table| is_local_state(&table.name)) {
+        return;
+    }
+    let runs = gather(global, connection).await;
+    let runs =
+        runs.inspect_err(|error| eprintln!("warning: cannot tell which runs use these tables: {error}"));
+    for run in runs.iter().flatten().filter(|run| run.tables.iter().any(|table| tables.contains(table))) {
+        eprintln!(
+            "warning: this changes tables of run {:?}, whose layers and step stay as they are",
+            run.name
+        );
+    }
 }
 
 /// `None` for the state of a job that is not a run.
@@ -80,12 +116,16 @@ fn view(Description { name, stage, tables }: Description, state_table: &str, job
         Some(_) if workers.iter().all(|worker| worker.state == "done") => "finished",
         Some(_) => "stopped",
     };
+    let position = job.and_then(|job| job.position);
     RunView {
         name,
         state,
         stage,
         workers: workers.len(),
         clock: workers.iter().map(|worker| worker.clock).max().unwrap_or(0),
+        step: position.map(|it| it.step),
+        epoch: position.and_then(|it| it.epoch),
+        batch: position.and_then(|it| it.batch),
         tables,
         job: job.map(|job| job.number),
         state_table: state_table.to_owned(),

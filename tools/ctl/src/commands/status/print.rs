@@ -124,7 +124,7 @@ impl ClusterView {
 
     pub(crate) fn tables_table(&self) -> Table {
         table(
-            ["table", "kind", "dim", "shape", "rows", "memory"],
+            ["table", "kind", "dim", "shape", "rows", "memory (all replicas)"],
             self.tables.iter().map(|view| {
                 [
                     display_name(&view.name),

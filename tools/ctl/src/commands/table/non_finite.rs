@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
+use crate::commands::job::JobView;
 use crate::connection::Connection;
 
 /// A node that has not answered by then is left out.
@@ -71,8 +72,12 @@ impl Source {
     }
 
     /// For people.
-    pub(super) fn plain(&self) -> String {
-        match (self.session, self.job, self.rank) {
+    pub(super) fn plain(&self, jobs: &[JobView]) -> String {
+        let name = |number: u64| match jobs.iter().find(|job| job.number == number) {
+            Some(job) => format!("{:?}", evershard_health::display_name(&job.name)),
+            None => number.to_string(),
+        };
+        match (self.session, self.job.map(name), self.rank) {
             (Some(session), Some(job), Some(rank)) => format!("job {job} rank {rank} (session {session})"),
             (Some(session), ..) => format!("session {session}"),
             (None, Some(job), Some(rank)) => format!("job {job} rank {rank}"),
@@ -231,7 +236,7 @@ mod tests {
     #[test]
     fn sources_read_well() {
         let plain = |session, job, rank, is_step| {
-            Source::of(&NonFiniteSource { session, job, rank, is_step, counts: None }).plain()
+            Source::of(&NonFiniteSource { session, job, rank, is_step, counts: None }).plain(&[])
         };
         assert_eq!(plain(7, 0, 0, false), "session 7");
         assert_eq!(plain(7, 3, 0, false), "job 3 rank 0 (session 7)");

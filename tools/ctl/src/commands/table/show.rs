@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::non_finite::{Counts, NonFiniteView};
 use crate::cli::{Global, Output};
+use crate::commands::job::{self, JobView};
 use crate::commands::status::{ClusterView, TableView, TensorView};
 use crate::connection::Connection;
 use crate::error::CtlError;
@@ -35,14 +36,20 @@ pub(crate) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
             let rows = shown.as_object().into_iter().flatten();
             let rows = rows.map(|(key, value)| [key.clone(), plain(value)]);
             output::print(&output::table(["field", "value"], rows))?;
-            show_non_finite(&non_finite)?;
+            // Without a meta leader, the jobs keep their numbers.
+            let jobs = if non_finite.sources.is_empty() {
+                Vec::new()
+            } else {
+                job::gather(&connection).await.unwrap_or_default()
+            };
+            show_non_finite(&non_finite, &Vec::from_iter(jobs.iter().map(JobView::of)))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Nothing, as long as there is nothing to show.
-fn show_non_finite(view: &NonFiniteView) -> Result<(), CtlError> {
+fn show_non_finite(view: &NonFiniteView, jobs: &[JobView]) -> Result<(), CtlError> {
     if view.total == Counts::default() {
         return Ok(());
     }
@@ -50,7 +57,7 @@ fn show_non_finite(view: &NonFiniteView) -> Result<(), CtlError> {
         let Counts { rejected, skipped, clipped } = counts;
         [name, rejected.to_string(), skipped.to_string(), clipped.to_string()]
     };
-    let sources = view.sources.iter().map(|known| row(known.source.plain(), known.counts));
+    let sources = view.sources.iter().map(|known| row(known.source.plain(jobs), known.counts));
     let rows = std::iter::once(row("all".to_owned(), view.total)).chain(sources);
     output::text_line("\nNot finite, since the nodes were started:")?;
     output::print(&output::table(["who", "pushes rejected", "rows skipped", "rows clipped"], rows))?;
@@ -58,7 +65,7 @@ fn show_non_finite(view: &NonFiniteView) -> Result<(), CtlError> {
     let last = view.last.iter().map(|event| {
         [
             ago(now, event.time_ms),
-            event.source.plain(),
+            event.source.plain(jobs),
             event.action.to_owned(),
             event.count.to_string(),
             event.id.to_string(),

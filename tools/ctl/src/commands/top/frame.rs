@@ -81,9 +81,10 @@ fn jobs(view: &TopView) -> Option<String> {
             number(job.slowest),
             number(job.fastest),
             job.steps_per_s.map_or_else(|| "-".to_owned(), |steps| format!("{steps:.1}")),
+            job.position.map_or_else(|| "-".to_owned(), |position| position.to_string()),
         ]
     });
-    let head = ["job", "mode", "state", "workers", "slowest", "fastest", "steps/s"];
+    let head = ["job", "mode", "state", "workers", "slowest clock", "fastest", "steps/s", "run"];
     let tone = |title: &str, text: &str| if title == "state" { Tone::of_state(text) } else { Tone::Plain };
     (!view.jobs.is_empty()).then(|| toned(head, rows, tone).trim_fmt())
 }

@@ -58,6 +58,7 @@ pub(super) struct JobRow {
     pub(super) state: &'static str,
     pub(super) aborted: bool,
     pub(super) workers: String,
+    pub(super) position: Option<evershard_health::PositionView>,
     pub(super) slowest: Option<u64>,
     pub(super) fastest: Option<u64>,
     /// Of the slowest worker.
@@ -154,6 +155,7 @@ fn job_row(job: &JobView, pace: &Pace<'_>) -> JobRow {
         state: job.state,
         aborted: job.aborted.is_some(),
         workers: job.head_count(),
+        position: job.position,
         slowest: job.slowest,
         fastest: job.fastest,
         steps_per_s: pace.of(clock(job), known.and_then(clock)).map(|rate| (rate * 10.0).round() / 10.0),

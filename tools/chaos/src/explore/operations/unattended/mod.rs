@@ -4,12 +4,14 @@
 
 mod cluster_schedule;
 mod fenced_upload;
+mod lose_host;
 mod project;
 mod restore_job;
+mod rewind;
 mod trainer;
 
 use evershard::{Error, ErrorKind};
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RUNS};
 use serde::{Deserialize, Serialize};
 
 use super::tenants::limits::drop_all;
@@ -24,11 +26,15 @@ pub(crate) enum Recovery {
     RestoreJob,
     FencedUpload,
     ClusterSchedule,
+    LoseHost,
+    Rewind,
 }
 
 enum Failure {
     /// A fault may have cost the caller its lease.
     Call(Error),
+    /// A fault may have hit the mirror together with the host.
+    Lost,
     Stop(Stop),
 }
 
@@ -50,6 +56,7 @@ impl From<Failure> for Stop {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Call(error) => error.into(),
+            Failure::Lost => Stop::wrong("unattended", "a run has lost its local state"),
             Failure::Stop(stop) => stop,
         }
     }
@@ -58,14 +65,18 @@ impl From<Failure> for Stop {
 /// The worker is fenced because its lease `expires`, or else by a successor that has only joined.
 pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> Outcome<bool> {
     let (world, project) = (turn.world, Project::new(turn, expires).await?);
+    let is_run = matches!(recovery, Recovery::LoseHost | Recovery::Rewind);
+    let version = if is_run { CLUSTER_VERSION_RUNS } else { CLUSTER_VERSION_IDENTITY };
     let attempt = match recovery {
         Recovery::FencedUpload => Box::pin(fenced_upload::run(&project)).await,
         // The others would raise the version, which the history does at a step of its own.
-        _ if project.version().await? < CLUSTER_VERSION_IDENTITY => {
-            world.log(format_args!("    {recovery:?} needs cluster version {CLUSTER_VERSION_IDENTITY}"));
+        _ if project.version().await? < version => {
+            world.log(format_args!("    {recovery:?} needs cluster version {version}"));
             return Ok(false);
         }
         Recovery::RestoreJob => Box::pin(restore_job::run(&project)).await,
+        Recovery::LoseHost => Box::pin(lose_host::run(&project)).await,
+        Recovery::Rewind => Box::pin(rewind::run(&project)).await,
         Recovery::ClusterSchedule => Box::pin(cluster_schedule::run(&project)).await,
     };
     let is_judged = match attempt {
@@ -74,6 +85,10 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
             if expires && error.kind() == ErrorKind::Fenced && project.was_disturbed().await =>
         {
             world.log(format_args!("    not judged, because a fault ended a lease early: {error}"));
+            false
+        }
+        Err(Failure::Lost) if recovery == Recovery::LoseHost && project.was_disturbed().await => {
+            world.log("    not judged, because the host was lost during a fault");
             false
         }
         Err(failure) => return Err(failure.into()),

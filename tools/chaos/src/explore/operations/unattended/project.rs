@@ -14,6 +14,7 @@ use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::Time;
 use crate::explore::operations::backups::is_in_the_way;
 use crate::explore::turn::Turn;
+use crate::mirrored_run::{MirroredRun, StartError};
 
 pub(super) const MODEL: &str = "model";
 const SHORT_LEASE: Duration = Duration::from_secs(4);
@@ -80,11 +81,28 @@ impl<'a> Project<'a> {
         if !self.expires {
             self.join(MODEL).await?;
         }
+        self.await_expiry().await?;
+        Ok(states)
+    }
+
+    pub(super) async fn start_run(&self, gain: u16) -> Attempt<MirroredRun> {
+        let client = self.turn.world.connect_to(&self.namespace).await?;
+        let started = MirroredRun::start(&client, &self.job(&client, MODEL).await?, gain).await;
+        self.turn.progress();
+        match started {
+            Ok(run) => Ok(run),
+            Err(StartError::Call(error)) => Err(error.into()),
+            Err(StartError::Lost(_)) => Err(Failure::Lost),
+            Err(wrong) => Err(self.wrong(wrong)),
+        }
+    }
+
+    pub(super) async fn await_expiry(&self) -> Attempt {
         while self.expires && !self.is_dead().await? {
             self.turn.wait_for(format_args!("the worker's lease in {} to end", self.namespace)).await;
         }
         self.turn.progress();
-        Ok(states)
+        Ok(())
     }
 
     async fn is_dead(&self) -> Result<bool, Error> {

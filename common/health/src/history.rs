@@ -1,0 +1,132 @@
+//! A run's position and history, as the JSON of `evershardctl` and the dashboard has them.
+
+#![allow(missing_docs, reason = "the fields are those of history.proto")]
+
+use evershard_proto::v1::run_problem::Kind;
+use evershard_proto::v1::{JobHistory, JobMark, JobStart, RunPosition};
+use serde::Serialize;
+
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct PositionView {
+    pub step: u64,
+    pub epoch: Option<u64>,
+    pub batch: Option<u64>,
+}
+
+impl From<RunPosition> for PositionView {
+    fn from(RunPosition { step, epoch, batch, .. }: RunPosition) -> Self {
+        PositionView { step, epoch, batch }
+    }
+}
+
+impl std::fmt::Display for PositionView {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        RunPosition { stage: 0, step: self.step, epoch: self.epoch, batch: self.batch }.fmt(f)
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub struct HistoryView {
+    /// The rate while it was last training.
+    pub steps_per_second: Option<f64>,
+    pub first_step_ms: Option<u64>,
+    pub last_step_ms: Option<u64>,
+    pub goodput: Option<f64>,
+    pub elapsed_ms: u64,
+    pub lost_ms: Lost,
+    pub starts: u64,
+    pub problem: Option<&'static str>,
+    pub last_checkpoint: Option<Checkpoint>,
+    pub history: Vec<Start>,
+    marks: Vec<Mark>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Lost {
+    pub restarts: u64,
+    pub stalls: u64,
+    pub discarded: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Checkpoint {
+    /// Empty if it is known only as the one that was restored.
+    pub name: String,
+    pub step: u64,
+    pub time_ms: u64,
+    pub age_ms: u64,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Start {
+    pub kind: &'static str,
+    pub time_ms: u64,
+    pub host: String,
+    pub step: u64,
+    pub end_ms: Option<u64>,
+    pub end_step: u64,
+    pub cause: Option<String>,
+    pub lost_ms: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct Mark {
+    kind: String,
+    time_ms: u64,
+    duration_ms: u64,
+    step: u64,
+    name: String,
+    node: Option<u64>,
+    abandoned: bool,
+}
+
+fn unless_zero(number: u64) -> Option<u64> {
+    Some(number).filter(|number| *number > 0)
+}
+
+impl HistoryView {
+    #[must_use]
+    pub fn of(history: &JobHistory) -> Self {
+        let start = |start: &JobStart| Start {
+            kind: if start.is_restore { "rewind" } else { "start" },
+            time_ms: start.time_ms,
+            // The clients' label is "process 7 on host".
+            host: start.worker.split_once(" on ").map_or(&*start.worker, |(_, host)| host).to_owned(),
+            step: start.step,
+            end_ms: unless_zero(start.end_ms),
+            end_step: start.end_step,
+            cause: Some(start.cause.clone()).filter(|cause| !cause.is_empty()),
+            lost_ms: start.lost_ms,
+        };
+        let mark = |mark: &JobMark| {
+            let JobMark { time_ms, duration_ms, step, name, node, abandoned, .. } = mark.clone();
+            let kind = mark.kind().as_str_name().to_lowercase();
+            Mark { kind, time_ms, duration_ms, step, name, node: unless_zero(node), abandoned }
+        };
+        let checkpoint = |JobMark { name, step, time_ms, .. }| Checkpoint {
+            name,
+            step,
+            time_ms,
+            age_ms: history.as_of_ms.saturating_sub(time_ms),
+        };
+        HistoryView {
+            steps_per_second: (history.step_ms > 0.0).then(|| 1e3 / history.step_ms),
+            first_step_ms: unless_zero(history.first_step_ms),
+            last_step_ms: unless_zero(history.last_step_ms),
+            goodput: history.goodput(),
+            elapsed_ms: history.elapsed_ms(),
+            lost_ms: Lost {
+                restarts: history.restart_ms,
+                stalls: history.stall_ms,
+                discarded: history.discarded_ms,
+            },
+            starts: history.starts_total,
+            problem: history
+                .problem()
+                .map(|kind| if kind == Kind::CrashLoop { "crash loop" } else { "diverged" }),
+            last_checkpoint: history.last_checkpoint.clone().map(checkpoint),
+            history: history.starts.iter().map(start).collect(),
+            marks: history.marks.iter().map(mark).collect(),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! A run's position in its cursors, and the figures that follow from its history.
+
+use std::fmt;
+
+use crate::v1::run_problem::Kind;
+use crate::v1::{Delay, JobHistory, RunPosition};
+
+/// This many failed starts in a row without a step are a crash loop.
+const CRASH_LOOP_STARTS: u32 = 3;
+/// A run that nobody restarts stops being a problem of the cluster.
+const PROBLEM_LASTS_MS: u64 = 60 * 60 * 1000;
+
+impl RunPosition {
+    /// Reads a cursor such as `evershard.run step=12 epoch=1 batch=3`. Other words are ignored.
+    #[must_use]
+    pub fn of_cursor(cursor: &[u8]) -> Option<Self> {
+        let words = std::str::from_utf8(cursor.strip_prefix(b"evershard.run ")?).ok()?;
+        let number = |key: &str| words.split(' ').find_map(|word| word.strip_prefix(key))?.parse().ok();
+        let (stage, epoch, batch) = (number("stage=").unwrap_or(0), number("epoch="), number("batch="));
+        Some(RunPosition { stage, step: number("step=")?, epoch, batch })
+    }
+
+    /// That of the furthest worker.
+    pub fn of_cursors<'a>(cursors: impl Iterator<Item = &'a [u8]>) -> Option<Self> {
+        cursors.filter_map(Self::of_cursor).max_by_key(|position| (position.stage, position.step))
+    }
+}
+
+impl fmt::Display for RunPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "step {}", self.step)?;
+        match (self.epoch, self.batch) {
+            (Some(epoch), Some(batch)) => write!(f, " (epoch {epoch}, batch {batch})"),
+            (Some(epoch), None) => write!(f, " (epoch {epoch})"),
+            (None, Some(batch)) => write!(f, " (batch {batch})"),
+            (None, None) => Ok(()),
+        }
+    }
+}
+
+impl Delay {
+    /// As in JSON and tables.
+    #[must_use]
+    pub fn word(self) -> Option<&'static str> {
+        match self {
+            Delay::None => None,
+            Delay::Slow => Some("slow"),
+            Delay::Hung => Some("hung"),
+        }
+    }
+}
+
+impl JobHistory {
+    /// The time since the first step, without the time in which the job had nothing to do.
+    #[must_use]
+    pub fn elapsed_ms(&self) -> u64 {
+        [self.restart_ms, self.stall_ms, self.discarded_ms]
+            .into_iter()
+            .fold(self.productive_ms, u64::saturating_add)
+    }
+
+    /// The share of that time which was not lost.
+    #[must_use]
+    pub fn goodput(&self) -> Option<f64> {
+        (self.elapsed_ms() > 0).then(|| self.productive_ms as f64 / self.elapsed_ms() as f64)
+    }
+
+    /// Whether a start is running, or has ended lately.
+    #[must_use]
+    pub fn is_recent(&self) -> bool {
+        self.starts.last().is_some_and(|last| {
+            last.end_ms == 0 || self.as_of_ms.saturating_sub(last.end_ms) <= PROBLEM_LASTS_MS
+        })
+    }
+
+    /// Whether the run is in a crash loop, or has diverged.
+    #[must_use]
+    pub fn problem(&self) -> Option<Kind> {
+        if !self.is_recent() {
+            None
+        } else if self.failed_starts >= CRASH_LOOP_STARTS {
+            Some(Kind::CrashLoop)
+        } else {
+            (self.skipped_batches > 0).then_some(Kind::Diverged)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use evershard_formats::bytes_or_damaged;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const CURSOR: &[u8] = b"evershard.run step=12 epoch=1 batch=3 loop=-1";
+
+    #[test]
+    fn the_furthest_cursor_of_a_run_is_its_position() {
+        let cursors = [b"step=99", &b"evershard.run step=9"[..], CURSOR, b"evershard.run step=-1"];
+        assert_eq!(
+            RunPosition::of_cursors(cursors.into_iter()).unwrap().to_string(),
+            "step 12 (epoch 1, batch 3)"
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn fuzz_run_cursor(bytes in bytes_or_damaged(Just(CURSOR.to_vec()))) {
+            if let Some(position) = RunPosition::of_cursor(&bytes) {
+                prop_assert!(String::from_utf8_lossy(&bytes).contains(&position.step.to_string()));
+            }
+        }
+    }
+}

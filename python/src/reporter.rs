@@ -1,0 +1,39 @@
+//! A worker's reports, as the Python half makes them.
+
+use pyo3::prelude::*;
+use pyo3::types::PyString;
+
+use crate::process_bound::ProcessBound;
+use crate::runtime::wait_apart;
+
+/// In a forked child it does nothing.
+#[pyclass(frozen, module = "evershard._evershard")]
+#[derive(Debug)]
+pub(crate) struct Reporter(pub(crate) ProcessBound<evershard::report::Reporter>);
+
+impl Reporter {
+    fn send(&self, py: Python<'_>, skipped_batches: u64, end: String) -> PyResult<()> {
+        let Ok(reporter) = self.0.get().cloned() else { return Ok(()) };
+        wait_apart(py, async move {
+            reporter.send(skipped_batches, &end).await;
+            Ok(())
+        })
+    }
+}
+
+#[pymethods]
+impl Reporter {
+    fn set(&self, progress: u64, busy_seconds: f64) {
+        if let Ok(reporter) = self.0.get() {
+            reporter.set(progress, (busy_seconds * 1e6) as u64);
+        }
+    }
+
+    fn skipping(&self, py: Python<'_>, batches: u64) -> PyResult<()> {
+        self.send(py, batches, String::new())
+    }
+
+    fn end(&self, text: &Bound<'_, PyString>) -> PyResult<()> {
+        self.send(text.py(), 0, text.to_string_lossy().into_owned())
+    }
+}

@@ -1,0 +1,192 @@
+//! Holds copies of jobs' local state in memory, and writes them to their tables.
+//!
+//! ```text
+//! worker: sends its state of clock 8, and then ticks from 7 to 8
+//! node:   sees the tick in its meta replica, and drops the copy of clock 7
+//! worker: loses its host
+//! node:   sees the lease end or a successor join, writes the rows of clock 8, and adds them to the job's record
+//! ```
+//!
+//! A copy is labelled with the start of the workers that made it. The job's record says which start is valid for which clock
+//! (`record`). A copy leaves this node only through that record, so a stale one never loads.
+
+mod held;
+mod record;
+mod rows;
+mod store;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use evershard_control::Control;
+use evershard_meta::state::{META_GROUP, find_group};
+use evershard_meta::{jobs, local_state};
+use evershard_node::NodeParts;
+use evershard_node::error::RequestError;
+use evershard_node::replica::{MetaView, Replicas};
+use evershard_process::wiring::wire;
+use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
+use evershard_proto::v1::{ErrorKind, MetaState, MirrorHead, MirroredCopy, WorkerIdentity};
+use evershard_telemetry::metric_definitions as metric;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use held::Held;
+pub(crate) use held::StateCopy;
+use parking_lot::Mutex;
+use record::Record;
+use rows::RowWriter;
+use store::{Storer, meta_of};
+use tokio_util::sync::CancellationToken;
+
+use crate::gateway::Router;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+/// A cluster that stops as a whole may have lost its quorum already.
+const STORE_AT_STOP_WITHIN: Duration = Duration::from_secs(5);
+const SLOTS_MAX: u32 = 64;
+const RUN_BYTES_MAX: usize = 32;
+
+pub struct Mirrors {
+    node: u64,
+    view: Arc<MetaView>,
+    replicas: Arc<Replicas>,
+    held: Mutex<Held>,
+    storer: Storer,
+}
+
+fn unavailable(what: &str) -> RequestError {
+    RequestError::new(ErrorKind::Unavailable, what).retry_soon()
+}
+
+impl Mirrors {
+    pub fn new(node: &NodeParts, control: &Control) -> Arc<Self> {
+        let router = wire!(Router(node.view, node.peers, node.liveness));
+        let rows = RowWriter::new(router, node.peers.clone(), control.jobs.clone());
+        Arc::new(Mirrors {
+            node: node.config.node_id,
+            view: node.view.clone(),
+            replicas: node.replicas.clone(),
+            held: Mutex::new(Held::new(node.config.mirror_bytes)),
+            storer: Storer::new(node.replicas.clone(), node.proposer.clone(), node.usage.clone(), rows),
+        })
+    }
+
+    /// Drops the copies that are no longer needed, and stores those that no worker can upload.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) {
+        let mut storing = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                Some(()) = storing.next() => {}
+            }
+            storing.extend(self.sweep().into_iter().map(|copy| self.rescue(copy)));
+        }
+    }
+
+    fn sweep(&self) -> Vec<Arc<StateCopy>> {
+        let mut held = self.held.lock();
+        // Read under the lock, so that it is no older than the state that admitted a copy.
+        let due = held.sweep(&meta_of(&self.replicas));
+        metrics::gauge!(metric::MIRROR_BYTES).set(held.charged() as f64);
+        due
+    }
+
+    async fn rescue(&self, copy: Arc<StateCopy>) {
+        let stored = self.storer.store(&copy).await;
+        if let Err(error) = &stored {
+            tracing::warn!(job = copy.job, clock = copy.clock, %error, "cannot store a mirrored state; retrying");
+        }
+        self.held.lock().end_attempt(&copy, stored.err());
+    }
+
+    /// Refuses further mirrors, and waits until `run` has stored the current ones.
+    pub async fn store_before_stop(self: Arc<Self>) {
+        self.held.lock().is_closed = true;
+        let deadline = Instant::now() + STORE_AT_STOP_WITHIN;
+        while self.held.lock().has_unsaved(&meta_of(&self.replicas)) {
+            if Instant::now() > deadline {
+                return tracing::warn!("stopping with a mirrored state that is not stored");
+            }
+            tokio::time::sleep(POLL_INTERVAL / 5).await;
+        }
+    }
+
+    /// Checks a request, once this node knows as much of the job as the worker does.
+    pub(crate) async fn admit(&self, worker: &WorkerIdentity, head: &MirrorHead) -> Result<(), RequestError> {
+        let is_mirror = (2..=SLOTS_MAX).contains(&head.slots) && head.size > 0;
+        if head.run.len() > RUN_BYTES_MAX || !(is_mirror || head.slots == 0) {
+            let what = format!(
+                "a mirror needs data, 2 to {SLOTS_MAX} slots, and a run of at most {RUN_BYTES_MAX} bytes"
+            );
+            return Err(RequestError::new(ErrorKind::Invalid, what));
+        }
+        let state = self.view.meta_state();
+        if find_group(&state, META_GROUP)
+            .is_some_and(|meta| meta.replicas.iter().all(|it| it.node != self.node))
+        {
+            return Err(RequestError::new(
+                ErrorKind::UnknownGroup,
+                "only nodes of the meta group hold mirrors",
+            ));
+        }
+        let deadline = Instant::now() + CATCH_UP_WITHIN;
+        while !is_admissible(&meta_of(&self.replicas), worker, head)? {
+            if Instant::now() > deadline {
+                return Err(unavailable(
+                    "this node does not know the job's current record, or cluster version 12",
+                ));
+            }
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns an empty copy, whose memory is accounted for.
+    pub(crate) fn reserve(&self, job: u64, head: &MirrorHead) -> Result<StateCopy, RequestError> {
+        self.held.lock().reserve(job, head)
+    }
+
+    pub(crate) fn keep(&self, copy: StateCopy) -> Result<(), RequestError> {
+        self.held.lock().keep(copy).then_some(()).ok_or_else(|| unavailable("this node is stopping"))
+    }
+
+    pub(crate) fn find(&self, job: u64, head: &MirrorHead) -> Option<Arc<StateCopy>> {
+        self.held.lock().find(job, head)
+    }
+
+    pub(crate) async fn store(self: Arc<Self>, copy: Arc<StateCopy>) -> Result<(), RequestError> {
+        self.storer.store(&copy).await
+    }
+
+    pub(crate) fn list(&self, jobs: &[u64]) -> Vec<MirroredCopy> {
+        self.held.lock().list(jobs)
+    }
+}
+
+/// False if `state` may be too old to tell.
+fn is_admissible(
+    state: &MetaState,
+    worker: &WorkerIdentity,
+    head: &MirrorHead,
+) -> Result<bool, RequestError> {
+    let job = state.jobs.numbered(worker.job);
+    let mut coming = state.namespace_restore.iter().flat_map(|restore| &restore.jobs);
+    let is_gone =
+        worker.job <= state.next_job && state.restore.is_none() && coming.all(|it| it.number != worker.job);
+    if state.cluster_version < CLUSTER_VERSION_RUNS
+        || !job.map_or(is_gone, |job| worker.epoch <= job.next_epoch)
+    {
+        return Ok(false);
+    }
+    if head.slots > 0 || local_state::handed_over(state, worker, head.rank).is_none() {
+        jobs::live_worker(state, worker).map_err(|(kind, what)| RequestError::new(kind, what))?;
+    }
+    let Some((job, local)) = job.and_then(|job| Some((job, local_state::find(job, head.rank)?))) else {
+        return Ok(false);
+    };
+    Ok((local.shared || local.rank == worker.rank)
+        && local.version >= head.seen_version
+        && local_state::clock_of(job, head.rank) >= head.seen_clock
+        && (head.slots == 0 || Record::parse(&local.record)?.accepts(&head.run, head.clock)))
+}

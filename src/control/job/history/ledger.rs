@@ -1,0 +1,305 @@
+//! Derives a job's history from successive states of the job. Pure: the caller gives the time.
+//!
+//! Each gap between two observed steps is booked once. Its steps count at their usual duration. The rest is lost to a restart
+//! if a start began or ended in the gap, and otherwise to a stall if it is long enough.
+
+use evershard_meta::progress;
+use evershard_proto::v1::job_mark::Kind;
+use evershard_proto::v1::{HistoryTracking, JobHistory, JobMark, JobStart, MetaJob, MetaWorker, WorkerState};
+
+const STARTS_MAX: usize = 50;
+const MARKS_PER_KIND_MAX: usize = 48;
+/// A gap is a stall if its excess is above both of these.
+const STALL_MS_MIN: f64 = 2000.0;
+const STALL_STEPS_MIN: f64 = 5.0;
+/// A job is reported as stalled after this long without a step, or this many times its last gap if that is longer.
+const STALLED_AFTER_MS: u64 = 30_000;
+const STALLED_GAPS: u64 = 5;
+/// The weight of earlier gaps in the usual duration of a step.
+const DECAY: f64 = 0.9;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Ledger {
+    history: JobHistory,
+    seen: HistoryTracking,
+    /// Something other than a step has happened since this was last reset.
+    pub(super) has_news: bool,
+}
+
+/// A restore gives its workers epochs too.
+fn joined(job: &MetaJob) -> impl Iterator<Item = (usize, &MetaWorker)> {
+    job.workers.iter().enumerate().filter(|(_, worker)| !worker.nonce.is_empty())
+}
+
+impl Ledger {
+    pub(super) fn new(mut history: JobHistory) -> Self {
+        Ledger { seen: history.tracking.take().unwrap_or_default(), history, has_news: false }
+    }
+
+    /// What [`Self::new`] takes.
+    pub(super) fn to_stored(&self) -> JobHistory {
+        JobHistory { tracking: Some(self.seen.clone()), ..self.history.clone() }
+    }
+
+    /// Without the current gap.
+    pub(super) fn booked(&self) -> &JobHistory {
+        &self.history
+    }
+
+    pub(super) fn describe(&self) -> JobHistory {
+        let mut now = self.clone();
+        now.book(0.0);
+        // The time since an end belongs to the next start.
+        if self.history.starts.last().is_some_and(|start| start.end_ms > 0) {
+            now.history.starts.clone_from(&self.history.starts);
+        }
+        now.history
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.seen.first_epoch > 0
+    }
+
+    pub(super) fn waiting_ms(&self) -> u64 {
+        Some(self.history.waiting_since_ms)
+            .filter(|since| *since > 0)
+            .map_or(0, |since| self.now().saturating_sub(since))
+    }
+
+    /// 0 unless the wait for a step is unusually long.
+    pub(super) fn stalled_ms(&self) -> u64 {
+        let limit = STALLED_AFTER_MS.max(STALLED_GAPS.saturating_mul(self.seen.last_gap_ms));
+        Some(self.waiting_ms()).filter(|waiting| *waiting >= limit).unwrap_or(0)
+    }
+
+    fn now(&self) -> u64 {
+        self.history.as_of_ms
+    }
+
+    pub(super) fn observe(&mut self, job: &MetaJob, now: u64) {
+        let ((step, work), restore) = (progress::step_and_work(job), progress::restore(job));
+        let is_first = std::mem::replace(&mut self.history.as_of_ms, now) == 0;
+        if restore != self.seen.restore {
+            self.restored(job, if is_first { step } else { self.seen.step }, (step, work));
+        } else if work != self.seen.work && !is_first {
+            self.stepped(step, work.saturating_sub(self.seen.work).max(1), progress::width(job));
+        }
+        (self.seen.step, self.seen.work, self.seen.restore) = (step, work, restore);
+        self.note_joins(job);
+        self.note_end(job);
+    }
+
+    /// Accounts for the time since the last call, in which the job took this many steps. Returns the part that was lost.
+    fn book(&mut self, steps: f64) -> u64 {
+        let (since, usual) = (self.seen.booked_ms, self.history.step_ms);
+        if since == 0 {
+            return 0;
+        }
+        self.seen.booked_ms = self.now();
+        let gap = self.now().saturating_sub(since);
+        let excess = (gap as f64 - steps * usual).max(0.0);
+        // After a change of leader, the gap has many steps, whose duration is known only roughly.
+        let is_stall = usual > 0.0 && excess > STALL_MS_MIN.max(STALL_STEPS_MIN.max(steps / 4.0) * usual);
+        let lost = if self.seen.is_interrupted || is_stall { excess as u64 } else { 0 };
+        if self.history.first_step_ms == 0 {
+            return lost;
+        }
+        self.history.productive_ms += gap - lost;
+        if self.seen.is_interrupted {
+            self.history.restart_ms += lost;
+            self.history.starts.last_mut().into_iter().for_each(|start| start.lost_ms += lost);
+        } else if is_stall {
+            self.history.stall_ms += lost;
+            self.add_mark(JobMark { time_ms: since, duration_ms: lost, ..self.mark(Kind::Stall) });
+        }
+        lost
+    }
+
+    fn stepped(&mut self, step: u64, work: u64, width: u32) {
+        let (now, steps) = (self.now(), work as f64 / f64::from(width));
+        let is_steady = !self.seen.is_interrupted && self.seen.booked_ms > 0;
+        let gap = if is_steady { now.saturating_sub(self.seen.booked_ms) } else { 0 };
+        let lost = self.book(steps);
+        let Ledger { history, seen, .. } = self;
+        if is_steady {
+            // A stall counts a little, so that a lasting slowdown becomes the usual.
+            let counted = (gap - lost) as f64 + (lost as f64).min(STALL_STEPS_MIN * history.step_ms);
+            (seen.recent_ms, seen.recent_steps) =
+                (DECAY * seen.recent_ms + counted, DECAY * seen.recent_steps + steps);
+            history.step_ms = seen.recent_ms / seen.recent_steps;
+        }
+        if history.first_step_ms == 0 {
+            history.first_step_ms = now;
+        } else {
+            seen.productive_work = seen.productive_work.saturating_add(work);
+        }
+        (history.last_step_ms, history.waiting_since_ms, seen.booked_ms) = (now, now, now);
+        (history.failed_starts, history.skipped_batches) = (0, 0);
+        (seen.has_stepped, seen.last_gap_ms) = (true, (gap as f64 / steps.max(1.0)) as u64);
+        let start = history.starts.last_mut().filter(|start| !start.is_restore);
+        // A step in flight may end after its workers have. Independent workers continue without a failed one.
+        seen.is_interrupted = width == 1 && start.as_ref().is_some_and(|start| start.end_ms > 0);
+        start.into_iter().for_each(|start| start.end_step = step);
+        self.has_news |= !is_steady;
+    }
+
+    fn restored(&mut self, job: &MetaJob, from: u64, (step, work): (u64, u64)) {
+        self.end("the job was restored", false);
+        let (now, Ledger { history, seen, .. }) = (self.now(), &mut *self);
+        let discarded = seen.work.saturating_sub(work).min(seen.productive_work);
+        let share = discarded as f64 / seen.productive_work.max(1) as f64;
+        let lost_ms = (history.productive_ms as f64 * share) as u64;
+        history.productive_ms -= lost_ms;
+        history.discarded_ms += lost_ms;
+        seen.productive_work -= discarded;
+        (history.failed_starts, history.skipped_batches, seen.first_epoch) = (0, 0, 0);
+        let time_ms = job.lineage.as_ref().map_or(now, |lineage| lineage.state_ms);
+        let mut restored = JobMark { step, time_ms, ..Default::default() };
+        for mark in history.marks.iter_mut().filter(|mark| mark.kind() == Kind::Checkpoint) {
+            mark.abandoned |= mark.step > step;
+            if (mark.step, mark.time_ms) == (step, time_ms) {
+                mark.abandoned = false;
+                restored.name.clone_from(&mark.name);
+            }
+        }
+        history.last_checkpoint =
+            evershard_meta::local_state::unsaved(job).next().is_none().then_some(restored);
+        let restore =
+            JobStart { is_restore: true, step: from, end_step: step, lost_ms, ..Default::default() };
+        self.add_start(JobStart { time_ms: now, end_ms: now, ..restore });
+    }
+
+    fn note_joins(&mut self, job: &MetaJob) {
+        let from = |epoch| joined(job).map(|(_, worker)| worker).filter(move |worker| worker.epoch >= epoch);
+        let Some(first) = from(self.seen.epoch + 1).min_by_key(|worker| worker.epoch) else { return };
+        self.seen.epoch = from(0).map(|worker| worker.epoch).max().unwrap_or(0);
+        let HistoryTracking { epoch, first_epoch, step, has_stepped, .. } = self.seen;
+        let has_rank_rejoined = epoch - first_epoch >= from(first_epoch).count() as u64;
+        let is_shared = job.local_states.iter().any(|state| state.shared);
+        let is_late = has_stepped && !is_shared && epoch > job.workers.len() as u64;
+        if self.is_running() && !has_rank_rejoined && !is_late {
+            return;
+        }
+        self.end("its workers were replaced without a report, as after a kill", true);
+        let time_ms = self.now();
+        if self.seen.booked_ms == 0 {
+            (self.seen.booked_ms, self.history.waiting_since_ms) = (time_ms, time_ms);
+        }
+        (self.seen.first_epoch, self.seen.has_stepped, self.seen.is_interrupted) = (first.epoch, false, true);
+        self.history.starts_total += 1;
+        self.add_start(JobStart {
+            time_ms,
+            worker: first.name.clone(),
+            step,
+            end_step: step,
+            ..Default::default()
+        });
+    }
+
+    fn note_end(&mut self, job: &MetaJob) {
+        if !self.is_running() {
+            return;
+        }
+        let first_epoch = self.seen.first_epoch;
+        let dead = joined(job).find(|(_, it)| it.epoch >= first_epoch && it.state() == WorkerState::Dead);
+        if let Some((rank, worker)) = dead {
+            self.end(&format!("the lease of rank {rank} ({}) expired", worker.name), true);
+        }
+        if job.workers.iter().any(|worker| worker.state() == WorkerState::Live) {
+            return;
+        }
+        // Independent workers may have finished without the dead one.
+        let has_failed = dead.is_some()
+            && (job.local_states.iter().any(|it| it.shared)
+                || joined(job).all(|(_, it)| it.state() != WorkerState::Done));
+        if !has_failed {
+            if self.history.skipped_batches > 0 {
+                self.book(0.0);
+                self.end("finished, but its last batches had no steps", false);
+            }
+            self.end("finished", false);
+            (self.seen.booked_ms, self.history.waiting_since_ms, self.history.failed_starts) = (0, 0, 0);
+        }
+        (self.seen.first_epoch, self.seen.is_interrupted, self.has_news) = (0, true, true);
+    }
+
+    /// Only the first cause of a start's end counts.
+    fn end(&mut self, cause: &str, has_failed: bool) {
+        let now = self.now();
+        let Some(start) = self.history.starts.last_mut().filter(|start| start.end_ms == 0) else { return };
+        (start.end_ms, start.cause, self.seen.is_interrupted, self.has_news) =
+            (now, cause.to_owned(), true, true);
+        if has_failed && !self.seen.has_stepped {
+            self.history.failed_starts += 1;
+            self.book(0.0);
+        }
+    }
+
+    /// What the worker of this epoch says of itself.
+    pub(super) fn report(&mut self, epoch: u64, skipped_batches: u64, end: Option<&str>) {
+        if skipped_batches > 0 {
+            self.has_news |= std::mem::replace(&mut self.history.skipped_batches, skipped_batches) == 0;
+        }
+        // Ranks of an earlier start may outlive its replacement's beginning.
+        if let Some(cause) = end.filter(|_| epoch >= self.seen.first_epoch || self.seen.has_stepped) {
+            self.end(cause, true);
+        }
+    }
+
+    /// The job has had nothing to train since it was last booked.
+    pub(super) fn excuse(&mut self) {
+        if self.seen.is_interrupted
+            && self.seen.booked_ms < self.history.starts.last().map_or(0, |it| it.time_ms)
+        {
+            self.book(0.0);
+        }
+        (self.seen.booked_ms, self.history.waiting_since_ms) = (self.now(), self.now());
+    }
+
+    pub(super) fn note_down_nodes(&mut self, down: &[u64]) {
+        let known = std::mem::replace(&mut self.seen.down_nodes, down.to_vec());
+        for &node in down.iter().filter(|node| !known.contains(node)) {
+            if self.is_running() {
+                self.add_mark(JobMark { node, ..self.mark(Kind::Failover) });
+            }
+        }
+    }
+
+    /// A complete one.
+    pub(super) fn add_checkpoint(&mut self, name: String, step: u64, time_ms: u64) {
+        let last = self.history.last_checkpoint.as_ref();
+        // A stopped job is in every checkpoint of its namespace.
+        if last.is_none_or(|last| last.step < step || (last.step == step && self.is_running())) {
+            let mark = JobMark { name, step, time_ms, ..self.mark(Kind::Checkpoint) };
+            self.history.last_checkpoint = Some(mark.clone());
+            self.add_mark(mark);
+        }
+    }
+
+    fn mark(&self, kind: Kind) -> JobMark {
+        JobMark { kind: kind.into(), time_ms: self.now(), step: self.seen.step, ..Default::default() }
+    }
+
+    /// Makes room where the marks of this kind are densest for their age, so that the recent past keeps the most detail.
+    fn add_mark(&mut self, mark: JobMark) {
+        let (kind, now, marks) = (mark.kind, self.now(), &mut self.history.marks);
+        marks.insert(marks.partition_point(|other| other.time_ms <= mark.time_ms), mark);
+        let same = Vec::from_iter((0..marks.len()).filter(|at| marks[*at].kind == kind));
+        let worth = |three: &&[usize]| {
+            let (span, mark) = (marks[three[2]].time_ms - marks[three[0]].time_ms, &marks[three[1]]);
+            (span as f64 * (1.0 + mark.duration_ms as f64) / (1.0 + now.saturating_sub(mark.time_ms) as f64))
+                .to_bits()
+        };
+        if let Some(three) = same.windows(3).min_by_key(worth).filter(|_| same.len() > MARKS_PER_KIND_MAX) {
+            marks.remove(three[1]);
+        }
+        self.has_news = true;
+    }
+
+    fn add_start(&mut self, start: JobStart) {
+        let starts = &mut self.history.starts;
+        starts.push(start);
+        starts.drain(..starts.len().saturating_sub(STARTS_MAX));
+        self.has_news = true;
+    }
+}

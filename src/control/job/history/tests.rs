@@ -1,0 +1,134 @@
+//! A run's figures against faults of known length, in simulated time.
+
+use evershard_proto::v1::run_problem::Kind;
+use evershard_proto::v1::{
+    Aggregation, JobDefinition, JobHistory, LocalState, MetaJob, Rollback, WorkerState,
+};
+
+use super::ledger::Ledger;
+
+/// Two ranks that take a step each second.
+struct Run {
+    job: MetaJob,
+    ledger: Ledger,
+    now: u64,
+    step: u64,
+}
+
+impl Run {
+    fn new() -> Self {
+        let job = MetaJob {
+            definition: Some(JobDefinition { aggregation: Aggregation::Sum.into(), ..Default::default() }),
+            workers: vec![Default::default(); 2],
+            local_states: vec![LocalState { shared: true, ..Default::default() }],
+            ..Default::default()
+        };
+        Run { job, ledger: Ledger::default(), now: 1, step: 0 }
+    }
+
+    /// Every observation is that of a new leader.
+    fn wait(&mut self, seconds: u64) -> &mut Self {
+        self.now += 1000 * seconds;
+        self.job.workers[0].cursor = format!("evershard.run step={}", self.step).into();
+        self.ledger = Ledger::new(self.ledger.to_stored());
+        self.ledger.observe(&self.job, self.now);
+        self
+    }
+
+    fn start(&mut self) -> &mut Self {
+        for rank in [1, 0] {
+            self.job.next_epoch += 1;
+            let worker = &mut self.job.workers[rank];
+            (worker.epoch, worker.nonce, worker.state) =
+                (self.job.next_epoch, "n".into(), WorkerState::Live.into());
+            self.wait(0);
+        }
+        self
+    }
+
+    fn train(&mut self, steps: u64) -> &mut Self {
+        for _ in 0..steps {
+            self.step += 1;
+            self.wait(1);
+        }
+        self
+    }
+
+    fn end(&mut self, state: WorkerState) -> &mut Self {
+        self.job.workers.iter_mut().for_each(|worker| worker.set_state(state));
+        self.wait(0)
+    }
+
+    fn raise(&mut self) -> &mut Self {
+        self.ledger.report(self.job.next_epoch, 0, Some("OSError"));
+        self
+    }
+
+    fn rewind(&mut self, step: u64) -> &mut Self {
+        (self.step, self.job.rollback) = (step, Some(Rollback { step, at_unix_ms: self.now }));
+        self.job.workers.fill(Default::default());
+        self.wait(0)
+    }
+
+    /// Productive, restarts, stalls and discarded.
+    fn seconds(&self) -> [u64; 4] {
+        let JobHistory { productive_ms, restart_ms, stall_ms, discarded_ms, .. } = self.ledger.describe();
+        [productive_ms, restart_ms, stall_ms, discarded_ms].map(|ms| (ms + 500) / 1000)
+    }
+}
+
+#[test]
+fn lost_time_is_booked_by_its_cause() {
+    let mut run = Run::new();
+    assert_eq!(run.start().wait(99).train(101).seconds(), [100, 0, 0, 0]);
+    assert_eq!(run.wait(20).train(50).seconds(), [150, 0, 20, 0]);
+    assert_eq!(run.wait(10).end(WorkerState::Dead).wait(5).seconds(), [150, 15, 20, 0]);
+    assert_eq!(run.start().wait(15).train(50).seconds(), [200, 30, 20, 0]);
+    assert_eq!(run.rewind(161).wait(10).start().train(140).seconds(), [300, 40, 20, 40]);
+    let history =
+        run.end(WorkerState::Done).wait(9999).start().wait(9).end(WorkerState::Done).ledger.describe();
+    assert!((history.goodput().unwrap() - 0.75).abs() < 0.001);
+    let starts = history.starts.iter().map(|it| (it.step, it.end_step, (it.lost_ms + 500) / 1000));
+    assert_eq!(
+        Vec::from_iter(starts),
+        [(0, 151, 0), (151, 201, 30), (201, 161, 40), (161, 301, 10), (301, 301, 0)]
+    );
+}
+
+#[test]
+fn only_a_step_ends_a_stall_or_a_crash_loop() {
+    let mut run = Run::new();
+    run.start().train(5).raise();
+    for start in 1..=80 {
+        run.job.workers[0].clock += 1;
+        run.start().wait(10).raise();
+        assert_eq!(run.ledger.booked().problem(), (start >= 3).then_some(Kind::CrashLoop));
+        assert_eq!(run.ledger.stalled_ms(), if start >= 3 { 10_000 * start } else { 0 });
+    }
+    let history = run.start().train(1).ledger.describe();
+    assert_eq!((history.problem(), run.ledger.stalled_ms(), run.seconds()), (None, 0, [5, 800, 0, 0]));
+    assert_eq!((history.starts_total, history.starts.len(), &*history.starts[48].cause), (82, 50, "OSError"));
+}
+
+#[test]
+fn a_slow_job_and_a_quiet_stream_are_not_stalled() {
+    let mut run = Run::new();
+    assert_eq!(run.start().train(1).wait(19).train(1).wait(99).ledger.stalled_ms(), 0);
+    assert_eq!(run.wait(1).ledger.stalled_ms(), 100_000);
+    run.ledger.excuse();
+    assert_eq!((run.ledger.stalled_ms(), run.seconds()), (0, [20, 0, 0, 0]));
+}
+
+#[test]
+fn a_week_of_checkpoints_leaves_marks_in_the_last_night() {
+    let mut run = Run::new();
+    for step in 0..7 * 24 * 6 {
+        run.wait(600);
+        run.ledger.add_checkpoint(String::new(), step, run.now);
+    }
+    let marks = run.ledger.describe().marks;
+    assert_eq!(marks.len(), 48);
+    assert!(
+        marks.iter().filter(|mark| (4..12).contains(&((run.now - mark.time_ms) / 3_600_000))).count() >= 5
+    );
+}

@@ -1,0 +1,49 @@
+//! What a worker tells the servers about itself, for monitoring. For the Python package; not a stable interface.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use evershard_proto::limits::END_CAUSE_BYTES_MAX;
+use evershard_proto::v1::{RenewWorkerRequest, WorkerIdentity, WorkerReport};
+
+use crate::Worker;
+use crate::context::Inner;
+use crate::job_call::call_within;
+
+const SEND_WITHIN: Duration = Duration::from_secs(2);
+
+/// It keeps neither the worker nor its lease alive. Reports that cannot be sent are dropped.
+#[derive(Debug, Clone)]
+pub struct Reporter {
+    inner: Weak<Inner>,
+    worker: WorkerIdentity,
+}
+
+impl Reporter {
+    /// For this worker.
+    #[must_use]
+    pub fn of(worker: &Worker) -> Self {
+        Reporter { inner: Arc::downgrade(&worker.client().inner), worker: worker.identity() }
+    }
+
+    /// Sets what the next renewals of the lease say.
+    pub fn set(&self, progress: u64, busy_us: u64) {
+        if let Some(inner) = self.inner.upgrade() {
+            *inner.pace.lock() = WorkerReport { progress, busy_us, ..Default::default() };
+        }
+    }
+
+    /// Reports at once that the worker skips batches, or why it stops.
+    pub async fn send(&self, skipped_batches: u64, end: &str) {
+        let Some(inner) = self.inner.upgrade() else { return };
+        let end = end[..end.floor_char_boundary(END_CAUSE_BYTES_MAX)].to_owned();
+        let report = WorkerReport { skipped_batches, end, ..inner.pace.lock().clone() };
+        let request = &RenewWorkerRequest { worker: Some(self.worker), report: Some(report) };
+        let sent = call_within(&inner, "report", SEND_WITHIN, |mut client| async move {
+            client.renew_worker(request.clone()).await
+        });
+        if let Err(error) = sent.await {
+            tracing::debug!(%error, "a worker's report was not sent");
+        }
+    }
+}

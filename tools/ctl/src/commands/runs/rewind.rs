@@ -1,0 +1,157 @@
+//! `evershardctl run rewind NAME`.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use evershard_checkpoint::target::Target;
+use evershard_checkpoint::when::when;
+use evershard_proto::v1::{RestorePlan, RewindJobRequest, RewindPoint, RunPosition};
+use serde_json::{Value, json};
+
+use super::view::{RunView, find, gather};
+use crate::cli::{Global, Output};
+use crate::commands::checkpoint::restore::rewind;
+use crate::commands::job;
+use crate::confirm::{announce, confirm};
+use crate::connection::Connection;
+use crate::error::CtlError;
+use crate::output;
+
+/// Take one run back to its last complete checkpoint before a step.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Restores the run's tables, dense layers and position in its data. Other runs do not change. Live workers are
+fenced, and continue from the checkpoint when they are started again. Only checkpoints of the run's current
+stage count, and none that an earlier restore has abandoned. Nodes need room for a second copy of the tables.
+
+Examples:
+  evershardctl run rewind ranker --before-step 1234 --dry-run
+  evershardctl run rewind ranker --before-step 1234 --yes")]
+pub(crate) struct RewindArgs {
+    /// The run's name.
+    name: String,
+    /// The checkpoint's run.step must be lower than this.
+    #[arg(long, value_name = "N")]
+    before_step: u64,
+    /// The directory or bucket with its checkpoints [default: that of its schedule].
+    #[arg(long, visible_alias = "from", value_name = "URL")]
+    url: Option<String>,
+    /// Show what would be discarded, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Skip the confirmation prompt.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, CtlError> {
+    args.url.as_deref().map(Target::check_url).transpose()?;
+    let mut connection = Connection::open(global).await?;
+    let runs = gather(global, &connection).await?;
+    let run = find(&runs, &args.name)?;
+    let no_job = || CtlError::Usage { what: format!("run {} has not trained in this cluster", run.name) };
+    let mut request = RewindJobRequest {
+        job: run.job.ok_or_else(no_job)?,
+        before_step: args.before_step,
+        tables: run.tables.iter().chain([&run.state_table]).cloned().collect(),
+        url: args.url.clone().unwrap_or_default(),
+        checkpoint: String::new(),
+        dry_run: true,
+    };
+    require_own_tables(&connection, run, &runs).await?;
+    let (point, mut plan) = rewind(&connection, &request).await?;
+    let mut discarded = run.step.zip(point.position).map(|(from, to)| from.saturating_sub(to.step));
+    let mut text = describe(run, &point, &plan, discarded);
+    if !args.dry_run {
+        announce(&connection.routing, Some(&global.namespace));
+        eprintln!("{text}");
+        if !args.yes {
+            confirm(&format!("rewind run {}?", run.name))?;
+        }
+        connection.begin_anew();
+        (request.checkpoint, request.dry_run) = (point.name.clone(), false);
+        plan = rewind(&connection, &request).await?.1;
+        text = format!(
+            "run {} is back at {}; start its workers to continue",
+            run.name,
+            place(point.position, point.clock)
+        );
+        // A live run has continued until the end of the restore.
+        connection.begin_anew();
+        let history =
+            job::with_history(&connection, &run.name).await.ok().flatten().and_then(|job| job.history);
+        if let Some(done) =
+            history.and_then(|history| history.starts.into_iter().rfind(|start| start.is_restore))
+        {
+            discarded = discarded.map(|planned| planned.max(done.step.saturating_sub(done.end_step)));
+        }
+    }
+    match global.output {
+        Output::Table => output::text_line(&text)?,
+        Output::Json => output::json(&json!({
+            "run": run.name,
+            "checkpoint": point.name,
+            "url": point.url,
+            "created_ms": point.created_ms,
+            "dry_run": args.dry_run,
+            "from": place_json(run.position(), run.clock),
+            "to": place_json(point.position, point.clock),
+            "discarded_steps": discarded,
+            "tables": run.tables,
+            "fenced_workers": plan.fenced_workers,
+        }))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Only a run records its tables. For another job, the names must decide.
+async fn require_own_tables(
+    connection: &Connection,
+    run: &RunView,
+    runs: &[RunView],
+) -> Result<(), CtlError> {
+    let is_named_for = |table: &str, job: &str| format!("{table}.").starts_with(&format!("{job}."));
+    for job in job::gather(connection).await?.into_iter().filter_map(|job| Some(job.definition?.name)) {
+        let is_shared = |table: &&String| match find(runs, &job) {
+            Ok(other) => other.tables.contains(table),
+            Err(_) => is_named_for(table, &job) || !is_named_for(table, &run.name),
+        };
+        if job != run.name
+            && !job.starts_with("evershard.")
+            && let Some(table) = run.tables.iter().find(is_shared)
+        {
+            return Err(CtlError::SharedTable { job, table: table.clone() });
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn place(position: Option<RunPosition>, clock: u64) -> String {
+    position.map_or_else(|| format!("clock {clock}"), |position| position.to_string())
+}
+
+fn place_json(position: Option<RunPosition>, clock: u64) -> Value {
+    let (epoch, batch) = position.map(|it| (it.epoch, it.batch)).unwrap_or_default();
+    json!({ "step": position.map(|it| it.step), "epoch": epoch, "batch": batch, "clock": clock })
+}
+
+fn describe(run: &RunView, point: &RewindPoint, plan: &RestorePlan, discarded: Option<u64>) -> String {
+    let discarded = match discarded {
+        Some(1) => "1 step".to_owned(),
+        Some(steps) => format!("{steps} steps"),
+        None => "every step since".to_owned(),
+    };
+    let mut text = format!(
+        "run {} is at {}\ncheckpoint {} has {}, from {} UTC\nthe rewind discards {discarded}, in the layers and in: {}",
+        run.name,
+        place(run.position(), run.clock),
+        point.name,
+        place(point.position, point.clock),
+        when(point.created_ms),
+        output::printable(&run.tables.join(", ")),
+    );
+    if plan.fenced_workers > 0 {
+        text += &format!("\nlive workers that it stops: {}", plan.fenced_workers);
+    }
+    text
+}

@@ -1,0 +1,133 @@
+//! `evershardctl run show NAME`.
+
+use std::process::ExitCode;
+
+use evershard_checkpoint::when::when;
+use evershard_health::HistoryView;
+use evershard_proto::v1::JobDescription;
+use serde::Serialize;
+
+use super::rewind::place;
+use super::view::{RUNNING, RunView, find, gather};
+use crate::cli::{Global, Output};
+use crate::commands::job::{self, ago};
+use crate::connection::Connection;
+use crate::error::CtlError;
+use crate::output::{self, printable};
+
+#[derive(Serialize)]
+struct ShowView<'a> {
+    #[serde(flatten)]
+    run: &'a RunView,
+    /// Null if the run has no job, or the servers keep no history.
+    host_loss: Option<HostLoss>,
+    #[serde(flatten)]
+    history: HistoryView,
+}
+
+/// What losing all of the run's hosts would cost now.
+#[derive(Serialize)]
+struct HostLoss {
+    protection: Protection,
+    steps: u64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Protection {
+    Stored,
+    Mirror,
+    Checkpoint,
+    None,
+}
+
+impl HostLoss {
+    fn of(run: &RunView, job: &JobDescription) -> Option<Self> {
+        let step = run.step.unwrap_or(run.clock);
+        let (protection, steps) = match &job.history.as_ref()?.last_checkpoint {
+            _ if job.is_state_stored => (Protection::Stored, 0),
+            _ if job.is_state_mirrored => (Protection::Mirror, 0),
+            Some(last) => (Protection::Checkpoint, step.saturating_sub(last.step)),
+            None => (Protection::None, step),
+        };
+        Some(HostLoss { protection, steps })
+    }
+
+    fn to_text(&self) -> String {
+        match self.protection {
+            Protection::Stored => "nothing, because the cluster has stored its state".to_owned(),
+            Protection::Mirror => "nothing, because its state is mirrored".to_owned(),
+            Protection::Checkpoint => format!("{} steps, back to that checkpoint", self.steps),
+            Protection::None => {
+                format!("the layers of step {}: it has no mirror and no checkpoint", self.steps)
+            }
+        }
+    }
+}
+
+pub(super) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlError> {
+    let connection = Connection::open(global).await?;
+    let runs = gather(global, &connection).await?;
+    let run = find(&runs, name)?;
+    let job = job::with_history(&connection, name).await?.unwrap_or_default();
+    let history = HistoryView::of(&job.history.clone().unwrap_or_default());
+    let view = ShowView { run, host_loss: HostLoss::of(run, &job), history };
+    if global.output == Output::Json {
+        return output::json(&view).map(|()| ExitCode::SUCCESS);
+    }
+    summary(&view, &job).iter().try_for_each(|line| output::text_line(&printable(line)))?;
+    let rows = view.history.history.iter().map(|start| {
+        [
+            when(start.time_ms),
+            start.kind.to_owned(),
+            printable(&start.host),
+            format!("{} to {}", start.step, start.end_step),
+            duration(start.lost_ms),
+            printable(start.cause.as_deref().unwrap_or("-")),
+        ]
+    });
+    if rows.len() > 0 {
+        output::text_line("")?;
+        output::print(&output::table(["when (utc)", "event", "host", "steps", "lost", "ended by"], rows))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn summary(ShowView { run, host_loss, history }: &ShowView<'_>, job: &JobDescription) -> Vec<String> {
+    let state = history.problem.unwrap_or(if job.stalled_ms > 0 { "stalled" } else { run.state });
+    let mut lines = vec![format!("{}: {state}, at {}", run.name, place(run.position(), run.clock))];
+    let Some((loss, now)) = host_loss.as_ref().zip(job.history.as_ref().map(|it| it.as_of_ms)) else {
+        return lines;
+    };
+    if let Some(last) = history.last_step_ms {
+        let rate =
+            history.steps_per_second.filter(|_| state == RUNNING).map(|rate| format!("; {rate:.2} steps/s"));
+        lines.push(format!("last step: {}{}", ago(now.saturating_sub(last)), rate.unwrap_or_default()));
+    }
+    for worker in &job.workers {
+        lines.extend(
+            worker.delay().word().map(|delay| format!("rank {} is {delay}: {}", worker.rank, worker.name)),
+        );
+    }
+    let last = history.last_checkpoint.as_ref().map_or("none".to_owned(), |last| {
+        let name = if last.name.is_empty() { "the restored one" } else { &last.name };
+        format!("{name}, at step {}, {}", last.step, ago(last.age_ms))
+    });
+    lines.push(format!("last complete checkpoint: {last}"));
+    lines.push(format!("losing its hosts now would cost: {}", loss.to_text()));
+    lines.extend(history.goodput.map(|goodput| {
+        let lost = &history.lost_ms;
+        let [all, restarts, stalls, discarded] = [history.elapsed_ms, lost.restarts, lost.stalls, lost.discarded].map(duration);
+        let percent = 100.0 * goodput;
+        format!("goodput: {percent:.1}% of {all}; lost {restarts} to restarts, {stalls} to stalls, {discarded} to discarded steps")
+    }));
+    lines
+}
+
+fn duration(ms: u64) -> String {
+    match ms as f64 / 1e3 {
+        seconds @ ..120.0 => format!("{seconds:.1} s"),
+        seconds @ ..7200.0 => format!("{:.1} min", seconds / 60.0),
+        seconds => format!("{:.1} h", seconds / 3600.0),
+    }
+}
