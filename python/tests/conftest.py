@@ -111,6 +111,13 @@ def cluster(binary, tmp_path_factory):
 
 
 @pytest.fixture
+def enter():
+    """Enters a context manager until the end of the test."""
+    with contextlib.ExitStack() as stack:
+        yield stack.enter_context
+
+
+@pytest.fixture
 def name():
     """A table name that no other test uses."""
     return f"test-{next(_numbers)}"

@@ -267,8 +267,8 @@ def test_trained_files_are_neither_reported_nor_read_until_they_change(small, na
         team.until(lambda: counts(table, 21) == [2] * 20 + [1])
 
 
-def test_a_topic_of_the_same_name_raises_after_a_restart(small, name):
-    table, job, old, new = counter(small, name), small.job(name, 1), Broker(), Broker()
+def test_a_topic_of_the_same_name_raises_after_a_restart(small, name, enter):
+    table, job, old, new = counter(small, name), small.job(name, 1), enter(Broker()), enter(Broker())
     old.send(name, [0, 1], 0)
     new.send(name, [2, 3, 4], 0)
     train(job, es.Kafka(old.address, name, int, QUICK), 2)
@@ -281,8 +281,8 @@ def test_a_topic_of_the_same_name_raises_after_a_restart(small, name):
     assert counts(table, 5) == [1] * 5
 
 
-def test_a_new_job_starts_at_the_end_and_its_restart_at_its_offsets(small, name):
-    table, job, mock = counter(small, name), small.job(name, 1), Broker()
+def test_a_new_job_starts_at_the_end_and_its_restart_at_its_offsets(small, name, enter):
+    table, job, mock = counter(small, name), small.job(name, 1), enter(Broker())
     mock.send(name, [0, 1], 0)
     source = es.Kafka(mock.address, name, int, QUICK, start="end")
     with Team(job, source).start(0) as team:
@@ -295,8 +295,8 @@ def test_a_new_job_starts_at_the_end_and_its_restart_at_its_offsets(small, name)
     assert counts(table, 7) == [0, 0, 1, 1, 1, 1, 1]
 
 
-def test_a_job_starts_while_a_partition_has_no_leader(small, name, monkeypatch):
-    mock = FaultyBroker()
+def test_a_job_starts_while_a_partition_has_no_leader(small, name, enter, monkeypatch):
+    mock = enter(FaultyBroker())
     mock.send(name, [0], 0)
     mock.send(name, [1, 2], 1)
     mock.call("partition_delete_records", name, 1, ctypes.c_int64(1))

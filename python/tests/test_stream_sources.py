@@ -28,12 +28,14 @@ from evershard._data.stream.source import Position, Stored
 
 @pytest.fixture(scope="module")
 def broker():
-    return Broker()
+    with Broker() as mock:
+        yield mock
 
 
 @pytest.fixture(scope="module")
 def faulty():
-    return FaultyBroker(2)
+    with FaultyBroker(2) as mock:
+        yield mock
 
 
 def append(path, data):
@@ -379,8 +381,8 @@ def test_a_retriable_fetch_error_is_outlasted_up_to_a_deadline(faulty, monkeypat
             consumed(reader, 1)
 
 
-def test_a_broker_that_is_down_hides_only_its_partitions(monkeypatch):
-    mock = FaultyBroker(2)
+def test_a_broker_that_is_down_hides_only_its_partitions(enter, monkeypatch):
+    mock = enter(FaultyBroker(2))
     mock.call("topic_create", "split", 2, 1)
     for partition in (0, 1):
         mock.call("partition_set_leader", "split", partition, partition + 1)
@@ -427,8 +429,8 @@ def test_start_moves_the_first_offsets_once(faulty, monkeypatch):
             es.Kafka(faulty.address, "start", start=start)
 
 
-def test_a_reader_needs_no_permission_for_a_group():
-    mock, events = FaultyBroker(), []
+def test_a_reader_needs_no_permission_for_a_group(enter):
+    mock, events = enter(FaultyBroker()), []
     mock.send("clicks", [0], 0)
     find_coordinator, refused = ctypes.c_int16(10), mock.kafka.KafkaError.GROUP_AUTHORIZATION_FAILED
     for _ in range(100):
@@ -441,14 +443,16 @@ def test_a_reader_needs_no_permission_for_a_group():
 
 
 def test_a_wrong_topic_address_or_config_is_named(broker, monkeypatch):
-    with pytest.raises(es.Unavailable, match=r"'typo'.*Unknown topic"):
-        opened(es.Kafka(broker.address, "typo"))
+    reader = es.Kafka(broker.address, "typo").open()
+    with contextlib.closing(reader), pytest.raises(es.Unavailable, match=r"'typo'.*Unknown topic"):
+        reader.partitions()
     monkeypatch.setattr(kafka, "REQUEST_SECONDS", 0.1)
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        with pytest.raises(es.Unavailable, match=address):
-            opened(es.Kafka(address, "any", config=QUICK))
+        reader = es.Kafka(address, "any", config=QUICK).open()
+        with contextlib.closing(reader), pytest.raises(es.Unavailable, match=address):
+            reader.partitions()
     for key, value in [("auto.offset.reset", "latest"), ("enable.auto.commit", True), ("no.such.key", 1)]:
         with pytest.raises(es.InvalidArgument, match=key):
             es.Kafka(broker.address, "any", config={key: value}).open()

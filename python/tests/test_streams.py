@@ -36,7 +36,8 @@ def frequent_syncs(monkeypatch):
 
 @pytest.fixture(scope="module")
 def broker():
-    return Broker()
+    with Broker() as mock:
+        yield mock
 
 
 class Stop(Exception):
