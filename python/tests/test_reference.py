@@ -69,6 +69,17 @@ def test_examples_use_existing_commands_and_flags(program):
         resolve(program, usage)
 
 
+def test_image_tags_and_the_chart_follow_the_version():
+    version = re.search(r'(?m)^version = "(.*)"', read("Cargo.toml"))[1]
+    files = [*(page for page in PAGES if page.name != "CHANGELOG.md"), ROOT / "deploy/Dockerfile"]
+    tag = re.compile(r"\bevershard(?:-worker)?:v?(\d+(?:\.\d+)+)")
+    tags = {(file.name, found) for file in files for found in tag.findall(read(file))}
+    assert tags
+    assert tags == {(name, version) for name, _ in tags}
+    chart = read("deploy/helm/evershard/Chart.yaml")
+    assert re.findall(r'(?m)^(?:version|appVersion): "?([^"\n]+)', chart) == [version] * 2
+
+
 def anchors(page):
     headings = re.findall(r"^#+ (.+)", read(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
