@@ -5,7 +5,7 @@
 # evershardctl beside it. What is not named is built.
 source "$(dirname "$0")/common.sh"
 
-version="${RELEASE:-0.5.0}"
+version="${RELEASE:-0.6.0}"
 # Each release's build script leaves the wheel in another directory.
 case "$version" in
     0.1.0) commit=0b40d03 wheels=target/wheels ;;
@@ -14,7 +14,8 @@ case "$version" in
     0.3.0) commit=90966e8d wheels=.venv/wheel ;;
     0.4.0) commit=f3924f70 wheels=.venv/wheel ;;
     0.5.0) commit=e80faad4 wheels=.venv/wheel ;;
-    *) fail "RELEASE is 0.1.0, 0.1.1, 0.2.0, 0.3.0, 0.4.0 or 0.5.0, not '$version'" ;;
+    0.6.0) commit=333ac9e6 wheels=.venv/wheel ;;
+    *) fail "RELEASE is 0.1.0, 0.1.1, 0.2.0, 0.3.0, 0.4.0, 0.5.0 or 0.6.0, not '$version'" ;;
 esac
 git cat-file -e "$commit" || fail "commit $commit is missing; a shallow clone needs git fetch --unshallow"
 scripts/setup-python.sh test

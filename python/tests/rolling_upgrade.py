@@ -193,7 +193,7 @@ def on_old_cluster(steps, old, new, directory, shards):
 
 def main(old, new, directory):
     on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4)
-    if os.environ.get("RELEASE", "0.5.0") == "0.5.0":
+    if not es.__version__.startswith(("0.1.", "0.2.", "0.3.", "0.4.")):
         os.environ.update(EVERSHARD_MEMORY_BUDGET="16MiB", EVERSHARD_DIRECT_READS_ABOVE_BYTES="1MiB")
         os.environ.update(EVERSHARD_LOG_RETAIN_BYTES="64KiB", EVERSHARD_AUTO_BALANCE="false")
         on_old_cluster(exchange_snapshots, old, new, directory / "snapshots", shards=1)

@@ -3,10 +3,10 @@
 Each archive in released/ holds the data directories of three nodes killed with SIGKILL, a base and an incremental
 checkpoint, and the values that the release computed. That of 0.1.0 also has a log archive and row counts. That of
 0.1.1 has neither, but a shard was split between its checkpoints. That of 0.2.0 has both, and a second namespace.
-That of 0.3.0 adds a job that trains on a stream, with the local state of `est.resume`. Those of 0.4.0 and
-0.5.0 add an `est.Run` that stopped in the middle of an epoch.
+That of 0.3.0 adds a job that trains on a stream, with the local state of `est.resume`. Those from 0.4.0
+on add an `est.Run` that stopped in the middle of an epoch.
 
-To record a release as 0.5.0 was recorded, use its own build, never a later one:
+To record a release, use its own build, never a later one, and add it to RELEASES:
 
     release=$EVERSHARD_CACHE/release-COMMIT    # built by scripts/test-upgrade.sh
     PYTHONPATH=$release EVERSHARD_BIN=$release/bin/evershard python python/tests/test_released_data.py VERSION
@@ -31,8 +31,9 @@ import evershard as es
 import evershard.torch as est
 
 FIXTURES = Path(__file__).parent / "released"
+RELEASES = ["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0"]
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 18200  # The nodes of earlier releases start at 18500, 18800, 19100, 19400 and 19700.
+BASE_PORT = 17900  # The nodes of earlier releases start at 18200, 18500, 18800, 19100, 19400 and 19700.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
 TABLES = {
@@ -156,7 +157,7 @@ def assert_continues_run(cluster, released):
     np.testing.assert_array_equal(weights, np.load(released / "run.npy"))
 
 
-@pytest.fixture(params=["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0"])
+@pytest.fixture(params=RELEASES)
 def released(request, binary, tmp_path):
     # A minimal Debian has no xz program.
     archive = lzma.decompress((FIXTURES / f"{request.param}.tar.xz").read_bytes())
@@ -185,7 +186,7 @@ def test_an_incremental_checkpoint(released):
         assert_continues(cluster, released)
 
 
-@pytest.mark.parametrize("released", ["0.3.0", "0.4.0", "0.5.0"], indirect=True)
+@pytest.mark.parametrize("released", RELEASES[RELEASES.index("0.3.0") :], indirect=True)
 def test_local_state_and_stream_offsets(released):
     with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
         assert_continues_online(cluster)
@@ -194,7 +195,7 @@ def test_local_state_and_stream_offsets(released):
         assert_continues_online(cluster)
 
 
-@pytest.mark.parametrize("released", ["0.4.0", "0.5.0"], indirect=True)
+@pytest.mark.parametrize("released", RELEASES[RELEASES.index("0.4.0") :], indirect=True)
 def test_a_run_in_the_middle_of_an_epoch(released):
     with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
         assert_continues_run(cluster, released)
@@ -203,7 +204,7 @@ def test_a_run_in_the_middle_of_an_epoch(released):
         assert_continues_run(cluster, released)
 
 
-@pytest.mark.parametrize("released", ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"], indirect=True)
+@pytest.mark.parametrize("released", [one for one in RELEASES if one != "0.1.1"], indirect=True)
 def test_a_base_checkpoint_and_the_log_archive(binary, released):
     with es.local(1, 2, server_args=FLAGS) as cluster:
         checkpoints = (released / "checkpoints").as_uri()
