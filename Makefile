@@ -14,6 +14,7 @@ help:
 
 setup:
 	@scripts/setup.sh test demo
+	@scripts/setup-cargo.sh
 
 build:
 	@scripts/build.sh

@@ -78,6 +78,10 @@ def compile_release(root: Path) -> Path:
     target = root / (os.environ.get("CARGO_TARGET_DIR") or "target")
     # An abi3 module needs no interpreter. Without one, PyO3 is not recompiled for each environment.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target), "PYO3_NO_PYTHON": "1"}
+    config = root / ".cargo/config.toml"
+    if config.exists() and b"# Written by make setup." in config.read_bytes():
+        # Its flags would put this machine's cache on each program's library path. The variable overrides them.
+        env.setdefault("RUSTFLAGS", "")
     cargo = ["cargo", "build", "--profile", PROFILE, "--locked", *(word for name in PACKAGES for word in ("-p", name))]
     rocksdb = None if OMITTED or env.get("ROCKSDB_LIB_DIR") else env.get("EVERSHARD_WHEEL_ROCKSDB") or "source"
     try:

@@ -7,6 +7,7 @@ find . -name __pycache__ -not -path './.git/*' -type d -prune -exec rm -rf {} +
 if [ "${1:-}" = --cache ]; then
     say "removing $EVERSHARD_CACHE"
     rm -rf "$EVERSHARD_CACHE"
+    scripts/setup-cargo.sh --remove
 else
     say "the build cache stays in $EVERSHARD_CACHE ('make clean-cache' removes it)"
 fi

@@ -4,14 +4,21 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 EVERSHARD_CACHE="${EVERSHARD_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/evershard}"
 export EVERSHARD_CACHE
-export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$EVERSHARD_CACHE/target}"
+# Cargo does not notice a change of its wrapper, so each version of that script gets its own folder.
+export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$EVERSHARD_CACHE/target-$(sha256sum < scripts/rustc.sh | cut -c 1-8)}"
 VENV="${VENV:-.venv}"
 # Cargo's options for development builds. Each codegen unit compiles its own copy of every async function that it awaits, so there
 # are few. Without CFLAGS, jemalloc would compile at level 3, and any change of them compiles it again.
-DEVELOPMENT=(--locked --config 'env.CFLAGS="-O1 -g0"' --config 'build.rustc-wrapper="scripts/rustc.sh"'
-    --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
-# Every test command uses the same features and options, so that nothing is compiled twice. The second wrapper adds Clippy.
-TESTING=("${DEVELOPMENT[@]}" --features failpoints --config 'build.rustc-workspace-wrapper="scripts/rustc.sh"')
+DEVELOPMENT=(--locked --config 'env.CFLAGS="-O1 -g0"' --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
+# Every test command uses the same features and options, so that nothing is compiled twice.
+TESTING=("${DEVELOPMENT[@]}" --features failpoints)
+TESTED_RUST="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
+is_tested_rust() { [[ "$("${RUSTC:-rustc}" --version 2> /dev/null)" = "rustc $TESTED_RUST."* ]]; }
+# The wrapper names LLVM passes, and as the second wrapper it adds Clippy. Either could fail with another Rust.
+if is_tested_rust; then
+    DEVELOPMENT+=(--config 'build.rustc-wrapper="scripts/rustc.sh"')
+    TESTING+=(--config 'build.rustc-wrapper="scripts/rustc.sh"' --config 'build.rustc-workspace-wrapper="scripts/rustc.sh"')
+fi
 WORKSPACE=(--workspace "${TESTING[@]}")
 
 say() { printf '\033[1mevershard:\033[0m %s\n' "$*" >&2; }

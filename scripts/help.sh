@@ -7,6 +7,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make demo     train a recommender with DDP on a 3-node cluster while leaders and a rank are killed, and prove that nothing was lost
   make test     everything that must hold: unit, cluster, crash and Python tests
 
+  make setup    install the tools, and let plain cargo commands link the cached RocksDB
   make build    release binaries in bin/, the Python wheel installed in .venv
   make dist     the wheel, the sdist and a tarball of the binaries in dist/
   make docs     the manual as a searchable site in site/ (ARGS=serve to read it in a browser)
@@ -20,6 +21,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-deploy     the Helm chart, the systemd unit, the server image and the Compose file (needs root)
   make drill    a job on Docker containers recovers from each fault with no operator (needs root; ARGS=--help)
   make one IN=src/shard ONLY=duplicates    build one test binary, and run the tests whose names contain ONLY
+  make one IN=python/tests/test_table.py   the same for a file of Python tests
   make quick    the tests that need no cluster
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the benchmarks from bench-peers to bench-sharing; each alone takes options (ARGS=--help)

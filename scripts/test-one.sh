@@ -1,9 +1,23 @@
 #!/usr/bin/env bash
 # Builds and runs one test binary: scripts/test-one.sh FOLDER [FILTER]...
 # FOLDER is a package, for its unit tests (src/shard), or an integration test (tests/cluster, raft/tests/simulation).
+# It can also be a file of Python tests, optionally with ::NAME. The filter is then an expression for pytest -k.
 source "$(dirname "$0")/common.sh"
 
 [ -n "${1:-}" ] || fail "name a package or a test, for example: make one IN=src/shard ONLY=duplicates"
+if [[ "${1%%::*}" = *.py || "${1%/}" = python/tests ]]; then
+    [ -e "${1%%::*}" ] || fail "${1%%::*} does not exist"
+    scripts/setup.sh test
+    use_rocksdb
+    # With a test among its targets, Cargo selects the same features as for `make test`.
+    cargo build "${WORKSPACE[@]}" --lib --bins --test tidy
+    package="$(mktemp -d)"
+    trap 'rm -rf "$package"' EXIT
+    use_development_package "$package"
+    "$VENV/bin/python" -m pytest "$1" -k "${*:2}"
+    exit
+fi
+
 place="$(realpath -m --relative-to=. "${1%.rs}")"
 shift
 package_in() { sed -n '/^\[package\]/,$s/^name = "\(.*\)"/\1/p' "$1/Cargo.toml" | head -n 1; }
@@ -21,7 +35,7 @@ elif [ -e "$place/Cargo.toml" ] && [ -e "$place/lib.rs" -o -e "$place/src/lib.rs
 elif [ -e "$place/Cargo.toml" ] && [ -e "$place/src/main.rs" ]; then
     owner="$place" target=(--bins)
 else
-    fail "$place is neither a package with unit tests, such as src/shard, nor a test, such as tests/cluster"
+    fail "$place is neither a package with unit tests, such as src/shard, nor a test, such as tests/cluster or a Python file"
 fi
 
 command -v cargo-nextest > /dev/null && [ -x "$VENV/bin/python" ] || scripts/setup.sh test

@@ -128,6 +128,33 @@ def test_the_default_install_has_the_server(install, tools):
     assert find_server() == str(tools / "installed/evershard")
 
 
+def test_a_package_does_not_get_the_flags_of_make_setup(install, tools, monkeypatch):
+    root = tools / "checkout"
+    for name in ("common.sh", "rustc.sh", "setup-cargo.sh"):
+        shutil.copy(ROOT / "scripts" / name, root / "scripts")
+    program(root / "scripts/rocksdb.sh", "echo rocksdb")
+    program(tools / "cargo", f'echo "${{RUSTFLAGS-unset}}" > flags\n{(tools / "cargo").read_text()}')
+    monkeypatch.delenv("RUSTFLAGS", raising=False)
+    install()
+    assert (root / "flags").read_text() == "unset\n"
+    env = {"PATH": os.defpath, "HOME": str(tools), "ROCKSDB_STATIC": "1"}
+    subprocess.run([root / "scripts/setup-cargo.sh"], env=env, check=True, timeout=60)
+    install()
+    assert (root / "flags").read_text() == "\n"
+
+
+def test_only_the_tested_rust_gets_llvm_passes_and_clippy(tools):
+    def expand(words):
+        command = ["bash", "-c", f"source scripts/common.sh; echo {words}"]
+        env = {**os.environ, "RUSTC": str(tools / "rustc")}
+        return subprocess.check_output(command, cwd=ROOT, env=env, text=True, timeout=60).strip()
+
+    options = ("${DEVELOPMENT[*]}", "${WORKSPACE[*]}")
+    assert [expand(words).count("rustc.sh") for words in options] == [0, 0]
+    program(tools / "rustc", f"echo rustc {expand('$TESTED_RUST')}.1")
+    assert [expand(words).count("rustc.sh") for words in options] == [1, 2]
+
+
 def until(condition):
     return f"for _ in {'x ' * 600}; do {condition} && break; {SLEEP} 0.1; done; {condition} || exit 9"
 
