@@ -60,6 +60,12 @@ class Span:
             self._range.__exit__(*error)
 
 
+def follow_thread() -> Callable[[], str | None]:
+    """The result gives any thread the name of the calling thread's innermost open span."""
+    own = vars(_thread)
+    return lambda: own.get("name")
+
+
 def commit_wait() -> Span:
     """For a use of the cluster that waits for a commit. Every step's push does so, whatever the loop's habits."""
     return Span("tick" if _thread.name in ("push", "tick", SET_OPTIONS, OTHER) else WAIT_FOR_CLUSTER_USE)

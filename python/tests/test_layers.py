@@ -246,7 +246,8 @@ def pytorch_names():
         modules.append(importlib.import_module(patches.PATCHES["plan load"].module))
     names = {name for module in modules for name in re.findall(r"\b_[A-Za-z]\w*", inspect.getsource(module))}
     natives = (torch, torch._C, torch.Tensor, torch.UntypedStorage, torch.autograd, torch.autograd.Variable)
-    return names.union(*map(dir, (*natives, torch.distributed, torch.distributed.Reducer)))
+    natives += (torch.distributed, torch.distributed.Reducer, torch.distributed.ProcessGroup)
+    return names.union(*map(dir, natives))
 
 
 def pytorch_intrusions(tree):

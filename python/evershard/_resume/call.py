@@ -27,7 +27,7 @@ from evershard._resume.tracker import Tracker
 from evershard._step.hooks import Slot
 from evershard._torch.compat import local_state
 from evershard._torch.optim import mistakes
-from evershard._torch.ranks import world_size
+from evershard._torch.ranks import pace, world_size
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
 from evershard.job import Worker, step_of
 
@@ -119,6 +119,8 @@ def start(
     tracker = Tracker(kept, team, copier, keeper, clock, slots, attached is None)
     step.hooks.add(Slot.STATE, tracker)
     step.tick_ranks = TickRanks(team) if is_shared else None
+    if is_shared:
+        pace.report(worker, team.group, kept.ddps)
     weakref.finalize(worker, keeper.stop).atexit = False
     return tracker
 

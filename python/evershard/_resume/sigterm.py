@@ -17,6 +17,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
 from evershard._step.threads import Thread
@@ -89,6 +90,8 @@ class _Listener:
                 try:
                     for saver in list(_savers):
                         saver.save_before_death()
+                    for report in list(on_death):
+                        report(signal.Signals(number[0] % _TERMINATE).name)
                 finally:
                     _die(number[0] % _TERMINATE)
             if is_watched:
@@ -99,6 +102,8 @@ class _Listener:
 
 
 _savers: list[Saver] = []
+#: These get the name of the signal that ends the process, after the upload.
+on_death: set[Callable[[str], None]] = set()
 _listener: _Listener | None = None
 #: The native handlers that stand for `_handle`.
 _installed: dict[int, int] = {}

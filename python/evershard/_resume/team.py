@@ -23,6 +23,10 @@ class Team:
         self.rank = 0 if group is None else dist.get_rank(group)
         self._device = weights if group is None else device_for(group, weights)
 
+    @property
+    def group(self) -> Any:
+        return self._group
+
     def gather_fixed(self, data: bytes) -> list[bytes]:
         """Every rank's data, which must have the same length."""
         if self.size == 1:

@@ -14,6 +14,8 @@ Progress = tuple[int, int, bool]
 class Slot(enum.IntEnum):
     """A worker has at most one hook in each slot, and calls them in this order."""
 
+    #: Measures the rank's own time, which ends before any other hook waits.
+    PACE = -1
     #: Sharded ranks meet first, so that all of them refuse a step that one cannot end.
     GUARD = 0
     #: Leased partitions and streams.

@@ -31,6 +31,7 @@ from evershard._run.position.stalls import Stalls
 from evershard._run.stored import description
 from evershard._run.stored.saved import is_live
 from evershard._torch.optim import mistakes, schedulers
+from evershard._torch.ranks import pace
 from evershard.errors import LocalStateLost, StateWarning
 
 
@@ -139,10 +140,14 @@ class Start:
             parts.agreement.start(progress.token, kept, at.own_layers, member.join().clock > 0)
             progress.before_commit.append(parts.agreement.before_commit)
             progress.after_commit.append(parts.agreement.after_commit)
+            if (measured := pace.of(member.worker)) is not None:
+                parts.agreement.inform(measured)
+                progress.on_batch.append(measured.mark)
         loaders = Loaders(progress.generators, at.carried, member, self.replays)
         progress.after_commit.append(others.after_commit)
         progress.on_finish.append(others.finish)
         stalls = Stalls(member.name, progress, parts.module, parts.optimizer, lambda: others.steps)
+        stalls.on_stall = parts.watchdog.reports.skipping
         habits = Habits(progress, member.name)
         return Started(progress, marks, loaders, EpochData(progress, loaders), habits, stalls, self._check)
 

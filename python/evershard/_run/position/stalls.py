@@ -28,6 +28,8 @@ class Stalls:
     ):
         self._name, self._progress, self._module, self._optimizer = name, progress, module, optimizer
         self._other_steps = other_steps
+        #: Gets the number of skipped batches before each warning.
+        self.on_stall: Callable[[int], None] = lambda _: None
         #: The counts of steps at the last batch, and at the start of the epoch unless a restart has continued that.
         self._seen = self._steps()
         self._at_epoch: tuple[int, int] | None = None
@@ -78,6 +80,7 @@ class Stalls:
         """Once for each stall."""
         if not self._has_warned:
             self._has_warned = True
+            self.on_stall(max(self._idle, 1))
             warnings.warn(
                 f"run {self._name!r} has passed {span} without a step, and is still at step {self._steps()[0]}: if "
                 "its gradients are not finite, restore a checkpoint. To skip batches, test the epoch and run.batch, "

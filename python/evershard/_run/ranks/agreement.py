@@ -25,6 +25,7 @@ from evershard._run.ranks.divergence import Divergence
 from evershard._torch.compat import local_state, private
 from evershard._torch.grad import Remote, local_layers
 from evershard._torch.layers import local_only
+from evershard._torch.ranks import pace
 from evershard.errors import LoopWarning
 
 #: How long a rank must stay in an extra pass to count as waiting.
@@ -47,6 +48,7 @@ class Agreement(local_layers.Listener):
         #: DDP ignores the parameters that were frozen when it wrapped the model.
         self._frozen = [one for one in model.parameters() if not one.requires_grad and not isinstance(one, Remote)]
         self._store: Any = None
+        self._pace: pace.Pace | None = None
         self._passes = self._committed_passes = self._meetings = 0
         #: The commits and meetings that this rank has begun.
         self._boundaries = 0
@@ -81,9 +83,13 @@ class Agreement(local_layers.Listener):
             self._post()
             self.pass_boundary()
 
+    def inform(self, measured: pace.Pace) -> None:
+        """Tells it of the waits that it cannot see: DDP's broadcast of buffers, and the meetings."""
+        self._pace, measured.is_waiting = measured, lambda: self.is_meeting
+
     def close(self) -> None:
         # The model outlives the run, and must not keep the store of a destroyed process group open.
-        self._store = None
+        self._store = self._pace = None
         _of_model.pop(self._model, None)
         for hook in self._hooks:
             hook.remove()
@@ -111,6 +117,8 @@ class Agreement(local_layers.Listener):
         self._meet(1 + _FIELD**2, waits=False)
 
     def before_forward(self) -> None:
+        if self._pace is not None:
+            self._pace.mark()
         ddp, has_grad = self._ddp, torch.is_grad_enabled()
         if not self._is_in_loop:
             if ddp is not None and not (has_grad and ddp.module.training):

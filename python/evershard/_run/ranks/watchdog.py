@@ -15,9 +15,11 @@ import time
 from collections.abc import Callable
 from typing import NoReturn
 
+from evershard._resume import sigterm
 from evershard._resume.keeper import Keeper
 from evershard._run.ranks import backstop
 from evershard._run.ranks.peers import Peers
+from evershard._run.ranks.reports import Reports, describe
 from evershard._run.stored.membership import Membership
 from evershard._step.threads import Thread
 
@@ -37,6 +39,7 @@ class Watchdog:
     def __init__(self, job: Membership, peers: Peers | None, step_timeout: float | None):
         self._job, self._peers, self._step_timeout = job, peers, step_timeout
         self.keeper: Keeper | None = None
+        self.reports = Reports(job)
         self._beats = 0
         self._is_exiting = False
         self._stopped = threading.Event()
@@ -44,6 +47,7 @@ class Watchdog:
 
     def start(self, is_timed: Callable[[], bool], needs_peers: Callable[[], bool]) -> None:
         """The functions say whether `step_timeout` applies now, and whether the rank may be waiting for another."""
+        sigterm.on_death.add(self.reports.end)
         if self._thread is None and (self._peers is not None or self._step_timeout is not None):
             self._thread = Thread("evershard-watchdog", lambda: self._run(is_timed, needs_peers), self._halt)
             self._thread.start()
@@ -66,6 +70,9 @@ class Watchdog:
         self._halt()
         if self._thread is not None:
             self._thread.finish()
+        sigterm.on_death.discard(self.reports.end)
+        if error is not None:
+            self.reports.end((self._peers and self._peers.lost) or describe(error))
         if self._peers is not None:
             # A collective that fails does not say which rank is missing.
             if error is not None and self._peers.lost and not self._peers.has_one_left:
@@ -107,6 +114,8 @@ class Watchdog:
             printer.start()
             if self.keeper is not None:
                 self.keeper.save_before_restart(can_upload)
+            if can_upload:
+                self.reports.end(f"the watchdog stopped the rank, because {reason}")
             printer.join(_PRINT_SECONDS)
             if self._step_timeout is not None and self._peers is not None and not self._peers.lost:
                 # The rank that is really stuck must print its stack before the launcher ends it.

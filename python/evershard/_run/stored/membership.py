@@ -29,6 +29,8 @@ class Membership:
         self.cluster, self.name = job.cluster, job.name
         self.table = StateTable(self.cluster, self.name)
         self.worker: Worker | None = None
+        #: That of the worker. Unlike the worker, any thread may use it.
+        self.reporter: Any = None
         #: The job's workers before this start.
         self.found = saved.workers_of(self.cluster, self.name)
         self._launch = os.environ.get("SLURM_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID")
@@ -70,6 +72,7 @@ class Membership:
     def join(self) -> Worker:
         if self.worker is None:
             self.worker = self._definition.worker(self.rank)
+            self.reporter = step_of(self.worker).handle.reporter()
         return self.worker
 
     def join_restored(self) -> Worker:

@@ -24,11 +24,13 @@ SINCE = {
     "_clip_grads_with_norm_": (2, 6),
     "_compiled_call_impl": (2, 1),
     "_current_graph_task_id": (2, 0),
+    "_device_types": (2, 1),
     "_disable_dynamo": (2, 1),
     "_dynamo": (2, 0),
     "_EmptyStateDictLoadPlanner": (2, 3),
     "_forward_hooks_always_called": (2, 1),
     "_fsdp_wrapped_module": (2, 0),
+    "_get_backend": (2, 0),
     "_get_obj_in_tls": (2, 1),
     "_get_total_norm": (2, 6),
     "_global_backward_pre_hooks": (2, 0),
@@ -236,6 +238,21 @@ def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
 
 def default_store() -> Any:
     return dist.distributed_c10d._get_default_store()
+
+
+def collective_counter(group: Any) -> Callable[[], int] | None:
+    """The result counts the collectives that this rank has entered. None unless all of the group's backends do."""
+    try:
+        backends = list(map(group._get_backend, group._device_types)) if hasattr(group, "_device_types") else [group]
+        counters = [backend._get_sequence_number_for_group for backend in {id(one): one for one in backends}.values()]
+
+        def count() -> int:
+            return sum(counter() for counter in counters)
+
+        count()
+    except (AttributeError, RuntimeError):
+        return None
+    return count
 
 
 def counts_joined_ranks(ddp: Any) -> bool:

@@ -34,7 +34,7 @@ from evershard._torch.layers import members_of
 from evershard._torch.optim import groups as script_groups
 from evershard._torch.optim import kept_state, optimizer_state, other_trainers, rate_monitor, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
-from evershard._torch.ranks import Ranks, world_size
+from evershard._torch.ranks import Ranks, pace, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_repeats
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
@@ -495,6 +495,7 @@ class Optimizer(torch.optim.Optimizer):
                     ranks.recommend_sharding()
                 if isinstance(ranks, ShardedRanks) and (worker := self.worker) and step_of(worker).is_summed:
                     StepGuard.of(worker).expect(ranks)
+                pace.mark(self.worker, has_waited=True)
 
     @eager
     @timed(OTHER)
@@ -521,12 +522,14 @@ class Optimizer(torch.optim.Optimizer):
             self._send(worker, 1)
             self.push_stamp += 1
         else:
+            pace.mark(worker)
             # Each row of the mean is pushed by one rank, and the job must not divide it again.
             factor = worker.job.workers if worker is not None and step_of(worker).is_mean else 1
             if isinstance(ranks, ShardedRanks) and ranks.active is None:
                 self._send_share(ranks, worker, factor)
             else:
                 ranks.once(lambda: self._send(worker, factor))
+            pace.mark(worker, has_waited=True)
             self.push_stamp = ranks.stamp
             # The ranks train as one, so each may load what another has saved.
             for member in self.table_members:

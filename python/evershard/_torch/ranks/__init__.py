@@ -4,7 +4,7 @@
 store instead of a collective, for calls that some ranks may not make. Every wait has a deadline.
 """
 
-from evershard._torch.ranks import records
+from evershard._torch.ranks import pace, records
 from evershard._torch.ranks.distributed import (
     NON_FINITE,
     OUT_OF_STEP,

@@ -1,0 +1,36 @@
+"""Tells the servers why a start of a run ends, and when it skips its batches. ``run show`` and ``health`` show both."""
+
+from __future__ import annotations
+
+import os
+
+from evershard._run.stored.membership import Membership
+
+#: The servers keep less.
+_CHARACTERS_MAX = 1000
+
+
+def describe(error: BaseException) -> str:
+    """Its type and message, as valid Unicode."""
+    try:
+        message = str(error)[:_CHARACTERS_MAX]
+    except Exception:
+        message = ""
+    text = f"{type(error).__name__}: {message}" if message else type(error).__name__
+    return text.encode(errors="backslashreplace").decode()
+
+
+class Reports:
+    """Any thread may call these methods. They take at most 2 s, and do nothing before the rank has joined."""
+
+    def __init__(self, member: Membership):
+        self._member, self._pid = member, os.getpid()
+
+    def end(self, cause: str) -> None:
+        # A forked child that exits also leaves the run's ``with`` block.
+        if self._member.reporter is not None and self._pid == os.getpid():
+            self._member.reporter.end(cause)
+
+    def skipping(self, batches: int) -> None:
+        if self._member.reporter is not None:
+            self._member.reporter.skipping(batches)
