@@ -171,6 +171,21 @@ groups:
           max by (cluster, training_job) (evershard_job_stream_lag)
           or max by (cluster, training_job) (last_over_time(evershard_job_stream_lag[3m]))
 
+      - record: training_job:evershard_job_failed_starts:max
+        expr: |
+          max by (cluster, training_job) (evershard_job_failed_starts)
+          or max by (cluster, training_job) (last_over_time(evershard_job_failed_starts[3m]))
+
+      - record: training_job:evershard_job_diverged:max
+        expr: |
+          max by (cluster, training_job) (evershard_job_diverged)
+          or max by (cluster, training_job) (last_over_time(evershard_job_diverged[3m]))
+
+      - record: training_job:evershard_job_delaying_workers:max
+        expr: |
+          max by (cluster, training_job) (evershard_job_delaying_workers)
+          or max by (cluster, training_job) (last_over_time(evershard_job_delaying_workers[3m]))
+
       # Servers up to 0.3.0 report only the whole lag.
       - record: training_job:evershard_job_stream_ready_lag:max
         expr: |
@@ -237,6 +252,54 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: All workers of job {{ $labels.training_job }} died.
+
+      # The servers count the failed starts of a run, however short they are. In any other job, this looks for
+      # workers that die and return while the clock stands still.
+      - alert: EvershardJobCrashLooping
+        expr: |
+          (
+            training_job:evershard_job_failed_starts:max >= 3
+            unless (
+              changes(training_job:evershard_job_failed_starts:max[1h]) == 0
+              and training_job:evershard_job_failed_starts:max offset 1h
+            )
+          ) or (
+            changes(training_job:evershard_job_step:max[20m]) == 0
+            and ignoring (state) resets(training_job:evershard_job_workers:max{state="live"}[20m]) >= 3
+            and ignoring (state) resets(training_job:evershard_job_workers:max{state="dead"}[20m]) >= 3
+            unless training_job:evershard_job_stream_ready_lag:max == 0
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.training_job }} keeps restarting without taking a step.
+
+      # The run is live, or has diverged within the last hour. It may skip all of its data between two scrapes.
+      - alert: EvershardRunDiverged
+        expr: |
+          training_job:evershard_job_diverged:max == 1
+          unless (training_job:evershard_job_diverged:max offset 1h == 1 unless training_job:evershard_job_workers:running)
+        labels: {severity: warning}
+        annotations:
+          summary: Run {{ $labels.training_job }} skips its batches without taking a step.
+
+      - alert: EvershardJobDelayedByWorker
+        expr: training_job:evershard_job_delaying_workers:max > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.training_job }} waits for {{ $value }} slow or hung workers.
+
+      # A series begins with its first event, which increase() does not see.
+      - alert: EvershardNonFiniteValues
+        expr: |
+          group by (cluster, table) (
+            increase(evershard_non_finite_total[15m]) > 0
+            or (evershard_non_finite_total > 0 unless evershard_non_finite_total offset 15m)
+              and on (cluster, instance) up{job="evershard"} offset 15m == 1
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: Table {{ $labels.table }} has received NaN or infinite values.
 
       - alert: EvershardJobAborted
         expr: training_job:evershard_job_aborted:max == 1 unless training_job:evershard_job_aborted:max offset 1h == 1

@@ -179,3 +179,106 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, cluster: a, training_job: never}
             exp_annotations: {summary: Job never has trained for three intervals without a checkpoint.}
+
+  - name: a job is live for two minutes and dead for one, in turn; another does the same but advances
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_step{cluster="a", training_job="ml"}', values: 7x14 8}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2 2 0 2 2 0 2 2 0 2 2 0 2 2 0}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="dead"}', values: 0 0 2 0 0 2 0 0 2 0 0 2 0 0 2}
+      - {series: 'evershard_job_step{cluster="a", training_job="spot"}', values: 0+1x15}
+      - {series: 'evershard_job_workers{cluster="a", training_job="spot", state="live"}', values: 2 2 0 2 2 0 2 2 0 2 2 0 2 2 0}
+      - {series: 'evershard_job_workers{cluster="a", training_job="spot", state="dead"}', values: 0 0 2 0 0 2 0 0 2 0 0 2 0 0 2}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: EvershardJobCrashLooping}
+      - eval_time: 10m
+        alertname: EvershardJobCrashLooping
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml keeps restarting without taking a step.}
+      - eval_time: 11m
+        alertname: EvershardJobCrashLooping
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml keeps restarting without taking a step.}
+      - {eval_time: 15m, alertname: EvershardJobCrashLooping}
+
+  - name: the third failed start of a run fires across a leader change, until an hour after the last; two do not
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_failed_starts{cluster="a", training_job="ml", instance="1"}', values: 0 0 1 1 1 2 2 2 3 stale}
+      - {series: 'evershard_job_failed_starts{cluster="a", training_job="ml", instance="2"}', values: _x11 4x70}
+      - {series: 'evershard_job_failed_starts{cluster="a", training_job="twice"}', values: 0 1 2 2 0x70}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: EvershardJobCrashLooping}
+      - eval_time: 10m
+        alertname: EvershardJobCrashLooping
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml keeps restarting without taking a step.}
+      - eval_time: 65m
+        alertname: EvershardJobCrashLooping
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml keeps restarting without taking a step.}
+      - {eval_time: 75m, alertname: EvershardJobCrashLooping}
+
+  - name: a diverged run fires while it is live, and until it is rewound
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_diverged{cluster="a", training_job="ml"}', values: 0 0 1x70 0x5}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2x80}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: EvershardRunDiverged}
+      - eval_time: 70m
+        alertname: EvershardRunDiverged
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Run ml skips its batches without taking a step.}
+      - {eval_time: 74m, alertname: EvershardRunDiverged}
+
+  - name: a run that diverges and ends between two scrapes fires for an hour
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_diverged{cluster="a", training_job="ml"}', values: 0 0 1x70}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2 2 0x70}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: EvershardRunDiverged
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Run ml skips its batches without taking a step.}
+      - {eval_time: 65m, alertname: EvershardRunDiverged}
+
+  - name: a worker that stays slow fires; a validation of five minutes does not
+    interval: 1m
+    input_series:
+      - {series: 'evershard_job_delaying_workers{cluster="a", training_job="ml"}', values: 0 1x20}
+      - {series: 'evershard_job_delaying_workers{cluster="a", training_job="validating"}', values: 0x12 1x4 0x3}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: EvershardJobDelayedByWorker}
+      - eval_time: 17m
+        alertname: EvershardJobDelayedByWorker
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, training_job: ml}
+            exp_annotations: {summary: Job ml waits for 1 slow or hung workers.}
+
+  - name: the first non-finite value fires, and so does a later one; a count from before the first scrape does not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="evershard", cluster="a", instance="1"}', values: 1x60}
+      - {series: 'evershard_non_finite_total{cluster="a", instance="1", table="items"}', values: _x20 1x29 2x10}
+      - {series: 'evershard_non_finite_total{cluster="a", instance="1", table="old"}', values: 5x60}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: EvershardNonFiniteValues}
+      - eval_time: 21m
+        alertname: EvershardNonFiniteValues
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, table: items}
+            exp_annotations: {summary: Table items has received NaN or infinite values.}
+      - {eval_time: 40m, alertname: EvershardNonFiniteValues}
+      - eval_time: 51m
+        alertname: EvershardNonFiniteValues
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: a, table: items}
+            exp_annotations: {summary: Table items has received NaN or infinite values.}

@@ -19,6 +19,7 @@ SHARDS, ROWS = 4, 1000
 IDS, GRADIENTS = np.arange(ROWS), np.ones((ROWS, 8), np.float32)
 # Needs escaping in a label value.
 STUCK = 'stuck "job" \\ é'
+LOOPING_STARTS = 'evershard_job_starts{training_job="looping"}'
 DASHBOARD = json.loads((SHIPPED / "grafana-dashboard.json").read_text())
 PANELS = {panel["title"]: panel["targets"] for panel in DASHBOARD["panels"] if panel["type"] != "row"}
 
@@ -31,13 +32,19 @@ EXPECTED = {
     "Firing alerts": (1, 1),
     "Elections": (1, 50),
     "Shards led": (SHARDS / 2, SHARDS),
-    "Step": (50, 5000),
+    "Clock": (50, 5000),
     "Steps per second": (0.5, 20),
-    "Step spread": (10, 5000),
+    "Clock spread": (10, 5000),
     "Workers": (2, 2),
     "Checkpoint age": (30, 300),
     "Scheduled checkpoints": (5, 100),
     "Stream lag": (0, 0),
+    "Run step": (50, 5000),
+    "Goodput": (0.3, 1),
+    "Time since the last step": (0, 600),
+    "Starts": (1, 4),
+    "Failed starts": (3, 4),
+    "Slow or hung workers": (0, 0),
     "Rows pulled": (ROWS, 60 * ROWS),
     "Gradients received": (GRADIENTS.nbytes / 2, 100 * GRADIENTS.nbytes),
     "Requests": (SHARDS, 60 * SHARDS),
@@ -50,6 +57,9 @@ EXPECTED = {
     "Row memory": (GRADIENTS.nbytes, 1e13),
     "Rows": (ROWS, ROWS),
     "Unarchived log": (0, 1e8),
+    "Table rows": (ROWS, ROWS),
+    "Table size": (GRADIENTS.nbytes, 1e9),
+    "Non-finite values": (1, 100),
 }
 
 
@@ -58,7 +68,7 @@ def train(job, rank, table, stop):
         while not stop.wait(0.1 + 0.2 * rank):
             worker.pull(table, IDS)
             worker.push(table, IDS, GRADIENTS)
-            worker.tick()
+            worker.tick(b"evershard.run step=%d" % (worker.clock + 1))
 
 
 def follow(job, folder):
@@ -116,6 +126,14 @@ def run(tmp_path_factory):
         wait_for("a live worker", lambda: ("JobStalled", "crashed") in alerts(prometheus))
         die(crashing)
 
+        looping = cluster.job("looping", workers=1, lease=2, on_dead_worker="wait")
+        for start in range(4):
+            worker = looping.worker(0)
+            if not start:
+                worker.tick(b"evershard.run step=1")
+            wait_for("a start", lambda count=start + 1: prometheus.query(f"{LOOPING_STARTS} == {count}"))
+            die(worker)
+
         stop = threading.Event()
         pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor(5))
         stack.callback(stop.set)
@@ -144,6 +162,13 @@ def run(tmp_path_factory):
         reader = es.connect(cluster.endpoints, tls_ca=str(certs / "ca.crt"), token_file=str(certs / "read.token"))
         with reader, pytest.raises(es.EvershardError):
             reader.create_table("denied", dim=1, optimizer=es.SGD(lr=0.1))
+
+        def push_nan():
+            with pytest.raises(es.NonFiniteGradient):
+                table.push([0], GRADIENTS[:1] * np.nan)
+            return ("NonFiniteValues", None) in alerts(prometheus)
+
+        wait_for("NonFiniteValues", push_nan)
         wait_for("NodeDown", lambda: alerts(prometheus).get(("NodeDown", None), {}).get("state") == "firing", 90)
         result = types.SimpleNamespace(
             prometheus=prometheus, killed=killed, before=before, after=alerts(prometheus), at=time.time()
@@ -164,6 +189,9 @@ def test_exactly_the_expected_alerts_are_active(run):
         ("NodeDown", None): "firing",
         ("CheckpointFailed", None): "firing",
         ("JobAborted", "aborted"): "firing",
+        ("JobCrashLooping", "looping"): "firing",
+        ("NonFiniteValues", None): "firing",
+        ("JobCrashed", "looping"): "pending",
         ("ShardsUnderReplicated", None): "pending",
         ("TlsReloadFailed", None): "pending",
         ("JobStalled", STUCK): "pending",
