@@ -1,5 +1,7 @@
 """Helpers for tests in which several namespaces share a cluster."""
 
+import os
+import subprocess
 import time
 
 import numpy as np
@@ -52,3 +54,12 @@ def train(client, until, **options):
         while worker.clock < until:
             step(worker, table)
     return table.pull(IDS).tobytes()
+
+
+def terminal(client, *words):
+    """All that a command prints for a person who has the client's namespace and credentials."""
+    given = {key: client._options.get(key) for key in ("tls_ca", "token", "token_file")}
+    given.update(endpoints=",".join(client.endpoints), namespace=client.namespace, config=os.devnull)
+    environment = {**os.environ, **{f"EVERSHARD_{key.upper()}": str(value) for key, value in given.items() if value}}
+    done = subprocess.run([ctl._program(), *words], env=environment, capture_output=True, timeout=120)
+    return (done.stdout + done.stderr).decode()

@@ -11,6 +11,8 @@ import grpc
 import numpy as np
 import pytest
 from browser import chromium
+from test_run import Crash
+from test_run_history import ended, train
 
 import evershard as es
 from evershard import ctl
@@ -158,9 +160,34 @@ def test_names_stay_text(binary, browser):
             expect(browser, "#jobs td", re.escape(WORKER))
             expect(browser, "#tables td", re.escape(TABLE))
             expect(browser, ".legend", re.escape(JOB))
-            expect(browser, "#reasons", re.escape(f"job “{JOB}”: worker 1 dead"))
+            expect(browser, "#reasons", re.escape(f"job “{JOB}”: worker 1 ({WORKER}) dead"))
         assert count(browser, "body :is(img, script, iframe)") == 0
         assert browser.get_log("browser") == []
+
+
+def test_a_page_that_opens_later_shows_what_happened_to_a_run(binary, browser, tmp_path):
+    url = tmp_path.as_uri()
+
+    def look():
+        browser.get(dashboard(cluster, 1))
+        browser.get_log("browser")
+        expect(browser, "#headline", INTERRUPTED)
+        expect(browser, "#reasons", "job “run”: 1 restart, 1 rewind in the last 15 min; goodput")
+        expect(browser, "#jobs .heading", "step 5,.* batch 5")
+        expect(browser, ".goodput", r"Goodput [\d.]+% over .* 2 starts.* to stalls, .* to discarded steps")
+        for title in ("checkpoint at step 3 · good", "stall at step 7", "rewind at step 12 · to step 3", "restart at"):
+            expect(browser, ".timeline svg title", title)
+        expect(browser, ".events", re.escape(f"Crash: {TABLE}{JOB}"))
+        expect(browser, "#tables .name", r"^run\.0$")
+        expect(browser, "#tables .key", "internal table")
+        assert count(browser, "body :is(img, script)") == 0
+        assert browser.get_log("browser") == []
+
+    with es.local(1, 1) as cluster:
+        train(cluster, 12, Crash(TABLE + JOB), {3: lambda: cluster.checkpoint(url, "good"), 7: lambda: time.sleep(4)})
+        ended(cluster, 1)
+        ctl.run(cluster, "run", "rewind", "run", "--before-step=5", f"--url={url}", "--yes")
+        train(cluster, 5, at={5: look})
 
 
 @pytest.fixture
@@ -192,13 +219,13 @@ def answer(second, **fields):
     }
 
 
-def job(*clocks, waits=None, states=None, lags=(), **fields):
+def job(*clocks, waits=None, states=None, delay=None, lags=(), **fields):
     workers = [
         {"rank": rank, "clock": clock, "state": (states or {}).get(rank, "live"), "waits_for": waits or []}
         for rank, clock in enumerate(clocks)
     ]
     for rank in waits or []:
-        workers[rank]["waits_for"] = []
+        workers[rank].update(waits_for=[], delay=delay, name=delay and "gpu-7")
     for worker, lag in zip(workers, lags):
         worker["ready_lag"] = lag
         fields["ready_lag"] = sum(lags)
@@ -209,6 +236,14 @@ def checkpoint(**fields):
     return {"every_ms": 10_000, "every_steps": 0, "name": "c", "step": 5, "age_ms": 0, "failure": None, **fields}
 
 
+def run(*starts, marks=(), problem=None):
+    """`starts` are in seconds, and `marks` are kinds with their durations."""
+    history = [{"kind": "start", "time_ms": 1000 * second, "end_ms": None} for second in starts]
+    marks = [{"kind": kind, "time_ms": 0, "duration_ms": 1000 * seconds} for kind, seconds in marks]
+    return {"history": history, "starts": len(starts), "marks": marks, "goodput": 0.5, "problem": problem}
+
+
+INTERRUPTED = "Training was interrupted recently"
 HEALTHY, DEGRADED = "Training is healthy", "Degraded, but training continues"
 STOPPED, UNAVAILABLE = "A job has stopped", "The cluster is unavailable"
 # The fields of the answer in second t, and the verdict after 60 seconds.
@@ -219,6 +254,20 @@ VERDICTS = {
     "ASP straggler": (lambda t: job(9 * t, t, 9 * t), DEGRADED, "job “j”: worker 1 straggling"),
     "stalled worker": (lambda t: job(t, 3, t), DEGRADED, "job “j”: worker 1 stalled"),
     "stalled job": (lambda t: job(3, 3, waits=[1]), STOPPED, "job “j”: no step for 60 s, waiting for worker 1"),
+    "slow rank": (lambda t: job(t, t, waits=[1], delay="slow"), DEGRADED, "job “j”: worker 1 (gpu-7) slow"),
+    "hung rank on a new page": (
+        lambda t: job(3, 3, waits=[1], delay="hung") if t == 60 else {},
+        STOPPED,
+        "job “j”: worker 1 (gpu-7) hung",
+    ),
+    "stall on a new page": (lambda t: job(3, state="stalled") if t == 60 else {}, STOPPED, "job “j”: stalled"),
+    "crash loop": (lambda t: job(t, run=run(0, problem="crash loop")), STOPPED, "job “j”: crash loop"),
+    "recent restart": (lambda t: job(t, run=run(-2000, 0)), INTERRUPTED, None),
+    "old restart": (lambda t: job(t, run=run(-2000, -1000)), HEALTHY, None),
+    "recent failover": (lambda t: job(t, run=run(0, marks=[("failover", 1)])), INTERRUPTED, None),
+    "long stall": (lambda t: job(t, run=run(0, marks=[("stall", 40)])), INTERRUPTED, None),
+    "validation": (lambda t: job(t, run=run(0, marks=[("stall", 5)])), HEALTHY, None),
+    "internal job": (lambda t: job(3, internal=True), "The cluster is healthy", None),
     "quiet stream": (lambda t: job(3, 3, lags=[0, 0]), HEALTHY, None),
     "events that are held back": (lambda t: job(3, lags=[0], stream_lag=9), HEALTHY, None),
     "ASP worker without events": (lambda t: job(9 * t, 3, 9 * t, lags=[9, 9 * (t > 55), 9]), HEALTHY, None),

@@ -70,9 +70,10 @@ export function stepRates(before, after) {
     if (job.internal) continue;
     const old = before.jobs?.find(({ name }) => name === job.name);
     const clocks = new Map(liveWorkers(old).map(({ rank, clock }) => [rank, clock]));
+    const runSteps = job.position && old?.position ? job.position.step - old.position.step : null;
     const steps = liveWorkers(job)
       .filter(({ rank }) => clocks.has(rank))
-      .map(({ rank, clock }) => (job.position && old.position ? job.position.step - old.position.step : clock - clocks.get(rank)));
+      .map(({ rank, clock }) => runSteps ?? clock - clocks.get(rank));
     if (steps.length > 0 && steps.every((step) => step >= 0)) {
       rates.set(job.name, steps.reduce((sum, step) => sum + step) / steps.length / seconds);
     }

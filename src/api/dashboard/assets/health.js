@@ -133,8 +133,10 @@ function jobFindings(job, stalledMs) {
     if (workers.length > 0) found.push(about(verdict, `${ranks(workers)} ${text}`));
   };
   if (job.run?.problem) found.push(about("stopped", job.run.problem));
-  report("stopped", "hung", "hung");
   if (stalledMs === null) {
+    report("stopped", "hung", "hung");
+    // The servers know of a stall that began before the page was opened.
+    if (job.state === "stalled" && found.length === 0) found.push(about("stopped", "stalled"));
     report("degraded", "slow", "slow");
     report("degraded", "stalled", "stalled");
     report("degraded", "straggling", "straggling");
@@ -161,13 +163,14 @@ let latest = { jobs: null, time_ms: 0 };
 export function judgeJobs(cluster) {
   // A busy meta leader misses single polls, which must not make the verdict flicker.
   if (cluster.jobs === null) return cluster.time_ms - latest.time_ms <= PAUSE_MS ? latest.jobs : null;
-  watches = new Map(cluster.jobs.map(({ name }) => [name, watches.get(name) ?? new JobWatch()]));
+  const jobs = cluster.jobs.filter((job) => !job.internal);
+  watches = new Map(jobs.map(({ name }) => [name, watches.get(name) ?? new JobWatch()]));
   const { time_ms } = cluster;
-  latest = { jobs: cluster.jobs.map((job) => watches.get(job.name).judge(job, time_ms)), time_ms };
+  latest = { jobs: jobs.map((job) => watches.get(job.name).judge(job, time_ms)), time_ms };
   return latest.jobs;
 }
 
-/** What interrupted a run in the last minutes, as a reason for the banner. Short stalls, such as validations, do not count. */
+/** A run's recent interruptions, as a reason for the banner. Short stalls, such as validations, do not count. */
 function interruptions({ name, run }, now) {
   if (!run) return [];
   const recent = runEvents(run)
@@ -192,7 +195,7 @@ export function verdict(cluster, jobs) {
   const warnings = cluster.health.findings
     .filter(({ verdict }) => verdict === "healthy")
     .map(({ text, remedy }) => ({ text: `warning: ${text}`, remedy }));
-  const running = (jobs ?? []).filter((job) => job.isRunning && !job.internal);
+  const running = (jobs ?? []).filter((job) => job.isRunning);
   const recent = running.flatMap((job) => interruptions(job, cluster.time_ms));
   const reasons = [...problems, ...recent, ...warnings];
   const worst = Object.keys(VERDICTS).find((verdict) => problems.some((found) => found.verdict === verdict));
@@ -204,7 +207,9 @@ export function verdict(cluster, jobs) {
   const active = `${plural(workers.length, "live worker")} in ${plural(running.length, "job")}`;
   const training = running.length > 0 ? active : "no job is running";
   const text = `${plural(cluster.nodes.length, "node")} ready, every shard fully replicated, ${training}`;
-  if (recent.length > 0) return { tone: "warn", headline: "Training was interrupted recently", reasons: [...reasons, { text }] };
+  if (recent.length > 0) {
+    return { tone: "warn", headline: "Training was interrupted recently", reasons: [...reasons, { text }] };
+  }
   return {
     tone: "good",
     headline: running.length > 0 ? "Training is healthy" : "The cluster is healthy",

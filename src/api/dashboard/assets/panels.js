@@ -159,10 +159,9 @@ export function jobsPanel(jobs, { nodes, time_ms }) {
   const date = latest.toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "medium" });
   const title = heading("Jobs", latest > 0 && `Latest known checkpoint: ${date}`);
   if (jobs === null) return [title, muted("Unknown until the meta leader answers.")];
-  const shown = jobs.filter((job) => !job.internal || job.findings.length > 0);
-  if (shown.length === 0) return [title, muted("None.")];
+  if (jobs.length === 0) return [title, muted("None.")];
   const order = (job) => (job.isRunning ? 0 : job.findings.length > 0 ? 1 : 2);
-  return [title, scrolling(shown.sort((a, b) => order(a) - order(b)).map((job) => jobView(job, time_ms)))];
+  return [title, scrolling([...jobs].sort((a, b) => order(a) - order(b)).map((job) => jobView(job, time_ms)))];
 }
 
 /** Kept across polls, because a node's elections leave the answer when it fails or restarts. */
