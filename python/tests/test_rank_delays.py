@@ -144,7 +144,9 @@ def the_second_is_slow_for_a_while(cluster, home):
         optimizer = est.Optimizer(ddp, local=sgd(model.parameters()))
         optimizer.worker = worker
         est.resume(worker, ddp, optimizer, directory=home)
-        named = f"worker 1 ({socket.gethostname()}"
+        pids = [0, 0]
+        dist.all_gather_object(pids, os.getpid())
+        named = f"worker 1 (process {pids[1]} on {socket.gethostname()})"
         train_until(0.25 * rank, lambda: shown() == [(None, [1]), ("slow", [])] and named in findings())
         train_until(0.02, lambda: [delay for delay, _ in shown()] == [None, None] and named not in findings())
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import contextlib
 
 from evershard._run.stored.membership import Membership
 
@@ -24,12 +24,13 @@ class Reports:
     """Any thread may call these methods. They take at most 2 s, and do nothing before the rank has joined."""
 
     def __init__(self, member: Membership):
-        self._member, self._pid = member, os.getpid()
+        self._member = member
 
     def end(self, cause: str) -> None:
-        # A forked child that exits also leaves the run's ``with`` block.
-        if self._member.reporter is not None and self._pid == os.getpid():
-            self._member.reporter.end(cause)
+        if self._member.reporter is not None:
+            # A DataLoader's signal handler raises this in any wait when its workers die.
+            with contextlib.suppress(RuntimeError):
+                self._member.reporter.end(cause)
 
     def skipping(self, batches: int) -> None:
         if self._member.reporter is not None:

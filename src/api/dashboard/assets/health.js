@@ -61,7 +61,7 @@ class JobWatch {
     const condition = (worker) => {
       if (!isLive(worker) || job.aborted) return worker.state;
       if (worker.delay) return worker.delay;
-      if (worker.waits_for.length > 0) return worker.state;
+      if (worker.waits_for.length > 0 || (worker.busy_ms > 0 && job.state === "stalled")) return worker.state;
       const watched = this.#workers.get(worker.rank);
       if (now - watched.excusedAt > stallMs && idleMs(worker) > stallMs) return "stalled";
       // A worker without events ticks only after the others, so they wait for it and it trails them.
@@ -133,14 +133,14 @@ function jobFindings(job, stalledMs) {
     if (workers.length > 0) found.push(about(verdict, `${ranks(workers)} ${text}`));
   };
   if (job.run?.problem) found.push(about("stopped", job.run.problem));
+  report("stopped", "hung", "hung");
+  if (job.state === "stalled" && found.length === 0) found.push(about("stopped", "stalled"));
+  report("degraded", "slow", "slow");
+  for (const one of found) Object.assign(one, { job: job.name, isFromServers: true });
   if (stalledMs === null) {
-    report("stopped", "hung", "hung");
-    // The servers know of a stall that began before the page was opened.
-    if (job.state === "stalled" && found.length === 0) found.push(about("stopped", "stalled"));
-    report("degraded", "slow", "slow");
     report("degraded", "stalled", "stalled");
     report("degraded", "straggling", "straggling");
-  } else {
+  } else if (job.state !== "stalled") {
     const blockers = job.workers.filter((worker) => worker.isAwaited && worker.waits_for.length === 0);
     const cause = blockers.length > 0 ? `, waiting for ${ranks(blockers)}` : "";
     found.push(about("stopped", `no step for ${duration(stalledMs)}${cause}`));
@@ -197,7 +197,10 @@ export function verdict(cluster, jobs) {
     .map(({ text, remedy }) => ({ text: `warning: ${text}`, remedy }));
   const running = (jobs ?? []).filter((job) => job.isRunning);
   const recent = running.flatMap((job) => interruptions(job, cluster.time_ms));
-  const reasons = [...problems, ...recent, ...warnings];
+  // The servers' finding has more detail, and a remedy.
+  const isKnown = ({ job, isFromServers }) =>
+    isFromServers && cluster.health.findings.some(({ text }) => text.startsWith(`job ${JSON.stringify(job)} `));
+  const reasons = [...problems.filter((found) => !isKnown(found)), ...warnings, ...recent];
   const worst = Object.keys(VERDICTS).find((verdict) => problems.some((found) => found.verdict === verdict));
   if (worst === "degraded" && running.length > 0 && running.every((job) => job.isAdvancing)) {
     return { tone: "warn", headline: "Degraded, but training continues", reasons };

@@ -83,12 +83,12 @@ export function nodesPanel({ nodes, shards, time_ms }) {
   return [heading("Nodes", joined(up(nodes), authority)), scrolling(table(titles, rows))];
 }
 
-function checkpointStatus({ checkpoint, run, isOverdue }) {
+function checkpointStatus({ checkpoint, run, position, isOverdue }) {
   if (!checkpoint) return el("span", "muted", "No checkpoint schedule");
   const { every_ms, every_steps, name, step, age_ms, failure } = checkpoint;
   const every = [every_ms > 0 && duration(every_ms), every_steps > 0 && plural(every_steps, "step")].filter(Boolean);
   const made = run ? run.last_checkpoint : age_ms !== null && { age_ms, step };
-  const at = made && `${run ? "step" : "clock"} ${count(made.step)}`;
+  const at = made && `${run && position ? "step" : "clock"} ${count(made.step)}`;
   const last = made ? `Checkpoint ${duration(made.age_ms)} ago at ${at}` : "No checkpoint yet";
   const problem = failure ? "the last attempt failed" : isOverdue && "overdue";
   const text = joined(last, `every ${every.join(" or ")}`, problem);

@@ -21,12 +21,12 @@ const KINDS = {
 
 const lost = (ms) => ms > 0 && `${span(ms)} lost`;
 
-function historyEvents({ history, starts }) {
+function historyEvents({ history, starts }, unit) {
   const kept = history.filter(({ kind }) => kind === "start");
   const first = starts <= kept.length && kept[0];
   return history.flatMap((entry) => {
     const { kind, time_ms, host, step, end_ms, end_step, cause, lost_ms } = entry;
-    if (kind === "rewind") return { kind, time_ms, step, text: joined(`to step ${count(end_step)}`, lost(lost_ms)) };
+    if (kind === "rewind") return { kind, time_ms, step, text: joined(`to ${unit} ${count(end_step)}`, lost(lost_ms)) };
     const text = joined(host && `on ${host}`, lost(lost_ms));
     const start = { kind: entry === first ? "start" : "restart", time_ms, step, text };
     return end_ms === null ? start : [start, { kind: "end", time_ms: end_ms, step: end_step, text: cause }];
@@ -41,16 +41,17 @@ function markEvent(mark) {
 }
 
 /** Oldest first. Each has a kind, a time, a step and a text. */
-export function runEvents(run) {
-  const events = [...historyEvents(run), ...run.marks.map(markEvent)];
+export function runEvents(run, unit = "step") {
+  const events = [...historyEvents(run, unit), ...run.marks.map(markEvent)];
   return events.filter(({ kind }) => kind in KINDS).sort((a, b) => a.time_ms - b.time_ms);
 }
 
 /** For each start, the known [time, step] points. */
-function curves({ history, marks, last_step_ms }, currentStep, now) {
+function curves({ history, marks, last_step_ms }, now) {
   const starts = history.filter(({ kind }) => kind === "start");
-  return starts.map(({ time_ms: from, step, end_ms, end_step }) => {
-    const [to, reached] = end_ms === null ? [now, currentStep ?? end_step] : [end_ms, end_step];
+  return starts.map(({ time_ms: from, step, end_ms, end_step: reached }, at) => {
+    // Independent workers continue after one of them has failed.
+    const to = Math.max(end_ms ?? now, at === starts.length - 1 ? (last_step_ms ?? 0) : 0);
     const stalls = marks.filter(({ kind }) => kind === "stall");
     const points = stalls.flatMap((mark) => [[mark.time_ms, mark.step], [mark.time_ms + mark.duration_ms, mark.step]]);
     const within = [...points, [last_step_ms, reached]].filter(([time]) => time > from && time < to);
@@ -58,7 +59,7 @@ function curves({ history, marks, last_step_ms }, currentStep, now) {
   });
 }
 
-function drawing(lines, events, now) {
+function drawing(lines, events, unit, now) {
   const times = [...lines.flat().map(([time]) => time), ...events.map(({ time_ms }) => time_ms)];
   const steps = lines.flat().map(([, step]) => step);
   const [from, to] = [Math.min(...times), Math.max(...times)];
@@ -75,7 +76,7 @@ function drawing(lines, events, now) {
       return svg("line", { x1: x(points[at][0]), y1: y(points[at][1]), x2: x(time), y2: y(step) });
     });
   const marker = ({ kind, time_ms, step, text }) => {
-    const title = joined(moment(time_ms, now), `${KINDS[kind].label} at step ${count(step)}`, text);
+    const title = joined(moment(time_ms, now), `${KINDS[kind].label} at ${unit} ${count(step)}`, text);
     const place = { class: kind, x: x(time_ms), y: isCheckpoint({ kind }) ? HEIGHT - 2 : TOP - 5 };
     return svg("text", place, KINDS[kind].symbol, svg("title", "", title));
   };
@@ -95,7 +96,7 @@ function drawing(lines, events, now) {
       "p",
       "key muted",
       el("span", "", moment(from, now)),
-      lines.length > 0 && el("span", "", `steps ${count(low)} to ${count(high)}`),
+      lines.length > 0 && el("span", "", `${unit}s ${count(low)} to ${count(high)}`),
       key.map(labelled),
       el("span", "", moment(to, now)),
     ),
@@ -117,17 +118,19 @@ function summary({ goodput, elapsed_ms, lost_ms, starts }) {
 }
 
 export function timeline({ run, position }, now) {
-  const events = runEvents(run);
+  // A loop without `Run` has no `run.step`.
+  const unit = position ? "step" : "clock";
+  const events = runEvents(run, unit);
   if (events.length === 0) return null;
   const row = ({ kind, time_ms, step, text }) => {
-    const cells = [el("span", "muted", moment(time_ms, now)), labelled(kind), el("span", "", `step ${count(step)}`)];
+    const cells = [el("span", "muted", moment(time_ms, now)), labelled(kind), el("span", "", `${unit} ${count(step)}`)];
     return el("div", "", cells, el("span", "detail", text));
   };
   return el(
     "div",
     "timeline",
     summary(run),
-    drawing(curves(run, position?.step, now), events, now),
+    drawing(curves(run, now), events, unit, now),
     el("div", "events", events.filter((event) => !isCheckpoint(event)).reverse().map(row)),
   );
 }
