@@ -34,8 +34,8 @@ def start(team, tmp_path):
     def start(case, *arguments):
         environments = [{"GLOO_SOCKET_IFNAME": "lo", "RANK": rank, "WORLD_SIZE": "2"} for rank in "01"]
         command = [__file__, case.__name__, ",".join(team.endpoints), team.namespace, tmp_path, *arguments]
-        for done in forks.run_together(command, environments, 180):
-            assert done.returncode == 0, done.stderr
+        done = forks.run_together(command, environments, 180)
+        assert not any(one.returncode for one in done), "".join(one.stderr for one in done)
 
     return start
 
@@ -58,13 +58,14 @@ def loop(run, count, at):
 
 def delays_in_each_place(cluster, home, mode):
     """Time is simulated: a delay takes a second, and every collective waits 1,000."""
-    collectives, delays = private.collective_counter(dist.group.WORLD), []
+    collectives, delays, busy = private.collective_counter(dist.group.WORLD), [], {}
     pace.perf_counter = lambda: len(delays) + 1000 * collectives()
     options = {"plain": {}, "sharded": {"distributed": "sharded", "overlap": True}}[mode]
     with est.Run(cluster, "run", new_model(), RULE, local=sgd, directory=home, **options) as run:
         for place in PLACES:
             loop(run, 12, lambda here, place=place: delays.extend([here] * run.rank * (here == place)))
-            assert pace.of(run.optimizer.worker).busy_seconds == run.rank, place
+            busy[place] = pace.of(run.optimizer.worker).busy_seconds
+        assert busy == dict.fromkeys(PLACES, run.rank), busy
         # Rank 0 validates after every third step.
         loop(run, 15, lambda here: delays.extend([here] * (here == "after step" and not (run.rank or run.step % 3))))
         assert pace.of(run.optimizer.worker).busy_seconds == 0

@@ -257,13 +257,8 @@ groups:
       # workers that die and return while the clock stands still.
       - alert: EvershardJobCrashLooping
         expr: |
-          (
-            training_job:evershard_job_failed_starts:max >= 3
-            unless (
-              changes(training_job:evershard_job_failed_starts:max[1h]) == 0
-              and training_job:evershard_job_failed_starts:max offset 1h
-            )
-          ) or (
+          training_job:evershard_job_failed_starts:max >= 3
+          or (
             changes(training_job:evershard_job_step:max[20m]) == 0
             and ignoring (state) resets(training_job:evershard_job_workers:max{state="live"}[20m]) >= 3
             and ignoring (state) resets(training_job:evershard_job_workers:max{state="dead"}[20m]) >= 3
@@ -273,11 +268,8 @@ groups:
         annotations:
           summary: Job {{ $labels.training_job }} keeps restarting without taking a step.
 
-      # The run is live, or has diverged within the last hour. It may skip all of its data between two scrapes.
       - alert: EvershardRunDiverged
-        expr: |
-          training_job:evershard_job_diverged:max == 1
-          unless (training_job:evershard_job_diverged:max offset 1h == 1 unless training_job:evershard_job_workers:running)
+        expr: training_job:evershard_job_diverged:max == 1
         labels: {severity: warning}
         annotations:
           summary: Run {{ $labels.training_job }} skips its batches without taking a step.

@@ -203,11 +203,11 @@ tests:
             exp_annotations: {summary: Job ml keeps restarting without taking a step.}
       - {eval_time: 15m, alertname: EvershardJobCrashLooping}
 
-  - name: the third failed start of a run fires across a leader change, until an hour after the last; two do not
+  - name: the third failed start of a run fires across a leader change, until a step; two do not
     interval: 1m
     input_series:
       - {series: 'evershard_job_failed_starts{cluster="a", training_job="ml", instance="1"}', values: 0 0 1 1 1 2 2 2 3 stale}
-      - {series: 'evershard_job_failed_starts{cluster="a", training_job="ml", instance="2"}', values: _x11 4x70}
+      - {series: 'evershard_job_failed_starts{cluster="a", training_job="ml", instance="2"}', values: _x11 4x60 0x9}
       - {series: 'evershard_job_failed_starts{cluster="a", training_job="twice"}', values: 0 1 2 2 0x70}
     alert_rule_test:
       - {eval_time: 7m, alertname: EvershardJobCrashLooping}
@@ -223,11 +223,10 @@ tests:
             exp_annotations: {summary: Job ml keeps restarting without taking a step.}
       - {eval_time: 75m, alertname: EvershardJobCrashLooping}
 
-  - name: a diverged run fires while it is live, and until it is rewound
+  - name: a diverged run fires until it is rewound
     interval: 1m
     input_series:
       - {series: 'evershard_job_diverged{cluster="a", training_job="ml"}', values: 0 0 1x70 0x5}
-      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2x80}
     alert_rule_test:
       - {eval_time: 1m, alertname: EvershardRunDiverged}
       - eval_time: 70m
@@ -236,19 +235,6 @@ tests:
           - exp_labels: {severity: warning, cluster: a, training_job: ml}
             exp_annotations: {summary: Run ml skips its batches without taking a step.}
       - {eval_time: 74m, alertname: EvershardRunDiverged}
-
-  - name: a run that diverges and ends between two scrapes fires for an hour
-    interval: 1m
-    input_series:
-      - {series: 'evershard_job_diverged{cluster="a", training_job="ml"}', values: 0 0 1x70}
-      - {series: 'evershard_job_workers{cluster="a", training_job="ml", state="live"}', values: 2 2 0x70}
-    alert_rule_test:
-      - eval_time: 2m
-        alertname: EvershardRunDiverged
-        exp_alerts:
-          - exp_labels: {severity: warning, cluster: a, training_job: ml}
-            exp_annotations: {summary: Run ml skips its batches without taking a step.}
-      - {eval_time: 65m, alertname: EvershardRunDiverged}
 
   - name: a worker that stays slow fires; a validation of five minutes does not
     interval: 1m

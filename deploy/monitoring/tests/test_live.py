@@ -11,15 +11,16 @@ import urllib.parse
 
 import numpy as np
 import pytest
+import torch
 from prometheus_server import SHIPPED, run_prometheus, wait_for
 
 import evershard as es
+import evershard.torch as est
 
 SHARDS, ROWS = 4, 1000
 IDS, GRADIENTS = np.arange(ROWS), np.ones((ROWS, 8), np.float32)
 # Needs escaping in a label value.
 STUCK = 'stuck "job" \\ é'
-LOOPING_STARTS = 'evershard_job_starts{training_job="looping"}'
 DASHBOARD = json.loads((SHIPPED / "grafana-dashboard.json").read_text())
 PANELS = {panel["title"]: panel["targets"] for panel in DASHBOARD["panels"] if panel["type"] != "row"}
 
@@ -39,11 +40,11 @@ EXPECTED = {
     "Checkpoint age": (30, 300),
     "Scheduled checkpoints": (5, 100),
     "Stream lag": (0, 0),
-    "Run step": (50, 5000),
-    "Goodput": (0.3, 1),
-    "Time since the last step": (0, 600),
-    "Starts": (1, 4),
-    "Failed starts": (3, 4),
+    "Run step": (10, 10),
+    "Goodput": (0.001, 0.5),
+    "Time since the last step": (60, 600),
+    "Starts": (4, 4),
+    "Failed starts": (3, 3),
     "Slow or hung workers": (0, 0),
     "Rows pulled": (ROWS, 60 * ROWS),
     "Gradients received": (GRADIENTS.nbytes / 2, 100 * GRADIENTS.nbytes),
@@ -55,7 +56,7 @@ EXPECTED = {
     "Disk writes": (GRADIENTS.nbytes, 1e8),
     "Free disk space": (1e8, 1e15),
     "Row memory": (GRADIENTS.nbytes, 1e13),
-    "Rows": (ROWS, ROWS),
+    "Rows": (ROWS, 2 * ROWS),
     "Unarchived log": (0, 1e8),
     "Table rows": (ROWS, ROWS),
     "Table size": (GRADIENTS.nbytes, 1e9),
@@ -68,7 +69,7 @@ def train(job, rank, table, stop):
         while not stop.wait(0.1 + 0.2 * rank):
             worker.pull(table, IDS)
             worker.push(table, IDS, GRADIENTS)
-            worker.tick(b"evershard.run step=%d" % (worker.clock + 1))
+            worker.tick()
 
 
 def follow(job, folder):
@@ -82,6 +83,17 @@ def follow(job, folder):
 def die(worker):
     with contextlib.suppress(InterruptedError), worker:
         raise InterruptedError
+
+
+def crash_at_step_ten(cluster):
+    model = torch.nn.Sequential(torch.nn.Embedding(4, 2))
+    with contextlib.suppress(InterruptedError), est.Run(cluster, "looping", model, es.SGD(lr=0.1), lease=5) as run:
+        for ids in run.batches([torch.arange(4)] * 20):
+            time.sleep(0.2)
+            if run.step == 10:
+                raise InterruptedError
+            run.model(ids).sum().backward()
+            run.optimizer.step(), run.optimizer.zero_grad()
 
 
 def alerts(prometheus):
@@ -126,13 +138,8 @@ def run(tmp_path_factory):
         wait_for("a live worker", lambda: ("JobStalled", "crashed") in alerts(prometheus))
         die(crashing)
 
-        looping = cluster.job("looping", workers=1, lease=2, on_dead_worker="wait")
-        for start in range(4):
-            worker = looping.worker(0)
-            if not start:
-                worker.tick(b"evershard.run step=1")
-            wait_for("a start", lambda count=start + 1: prometheus.query(f"{LOOPING_STARTS} == {count}"))
-            die(worker)
+        for _ in range(4):
+            crash_at_step_ten(cluster)
 
         stop = threading.Event()
         pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor(5))

@@ -19,6 +19,7 @@ from torch import nn
 from torch.utils.hooks import unserializable_hook
 
 from evershard import timing
+from evershard._data.open_step import OpenStep
 from evershard._step.hooks import Hook, Slot
 from evershard._step.threads import Thread
 from evershard._torch.compat import private
@@ -106,7 +107,7 @@ def report(worker: Worker, group: Any, ddps: Iterable[nn.Module]) -> None:
         thread.finish()
 
     thread = Thread("evershard-pace", sample, stopped.set)
-    pace.has_leased_data = lambda: hooks.get(Slot.DATA) is not None
+    pace.has_leased_data = lambda: isinstance(data := hooks.get(Slot.DATA), OpenStep) and data.iterator is not None
     pace.stop = weakref.finalize(worker, stop)
     step.hooks.add(Slot.PACE, pace)
     thread.start()
