@@ -45,7 +45,7 @@ def no_handover(monkeypatch):
 def train(cluster, home, host, dies_at=None, has_scheduler=True, **options):
     """Returns the steps that it has trained, and the weights. The only checkpoint is of step `EVERY`."""
     url, steps = (home / "checkpoints").as_uri(), []
-    options = {"checkpoints": es.CheckpointEvery(url, steps=EVERY), "if_lost": "restore", **options}
+    options = {"checkpoints": es.CheckpointEvery(url, steps=EVERY), "if_lost": "restore", "mirror": False, **options}
     with contextlib.suppress(Crash), open_run(cluster, directory=home / host, **options) as run:
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.8) if has_scheduler else None
         if "dense" in options:
@@ -182,7 +182,7 @@ def test_an_independent_worker_does_not_take_back_the_steps_of_a_live_one(team, 
 
 def start_job(cluster, home, name="job", **options):
     worker = cluster.job(name, 1, **options).worker(0)
-    est.resume(worker, Box(), directory=home / "host")
+    est.resume(worker, Box(), directory=home / "host", mirror=False)
     worker.tick()
     return worker
 
@@ -240,7 +240,7 @@ def test_an_incomplete_checkpoint_says_so_and_serves_no_older_layers(binary, tmp
         return json.loads(test_health.ctl(cluster, "--namespace=serving", *words).stdout)
 
     def train_until(last, dies=False):
-        with contextlib.suppress(Crash), open_run(cluster, directory=tmp_path / "host", lease=3) as run:
+        with contextlib.suppress(Crash), open_run(cluster, directory=tmp_path / "host", lease=3, mirror=False) as run:
             for _ in run.batches(range(9)):
                 if dies and run.step == last:
                     crash(run.optimizer.worker)

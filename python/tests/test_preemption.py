@@ -92,7 +92,7 @@ def load_and_count(job, rank, home, has_handler):
     if has_handler:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))
     with job.worker(rank) as worker:
-        est.resume(worker, counter := Counter(), directory=home / "old")
+        est.resume(worker, counter := Counter(), directory=home / "old", mirror=False)
         for step, _ in enumerate(DataLoader(range(10**6), num_workers=2, multiprocessing_context="fork")):
             counter.steps += 1
             worker.tick()
@@ -113,7 +113,7 @@ def wait_in_a_collective(job, rank, home, waiting, has_handler):
     if has_handler:
         signal.signal(signal.SIGTERM, lambda *_: None)
     with job.worker(rank) as worker:
-        est.resume(worker, counter := Counter(), directory=home / "old")
+        est.resume(worker, counter := Counter(), directory=home / "old", mirror=False)
         for _ in range(3):
             counter.steps += 1
             worker.tick()
@@ -184,7 +184,7 @@ def train_on_hosts(job, rank, home, hosts, until):
     kept, worker = nn.Module(), job.worker(rank)
     for key, value in values_at(0, rank).items():
         kept.register_buffer(key, value)
-    for clock in range(est.resume(worker, kept, directory=home / "shared"), until + 1):
+    for clock in range(est.resume(worker, kept, directory=home / "shared", mirror=False), until + 1):
         torch.testing.assert_close(dict(kept.state_dict()), values_at(clock, rank), rtol=0, atol=0)
         if clock < until:
             kept.load_state_dict(values_at(clock + 1, rank))

@@ -64,7 +64,7 @@ def the_first_freezes(new_run, home):
 
     pids, os._exit = [0, 0], wake_at_exit
     dist.all_gather_object(pids, os.getpid())
-    with new_run(lease=3) as run:
+    with new_run(lease=3, mirror=False) as run:
         loop(run, batches(freeze))
 
 
@@ -143,7 +143,7 @@ def the_loader_hangs(new_run, home):
         threading.Event().wait(90)
 
     # The limit is short only where a busy machine cannot change the outcome.
-    with new_run(step_timeout=60) as run:
+    with new_run(step_timeout=60, mirror=False) as run:
         loop(run)
         time.sleep(0.5)
         run._parts.watchdog._step_timeout = 0.5

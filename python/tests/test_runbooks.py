@@ -58,8 +58,9 @@ def train(endpoints, host, steps, kill_at=None, name="ml", **options):
         return trained, [one.tolist() for one in run.materialize().parameters()]
 
 
-def train_until_killed(*arguments):
-    process = multiprocessing.get_context("forkserver").Process(target=train, args=arguments, daemon=True)
+def train_until_killed(*arguments, **options):
+    context = multiprocessing.get_context("forkserver")
+    process = context.Process(target=train, args=arguments, kwargs=options, daemon=True)
     process.start()
     process.join(120)
     assert process.exitcode == -signal.SIGKILL
@@ -104,7 +105,7 @@ def test_a_lost_cluster_with_and_without_its_archive(shell, tmp_path):
     with es.local(1, 2, server_args=["--archive", names["ARCHIVE"], "--archive-interval-ms=100"]) as old:
         train(old.endpoints, tmp_path / "a", 3)
         old.checkpoint((tmp_path / "target").as_uri(), "nightly")
-        train_until_killed(old.endpoints, tmp_path / "a", 12, 9)
+        train_until_killed(old.endpoints, tmp_path / "a", 12, 9, mirror=False)
         rows, clock = old.table("ml.0").pull(range(16)), old.jobs()[0]["workers"][0]["clock"]
         reach = with_archive.splitlines()[0]
         until(lambda: shell(old, reach, check=False, **names), lambda done: re.search(rf"ml.*\b{clock}\b", done.stdout))

@@ -35,7 +35,7 @@ def test_servers_wait_for_the_upload_and_no_longer_than_their_limit(binary, tmp_
     layer = torch.nn.Linear(4, 1)
     with es.local(3, 2, durability="memory", server_args=["--stop-wait-seconds", str(LIMIT)]) as cluster:
         with cluster.job("job", 1, lease=60).worker(0) as worker:
-            est.resume(worker, layer, directory=tmp_path / "first")
+            est.resume(worker, layer, directory=tmp_path / "first", mirror=False)
             worker.tick()
             stopped = terminate(cluster)
             time.sleep(2)
@@ -47,7 +47,7 @@ def test_servers_wait_for_the_upload_and_no_longer_than_their_limit(binary, tmp_
         for node in (1, 2, 3):
             cluster.start_node(node)
         layer, worker = torch.nn.Linear(4, 1), cluster.job("job", 1, lease=60).worker(0)
-        assert est.resume(worker, layer, directory=tmp_path / "second") == 2
+        assert est.resume(worker, layer, directory=tmp_path / "second", mirror=False) == 2
         assert layer.bias.item() == 7
         worker.tick()
         stopped = terminate(cluster)

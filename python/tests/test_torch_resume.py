@@ -1,4 +1,4 @@
-"""`est.resume` in one process. test_whole_job.py kills ranks under DDP."""
+"""`est.resume` in one process, mostly without a mirror, which would hide a lost copy. test_whole_job.py kills ranks under DDP."""
 
 import collections
 import contextlib
@@ -55,6 +55,7 @@ def crash(worker):
 
 def count(cluster, directory, until, ends=lambda worker: worker.leave(), mark=0, staleness=0, in_flight=0, **options):
     """Runs a job whose state is the list of its steps. Returns the state that it began with."""
+    options.setdefault("mirror", False)
     box, worker = Box([]), cluster.job("job", 1, staleness).worker(0, steps_in_flight=in_flight)
     try:
         clock = est.resume(worker, box, directory=directory, **options)
@@ -222,7 +223,8 @@ def test_copies_from_before_a_restore_or_of_a_removed_job_never_load(team, tmp_p
 
 def test_a_replacement_on_another_host_gets_the_state_of_an_idle_worker(team, tmp_path, monkeypatch):
     def upload_late(*arguments, upload=Store.upload):
-        time.sleep(0.3), upload(*arguments)
+        time.sleep(0.3)
+        return upload(*arguments)
 
     monkeypatch.setattr(call, "HANDOVER_SECONDS", 60)
     monkeypatch.setattr(Store, "upload", upload_late)
@@ -322,7 +324,7 @@ def test_the_state_survives_the_deletion_of_its_files(team, tmp_path, then):
 
 def test_leaving_without_a_copy_to_upload_raises(team, tmp_path):
     with team.job("job", 1).worker(0) as worker:
-        est.resume(worker, Box(), directory=tmp_path)
+        est.resume(worker, Box(), directory=tmp_path, mirror=False)
         worker.tick()
         for path in tmp_path.glob("*/*"):
             with path.open("r+b") as file:
@@ -388,7 +390,8 @@ def test_a_large_copy_has_its_checksum_when_its_step_commits(team, tmp_path, mon
 
     monkeypatch.setattr(seals, "BLOCK_BYTES", 100_000)
     values, worker = torch.rand(90_000), team.job("job", 1, None).worker(0, steps_in_flight=in_flight)
-    est.resume(worker, Box(live := values.clone().split([7, 0, 80_000, 9993])), directory=tmp_path / "live")
+    live = values.clone().split([7, 0, 80_000, 9993])
+    est.resume(worker, Box(live), directory=tmp_path / "live", mirror=False)
     worker.tick()
     live[2].data.zero_()
     assert worker.clock == 1

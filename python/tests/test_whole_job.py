@@ -49,7 +49,8 @@ def train(rank, ranks, endpoints, home, attempt, fault, options):
         optimizer = est.Optimizer(model, worker, local=local, distributed=options.get("distributed", "sharded"))
         scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [7, 14, 21], 0.7)
         passes(STEPS, "resume")
-        first = est.resume(worker, model, optimizer, scheduler, *generators, directory=home / f"host-{rank}")
+        places = {"directory": home / f"host-{rank}", "mirror": options.get("mirror")}
+        first = est.resume(worker, model, optimizer, scheduler, *generators, **places)
         if rank == 0:
             torch.save((first, [one.detach() for one in local.param_groups[0]["params"]]), home / "start.pt")
         for step in range(first, options.get("steps", STEPS)):
@@ -127,7 +128,8 @@ def test_random_kills_of_ranks_hosts_and_servers(binary, tmp_path, seed):
                 time.sleep(delay)
                 cluster.kill_node(node)
 
-            launch(cluster, home, 3, fault, rng.choice([signal.SIGKILL, signal.SIGTERM]), kill_server)
+            others = rng.choice([signal.SIGKILL, signal.SIGTERM])
+            launch(cluster, home, 3, fault, others, kill_server, mirror=step % 2 == 0)
             cluster.start_node(node)
             if fault[2] != "resume":
                 wipe(home, rng.sample(range(3), 2))
@@ -139,7 +141,8 @@ def test_random_kills_of_ranks_hosts_and_servers(binary, tmp_path, seed):
 @pytest.mark.parametrize("point", ["backward", "tick"])
 def test_sigterm_to_all_ranks_needs_no_host(small, calm, tmp_path, point):
     home = tmp_path / f"terminated-{point}"
-    assert not launch(small, home, 2, (9, 1, point, signal.SIGTERM, 0.001), signal.SIGTERM, distributed=True)
+    fault = (9, 1, point, signal.SIGTERM, 0.001)
+    assert not launch(small, home, 2, fault, signal.SIGTERM, distributed=True, mirror=False)
     wipe(home, range(2))
     assert launch(small, home, distributed=True)
     assert torch.load(home / "start.pt")[0] >= 9

@@ -18,9 +18,10 @@ import torch.distributed as dist
 from evershard._resume.copier import Copier
 from evershard._resume.copies import Copies
 from evershard._resume.keeper import Keeper
+from evershard._resume.mirror import Mirror, check_option, require_support
 from evershard._resume.objects import Objects
 from evershard._resume.state import State
-from evershard._resume.store import Record, Store
+from evershard._resume.store import MIRRORS_FROM, Record, Store
 from evershard._resume.table import Stored
 from evershard._resume.team import Team, TickRanks
 from evershard._resume.tracker import Tracker
@@ -29,7 +30,7 @@ from evershard._torch.compat import local_state
 from evershard._torch.optim import mistakes
 from evershard._torch.ranks import pace, world_size
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
-from evershard.job import Worker, step_of
+from evershard.job import Worker, has_checkpoints, step_of
 
 #: From this cluster version on, a fenced worker can upload its state.
 _HANDOVER_FROM = 10
@@ -37,7 +38,13 @@ _HANDOVER_FROM = 10
 HANDOVER_SECONDS, LIVE_HANDOVER_SECONDS = 1.0, 5.0
 
 
-def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str | os.PathLike | None = None) -> int:
+def resume(
+    worker: Worker,
+    *objects: Any,
+    if_lost: str = "error",
+    directory: str | os.PathLike | None = None,
+    mirror: bool | None = None,
+) -> int:
     """Loads the state that `objects` had at the job's clock, and keeps it at every ``worker.tick()`` from then on.
 
     Call it on every rank, after the objects are built and before the first step. Returns the clock.
@@ -66,10 +73,14 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
         if_lost: ``"continue"`` warns instead of raising, and loads the newest older state if there is one.
         directory: holds this host's copies of the state, and must outlive the process. By default ``/dev/shm``, or
             the temporary directory if that would leave too little of it. Hosts may share a directory.
+        mirror: whether each tick first sends the state to a server's memory, so that it survives the loss of all hosts.
+            By default it does up to 16 MiB, if the cluster can take it. With True, a tick raises `TooLarge` if no
+            server has space. Unless it is False, the state is also uploaded every three minutes.
 
     Raises:
         LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
-        InvalidArgument: the job's settings do not suit DDP.
+        InvalidArgument: the job's settings do not suit DDP, or ``mirror=True`` lacks cluster version 12.
+        DeadlineExceeded: a server has the state in memory, but cannot store it, for example because of a quota.
         TypeError: an object has no state, or one that cannot be saved. An object other than a model, an optimizer or a
             scheduler is first saved, and checked, by the first tick.
         ValueError: another number of objects was saved.
@@ -81,7 +92,10 @@ def resume(worker: Worker, *objects: Any, if_lost: str = "error", directory: str
         raise InvalidArgument("if_lost='restore' needs to know the job's tables: use Run, or call cluster.restore()")
     if if_lost not in ("error", "continue"):
         raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
-    clock = start(worker, Objects(objects), None, if_lost=if_lost, directory=directory).clock
+    check_option(mirror)
+    if mirror:
+        require_support(worker.job.cluster.routing()["cluster_version"])
+    clock = start(worker, Objects(objects), None, if_lost=if_lost, directory=directory, mirror=mirror).clock
     mistakes.watch(worker, objects)
     return clock
 
@@ -93,6 +107,7 @@ def start(
     if_lost: str,
     directory: str | os.PathLike | None,
     replaces_live: bool = False,
+    mirror: bool | None = None,
 ) -> Tracker:
     """As `resume`. Only a `Run` passes `attached`. It repeats what it changes after a tick when it restarts."""
     clock, step = worker.clock, step_of(worker)
@@ -111,10 +126,14 @@ def start(
         run, before, copier = _begin(worker, kept, team, store, copies, if_lost, wait)
         if kept.cluster_version >= _HANDOVER_FROM:
             store.outlast_fencing()
+        store.has_mirrors = kept.cluster_version >= MIRRORS_FROM
+        sender = None if team.rank else Mirror(store, copies, mirror, has_checkpoints(worker.job))
+        if sender is not None and clock:
+            sender.replenish()
     except BaseException:
         store.close()
         raise
-    keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates)
+    keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates, sender)
     slots = worker.steps_in_flight + 2
     tracker = Tracker(kept, team, copier, keeper, clock, slots, attached is None)
     step.hooks.add(Slot.STATE, tracker)
@@ -205,7 +224,7 @@ def _begin(
     if is_writer:
         copies.prune(run, before)
     if team.rank == 0:
-        store.begin(run, clock, before, worker.job.workers, kept.is_extended or bool(store.attached))
+        store.begin(run, clock, before, worker.job.workers, kept.is_extended or bool(store.attached), data)
     # No rank may upload before the record names this run.
     team.gather_fixed(b"\0")
     writer = team.rank if is_writer else copies.writer_of(run, team.size)
@@ -228,11 +247,13 @@ def _download(store: Store, record: Record, clock: int) -> bytes | None:
     rank = store.rank
     if not record.version and rank:
         # A rank that a resize has added starts like the first.
-        rank, record = 0, store.read(0)[1]
+        rank, record = 0, store.await_mirror(0)
         if record.find(clock) and not record.is_shared:
             warnings.warn(
                 f"worker {store.rank} has no local state, and starts with that of worker 0", StateWarning, stacklevel=6
             )
+    elif not record.find(clock):
+        record = store.await_mirror(rank)
     stored = record.find(clock)
     return None if stored is None else store.download(rank, stored)
 

@@ -134,6 +134,14 @@ class Copies:
         found = (self._verified(path, clock) for path in self._find(run, clock))
         return next((data for data in found if data is not None), None)
 
+    def view(self, run: str, clock: int) -> np.ndarray | None:
+        """The memory of a copy that this process has written or adopted. It changes when its slot is reused."""
+        for path, mapped in self._maps.copy().items():
+            boot, at, size = _HEADER.unpack_from(mapped.data)
+            if at == clock and any(boot) and _run_of(path) == run:
+                return body_of(mapped)[:size]
+        return None
+
     def remove(self, runs: Sequence[str], on_all_hosts: bool = False) -> None:
         """Deletes the files of these runs. On NFS, that would crash another host that still writes to them."""
         self._delete([path for path in self._paths() if _run_of(path) in runs and (on_all_hosts or self._owns(path))])

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from evershard._resume import sigterm
 from evershard._resume.copies import Copies
+from evershard._resume.mirror import Mirror
 from evershard._resume.store import Store
 from evershard._step.rates import Rates
 from evershard._step.threads import AtExit, Thread
@@ -35,10 +36,20 @@ class Keeper:
         turn: 0 for the rank that uploads. The others do so only if that has not happened in time.
         is_writer: whether this process owns the host's copies.
         rates: those of the worker, which a checkpoint's definitions must have.
+        mirror: that of the rank that uploads. The thread maintains it.
     """
 
-    def __init__(self, store: Store, copies: Copies, runs: tuple[str, str], turn: int, is_writer: bool, rates: Rates):
-        self._rates = rates
+    def __init__(
+        self,
+        store: Store,
+        copies: Copies,
+        runs: tuple[str, str],
+        turn: int,
+        is_writer: bool,
+        rates: Rates,
+        mirror: Mirror | None,
+    ):
+        self._rates, self.mirror = rates, mirror
         self._store, self._copies, self.runs, self._turn, self._is_writer = store, copies, runs, turn, is_writer
         self._signal_store = store.another()
         self._pid = os.getpid()
@@ -81,6 +92,8 @@ class Keeper:
             return
         self._stopped.set()
         self._at_exit.cancel()
+        if self.mirror is not None:
+            self.mirror.close()
         self._store.handle.stop()
         self._thread.finish()
         self._copies.sealer.close()
@@ -137,7 +150,8 @@ class Keeper:
             # The tick in flight may have ended since the last upload.
             store.index(clock, record)
         is_needed = clock == self._copies.last_clock and not record.find(clock)
-        if is_needed and self._copies.read(record.run_of(clock) or "", clock) is None:
+        run = record.run_of(clock) or ""
+        if is_needed and self._copies.read(run, clock) is None and not self._upload(store, run, clock):
             raise LocalStateLost(
                 f"this host's copy of the local state of clock {clock} was overwritten, and the cluster lacks it: save "
                 "the objects yourself, and restart with if_lost='continue'"
@@ -152,18 +166,23 @@ class Keeper:
             if clock <= at <= clock + ahead and run == record.run_of(at) and not record.find(at)
         }
 
-    def _upload(self, store: Store, run: str, clock: int) -> None:
-        data = self._copies.read(run, clock)
-        if data is not None:
-            store.upload(run, clock, data)
+    def _upload(self, store: Store, run: str, clock: int) -> bool:
+        return store.upload(run, clock, lambda: self._copies.read(run, clock))
 
     def _require_unfenced(self) -> None:
         """A successor on this host may be using the copies."""
-        self._store.handle.get(self._store.rank)
+        self._store.require_unfenced()
 
     def _remove_copies(self) -> None:
         if self._is_writer:
             self._copies.remove(self.runs)
+
+    def _maintain_mirror(self) -> None:
+        for task in () if self.mirror is None else (self.mirror.replenish, self.mirror.upload_if_due):
+            # The next round repeats it, and the next tick raises an error that lasts.
+            with contextlib.suppress(EvershardError, OSError):
+                if not self._stopped.is_set() and not self._is_saving:
+                    task()
 
     def _serve_checkpoints(self) -> None:
         while not self._stopped.is_set():
@@ -173,6 +192,8 @@ class Keeper:
                     clock, record = self._store.read()
                     self._upload(self._store, record.run_of(clock) or "", clock)
                     self._stopped.wait(_POLL_SECONDS)
+                else:
+                    self._maintain_mirror()
             except Fenced:
                 # A successor may be waiting, and the training thread notices nothing until its next push.
                 with contextlib.suppress(EvershardError, OSError):

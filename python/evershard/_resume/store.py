@@ -6,11 +6,13 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from evershard._resume.table import ATTACHED, Note, StateTable, Stored
-from evershard.errors import Conflict, EvershardError
+from evershard.errors import Conflict, DeadlineExceeded, EvershardError, TooLarge
 
 if TYPE_CHECKING:
     from evershard import _evershard
@@ -20,6 +22,11 @@ if TYPE_CHECKING:
 _FORMAT, _EXTENDED_FORMAT = 1, 2
 _ATTEMPTS = 16
 _POLL_SECONDS, _UPLOAD_SECONDS_MAX = 0.1, 300.0
+#: From this cluster version on, nodes keep mirrors and write the uploads.
+MIRRORS_FROM = 12
+_MIRROR_SLOTS = 2
+#: How long a restart waits for a node whose attempts to store a mirror fail.
+FAILING_SECONDS_MAX = 30.0
 
 
 @dataclasses.dataclass
@@ -59,17 +66,21 @@ class Store:
 
     def __init__(self, cluster: Cluster, job: str, handle: _evershard.LocalStateHandle, rank: int, is_shared: bool):
         self.handle, self.rank, self.is_shared = handle, rank, is_shared
-        self._job, self._records = job, handle
+        self.job, self._records = job, handle
         # A connection of its own does not wait for the training's pushes.
         self._cluster = cluster._another()
         self._table = StateTable(self._cluster, job)
         #: For a `Run`, whose table has notes: the attachments to keep.
         self.attached: Sequence[Stored] | None = None
+        #: Whether the cluster had `MIRRORS_FROM` when the run began.
+        self.has_mirrors = False
+        self._native_mirror: _evershard.Mirror | None = None
+        self._has_mirrored = False
 
     def another(self) -> Store:
         """The same state through a separate connection."""
-        other = Store(self._cluster, self._job, self.handle, self.rank, self.is_shared)
-        other.attached, other._records = self.attached, self._records
+        other = Store(self._cluster, self.job, self.handle, self.rank, self.is_shared)
+        other.attached, other._records, other.has_mirrors = self.attached, self._records, self.has_mirrors
         return other
 
     def outlast_fencing(self) -> None:
@@ -86,6 +97,28 @@ class Store:
             return clock, Record()
         return clock, dataclasses.replace(Record.parse(found[2]), version=found[0], is_shared=found[1])
 
+    def require_unfenced(self) -> None:
+        self.handle.get(self.rank)
+
+    def mirror(self, run: str, clock: int, data: np.ndarray) -> None:
+        """Returns when a node has this copy in its memory."""
+        self._node().put(run, clock, data, _MIRROR_SLOTS)
+        self._has_mirrored = True
+
+    def is_mirrored(self, clock: int) -> bool:
+        return self._has_mirrored and self._node().holds(clock)
+
+    def await_mirror(self, rank: int) -> Record:
+        """A rank's record, once no node has a state left to store for it."""
+        began = healthy = time.monotonic()
+        while (error := self._cluster._connection().mirrored(self.job, rank)) is not None:
+            now = time.monotonic()
+            healthy = healthy if error else now
+            if now - healthy > FAILING_SECONDS_MAX or now - began > _UPLOAD_SECONDS_MAX:
+                raise unstored(self.job, error)
+            time.sleep(_POLL_SECONDS)
+        return self.read(rank)[1]
+
     def await_upload(self, clock: int, seconds: float) -> Record:
         """The record once it has this clock, or once no row has arrived for `seconds`."""
         began = changed = time.monotonic()
@@ -98,8 +131,15 @@ class Store:
             time.sleep(_POLL_SECONDS)
         return record
 
-    def begin(self, run: str, clock: int, before: str, workers: int, is_extended: bool) -> None:
-        """Records a new run, which ends the uploads of fenced workers, and removes what failed uploads have left."""
+    def begin(self, run: str, clock: int, before: str, workers: int, is_extended: bool, loaded: bytes | None) -> None:
+        """Records a new run, which ends the uploads of fenced workers, and removes what failed uploads have left.
+
+        A node may be storing its mirror of the `loaded` state meanwhile.
+        """
+
+        def arriving() -> list[Stored]:
+            return [] if loaded is None or record.find(clock) else [Stored.of(before, clock, loaded)]
+
         self._table.create()
         for _ in range(_ATTEMPTS):
             previous = self.read()[1]
@@ -115,10 +155,23 @@ class Store:
             self._table.remove(self.rank, old)
         if self.rank == 0:
             own = [0, ATTACHED] if workers <= ATTACHED else [0]
-            self._table.remove_strays(range(ATTACHED + 1) if self.is_shared else own, record.stored, self.attached)
+            ranks = range(ATTACHED + 1) if self.is_shared else own
+            self._table.remove_strays(ranks, record.stored, self.attached, arriving)
 
-    def upload(self, run: str, clock: int, data: bytes) -> None:
-        """Stores a state, and then removes those that the job has passed."""
+    def upload(self, run: str, clock: int, read: Callable[[], bytes | None]) -> bool:
+        """Stores a state, and removes those that the job has passed. False if neither a node nor `read` has it."""
+        if self._has_mirrored and self._node().store(run, clock, None):
+            return True
+        if (data := read()) is None:
+            return False
+        with contextlib.suppress(TooLarge):
+            if self.has_mirrors:
+                return self._node().store(run, clock, np.frombuffer(data, np.uint8))
+        self._upload_rows(run, clock, data)
+        return True
+
+    def _upload_rows(self, run: str, clock: int, data: bytes) -> None:
+        """Does a node's work, on an older cluster or for a state that fits into no node's ``mirror_bytes``."""
         new = self._table.put(self.rank, run, clock, data)
         for _ in range(_ATTEMPTS):
             now, record = self.read()
@@ -151,8 +204,17 @@ class Store:
 
     def index(self, clock: int, record: Record) -> None:
         """Repeats the record in the table, because a following cluster has no jobs."""
-        if self.attached is not None and self.rank == 0:
+        if self._has_index:
             self._table.write(Note.INDEX, {"clock": clock, "stored": record.valid()})
+
+    @property
+    def _has_index(self) -> bool:
+        return self.attached is not None and self.rank == 0
+
+    def _node(self) -> _evershard.Mirror:
+        if self._native_mirror is None:
+            self._native_mirror = self._records.mirror(self._cluster._connection(), self.rank, self._has_index)
+        return self._native_mirror
 
     def _write(self, clock: int, record: Record) -> None:
         # A checkpoint may follow the record at once.
@@ -161,3 +223,11 @@ class Store:
         clocks = [one.clock for one in record.valid()]
         encoded = json.dumps({"format": _EXTENDED_FORMAT if record.is_extended else _FORMAT, **fields}).encode()
         self._records.set((self.rank, self.is_shared, self._table.name), record.version + 1, clocks, encoded)
+
+
+def unstored(job: str, error: str) -> DeadlineExceeded:
+    """Not `LocalStateLost`, on which a program may discard steps."""
+    remedy = f"{error}. Fix that" if error else "check `evershardctl health`"
+    return DeadlineExceeded(
+        f"a server has the local state of job {job!r} in memory, but has not stored it yet: {remedy}, and try again"
+    )

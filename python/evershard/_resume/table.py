@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -59,6 +59,10 @@ class Stored(NamedTuple):
     size: int
     digest: str
 
+    @classmethod
+    def of(cls, run: str, clock: int, data: bytes) -> Stored:
+        return cls(run, clock, len(data), _digest(data, f"{run}/{clock}"))
+
 
 class StateTable:
     """Reading needs only a read token. Writing creates the table."""
@@ -73,7 +77,7 @@ class StateTable:
         return self._cluster.create_table(self.name, _DIM)
 
     def put(self, rank: int, run: str, clock: int, data: bytes) -> Stored:
-        stored = Stored(run, clock, len(data), _digest(data, f"{run}/{clock}"))
+        stored = Stored.of(run, clock, data)
         self._assign(_ids(rank, stored), data)
         return stored
 
@@ -88,8 +92,17 @@ class StateTable:
     def size(self) -> int:
         return int(self.create().size())
 
-    def remove_strays(self, ranks: Sequence[int], states: Sequence[Stored], attached: Sequence[Stored] | None) -> None:
-        """Removes the rows of these ranks, except for rank 0's `states`. With `attached`, notes and marks stay too."""
+    def remove_strays(
+        self,
+        ranks: Sequence[int],
+        states: Sequence[Stored],
+        attached: Sequence[Stored] | None,
+        arriving: Callable[[], Sequence[Stored]],
+    ) -> None:
+        """Removes the rows of these ranks, except for rank 0's `states` and those that a node may be writing.
+
+        With `attached`, notes and marks stay too.
+        """
         table, parts = self.create(), [_ids(0, one) for one in states]
         parts += [_ids(ATTACHED, one) for one in attached or ()]
         for note in () if attached is None else Note:
@@ -97,6 +110,7 @@ class StateTable:
             parts.append(_note_ids(note)[: len(text) // _ROW_BYTES + bool(text)])
         kept = np.concatenate([np.empty(0, np.uint64), *parts])
         if table.size() > len(kept):
+            kept = np.concatenate([kept, *(_ids(0, one) for one in arriving())])
             for ids, _ in table.scan():
                 is_ours = np.isin(ids >> np.uint64(_POSITION_BITS + _DIGEST_BITS), ranks)
                 if attached is not None:

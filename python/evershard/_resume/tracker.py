@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import warnings
 from collections.abc import Callable
 from typing import Any
@@ -11,11 +13,11 @@ from evershard._resume.keeper import Keeper
 from evershard._resume.objects import Objects
 from evershard._resume.team import Team
 from evershard._step.hooks import Hook, Tick
-from evershard.errors import LoopWarning
+from evershard.errors import EvershardError, LoopWarning
 
 
 class Tracker(Hook):
-    """At most one copy is unfinished, and its tick waits for it."""
+    """At most one copy is unfinished, and its tick waits for it and for its mirror."""
 
     def __init__(
         self, objects: Objects, team: Team, copier: Copier, keeper: Keeper, clock: int, slots: int, warns: bool
@@ -44,12 +46,16 @@ class Tracker(Hook):
             self._copy(self._clock + 1, tick)
         if self._wait_for_copy is not None:
             tick.before_sending.append(self._wait_for_copy)
+        tick.before_sending.append(functools.partial(self._mirror, self._copied))
 
     def after_tick(self, clock: int | None) -> None:
         self._clock = self._clock + 1 if clock is None else clock
         if self._copied != self._clock:
             # The worker came too late for a step, and its gradients went into a later one.
             self._copy(self._clock, Tick())
+            # The tick has succeeded, so it must not raise. The keeper's thread sends a copy that is missing.
+            with contextlib.suppress(EvershardError):
+                self._mirror(self._clock)
         if self._copier.is_writer and self._copy_count == self._slots - 1:
             self._copier.copies.remove([self._before], on_all_hosts=True)
         self._at_tick = self._objects.fingerprint() if self._warns else None
@@ -72,6 +78,10 @@ class Tracker(Hook):
         self._copier.copies.borrowed.clear()
         # The worker's queue has stopped, so at most one tick may still complete.
         self.keeper.close(is_saved=has_left, ahead=1)
+
+    def _mirror(self, clock: int) -> None:
+        if self.keeper.mirror is not None:
+            self.keeper.mirror.send(self._run, clock)
 
     def _finish_copy(self) -> None:
         if self._wait_for_copy is not None:

@@ -78,7 +78,7 @@ class Run:
             have no process group, restart one at a time, and refuse `local`, `fresh` and `ddp`.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
         if_lost: as for `resume`, or ``"restore"`` to return to the last complete checkpoint of the job's schedule.
-        directory: as for `resume`.
+        directory, mirror: as for `resume`.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     Raises:
@@ -110,6 +110,7 @@ class Run:
         workers: int | None = None,
         if_lost: str = "error",
         directory: str | os.PathLike | None = None,
+        mirror: bool | None = None,
         _driver: Driver | None = None,
         **job: Any,
     ):

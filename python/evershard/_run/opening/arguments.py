@@ -15,6 +15,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume.copies import Copies
+from evershard._resume.mirror import check_option
 from evershard._run.opening.driver import Driver
 from evershard._run.stored.layers import is_sharded
 from evershard._torch.grad import Remote
@@ -48,6 +49,7 @@ class Arguments:
     workers: int | None
     if_lost: str
     directory: str | os.PathLike | None
+    mirror: bool | None
     job: Mapping[str, Any]
     driver: Driver | None
 
@@ -71,6 +73,7 @@ class Arguments:
         _check_recovery(self.launch_id, self.step_timeout)
         _check_job(self.staleness, self.distributed, self.if_lost, self.job)
         _check_overlap(self.overlap, self.staleness)
+        check_option(self.mirror)
         if self.commit not in ("auto", "manual"):
             raise InvalidArgument(f"commit must be 'auto' or 'manual', not {self.commit!r}")
         if self.is_distributed:

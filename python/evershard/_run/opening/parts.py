@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._resume import mirror
 from evershard._resume.table import Note
 from evershard._resume.team import Team
 from evershard._run.opening import arguments, restoring, stages, tables
@@ -33,6 +34,8 @@ class Parts:
         given.check(name, module)
         if given.if_lost == "restore":
             restoring.require_support(cluster)
+        if given.mirror:
+            mirror.require_support(cluster.routing()["cluster_version"])
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
         job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **given.job)

@@ -109,7 +109,7 @@ class Start:
         member, given = self._parts.member, self._parts.given
         replaces_live = is_live(member.found if given.is_distributed else member.found[member.rank :][:1])
         try:
-            return call.start(member.join(), kept, attached, given.if_lost, given.directory, replaces_live)
+            return call.start(member.join(), kept, attached, given.if_lost, given.directory, replaces_live, given.mirror)
         except LocalStateLost:
             if not may_restore or given.if_lost != "restore":
                 raise

@@ -8,7 +8,7 @@ from typing import Any
 
 from evershard._resume.codec import decode
 from evershard._resume.snapshot import Snapshot
-from evershard._resume.store import Record
+from evershard._resume.store import Record, unstored
 from evershard._resume.table import Note, StateTable, Stored
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.layers import plain_key
@@ -36,6 +36,7 @@ def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> 
     """Those of the last commit before the call, or of a later one."""
     deadline, wanted = time.monotonic() + timeout, 0
     can_ask = cluster.routing()["cluster_version"] >= _READABLE_FROM
+    may_be_mirrored = True
     while True:
         workers = workers_of(cluster, name)
         if workers and can_ask:
@@ -50,7 +51,16 @@ def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> 
         newest = max((one for one in states if wanted <= one.clock <= clock), key=lambda one: one.clock, default=None)
         if newest is not None and (layers := _layers(cluster, name, newest, rank)) is not None:
             return {plain_key(key): one for key, one in layers.items()}
-        if workers and not is_live(workers):
+        is_stopped = bool(workers) and not is_live(workers)
+        if is_stopped and may_be_mirrored:
+            while (error := cluster._connection().mirrored(name, 0)) is not None:
+                if time.monotonic() > deadline:
+                    raise unstored(name, error)
+                time.sleep(_POLL_SECONDS)
+            may_be_mirrored = False
+            continue
+        may_be_mirrored = True
+        if is_stopped:
             raise LocalStateLost(
                 f"run {name!r} has stopped at clock {clock} without uploading the layers that belong to its rows: "
                 "start it again on one of its hosts, or restore a checkpoint"

@@ -11,7 +11,7 @@ from evershard.cluster import Cluster
 
 _OPTIONS = (
     "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
-    "checkpoints seek"
+    "checkpoints seek mirror"
 )
 
 
@@ -49,8 +49,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         name, rule: as for `Run`.
         trainer: has not started its fit.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
-            ``if_lost``, ``directory``, ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of `Run`, and ``inputs``
-            and ``seek`` of `Run.batches`. ``step_timeout`` also covers validation and the saving of files.
+            ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of `Run`, and
+            ``inputs`` and ``seek`` of `Run.batches`. ``step_timeout`` also covers validation and the saving of files.
 
     Raises:
         TypeError: `trainer` is not Lightning's. For that of transformers, use `include_tables`.
