@@ -76,6 +76,7 @@ FAULTS: dict[str, Callable[[Deployment], None]] = {
     "hang-rank": hang,
     "evict-both-trainers": lambda site: evict(*site.trainers),
     "lose-both-trainers": lambda site: replace(*site.trainers),
+    "lose-power": lambda site: replace(*site.trainers, *site.servers),
 }
-#: The only fault that may return the job to a checkpoint.
-LOSES_STATE = "lose-both-trainers"
+#: The only fault that may return the job to a checkpoint, because it also takes the mirror.
+LOSES_STATE = "lose-power"

@@ -64,7 +64,7 @@ def resume(
     stands still for a second within five minutes of the signal. SIGUSR1 is left to Lightning, if that is imported. An
     event loop that later calls ``signal.set_wakeup_fd``, as asyncio's ``add_signal_handler`` does, delays the upload
     until a collective returns. A worker that was replaced or has lost its lease uploads too. Its successor waits 1 s
-    for that (5 s in a `Run`, if the old lease had not ended), and then up to five minutes while rows arrive.
+    for that (5 s in a `Run`, if the old lease had not ended), and then up to 30 minutes while rows arrive.
 
     Args:
         worker: has not ticked yet.

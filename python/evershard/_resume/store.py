@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 #: The second has the same fields. It stops release 0.4.0, which would misread the state or delete its attachments.
 _FORMAT, _EXTENDED_FORMAT = 1, 2
 _ATTEMPTS = 16
-_POLL_SECONDS, _UPLOAD_SECONDS_MAX = 0.1, 300.0
+_POLL_SECONDS, _UPLOAD_SECONDS_MAX = 0.1, 1800.0
 #: From this cluster version on, nodes keep mirrors and write the uploads.
 MIRRORS_FROM = 12
 _MIRROR_SLOTS = 2

@@ -160,7 +160,7 @@ def fit(case, directory, endpoints=None, point=None, number=signal.SIGKILL):
     callbacks = [killer, stopping, best, *regular]
     trainer = pl.Trainer(callbacks=callbacks, default_root_dir=directory, **QUIET, **case["trainer"])
     if endpoints is not None:
-        options = {"overlap": case.get("overlap", False), "directory": directory}
+        options = {"overlap": case.get("overlap", False), "directory": directory, **case.get("options", {})}
         est.run_trainer(es.connect(endpoints), directory.name, trainer, ADAGRAD, **options)
     workers = {"num_workers": 1, "persistent_workers": True} if "workers" in case else {}
     train = DataLoader(Samples(5 * trainer.num_devices), 8, shuffle=True)
@@ -230,6 +230,19 @@ def test_a_fit_that_is_killed_at_every_kind_of_point_ends_as_an_undisturbed_one(
     # The second start finds a finished fit.
     for _ in range(2):
         assert_equal(start(case, tmp_path / name, small.endpoints), expected)
+
+
+@pytest.mark.parametrize("options", [{}, {"mirror": True}])
+def test_a_fit_survives_the_loss_of_its_hosts(small, name, tmp_path, options):
+    def on_host(host, *point):
+        moved = {**case, "options": {**options, "directory": tmp_path / host}}
+        return start(moved, tmp_path / name, small.endpoints, *point)
+
+    case = CASES["two ranks" if options else "no length"]
+    assert on_host("lost", ("on_before_backward", 7)) is None
+    ours = on_host("new")
+    assert ("on_before_backward", 3) not in ours["points"]
+    assert_equal(ours, start(case, tmp_path / f"{name}-whole", small.endpoints))
 
 
 def test_sigterm_and_a_higher_limit_continue_inside_the_epoch(small, name, tmp_path):
