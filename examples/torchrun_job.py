@@ -66,7 +66,7 @@ def main() -> None:
     parser.add_argument("--endpoints", required=True, help="comma-separated server addresses")
     parser.add_argument("--name", default="torchrun-example", help="name of the job and prefix of its tables")
     parser.add_argument("--steps", type=int, default=100, help="number of training steps")
-    parser.add_argument("--checkpoints", help="URL for checkpoints, to which the job returns if its local state is lost")
+    parser.add_argument("--checkpoints", help="URL for checkpoints, to which the job returns if its layers are lost")
     parser.add_argument("--checkpoint-steps", type=int, default=50, help="steps between two checkpoints")
     parser.add_argument("--step-timeout", type=float, help="seconds after which a stuck rank exits")
     parser.add_argument("--fresh", action="store_true", help="discard an earlier run of this name")

@@ -267,11 +267,6 @@ def silence_seconds(job: Job) -> float:
     return float(job.cluster._options.get("timeout", 30.0) + job._lease)
 
 
-def has_checkpoints(job: Job) -> bool:
-    """Whether this process has given the job a schedule."""
-    return bool(job._checkpoints and job._checkpoints.url)
-
-
 def push_later(worker: Worker, items: Callable[[], Sequence[tuple]]) -> None:
     """Under a stale pipeline: the thread of the worker's queue asks for the items, and pushes them."""
     cluster = worker.job.cluster

@@ -220,7 +220,7 @@ def test_a_quota_delays_a_mirror_and_does_not_lose_it(client, tmp_path, monkeypa
     "option, has_schedule, words",
     [(None, False, "exceed the default limit"), (False, False, "mirror=False"), (None, True, ""), (True, False, "")],
 )
-def test_a_state_that_outgrows_the_default_says_so_once(team, tmp_path, monkeypatch, capsys, option, has_schedule, words):
+def test_a_growing_state_says_once_what_it_risks(team, tmp_path, monkeypatch, capsys, option, has_schedule, words):
     monkeypatch.setattr(mirror, "DEFAULT_BYTES_MAX", 5000)
     schedule = es.CheckpointEvery((tmp_path / "checkpoints").as_uri(), steps=1000) if has_schedule else None
     worker, box = resumed(team, tmp_path / "a", checkpoints=schedule, mirror=option)
@@ -243,7 +243,8 @@ def test_states_are_uploaded_in_the_background_unless_that_is_refused(small, nam
     monkeypatch.setattr(StateTable, "put", None)
     clients = {one: es.connect(small.endpoints, namespace=f"{name}-{one}".lower()) for one in (False, None, True)}
     workers = [resumed(client, tmp_path, "state", mirror=option)[0] for option, client in clients.items()]
-    eventually(lambda: [one.tick() for one in workers] and stored_clocks(clients[None]) and stored_clocks(clients[True]))
+    for option in (None, True):
+        eventually(lambda option=option: [one.tick() for one in workers] and stored_clocks(clients[option]))
     assert not stored_clocks(clients[False])
     for worker in workers:
         worker.leave(), worker.job.cluster.close()

@@ -1,4 +1,4 @@
-"""`est.resume` in one process, mostly without a mirror, which would hide a lost copy. test_whole_job.py kills ranks under DDP."""
+"""`est.resume` in one process, mostly without a mirror. test_whole_job.py kills ranks under DDP."""
 
 import collections
 import contextlib

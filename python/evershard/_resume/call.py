@@ -30,7 +30,7 @@ from evershard._torch.compat import local_state
 from evershard._torch.optim import mistakes
 from evershard._torch.ranks import pace, world_size
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
-from evershard.job import Worker, has_checkpoints, step_of
+from evershard.job import Worker, step_of
 
 #: From this cluster version on, a fenced worker can upload its state.
 _HANDOVER_FROM = 10
@@ -127,7 +127,7 @@ def start(
         if kept.cluster_version >= _HANDOVER_FROM:
             store.outlast_fencing()
         store.has_mirrors = kept.cluster_version >= MIRRORS_FROM
-        sender = None if team.rank else Mirror(store, copies, mirror, has_checkpoints(worker.job))
+        sender = None if team.rank else Mirror(store, copies, mirror)
         if sender is not None and clock:
             sender.replenish()
     except BaseException:

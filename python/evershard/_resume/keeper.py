@@ -171,7 +171,7 @@ class Keeper:
 
     def _require_unfenced(self) -> None:
         """A successor on this host may be using the copies."""
-        self._store.require_unfenced()
+        self._store.handle.get(self._store.rank)
 
     def _remove_copies(self) -> None:
         if self._is_writer:

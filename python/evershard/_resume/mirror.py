@@ -16,7 +16,7 @@ import numpy as np
 
 from evershard._resume.copies import Copies
 from evershard._resume.store import MIRRORS_FROM, Store
-from evershard.errors import EvershardError, Fenced, InvalidArgument, TooLarge
+from evershard.errors import EvershardError, InvalidArgument, TooLarge
 
 DEFAULT_BYTES_MAX = 16 << 20
 #: From the end of one background upload to the next.
@@ -41,8 +41,8 @@ def require_support(version: int) -> None:
 class Mirror:
     """Only the first of the ranks that share a state has one. `option` is the user's ``mirror=``."""
 
-    def __init__(self, store: Store, copies: Copies, option: bool | None, has_checkpoints: bool):
-        self._store, self._copies, self._option, self._has_checkpoints = store, copies, option, has_checkpoints
+    def __init__(self, store: Store, copies: Copies, option: bool | None):
+        self._store, self._copies, self._option = store, copies, option
         self._last_clock = 0
         self._idle_from = self._refused_until = -math.inf
         self._uploaded_at = time.monotonic()
@@ -99,6 +99,10 @@ class Mirror:
         """Follows the last upload. A tick in flight, or that of an exit handler, then needs no mirror."""
         self._is_closed = True
 
+    @functools.cached_property
+    def _has_checkpoints(self) -> bool:
+        return self._store.handle.has_schedule()
+
     def _takes(self, size: int) -> bool:
         if self._option is not None:
             return self._option
@@ -107,15 +111,11 @@ class Mirror:
     def _put(self, run: str, clock: int, data: np.ndarray) -> None:
         try:
             self._store.mirror(run, clock, data)
-        except Fenced:
-            # The job's own error says why.
-            self._store.require_unfenced()
-            raise
         except TooLarge as error:
             if self._option:
                 raise
             self._refused_until = time.monotonic() + REFUSED_SECONDS
-            self._say_unmirrored(f"the servers have refused it ({error})", "raise their mirror_bytes")
+            self._say_unmirrored("the servers have refused it", str(error))
 
     def _explain(self, size: int) -> None:
         if self._option is None and size <= DEFAULT_BYTES_MAX:

@@ -74,7 +74,7 @@ class Store:
         self.attached: Sequence[Stored] | None = None
         #: Whether the cluster had `MIRRORS_FROM` when the run began.
         self.has_mirrors = False
-        self._native_mirror: _evershard.Mirror | None = None
+        self._native_mirror: _evershard.MirrorHandle | None = None
         self._has_mirrored = False
 
     def another(self) -> Store:
@@ -96,9 +96,6 @@ class Store:
         if found is None:
             return clock, Record()
         return clock, dataclasses.replace(Record.parse(found[2]), version=found[0], is_shared=found[1])
-
-    def require_unfenced(self) -> None:
-        self.handle.get(self.rank)
 
     def mirror(self, run: str, clock: int, data: np.ndarray) -> None:
         """Returns when a node has this copy in its memory."""
@@ -211,7 +208,7 @@ class Store:
     def _has_index(self) -> bool:
         return self.attached is not None and self.rank == 0
 
-    def _node(self) -> _evershard.Mirror:
+    def _node(self) -> _evershard.MirrorHandle:
         if self._native_mirror is None:
             self._native_mirror = self._records.mirror(self._cluster._connection(), self.rank, self._has_index)
         return self._native_mirror

@@ -108,8 +108,9 @@ class Start:
         """Loads the state, and keeps it at each tick. Returns None if the run must restore a checkpoint first."""
         member, given = self._parts.member, self._parts.given
         replaces_live = is_live(member.found if given.is_distributed else member.found[member.rank :][:1])
+        worker = member.join()
         try:
-            return call.start(member.join(), kept, attached, given.if_lost, given.directory, replaces_live, given.mirror)
+            return call.start(worker, kept, attached, given.if_lost, given.directory, replaces_live, given.mirror)
         except LocalStateLost:
             if not may_restore or given.if_lost != "restore":
                 raise
