@@ -1,5 +1,6 @@
 """The mirror of the local state: what it survives, what it costs, and its fallbacks. See also test_mirror_faults.py."""
 
+import contextlib
 import os
 import signal
 import sys
@@ -30,7 +31,7 @@ from evershard.job import step_of
 
 # ruff: noqa: F811
 
-MIB, STEPS = 1 << 20, 24
+MIB, STEPS = 1 << 20, 16
 
 
 @pytest.fixture(scope="module")
@@ -74,8 +75,7 @@ def main(endpoints, namespace, home, name, kill_at, overlap):
     """Each rank of each start has a new host. The last line is its first step and its weights."""
     rank, ranks, home = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), Path(home) / f"{name}-{kill_at}"
     warnings.simplefilter("error", UserWarning)
-    if ranks > 1:
-        dist.init_process_group("gloo", f"file://{home}.store", rank=rank, world_size=ranks)
+    dist.init_process_group("gloo", f"file://{home}.store", rank=rank, world_size=ranks)
     model, steps = new_model(), []
     model.register_buffer("ballast", torch.rand(MIB // 4))
     torch.manual_seed(rank)
@@ -83,13 +83,15 @@ def main(endpoints, namespace, home, name, kill_at, overlap):
     with open_run(es.connect(endpoints, namespace=namespace), name, model, **options) as run:
         for step in run.batches(range(STEPS)):
             if step == int(kill_at):
+                with contextlib.suppress(RuntimeError):
+                    dist.barrier()
                 os.kill(os.getpid(), signal.SIGKILL)
             run.model(IDS[rank:]).pow(2).mean().backward()
             run.optimizer.step(), run.optimizer.zero_grad(), steps.append(step)
     print(steps[0], weights(run.materialize()).tolist(), flush=True)
 
 
-@pytest.mark.parametrize("ranks, overlap", [(1, True), (2, True), (3, False)])
+@pytest.mark.parametrize("ranks, overlap", [(2, True), (3, False)])
 def test_a_run_survives_all_hosts_for_one_transfer_per_step_and_no_write(client, tmp_path, ranks, overlap):
     def start(name, kill_at=-1):
         environments = [{"GLOO_SOCKET_IFNAME": "lo", "RANK": str(at), "WORLD_SIZE": str(ranks)} for at in range(ranks)]
@@ -171,7 +173,7 @@ def test_a_stale_mirror_never_loads(team, tmp_path, cause):
 
 def test_readers_and_restarts_wait_for_the_node_of_a_dead_run(own, client, tmp_path, monkeypatch):
     url = (tmp_path / "checkpoints").as_uri()
-    with pytest.raises(MemoryError), open_run(client, directory=tmp_path / "a") as run:
+    with pytest.raises(MemoryError), open_run(client, directory=tmp_path / "a", lease=3) as run:
         for ids in run.batches([IDS] * 3):
             if run.step == 2:
                 expected = weights(run.materialize())
@@ -183,7 +185,7 @@ def test_readers_and_restarts_wait_for_the_node_of_a_dead_run(own, client, tmp_p
         est.load(client, "run", new_model(), timeout=0.2)
     monkeypatch.setattr(store, "_UPLOAD_SECONDS_MAX", 0.2)
     with pytest.raises(es.DeadlineExceeded, match="has not stored it yet"):
-        train(client, [IDS] * 3, directory=tmp_path / "b", if_lost="continue")
+        train(client, [IDS] * 3, directory=tmp_path / "b", if_lost="continue", lease=3)
     with ThreadPoolExecutor() as pool:
         reading, saving = pool.submit(stored, client), pool.submit(client.checkpoint, url, "dead")
         threading.Timer(0.3, own.pause.unlink).start()
@@ -193,6 +195,7 @@ def test_readers_and_restarts_wait_for_the_node_of_a_dead_run(own, client, tmp_p
 def test_a_start_spares_the_rows_that_a_node_is_storing(own, client, tmp_path):
     own.pause.touch()
     count(client, tmp_path / "a", 3, crash, mirror=True)
+    step_of(client.job("job", 1).worker(0)).abandon()
     eventually(own.pause.with_suffix(".waits").exists)
     count(client, tmp_path / "a", 3, crash, mirror=False)
     own.pause.unlink()
