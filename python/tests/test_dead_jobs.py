@@ -218,7 +218,7 @@ def test_a_dead_job_is_marked_and_keeps_its_last_complete_checkpoint(binary, tmp
             worker = start_job(cluster, tmp_path, lease=3)
         cluster.checkpoint(manual, "c"), cluster.checkpoint(manual, "d")
         ctl.run(cluster, "job", "schedule", "job", "--to", own, "--every-steps=1")
-        assert f"job {clock} (incomplete)" in test_health.ctl(cluster, "checkpoint", "list", "--from", manual).stdout
+        assert f"clock {clock} (incomplete)" in test_health.ctl(cluster, "checkpoint", "list", "--from", manual).stdout
         assert "incomplete in new checkpoints" in test_health.ctl(cluster, "health").stdout
         ctl.run(cluster, "checkpoint", "prune", "--to", manual, "--keep-last=1", "--yes")
         assert listed(manual, "default") == [("b", []), ("d", ["job"])]

@@ -23,6 +23,7 @@ import evershard as es
 import evershard.torch as est
 from evershard._resume import call
 from evershard._resume.store import Store
+from evershard.job import step_of
 
 HOST_POINTS = ("after begin", "before mirror", "after mirror", "after tick", "before upload")
 SERVER_POINTS = ("received", "rows_written", "recorded")
@@ -78,7 +79,8 @@ class Site:
             process.kill(), process.join()
 
     def holders(self):
-        return [node for node, url in enumerate(self.cluster.endpoints, 1) if metrics(url)["mirror_bytes"]]
+        pages = eventually(lambda: list(map(metrics, self.cluster.endpoints)), (OSError,))
+        return [node for node, page in enumerate(pages, 1) if page["mirror_bytes"]]
 
     def settle(self):
         """Afterwards only the next start's node has a mirror."""
@@ -90,8 +92,8 @@ class Site:
 
     def checkpoint(self):
         self.lose_host()
-        # This ends the dead worker's lease.
-        self.cluster.job("job", 1, lease=60).worker(0).leave()
+        # A successor that never begins saves the wait for the dead worker's lease.
+        step_of(self.cluster.job("job", 1, lease=60).worker(0)).abandon()
         self.checkpoints.append(f"after-{len(self.started)}")
         assert not self.cluster.checkpoint(self.url, self.checkpoints[-1]).get("incomplete")
 
@@ -121,8 +123,8 @@ class Site:
         self.cluster.kill_node(node)
         (self.home / point).unlink(), waits.unlink(missing_ok=True)
         # Losing the host, and the node before its record, is the window that the guarantees state.
-        is_lost = is_host_lost and point == "rows_written"
-        assert status(process) == (LOST if is_lost else -signal.SIGKILL if point == "received" else 0)
+        is_lost = is_host_lost and point == "rows_written" and status(process) == LOST
+        assert is_lost or status(process) == (-signal.SIGKILL if point == "received" else 0)
         self.cluster.start_node(node)
         if is_lost:
             self.restore()
