@@ -20,6 +20,7 @@ from torch_models import ADAGRAD, ADMISSION, ROWS, Net, adagrad, admitted, batch
 import evershard as es
 import evershard.torch as est
 from evershard._step.hooks import Hook, Slot
+from evershard._torch.grad import row_sum, share
 from evershard._torch.layers import state
 from evershard._torch.ranks import distributed, poll
 
@@ -93,6 +94,26 @@ def accumulate(run):
 def check_sums_have_the_same_bits(cluster):
     compare(cluster, accumulate)
     compare(cluster, accumulate, is_dense=True, job={"aggregate": "mean"})
+
+
+def check_passes_after_a_synchronized_one_take_bounded_memory(cluster):
+    def train(run):
+        run.backward()
+        with run.model.no_sync():
+            for _ in range(40):
+                run.backward()
+        if isinstance(gradient := run.net.item.weight.stored_gradient, share.Share):
+            kept.append(len(gradient.later.parts))
+        run.backward()
+        run.finish()
+
+    kept = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(row_sum, "BYTES_MIN", 0)
+        compare(cluster, train)
+        patch.setattr(share, "LATER_BYTES", 0)
+        compare(cluster, train, atol=1e-5)
+    assert kept[0] >= 40 and kept[1] < 20
 
 
 def check_schedules_and_sparse_adam(cluster):

@@ -47,14 +47,15 @@ def merged(parts: Sequence[Part]) -> tuple[np.ndarray, torch.Tensor]:
 class RowSum:
     """A sum that keeps its parts until it is needed. It never changes their arrays, and neither may the caller."""
 
-    def __init__(self) -> None:
+    def __init__(self, unmerged_bytes: int = 0) -> None:
         self.parts: list[Part] = []
+        self._bytes_min = max(unmerged_bytes, BYTES_MIN)
         self._bytes = self._largest = 0
         #: The id, column and value of one element of the sum, which `is_zero` has found to be nonzero.
         self._sample: tuple[np.uint64, int, np.float32] | None = None
 
     def add(self, ids: np.ndarray, rows: np.ndarray) -> None:
-        if self._bytes > max(GROWTH_MAX * self._largest, BYTES_MIN):
+        if self._bytes > max(GROWTH_MAX * self._largest, self._bytes_min):
             self.total()
         part = (np.asarray(ids, np.uint64), rows)
         self.parts.append(part)

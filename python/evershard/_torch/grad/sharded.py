@@ -245,7 +245,7 @@ def require_equal(summaries: np.ndarray) -> None:
 def _new_parts(handle: Handle) -> list[Any]:
     """The ids and rows that this rank has added since the ranks last summed."""
     if isinstance(handle.stored_gradient, Share):
-        return handle.stored_gradient.later
+        return handle.stored_gradient.later.parts
     pending = handle.pending()
     return [] if pending is None else [pending]
 

@@ -27,6 +27,7 @@ from evershard._torch.grad.gradient import (
     with_host_operands,
 )
 from evershard._torch.grad.remote import Source, find, names, replace
+from evershard._torch.grad.row_sum import RowSum
 
 #: Operations without their underscores and ``foreach`` prefix.
 _SCALINGS = names(f"mul rmul imul div idiv truediv itruediv true_divide neg {UNSCALE.strip('_')}")
@@ -35,6 +36,9 @@ _COPIES = names("clone float double")
 _REDUCTIONS = NORMS | names("all any max min sum mean count_nonzero")
 _SUPPORTED = IN_PLACE | ELEMENTWISE | _REDUCTIONS
 _EXTREMES = {"max": np.max, "any": np.max, math.inf: np.max, "min": np.min, "all": np.min, -math.inf: np.min}
+#: An id's owner adds a rank's later gradients to the mean one by one, which gives the bits of the default mode. Other
+#: ranks lack that mean, so they must keep their gradients apart. Above this size they add them, which rounds otherwise.
+LATER_BYTES = 64 << 20
 
 #: Results of reductions over the whole gradient, by name or by the order of the norm.
 Known = dict[Any, float]
@@ -59,7 +63,7 @@ class Share(SparseRows):
         #: A checksum of the operations since `origin` other than scaling, and the product of the factors.
         self.history, self.scale = origin, 1.0
         #: This rank's gradients of later backward passes, which the ranks have not summed yet.
-        self.later: list[tuple[np.ndarray, np.ndarray]] = []
+        self.later = RowSum(LATER_BYTES)
 
     @property
     def is_zero(self) -> bool:
@@ -79,9 +83,9 @@ class Share(SparseRows):
         return ids, self.values[self._places(ids)].float().numpy()
 
     def add(self, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
-        if self.is_zero and not self.later:
+        if self.is_zero and not self.later.parts:
             return SparseRows.of(self, ids, rows)
-        self.later.append((ids, rows.copy()))
+        self.later.add(ids, np.array(rows, np.float32))
         return self
 
     def replaced_by(self, tensor: torch.Tensor) -> SparseRows:
@@ -172,8 +176,8 @@ class SharedGradient(Gradient):
             return super().compute(func, name, args, kwargs)
         for share in shares:
             if operation == "zero":
-                share.later = []
-            elif share.later:
+                share.later = RowSum(LATER_BYTES)
+            elif share.later.parts:
                 raise RuntimeError(f"{share.name} is incomplete under no_sync(): use it after a pass outside no_sync()")
         if name in _REDUCTIONS:
             return _reduce(func, name, args, kwargs)
@@ -187,7 +191,7 @@ class SharedGradient(Gradient):
             if values is shares[0].values:
                 return args[0]
             shares = [copy.copy(shares[0])]
-            shares[0].values, shares[0].later = values, []
+            shares[0].values, shares[0].later = values, RowSum(LATER_BYTES)
             result = shares[0].as_tensor()
         else:
             result = super().compute(func, name, args, kwargs)
