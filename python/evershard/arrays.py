@@ -19,6 +19,13 @@ _MASK = (1 << 64) - 1
 _LAYOUT = ["C_CONTIGUOUS", "ALIGNED", "ENSUREARRAY"]
 
 
+class CountedIds(np.ndarray):
+    """Flat ids for ``push_many`` whose gradients are sums already."""
+
+    #: For each id, the number of its occurrences in the sum, as ``uint32``.
+    times: np.ndarray | None = None
+
+
 def _as_array(value: Any) -> np.ndarray:
     if isinstance(value, np.ndarray):
         return value

@@ -22,7 +22,7 @@ import numpy as np
 
 from evershard import _evershard, ctl
 from evershard._check import sandbox
-from evershard.arrays import as_ids
+from evershard.arrays import CountedIds, as_ids
 from evershard._step.queue import Backlog
 from evershard.catalog import Catalog, Definition, Retunable, names_other_rules, rule_in
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
@@ -568,7 +568,7 @@ class Cluster:
             if isinstance(table, Tensor):
                 if handle.number in group:
                     raise InvalidArgument(f"tensor {table.name!r} occurs twice in one push: combine its gradients")
-                group[handle.number] = [handle, [table._item(native, grads, *(ids or (0, None)))[1:]]]
+                group[handle.number] = [handle, [(*table._item(native, grads, *(ids or (0, None)))[1:], None)]]
                 continue
             parts = group.setdefault(handle.number, [handle, []])
             if parts[0].encoding != handle.encoding:
@@ -576,14 +576,17 @@ class Cluster:
                 raise InvalidArgument(
                     f"table {table.name!r} occurs twice in one push, as {encodings}: use one encoding"
                 )
-            parts[1].append(table._checked(ids, grads))
+            parts[1].append((*table._checked(ids, grads), ids.times if isinstance(ids, CountedIds) else None))
         return [([_joined(handle, parts) for handle, parts in group.values()], rate) for rate, group in groups.items()]
 
 
 def _joined(handle: _evershard.TableHandle, parts: list) -> tuple:
+    if any(own is not None for _, _, own in parts):
+        times = [np.ones(len(ids), np.uint32) if own is None else own for ids, _, own in parts]
+        handle = handle.with_counts(np.concatenate(times))
     if len(parts) == 1:
-        return (handle, *parts[0])
-    ids, rows = zip(*parts)
+        return (handle, *parts[0][:2])
+    ids, rows, _ = zip(*parts)
     return handle, np.concatenate(ids), np.concatenate(rows)
 
 

@@ -157,12 +157,32 @@ def test_a_skipped_row_is_not_admitted_by_its_repeats(small, name):
     assert admitted(table) == [2]
 
 
-def test_repeats_are_only_added_where_they_matter(small, name, table):
-    ids, rows = np.array([3], np.uint64), np.ones((1, 2), np.float32)
+def test_repeats_are_only_counted_where_they_matter(small, name, table):
+    ids, inverse = np.array([3], np.uint64), np.zeros(1000, np.int64)
+    assert not occurrences.count(small.create_table(f"{name}-plain", 2, RULE), ids, inverse, None)
     # All repeats count under admission, because set_rules may have raised filter_freq elsewhere.
-    for one, expected in ((small.create_table(f"{name}-plain", 2, RULE), 1), (table, 1000)):
-        counts = occurrences.count(one, ids, np.zeros(1000, np.int64), None)
-        assert len(occurrences.with_repeats(one, ids, rows, counts)[1]) == expected
+    assert occurrences.with_counts(ids, occurrences.count(table, ids, inverse, None)).times.tolist() == [1000]
+
+
+def test_counts_add_up_when_a_table_is_twice_in_a_push(small, table):
+    pairs = np.array([[1, ADMISSION.filter_freq - 1], [2, ADMISSION.filter_freq - 2]], np.uint64)
+    small.push_many([(table, ids, np.ones((2, 2))) for ids in ([2, 1], occurrences.with_counts(pairs[:, 0], (pairs,)))])
+    assert admitted(table) == [1]
+
+
+@pytest.mark.parametrize("encoding", ["f32", "bf16", "int8"])
+@pytest.mark.parametrize("policy", ["reject", "clip", "skip_row"])
+def test_counts_give_the_bits_of_a_row_for_each_repeat(small, name, encoding, policy):
+    pairs = np.array([[0, 1], [1, 2], [2, 2]], np.uint64)
+    bad = 0 if policy == "reject" else math.inf
+    rows = np.array([[-0.0, 1], [-0.0, 1], [bad, 1], [0, 0], [bad, 0]], np.float32)
+    results = []
+    for at, ids in enumerate(([0, 1, 2, 1, 2], occurrences.with_counts(pairs[:, 0], (pairs,)))):
+        table = small.create_table(f"{name}-{at}", 2, RULE, es.Zeros(), policy, eviction=es.Eviction(max_rows=99))
+        table.assign(range(3), np.full((3, 2), -0.0))
+        small.push_many([(table.with_encoding(encoding), ids, rows[: len(ids)])])
+        results.append(table.pull(range(3)).tobytes())
+    assert results[0] == results[1]
 
 
 def test_max_rows_keeps_the_ids_with_most_repeats(binary, tmp_path):

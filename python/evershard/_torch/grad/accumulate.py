@@ -23,7 +23,7 @@ import numpy as np
 from evershard._torch.grad.row_sum import RowSum
 from evershard._torch.pull import ahead
 from evershard._torch.ranks import world_size
-from evershard._torch.tables import Counts, combined, with_repeats
+from evershard._torch.tables import Counts, combined, with_counts
 from evershard.job import push_later, step_of
 from evershard.timing import Span
 
@@ -118,7 +118,7 @@ class Accumulation:
             items = []
             for key, (table, gradient, lr) in sums.items():
                 ids, rows = gradient.total() if isinstance(gradient, RowSum) else (None, gradient)
-                items.append((table, *with_repeats(table, ids, rows, counts[key]), lr))
+                items.append((table, with_counts(ids, counts[key]), rows, lr))
             send(*self._target, items)
             for member in self._members:
                 member.after_table_push(self._target[1])

@@ -35,7 +35,7 @@ from evershard._torch.optim import groups as script_groups
 from evershard._torch.optim import kept_state, optimizer_state, other_trainers, rate_monitor, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
 from evershard._torch.ranks import Ranks, pace, world_size
-from evershard._torch.tables import Counts, Occurrences, combined, rules, with_repeats
+from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
 from evershard.errors import LoopWarning, OptimizerWarning
@@ -612,7 +612,7 @@ class Optimizer(torch.optim.Optimizer):
                     rate = self._rate_at_step(weight, group, worker)
                 ids, rows = pending if factor == 1 else (pending[0], pending[1] * np.float32(factor))
                 if any(occurrences := handle.occurrences):
-                    ids, rows = with_repeats(table, ids, rows, combined(*occurrences))
+                    ids = with_counts(ids, combined(*occurrences))
                 items.append((table, ids, rows, rate if worker is None else None))
         return items, changed
 

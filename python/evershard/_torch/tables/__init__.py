@@ -6,7 +6,7 @@ PyTorch's optimizers. It also counts lookups for admission and eviction. It know
 
 from evershard._torch.tables import checkpoint_rows, rules, upload
 from evershard._torch.tables.integers import plain_integer
-from evershard._torch.tables.occurrences import Counts, Occurrences, combined, count, with_repeats
+from evershard._torch.tables.occurrences import Counts, Occurrences, combined, count, with_counts
 from evershard._torch.tables.table_copy import copy_table
 from evershard._torch.tables.whole_tables import read_whole
 from evershard._torch.tables.wrappers import former_name, plain_path, table_names, tensor_names

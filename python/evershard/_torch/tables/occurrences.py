@@ -1,8 +1,6 @@
 """How often each id was looked up, for the tables whose `filter_freq` or `max_rows` depends on that.
 
-The client counts an id once for each of its rows in a push, but the gradient of a lookup has one row per distinct id.
-So the counts accompany the gradient, and the push gets a row of zeros for each repeat. The client sums the rows of an
-id before it sends them, so these rows never reach the network.
+The gradient of a lookup has one row per distinct id, so the counts accompany it until the client sends both.
 """
 
 from __future__ import annotations
@@ -11,9 +9,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from evershard.arrays import CountedIds
+
 #: Arrays ``uint64[n, 2]`` of ids and their counts. An id may be in several rows.
 Counts = tuple[np.ndarray, ...]
-_NO_LIMIT = (1 << 32) - 1
+_COUNT_MAX = (1 << 32) - 1
 #: More arrays are merged, so that a long accumulation needs memory only for its distinct ids.
 _PARTS_MAX = 32
 
@@ -29,7 +29,7 @@ class Occurrences(NamedTuple):
 
 def count(table: Any, ids: np.ndarray, inverse: np.ndarray, padding: int | None) -> Counts:
     """Those of one lookup, given each id's position in `ids`. Empty if repeats do not matter to the table."""
-    if _limit(table) <= 1:
+    if not _counts_repeats(table):
         return ()
     pairs = np.empty((len(ids), 2), np.uint64)
     pairs[:, 0], pairs[:, 1] = ids, np.bincount(inverse, minlength=len(ids))[: len(ids)]
@@ -52,37 +52,24 @@ def _merged(counts: Counts) -> np.ndarray:
     return np.stack([pairs[starts, 0], np.add.reduceat(pairs[:, 1], starts)], 1)
 
 
-def with_repeats(table: Any, ids: Any, rows: Any, counts: Counts) -> tuple[Any, Any]:
-    """The distinct ids and their rows, followed by the repeats. `rows` may be a function that waits for them."""
+def with_counts(ids: Any, counts: Counts) -> Any:
+    """The distinct ids of a gradient, for its push. An id that was not looked up counts once."""
     if not counts:
-        return ids, rows
+        return ids
     if len(counts) == 1 and np.array_equal(counts[0][:, 0], ids):
         times = counts[0][:, 1]
     else:
         pairs = _merged((*counts, np.stack([ids, np.zeros_like(ids)], 1)))
         times = pairs[np.searchsorted(pairs[:, 0], ids), 1]
-    repeats = np.repeat(np.arange(len(ids)), np.clip(times.astype(np.int64), 1, _limit(table)) - 1)
-    if not len(repeats):
-        return ids, rows
-
-    def extend(sums: np.ndarray) -> np.ndarray:
-        extended = np.zeros((len(sums) + len(repeats), sums.shape[1]), np.float32)
-        extended[: len(sums)] = sums
-        if not np.isfinite(sums).all():
-            # Under "skip_row", a finite repeat would update a row that must be skipped.
-            extended[len(sums) :] = np.where(np.isfinite(sums), 0, sums)[repeats]
-        return extended
-
-    return np.concatenate([ids, ids[repeats]]), (lambda: extend(rows())) if callable(rows) else extend(rows)
+    counted = ids.view(CountedIds)
+    counted.times = np.clip(times, 1, _COUNT_MAX).astype(np.uint32)
+    return counted
 
 
-def _limit(table: Any) -> int:
-    """The count of an id in one push beyond which the table's rules make no difference."""
+def _counts_repeats(table: Any) -> bool:
     layout = table.cluster._catalog.get(table.name).layout
     # The rules of a table that was opened by name are unknown.
     if not layout:
-        return _NO_LIMIT
+        return True
     admission, eviction = layout[2:4]
-    # Another client may raise filter_freq.
-    counts = (eviction is not None and eviction.max_rows) or (admission is not None and admission.filter_freq > 1)
-    return _NO_LIMIT if counts else 1
+    return bool((eviction is not None and eviction.max_rows) or (admission is not None and admission.filter_freq > 1))
