@@ -2,6 +2,7 @@
 
 import os
 import pathlib
+import random
 import re
 import signal
 import subprocess
@@ -73,6 +74,14 @@ def test_click_model_prints_its_figures(small, name, flags):
     output = run("click_model", small, "--steps", "6", "--batch", "128", "--test", "2000", "--name", name, *flags)
     assert 0.4 < figure("test AUC", output) < 0.9
     assert re.search(r"^ +\d+ +\d+ +[\d,]+ +[\d,]+ +[\d,]+ +0\.\d{4} +0\.\d{4}$", output, re.MULTILINE), output
+
+
+def test_the_language_model_learns_a_pattern_but_cannot_predict_noise(small, name, tmp_path):
+    noise, bits = random.Random(0).randbytes(20_000), []
+    for at, text in enumerate((noise[:50] * 400, noise)):
+        (tmp_path / "text").write_bytes(text)
+        bits.append(figure("per byte", run("ngram_model", small, "--name", f"{name}-{at}", "--text", tmp_path / "text")))
+    assert bits[0] < 2 and bits[1] > 7.9
 
 
 def test_ctrl_c_ends_an_example_with_one_line(small, name):

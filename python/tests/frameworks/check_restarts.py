@@ -16,6 +16,7 @@ COMMANDS = {
     "slurm_job": (205, "{script}"),
     "ranker": (12, f"{TORCHRUN} --run-path {{script}} train monday"),
     "lightning_job": (20, f"{TORCHRUN} --run-path {{script}} --devices 2"),
+    "ngram_model": (12, "{script} --text {script} {script} {script} {script}"),
     "dlrm": (6, "{script} --name dlrm --staleness 0"),
     "click_model": (6, "{script} --name clicks --batch 64 --test 500"),
 }
@@ -80,6 +81,7 @@ def test_an_example_resumes_exactly(binary, tmp_path, request, monkeypatch, exam
     words = [word.format(script=script, port=port, python=sys.executable) for word in command.split()]
     (tmp_path / "relay.py").write_text("import pytorch_lightning" * ("lightning" in example) + test_check_resume.RELAY)
     checker = ["-m", "evershard.check_resume"] if "{python}" in command else [tmp_path / "relay.py"]
+    checker += ["--kill-servers"] * (example == "ngram_model")
     output = python(*checker, "--steps", steps, "--", *words, "--endpoints", "http://127.0.0.1:1")
     # Only this example's workers are steps apart.
     assert "Equal: " in output and (example == "click_model" or "already differ" not in output), output
