@@ -13,6 +13,8 @@ and clipping. The others use the lower layer. Ratios are within one invocation.
 
 `resume` compares the step of a BSP job with and without `est.resume` of 10 MB, in alternating runs.
 
+`shapes` trains two other models, whose steps move many rows: long sequences (`hstu`) and hashed n-grams (`ngram`).
+
 `ranks` measures the CPU time of one DDP rank for 2 and 8 ranks, beside TorchRec. `--auc` instead
 trains the demo's model in a BSP job, exactly and with a staleness of 1.
 """
@@ -31,6 +33,7 @@ from typing import Any, NamedTuple
 
 import cli
 import habits
+import large_steps
 import monitor
 import numpy as np
 import ranks
@@ -263,10 +266,11 @@ def accuracy(epochs: int, seeds: int) -> None:
 def options(add: cli.Add) -> None:
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
     add("--device", default="cpu", help="of the model in `speed` and `resume`, such as cuda")
-    add("--steps", type=cli.count, help="timed steps of each case (default: 200, and 100 for `ranks`)")
-    add("--only", choices=["speed", "habits", "resume", "ranks"], help="run one of the parts")
+    add("--steps", type=cli.count, help="timed steps of each case (default: 200; 100 for `ranks`, 12 for `shapes`)")
+    add("--only", choices=["speed", "habits", "resume", "shapes", "ranks"], help="run one of the parts")
     add("--cases", nargs="+", choices=SPEED_CASES, metavar="CASE", help=f"run only these: {', '.join(SPEED_CASES)}")
     add("--state-mb", type=cli.count, default=120, help="local state of the cases that end in -state")
+    add("--scale", type=cli.positive, default=1.0, help="multiplies the batches and sleeps of `shapes`")
     add("--auc", type=int, metavar="EPOCHS", help="measure accuracy after this many epochs")
     add("--seeds", type=cli.count, default=3, help="runs of --auc for each staleness")
 
@@ -278,7 +282,7 @@ def run(args: cli.Args) -> None:
     print(f"PyTorch {torch.__version__}")
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", "Adam with these options updates only the rows of each batch")
-    rank_steps, args.steps = args.steps or 100, args.steps or 200
+    shape_steps, rank_steps, args.steps = args.steps or 12, args.steps or 100, args.steps or 200
     if args.auc:
         accuracy(args.auc, args.seeds)
         return
@@ -287,5 +291,7 @@ def run(args: cli.Args) -> None:
             case(args)
     if args.only == "habits" or (args.only is None and args.device == "cpu"):
         habits.run(args.steps)
+    if args.only == "shapes" or (args.only is None and args.device == "cpu"):
+        large_steps.run(args.scale, shape_steps)
     if args.only == "ranks" or (args.only is None and args.device == "cpu"):
         ranks.run(SIZES, rank_steps)

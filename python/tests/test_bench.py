@@ -83,6 +83,16 @@ def test_ranks_are_compared_with_fewer_ranks_and_with_the_peer() -> None:
     assert sharded.replace(" ", "").endswith("|1.80|1.20|")
 
 
+@pytest.mark.parametrize(("name", "megabytes"), [("hstu", 15), ("ngram", 60)])
+def test_a_large_step_has_the_stated_rows(name: str, megabytes: int) -> None:
+    pytest.importorskip("torch")
+    import large_steps
+
+    shape, rng = large_steps.SHAPES[name], np.random.default_rng(0)
+    tables = zip(*(shape.draw(rng, shape.samples) for _ in range(shape.passes)))
+    assert sum(len(np.unique(ids)) for ids in tables) * 4e-6 * large_steps.DIM == pytest.approx(megabytes, rel=0.05)
+
+
 def test_the_chart_is_well_formed() -> None:
     root = ElementTree.fromstring(chart.svg([[("a < b", {"1": 2.0, "4": 0.0})]]))
     assert len(root.findall("{*}path")) == 2

@@ -1,0 +1,154 @@
+"""The `shapes` part of `make bench-training`: steps that move many megabytes of rows, beside FBGEMM.
+
+docs/comparison.md has the sources of the shapes. A few steps repeat, so their rows exist before the timing starts, and
+FBGEMM's tables need only those rows. Evershard has row-wise Adagrad. FBGEMM has element-wise Adagrad, which is its
+faster kernel on a CPU, and updates in every backward pass.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import monitor
+import numpy as np
+import report
+import system_evershard as system
+import torch
+import usage
+from torch import nn
+
+import evershard as es
+import evershard.torch as est
+
+DIM, RATE, ZIPF = 128, 0.01, 1.05
+#: The number of different steps, and of those before the timing.
+CYCLE, WARM_UP = 3, 4
+ITEMS, TOKENS, GRAMS = 50_000_000, 32_768, 300_000_007
+#: The ids of each table in one backward pass.
+Batch = list[torch.Tensor]
+
+
+def zipf(rng: np.random.Generator, rows: int, count: int) -> np.ndarray:
+    """By the continuous distribution, because a table of the probabilities would be too large."""
+    ranks = rng.uniform((rows + 1) ** (1 - ZIPF), 1, count) ** (1 / (1 - ZIPF))
+    return ranks.astype(np.int64) * 1_000_000_007 % rows
+
+
+def histories(rng: np.random.Generator, users: int) -> list[np.ndarray]:
+    """The items and actions of 2048 events, and three features of the user."""
+    events = [zipf(rng, rows, 2048 * users) for rows in (ITEMS, 100)]
+    return events + [zipf(rng, rows, users) for rows in (ITEMS, 100, 50)]
+
+
+def grams(rng: np.random.Generator, count: int) -> list[np.ndarray]:
+    """Two hashes each of every token's bigram and trigram, in one table."""
+    tokens, hashes = zipf(rng, TOKENS, count + 2) + 1, []
+    for factor in (48_271_003, 179_424_673):
+        pairs = (tokens[2:] * factor + tokens[1:-1]) % GRAMS
+        hashes += [pairs, (pairs * factor + tokens[:-2]) % GRAMS]
+    return [np.stack(hashes, 1).ravel()]
+
+
+class Shape(NamedTuple):
+    draw: Callable[[np.random.Generator, int], list[np.ndarray]]
+    samples: int
+    passes: int
+    #: The accelerator's time for a step.
+    seconds: float
+
+
+#: `ngram` has a quarter of the published batch and time, so that three replicas fit on a small machine.
+SHAPES = {"hstu": Shape(histories, 32, 1, 0.187), "ngram": Shape(grams, 8192, 4, 0.275)}
+
+
+class Tables(nn.ModuleList):
+    def forward(self, batch: Batch) -> list[torch.Tensor]:
+        return [table(ids) for table, ids in zip(self, batch)]
+
+
+class Layers(torch.autograd.Function):
+    """Stands for the rest of the model. The figures leave out its time."""
+
+    seconds = 0.0
+
+    @staticmethod
+    def forward(ctx: Any, *outputs: torch.Tensor) -> torch.Tensor:
+        ctx.save_for_backward(*outputs)
+        return outputs[0].new_zeros(())
+
+    @staticmethod
+    def backward(ctx: Any, *_: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        start = time.thread_time()
+        gradients = tuple(output.clone() for output in ctx.saved_tensors)
+        Layers.seconds += time.thread_time() - start
+        return gradients
+
+
+def measure(model: Any, loader: Iterable[Batch], shape: Shape, optimizer: Any, servers: list[int]) -> np.ndarray:
+    """Milliseconds per step: its length, and the CPU time of this thread, this process and the servers."""
+
+    def now() -> np.ndarray:
+        own = np.array([time.perf_counter(), time.thread_time(), time.process_time()]) - Layers.seconds
+        return np.append(own, usage.cpu_seconds(servers))
+
+    marks = []
+    for at, batch in enumerate(loader, 1):
+        loss = Layers.apply(*model(batch))
+        time.sleep(shape.seconds / shape.passes)
+        loss.backward()
+        if at % shape.passes == 0:
+            marks.append(now())
+            if optimizer is not None:
+                optimizer.step()
+                optimizer.zero_grad()
+    return 1e3 * np.diff(marks[WARM_UP - 1 :], axis=0).mean(0)
+
+
+def on_evershard(loader: list[Batch], shape: Shape) -> np.ndarray:
+    model = Tables(nn.Embedding(GRAMS, DIM, device="meta") for _ in loader[0])
+    with (
+        system.local(3) as cluster,
+        est.Run(cluster, "shape", model, es.Adagrad(lr=RATE, rowwise=True), overlap=True) as job,
+    ):
+        return measure(job.model, job.batches(loader), shape, job.optimizer, monitor.pids(cluster))
+
+
+def on_fbgemm(loader: list[Batch], shape: Shape) -> np.ndarray:
+    """Each id is a bag of its own, and each table has its own kernel."""
+    ops = importlib.import_module("fbgemm_gpu.split_table_batched_embeddings_ops_training")
+    kernels, columns = [], []
+    for lookups in zip(*loader):
+        used, places = torch.stack(lookups).unique(return_inverse=True)
+        table, rule = (len(used), DIM, ops.EmbeddingLocation.HOST, ops.ComputeDevice.CPU), ops.OptimType.EXACT_ADAGRAD
+        kernel = ops.SplitTableBatchedEmbeddingBagsCodegen([table], optimizer=rule, learning_rate=RATE)
+        kernels.append((kernel, torch.arange(places.shape[1] + 1)))
+        columns.append(places)
+
+    def model(batch: Batch) -> list[torch.Tensor]:
+        return [kernel(ids, offsets) for (kernel, offsets), ids in zip(kernels, batch)]
+
+    return measure(model, [list(batch) for batch in zip(*columns)], shape, None, [])
+
+
+def run(scale: float, steps: int) -> None:
+    has_peer, rows = importlib.util.find_spec("fbgemm_gpu") is not None, []
+    if not has_peer:
+        print(f"skipping fbgemm: {report.INSTALL_PEERS}")
+    for name, shape in SHAPES.items():
+        rng, samples = np.random.default_rng(0), max(round(shape.samples * scale), 1)
+        scaled = shape._replace(samples=samples, seconds=shape.seconds * samples / shape.samples)
+        drawn = [list(map(torch.from_numpy, shape.draw(rng, samples))) for _ in range(CYCLE * shape.passes)]
+        loader = [drawn[at % len(drawn)] for at in range((WARM_UP + steps) * shape.passes)]
+        distinct = sum(len(torch.cat(lookups).unique()) for lookups in zip(*drawn[: shape.passes]))
+        found = {"fbgemm": on_fbgemm(loader, scaled)} if has_peer else {}
+        found["run-overlap"] = on_evershard(loader, scaled)
+        for case, times in found.items():
+            ratio = f"{times[1] / found['fbgemm'][1]:.2f}" if has_peer else ""
+            figures = (4e-6 * DIM * distinct, 1e3 * scaled.seconds, *times)
+            rows.append([name, case, *(f"{one:.0f}" if one else "" for one in figures), ratio])
+    cpu = ["thread CPU ms", "worker CPU ms", "server CPU ms", "thread ratio"]
+    print(report.table(["shape", "case", "rows MB", "sleep ms", "step ms", *cpu], rows))
