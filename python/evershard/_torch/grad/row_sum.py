@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from evershard._evershard import Lookups
+from evershard.arrays import as_ids, as_rows
 
 #: Distinct ids as uint64, and their float32 rows.
 Part = tuple[np.ndarray, np.ndarray]
@@ -18,7 +19,6 @@ Part = tuple[np.ndarray, np.ndarray]
 GROWTH_MAX, BYTES_MIN = 4, 1 << 20
 #: The approximate size of a part's Python objects.
 _OVERHEAD_BYTES = 512
-_SIGN = np.uint64(1 << 63)
 
 
 def merged(parts: Sequence[Part]) -> tuple[np.ndarray, torch.Tensor]:
@@ -28,20 +28,15 @@ def merged(parts: Sequence[Part]) -> tuple[np.ndarray, torch.Tensor]:
     """
     (ids, first), *rest = parts
     if all(np.array_equal(ids, other) for other, _ in rest):
-        places = [np.arange(len(ids))] * len(parts)
         sums = np.concatenate([first, np.zeros((1, first.shape[1]), np.float32)])
+        with np.errstate(all="ignore"):
+            for _, rows in rest:
+                sums[:-1] += rows
     else:
-        # The native function sorts ids as signed integers.
-        ((signed, inverse),) = Lookups.distinct([np.concatenate([one for one, _ in parts]) ^ _SIGN])
-        ids, places = signed.view(np.uint64) ^ _SIGN, np.split(inverse, np.cumsum([len(one) for one, _ in parts[:-1]]))
-        sums = np.zeros((len(ids) + 1, first.shape[1]), np.float32)
-        sums[places[0]] = first
+        ids, sums = Lookups.merge([(as_ids(one)[0], as_rows(rows)[0]) for one, rows in parts], first.shape[1])
     # A gradient that is first read in inference mode may be clipped later.
     with torch.inference_mode(False):
-        values = torch.from_numpy(sums)
-        for place, (_, rows) in zip(places[1:], rest):
-            values.index_add_(0, torch.from_numpy(place), torch.from_numpy(rows))
-    return ids, values
+        return ids, torch.from_numpy(sums.reshape(-1, first.shape[1]))
 
 
 class RowSum:
