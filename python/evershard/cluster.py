@@ -52,6 +52,7 @@ def connect(
             The client learns the other nodes from them.
         timeout: seconds an operation may take, retries and failovers included, before it raises
             :class:`~evershard.errors.DeadlineExceeded`, or :class:`~evershard.errors.PartialPush` for a push that was sent.
+            For a large pull or push, they count from its last progress.
         connect_timeout: seconds to find a first node that answers.
         tls_ca: the cluster's CA certificate, for ``https://`` addresses; by default ``$EVERSHARD_TLS_CA``.
         token: a bearer token; by default ``$EVERSHARD_TOKEN``. It is passed to child processes, but left out of
