@@ -45,6 +45,9 @@ COLD_STORE_MEAN, COLD_STORE_PEAK = 1.6, 2.4
 FILTER_BYTES_PER_ROW, INDEX_BYTES_PER_BLOCK, BLOCK_BYTES = 4, 32, 4096
 #: A node's limit for eviction scans, and a planning rate for one scrub.
 EVICTION_ROWS_PER_S, SCRUB_BYTES_PER_S = 1e6, 300e6
+#: From `make bench-storage ARGS="--parts restore"`, per byte of rows. A restore's are those of a namespace, divided by
+#: its three replicas.
+CHECKPOINT_CPU_SECONDS_PER_GB, RESTORE_CPU_SECONDS_PER_GB, RESTORE_WRITES_PER_BYTE = 4.0, 10.0, 3.5
 
 THREAD_KINDS = ("runtime", "read", "apply", "log")
 #: CPU time by kind of server thread.
@@ -167,6 +170,18 @@ def index_bytes(job: Job, stored_over_live: float = COLD_STORE_PEAK) -> float:
     """The memory of a node's filters and indexes."""
     per_row = FILTER_BYTES_PER_ROW + INDEX_BYTES_PER_BLOCK * min(1, job.row_bytes / BLOCK_BYTES)
     return stored_over_live * replicas_per_node(job) * job.rows / job.shards * per_row
+
+
+def backup_seconds(job: Job) -> tuple[Limits, Limits]:
+    """Of a full checkpoint and of a restore, with one thread for each replica and a target that keeps up."""
+    shard_gb, gb_per_s = job.rows * job.row_bytes / job.shards / 1e9, job.network_gbit / 8
+    led, hosted = math.ceil(job.shards / job.nodes), replicas_per_node(job)
+
+    def limits(shards: int, cpu_per_gb: float) -> Limits:
+        return {"CPU": shard_gb * cpu_per_gb * max(1, shards / job.cores), "network": shards * shard_gb / gb_per_s}
+
+    writes = {"disk writes": hosted * shard_gb * RESTORE_WRITES_PER_BYTE / (job.disk_mb_per_s / 1e3)}
+    return limits(led, CHECKPOINT_CPU_SECONDS_PER_GB), limits(hosted, RESTORE_CPU_SECONDS_PER_GB) | writes
 
 
 def resident_share(job: Job) -> float:

@@ -152,6 +152,8 @@ def describe(job: Job, estimate: Estimate) -> str:
         f"or {gb(estimate.memory_for_default_budget)} with the default budget",
         f"disk per node: up to {gb(disk)}: {gb(estimate.stores)} of stores and {gb(estimate.log)} of log",
     ]
+    for name, limits in zip(("full checkpoint", "restore"), job_model.backup_seconds(job)):
+        lines.append(f"{name}: {max(limits.values()):,.0f} s or more, limited by {slowest(limits)}")
     if estimate.reads_per_step:
         lines.append(
             f"cold rows: memory holds {job_model.resident_share(job):.1%} of the rows, "
@@ -183,7 +185,8 @@ def size(args: cli.Args) -> None:
     job = Job().changed(args.job)
     estimate = job_model.estimate(job, costs_for(job, args))
     print(describe(job, estimate))
-    record(args, "size", job, figures_of(estimate))
+    checkpoint, restore = (max(limits.values()) for limits in job_model.backup_seconds(job))
+    record(args, "size", job, figures_of(estimate) | {"checkpoint_s": checkpoint, "restore_s": restore})
 
 
 def disk_rate() -> float:

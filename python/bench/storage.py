@@ -3,6 +3,7 @@
 restart   time to serving by table size, after SIGKILL at the end of uniform pushes, with a 1 GiB budget
 reclaim   disk space after all rows are removed
 snapshot  time for a follower to catch up by snapshot, and the push rate meanwhile
+restore   time, CPU and writes of a checkpoint and its restore, beside torch.save and torch.load
 hours     resident memory under changing loads, with 20 % of the table in memory (not run by default)
 """
 
@@ -18,6 +19,7 @@ import cli
 import monitor
 import system_evershard as system
 import usage
+from restores import restore
 from usage import MIB
 from workload import Workload
 
@@ -101,13 +103,13 @@ def hours(args: cli.Args) -> None:
             )
 
 
-PARTS = {part.__name__: part for part in (restart, reclaim, snapshot, hours)}
+PARTS = {part.__name__: part for part in (restart, reclaim, snapshot, restore, hours)}
 
 
 def options(add: cli.Add) -> None:
-    add("--parts", nargs="+", choices=PARTS, default=["restart", "reclaim", "snapshot"])
+    add("--parts", nargs="+", choices=PARTS, default=["restart", "reclaim", "snapshot", "restore"])
     add("--seconds", type=float, default=60, help="length of each load or observation")
-    add("--rows", type=int, default=Workload.rows, help="table size for reclaim and hours")
+    add("--rows", type=int, default=Workload.rows, help="table size for reclaim, restore and hours")
     add("--gib", type=float, nargs="+", default=[1, 4, 10], help="table sizes for restart")
     add("--snapshot-gib", type=float, default=5)
     add("--hours", type=float, default=1)

@@ -27,6 +27,11 @@ def cpu_seconds(pids: list[int]) -> float:
     return sum(parse_stat(Path(f"/proc/{pid}/stat").read_text())[1] for pid in pids)
 
 
+def written_bytes(pids: list[int]) -> int:
+    """Those that go to a block device, so none on tmpfs."""
+    return sum(int(Path(f"/proc/{pid}/io").read_text().split("\nwrite_bytes:")[1].split()[0]) for pid in pids)
+
+
 def sample_cpu(pids: list[int]) -> CpuSample:
     sample = {PROCESSES: ("", cpu_seconds(pids))}
     for pid in pids:

@@ -177,6 +177,18 @@ def test_a_long_log_saves_writes_of_a_cold_table() -> None:
     assert estimate(Job(), FREE).flushes_per_step < long < short / 1.3
 
 
+def test_a_checkpoint_reads_the_leaders_and_a_restore_writes_all_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_model, "CHECKPOINT_CPU_SECONDS_PER_GB", 5)
+    monkeypatch.setattr(job_model, "RESTORE_CPU_SECONDS_PER_GB", 7)
+    monkeypatch.setattr(job_model, "RESTORE_WRITES_PER_BYTE", 3)
+    # Each node leads two shards of 1 GB, and hosts six.
+    job = replace(ROUND, rows=8 * 10**9 // ROUND.row_bytes, cores=3)
+    checkpoint, restore = job_model.backup_seconds(job)
+    assert checkpoint == pytest.approx({"CPU": 5, "network": 2})
+    assert restore == pytest.approx({"CPU": 14, "network": 6, "disk writes": 18})
+    assert "restore: 18 s or more, limited by disk writes" in sizing.describe(job, estimate(job, FREE))
+
+
 def test_only_whole_flush_cycles_are_counted() -> None:
     assert slices.whole_cycles([(0, 0), (5, 0), (10, 7), (20, 7), (30, 17), (45, 17)]) == (20, 10)
     assert slices.whole_cycles([(0, 0), (5, 0)]) == (0, 0)
