@@ -10,9 +10,11 @@ An initial value depends only on the seed, the id and the column, so tables with
 from __future__ import annotations
 
 import dataclasses
+from numbers import Integral
 from typing import Optional, Tuple, Union
 
 from evershard._check import sandbox
+from evershard.errors import InvalidArgument
 from evershard.schedules import Schedule
 
 __all__ = [
@@ -260,14 +262,31 @@ class CheckpointEvery:
 
     Args:
         url: a directory or bucket, as every server sees it.
-        seconds, steps: the interval in time, and in steps of all workers. 0 turns one off.
-        keep_last: how many of this schedule's checkpoints to keep. 0 keeps all.
+        seconds, steps: the interval in time, and in ticks of the job's clock. 0 turns one off.
+        keep_last: how many of this schedule's newest checkpoints to keep. Without any rule, it keeps all.
+        keep_hourly, keep_daily: also keeps the newest checkpoint of each of so many hours, and days in UTC.
+        prune_archive: also deletes the archived log that no checkpoint at any of the cluster's targets needs. It
+            requires one of those rules.
+
+    The last three need cluster version 12.
     """
 
     url: str
     seconds: float = 0.0
     steps: int = 0
     keep_last: int = 0
+    keep_hourly: int = 0
+    keep_daily: int = 0
+    prune_archive: bool = False
+
+    def __post_init__(self) -> None:
+        for name, count in (("keep_hourly", self.keep_hourly), ("keep_daily", self.keep_daily)):
+            if isinstance(count, bool) or not isinstance(count, Integral) or not 0 <= count < 1 << 32:
+                raise InvalidArgument(f"{name} must be a whole number from 0 to {(1 << 32) - 1}, not {count!r}")
+        if not isinstance(self.prune_archive, bool):
+            raise InvalidArgument(f"prune_archive must be True or False, not {self.prune_archive!r}")
+        if self.prune_archive and not (self.keep_last or self.keep_hourly or self.keep_daily):
+            raise InvalidArgument("prune_archive needs a rule: pass keep_last=, keep_hourly= or keep_daily=")
 
     def numbers(self) -> Tuple[str, int, int, int]:
         """As the native module takes them."""

@@ -98,9 +98,11 @@ class Job:
         if steps_in_flight < 0:
             raise InvalidArgument(f"steps_in_flight must be at least 0, not {steps_in_flight}")
         native = self.cluster._connection()
-        schedule = None if self._checkpoints is None else self._checkpoints.numbers()
+        every = self._checkpoints
+        schedule = None if every is None else every.numbers()
+        retention = (0, 0, False) if every is None else (every.keep_hourly, every.keep_daily, every.prune_archive)
         definition = self.workers, self.staleness, self._on_dead_worker, self._lease, self._aggregate, self._sums
-        handle = native.join_job(self.name, rank, *definition, schedule)
+        handle = native.join_job(self.name, rank, *definition, schedule, retention)
         return Worker(self, handle, 0 if self.staleness == 0 else steps_in_flight)
 
     def describe(self) -> Dict[str, Any]:
