@@ -5,7 +5,8 @@ The native module does not report definitions, so a table that was only opened b
 A learning-rate scheduler in a job changes the rate in a table's definition. A restarted script still asks
 for the original rate, so the table `SCHEDULED` has one row for each original definition that stays valid.
 That row is keyed by the table's number. A fork renumbers all tables, so a second row is keyed by its name. It holds
-the number of `SCHEDULED` itself, and counts only once that number has changed.
+the number of `SCHEDULED` itself, and counts only once that number has changed. It also counts for a table that was
+restored without `SCHEDULED`, as by a rewind, if only the options of its rule differ.
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ class Catalog:
         #: Tables that this client has dropped.
         self.dropped: set[str] = set()
         self._checkpoint_marks: list[Callable[[], dict[str, str]]] = []
+        #: Each open run adds a context in which checkpoints are made.
+        self.checkpoint_pauses: list[Callable[[], contextlib.AbstractContextManager[None]]] = []
         self._warned: set[str] = set()
 
     def get(self, name: str) -> Definition:
@@ -113,7 +116,7 @@ class Catalog:
             records.assign(ids, [[float(records.number)]] * len(ids))
             self.scheduled.update(table.name for table in new)
 
-    def accept_scheduled(self, cluster: Any, name: str, definition: Definition) -> bool:
+    def accept_scheduled(self, cluster: Any, conflict: Exception, name: str, definition: Definition) -> bool:
         """Whether the existing table had this definition before a scheduler changed its rate."""
         try:
             records = cluster.table(SCHEDULED)
@@ -121,15 +124,17 @@ class Catalog:
             return False
         table = cluster.tensor(name) if isinstance(definition.layout[0], list) else cluster.table(name)
         rows = records.pull(_fingerprints(table, definition)).reshape(-1, 2)
-        if all(not by_number and by_name in (0, records.number) for by_number, by_name in rows):
+        # No table has the origin 0.
+        is_restored = _names_only_options(conflict) and table._in(cluster, cluster._unsettled()).continues(0, False)
+        invalid = (0,) if is_restored else (0, records.number)
+        if all(not by_number and by_name in invalid for by_number, by_name in rows):
             return False
         self.scheduled.add(name)
         return True
 
     def accept_options(self, conflict: Exception, names: Sequence[str]) -> bool:
         """For a `Retunable` rule: whether the tables differ only in its options."""
-        fields = re.findall(r"[:;] (\w+) is (\w*)[^;]*?, not (\w*)", str(conflict))
-        if not (len(fields) == 1 and fields[0][:2] == ("optimizer", fields[0][2])):
+        if not _names_only_options(conflict):
             return False
         self.retuned.update(names)
         return True
@@ -180,6 +185,11 @@ class Catalog:
 def names_other_rules(conflict: Exception) -> bool:
     """Whether the servers refused a definition for its admission or eviction rule."""
     return re.search(r"[:;] (admission|eviction) is ", str(conflict)) is not None
+
+
+def _names_only_options(conflict: Exception) -> bool:
+    fields = re.findall(r"[:;] (\w+) is (\w*)[^;]*?, not (\w*)", str(conflict))
+    return len(fields) == 1 and fields[0][:2] == ("optimizer", fields[0][2])
 
 
 def _fingerprints(table: Any, definition: Definition) -> list[int]:

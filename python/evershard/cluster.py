@@ -11,6 +11,7 @@ Not here: the wire, retries, exactly-once numbering: the Rust client does all th
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing.context
 import logging
 import os
@@ -145,7 +146,7 @@ class Cluster:
         try:
             handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)
         except Conflict as conflict:
-            if names_other_rules(conflict) or not self._catalog.accept_scheduled(self, name, definition):
+            if names_other_rules(conflict) or not self._catalog.accept_scheduled(self, conflict, name, definition):
                 if not (may_retune and self._catalog.accept_options(conflict, [name])):
                     raise
             handle = native.table(name)
@@ -199,7 +200,7 @@ class Cluster:
         try:
             handles = native.create_tensors(definitions)
         except Conflict as conflict:
-            if not all(self._catalog.accept_scheduled(self, *entry) for entry in known.items()):
+            if not all(self._catalog.accept_scheduled(self, conflict, *entry) for entry in known.items()):
                 if not (may_retune and self._catalog.accept_options(conflict, list(known))):
                     raise
             handles = [native.tensor(name) for name in known]
@@ -359,10 +360,10 @@ class Cluster:
         """Writes a checkpoint of the namespace, taken between two steps of every job. Training continues meanwhile.
 
         The checkpoint waits for each worker's next tick, unless the job sums its steps (``staleness=0``). In other
-        jobs, a worker that calls this from its loop stalls its job for a minute. Call it from another thread or
-        program, or use ``checkpoints=`` of :meth:`job`.
+        jobs, a ``Run`` can call this between two steps, once its first loop has begun. Any other worker would wait
+        for itself, and fail after a minute: call it from another thread or program, or use ``checkpoints=``.
 
-        A name can be reused if this cluster made that checkpoint before a restore, at the step where the job is now. So
+        A name can be reused if this cluster made that checkpoint before a restore, at the clock where the job is now. So
         a job that is restored to ``step-3`` can save ``step-6`` again. The earlier one stays as
         ``step-6.superseded-<creation time in ms>`` until you delete or prune it.
 
@@ -381,7 +382,11 @@ class Cluster:
             Unavailable: workers, shards or the target did not answer. There is no checkpoint then.
         """
         metadata = {**self._catalog.checkpoint_mark(), **dict(metadata or {})}
-        return _log_incomplete(self._connection().checkpoint(sandbox.target(str(url)), name, metadata, base))
+        native = self._connection()
+        with contextlib.ExitStack() as stack:
+            for pause in list(self._catalog.checkpoint_pauses):
+                stack.enter_context(pause())
+            return _log_incomplete(native.checkpoint(sandbox.target(str(url)), name, metadata, base))
 
     def restore(
         self,
@@ -426,13 +431,43 @@ class Cluster:
         self._deferred.forget_rates(tables)
         return _log_incomplete(done)
 
+    def rewind(
+        self, name: str, *, before_step: int, dry_run: bool = False, url: Optional[str] = None
+    ) -> Dict[str, Any]:
+        """Takes a ``Run`` back to its last complete checkpoint from before a step. No other run changes.
+
+        It discards the run's later steps, and fences its workers, which continue from there when they start again.
+        It runs ``evershardctl run rewind``, and needs the admin role in the namespace and cluster version 12.
+
+        Args:
+            before_step: the checkpoint has a lower ``run.step``. Only those of the run's current stage count, and none
+                that a restore has abandoned.
+            dry_run: only returns what it would do.
+            url: the target of the checkpoints, by default that of the run's schedule.
+
+        Returns:
+            ``{"run", "checkpoint", "url", "created_ms", "dry_run", "from", "to", "discarded_steps", "tables",
+            "fenced_workers"}``, where ``from`` and ``to`` are ``{"step", "epoch", "batch", "clock"}``.
+
+        Raises:
+            EvershardError: there is no such run, no checkpoint is old enough, or another job may train the run's
+                tables. Nothing has changed then.
+        """
+        self._connection()
+        done = ctl.rewind(self, name, before_step, dry_run, url)
+        if not dry_run and done["tables"]:
+            self._deferred.forget_rates(done["tables"])
+        return done
+
     def checkpoints(self, url: str) -> List[Dict[str, Any]]:
         """The namespace's checkpoints at a target, the newest last. It runs ``evershardctl``, which needs access to
         it.
 
         Returns:
             For each ``{"name", "created_ms", "bytes_total", "bytes_added", "tables", "rows", "steps", "hold_ms"}``,
-            with ``"incomplete"`` if it has dead jobs, and ``"problem"`` if it cannot be read.
+            with ``"incomplete"`` if it has dead jobs, and ``"problem"`` if it cannot be read. ``"steps"`` has the jobs'
+            clocks, and ``"runs"`` the ``{"step", "epoch", "batch"}`` of each ``Run``. ``"abandoned"`` lists the jobs
+            that a restore has since taken back to before it.
         """
         return ctl.checkpoints(self, str(url))
 

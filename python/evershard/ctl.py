@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterable, Iterator
+from numbers import Integral
 from pathlib import Path
 from typing import IO, Any
 from urllib.parse import unquote, urlparse
@@ -137,6 +138,17 @@ def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
     if unknown:
         raise InvalidArgument(f"{url} has no checkpoint {min(unknown)!r}")
     run(cluster, "checkpoint", "delete", f"--from={url}", "--yes", "--", *names)
+
+
+def rewind(cluster: Any, name: str, before_step: int, dry_run: bool, url: str | None) -> dict[str, Any]:
+    """See `Cluster.rewind`."""
+    if not isinstance(name, str):
+        raise TypeError(f"rewind() takes the name of a run, not a {type(name).__name__}")
+    if isinstance(before_step, bool) or not isinstance(before_step, Integral) or before_step < 1:
+        raise InvalidArgument(f"before_step must be a run.step of at least 1, not {before_step!r}")
+    options = [f"--before-step={before_step}", "--dry-run" if dry_run else "--yes"]
+    options += [] if url is None else [f"--url={sandbox.target(str(url))}"]
+    return dict(run(cluster, "run", "rewind", *options, "--", name))
 
 
 def _error(code: int, message: str) -> EvershardError:

@@ -359,6 +359,7 @@ class Run:
     def __exit__(self, kind: Any, error: Any = None, *rest: Any) -> None:
         parts, is_finished = self._parts, False
         try:
+            parts.member.raise_if_restored(error)
             if kind is None:
                 is_finished = self._finish()
             elif isinstance(error, SystemExit) and not error.code and self._loops.open_loop is None:

@@ -88,6 +88,8 @@ class Peers:
             return "not all ranks have joined the restored job" if is_late else ""
         if epochs is not self._epochs:
             return ""
+        if epochs and workers and all(one["state"] == "absent" for one in workers):
+            return "its job was restored from a checkpoint"
         for rank, (worker, former, host) in enumerate(zip(workers, self._former, self._hosts)):
             if worker["state"] == "live" and worker["epoch"] != former:
                 epochs.setdefault(rank, worker["epoch"])

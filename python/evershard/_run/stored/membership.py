@@ -11,7 +11,7 @@ from typing import Any
 from evershard._resume.call import set_extended
 from evershard._resume.table import Note, StateTable
 from evershard._run.stored import saved
-from evershard.errors import Conflict, JobAborted
+from evershard.errors import Conflict, EvershardError, Fenced, JobAborted, PartialPush, SessionExpired, UnknownTable
 from evershard.job import Job, Worker, silence_seconds, step_of
 from evershard.launch import from_environment
 
@@ -81,6 +81,20 @@ class Membership:
         self.worker, self.found = None, saved.workers_of(self.cluster, self.name)
         self.identify(is_new=False)
         return self.join()
+
+    def raise_if_restored(self, error: BaseException) -> None:
+        """A restore replaces the tables, so a lookup can fail before the worker learns that it is fenced."""
+        if self.worker is None or not isinstance(error, (Fenced, PartialPush, SessionExpired, UnknownTable)):
+            return
+        try:
+            # The run's own connection would raise the error of a failed step again.
+            with self.cluster._another() as cluster:
+                own = saved.workers_of(cluster, self.name)[self.rank :][:1]
+            if own and own[0]["state"] == "absent":
+                step_of(self.worker).handle.local_states().get(0)
+        except EvershardError as reason:
+            if isinstance(reason, Fenced) and str(reason) != str(error):
+                raise reason from error
 
     def check_definition(self) -> None:
         """Raises if the servers would refuse the job's settings. Otherwise it may fence the rank's current worker."""

@@ -116,8 +116,8 @@ class Optimizer(torch.optim.Optimizer):
     table ``evershard.shares`` records that, and the surviving ranks or the job's next ``step()`` raise.
 
     A restarted script converts with its original rate even if a scheduler has changed it, because the table
-    ``evershard.scheduled`` records it. After ``restore(tables=...)`` that raises `Conflict`: first call
-    ``set_optimizer`` with the original rule on each restored table.
+    ``evershard.scheduled`` records it. After ``restore(tables=...)`` into another namespace or cluster, that raises
+    `Conflict`: first call ``set_optimizer`` with the original rule on each restored table.
 
     ``type(optimizer)(params, **options)``, by which trainers such as PyKEEN's rebuild their optimizer, works with the
     same parameters and the options of the first group. The `local` optimizer is then new, and the tables keep their
