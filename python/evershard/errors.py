@@ -146,7 +146,7 @@ class JobAborted(EvershardError):
 
 
 class LocalStateLost(EvershardError):
-    """No host and no cluster has the local state of the job's clock. Restore a checkpoint, or pass ``if_lost=``."""
+    """No host and no cluster has the local state of the job's clock. Rewind or restore, or pass ``if_lost=``."""
 
 
 class StreamError(EvershardError):

@@ -227,7 +227,7 @@ def test_an_exception_returns_the_layers_to_the_last_commit(team, steps):
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_an_interrupted_commit_leaves_whole_steps(team, monkeypatch, has_ended):
-    def interrupted(worker, cursor):
+    def interrupted(worker, cursor=b""):
         is_second = (worker.job.name, worker.clock) == ("run", 1)
         if has_ended or not is_second:
             tick(worker, cursor)

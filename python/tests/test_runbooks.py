@@ -117,7 +117,7 @@ def test_a_lost_cluster_with_and_without_its_archive(shell, tmp_path):
         with pytest.raises(es.LocalStateLost):
             train(new.endpoints, tmp_path / "b", 12)
         with pytest.warns(Warning):
-            assert train(new.endpoints, tmp_path / "b", 12, if_lost="continue")[0][-1] == 11
+            assert train(new.endpoints, tmp_path / "b", 12, if_lost="continue")[0] == [9, 10, 11]
 
         shell(new, without, **names)
         _, expected = train(new.endpoints, tmp_path / "c", 12, name="undisturbed")

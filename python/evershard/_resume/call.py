@@ -259,7 +259,7 @@ def _download(store: Store, record: Record, clock: int) -> bytes | None:
 
 
 def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Record, if_lost: str) -> bytes | None:
-    clock, job = worker.clock, worker.job.name
+    clock, job, is_run = worker.clock, worker.job.name, store.attached is not None
     on_host = [at for run, at in copies.list(on_all_hosts=True) if at < clock and run == record.run_of(at)]
     in_cluster = [one for one in record.stored if one.clock < clock]
     newest = max([0, *on_host, *(one.clock for one in in_cluster)])
@@ -267,15 +267,19 @@ def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Rec
     fallback = f"the state of clock {newest}" if newest else "the objects as they are"
     if if_lost != "continue":
         damage = "".join(f". The copy {path} is damaged or incomplete" for path in sorted(copies.rejected))
-        means = "cluster.restore()" + " or if_lost='restore'" * (store.attached is not None)
+        means = f"`evershardctl run rewind {job} --before-step N`, if_lost='restore' or " * is_run + "cluster.restore()"
         raise LocalStateLost(
             f"job {job!r} is at clock {clock}, but neither its hosts nor the cluster have the local state of that "
-            f"clock. Restore the newest checkpoint with {means}, or pass if_lost='continue' to go on with "
-            f"the trained tables and {fallback}{damage}"
+            f"clock. Return to a complete checkpoint from before it with {means}, or pass if_lost='continue' to go on "
+            f"with the trained tables and {fallback}{damage}"
         )
     data = team.first(copies.read(record.run_of(newest) or "", newest))
     stored = next((one for one in in_cluster if one.clock == newest), None)
     data = data or team.first(None if team.rank or stored is None else store.download(store.rank, stored))
     fallback = fallback if data else "the objects as they are"
+    # A run continues at its cursor, which is empty up to release 0.6.0.
+    if not (is_run and worker.cursor):
+        since = newest if data else 0
+        fallback += f". If that includes a loader's position, the tables get the batches since clock {since} twice"
     warnings.warn(f"job {job!r} continues at clock {clock} with {fallback}", StateWarning, stacklevel=5)
     return data

@@ -9,6 +9,7 @@ from torch import nn
 
 from evershard._resume.table import Note, StateTable
 from evershard._resume.team import Team
+from evershard._run.position.cursor import decode
 from evershard._run.stored import description, saved
 from evershard._run.stored.membership import Membership
 from evershard._torch.optim import Optimizer
@@ -32,7 +33,7 @@ def require_support(cluster: Cluster) -> None:
 def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team) -> str:
     """All ranks of `team` call this, and have new workers afterwards. Returns what it has cost, as a predicate."""
     lost, name, failure = job.join().clock, "", None
-    tables = [weight.table for weight in optimizer.table_weights]
+    tables, last = [weight.table for weight in optimizer.table_weights], decode(job.join().cursor)
     with team.patiently():
         try:
             if not team.rank:
@@ -54,8 +55,10 @@ def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team)
     trained = [weight.table for weight in optimizer.table_weights if rules.rule_of(weight.table) is not None]
     job.cluster._catalog.scheduled -= {one.name for one in trained}
     job.cluster._catalog.mark_scheduled(trained)
-    what += f", and has restored checkpoint {name!r} of clock {worker.clock}, which costs {lost - worker.clock} step"
-    what += "s" * (lost - worker.clock != 1)
+    restored = decode(worker.cursor)
+    cost, unit = (last.step - restored.step, "step") if last and restored else (lost - worker.clock, "commit")
+    what += f", and has restored checkpoint {name!r} of clock {worker.clock}, which costs {cost} {unit}"
+    what += "s" * (cost != 1)
     if not worker.clock:
         # This start has skipped what only a new run does, such as start_from.
         raise LocalStateLost(f"run {job.name!r} {what}: start it again to train from the beginning")

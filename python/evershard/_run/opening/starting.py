@@ -13,7 +13,7 @@ import torch
 from evershard._resume import call
 from evershard._resume.objects import Objects
 from evershard._resume.tracker import Tracker
-from evershard._run.opening import digests, restoring, settings, stages
+from evershard._run.opening import catching_up, digests, restoring, settings, stages
 from evershard._run.opening.parts import Parts
 from evershard._run.position import generators
 from evershard._run.position.epoch_data import EpochData
@@ -72,6 +72,7 @@ class Start:
             return self._load_checkpoint(values)
         else:
             progress.token, parts.watchdog.keeper = tracker.keeper.runs[0], tracker.keeper
+        catching_up.catch_up(parts, progress)
         has_loaded = parts.weights.start(progress, tracker)
         self._others = OtherOptimizers(member.name, parts.optimizer, objects, values)
         started = self._connect(progress, kept, self._others)

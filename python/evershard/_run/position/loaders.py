@@ -18,6 +18,7 @@ from evershard._resume.snapshot import pack, unpack
 from evershard._run.position import seeking
 from evershard._run.position.carried import OwnGenerators, remember
 from evershard._run.position.checksums import checksum
+from evershard._run.position.cursor import Cursor
 from evershard._run.position.generators import Generators, set_state, state_of
 from evershard._run.position.loader_copies import Trial, reread, spare_of, take
 from evershard._run.position.loader_traits import (
@@ -123,6 +124,27 @@ class Loaders:
 
     def begin(self, loader: Any, place: tuple, epoch: int | None, seeks: bool) -> tuple[Iterator[Any], LoopStart]:
         """The iterator, and what `resume` needs of this moment. `epoch` is None outside `Run.epochs`."""
+        start = self._prepare(loader, place, epoch, seeks)
+        return seeking.begin(loader, start.get("seeds"), self._rank, self.thread), start
+
+    def begin_at(self, loader: Any, cursor: Cursor, epoch: int | None, seeks: bool) -> tuple[Iterator[Any], LoopStart]:
+        """As `begin`, but after the trained batches of a loop whose start was lost with the local state."""
+        start, count = self._prepare(loader, cursor.place, epoch, seeks), cursor.batch or 0
+        start.update(cursor.checksums())
+        iterator, found, sums = self._replay(loader, start, count)
+        if count and (found < count or not sums or any(old != new for _, old, new in sums)):
+            start.update({"first": None, "last": None})
+            warnings.warn(
+                f"run {self._name!r} continues at {cursor.describe()}, but has lost the order of that loop with its "
+                f"local state. So the samples of its batches 0 to {count - 1} may be trained twice, and as many others "
+                f"left out. To avoid that, use `evershardctl run rewind {self._name}`, or an order that depends only "
+                "on the epoch, as that of a DistributedSampler",
+                DataWarning,
+                stacklevel=1,
+            )
+        return iterator, start
+
+    def _prepare(self, loader: Any, place: tuple, epoch: int | None, seeks: bool) -> LoopStart:
         own_epochs = {} if libraries.is_prepared(loader) else self.epochs.begin(loader, epoch)
         self.skip(loader, place)
         if libraries.is_prepared(loader):
@@ -135,7 +157,7 @@ class Loaders:
         if seeks and (seeds := seeking.seeds_for(loader, place)):
             start["seeds"] = seeds
         self._note_start(loader, place)
-        return seeking.begin(loader, start.get("seeds"), self._rank, self.thread), start
+        return start
 
     def resume(
         self, loader: Any, place: tuple, start: LoopStart, count: int, state: Any, seeks: bool

@@ -21,10 +21,12 @@ from torch.utils.data import DataLoader
 
 from evershard._data.leased_batches import LeasedBatches
 from evershard._run.position import loaders, seeking
+from evershard._run.position.cursor import Cursor, cursor_of
 from evershard._run.position.generator_states import GeneratorStates
+from evershard._run.position.loader_copies import take
 from evershard._run.position.loader_traits import is_stateful
 from evershard._run.position.position import BEFORE, INSIDE, Draws, LoopStart, Place
-from evershard._run.position.progress import Progress
+from evershard._run.position.progress import Gap, Progress
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._torch.data import Batches, Feed, PartitionDataset, Settings, partitions_of
 from evershard.job import Worker
@@ -146,16 +148,7 @@ class Loop:
         else:
             self._loaders.thread, self._began, seeks = self._source.thread, monotonic(), self._source.seeks
             if is_resumed:
-                self._start = at.start or {}
-                self._loaders.epochs.set(data, epoch, self._start.get("epochs", {}))
-                self._position = self._loaders.position(self._start, at.loader)
-                progress.restore_value(data)
-                with progress.generators.replaying():
-                    saved = (self._start, at.batches, at.loader)
-                    self._unread, count = self._loaders.resume(data, self.place, *saved, seeks)
-                    at.enter_loop(self._start, count)
-                    progress.arrive()
-                self.resumed_after = count
+                self._resume(epoch)
             else:
                 self._unread, self._start = self._loaders.begin(data, self.place, epoch, seeks)
                 if isinstance(self._unread, LeasedBatches):
@@ -254,6 +247,47 @@ class Loop:
         feed, self._feed = self._feed, None
         if feed is not None:
             feed.close()
+
+    def _resume(self, epoch: int | None) -> None:
+        """Takes the loader past the trained batches, and arrives."""
+        progress, at = self.progress, self.progress.at
+        has_gap = progress.gap is not None or at.start is None
+        gap = progress.gap or Gap(cursor_of(at, {}))
+        with progress.generators.replaying():
+            if at.start is None:
+                self._resume_without_start(epoch, gap.end._replace(batch=at.batches))
+            else:
+                self._resume_from(at.start, epoch, gap.unread)
+        if has_gap and self._is_stateful:
+            at.loader = copy.copy(self._data.state_dict())
+            self._position = loaders.packed(at.loader)
+            self._start["last"] = None
+        self.resumed_after = at.batches
+
+    def _resume_from(self, start: LoopStart, epoch: int | None, unread: int) -> None:
+        progress, at, data = self.progress, self.progress.at, self._data
+        self._start = start
+        self._loaders.epochs.set(data, epoch, start.get("epochs", {}))
+        self._position = self._loaders.position(start, at.loader)
+        progress.restore_value(data)
+        saved = (start, at.batches - unread, at.loader)
+        self._unread, count = self._loaders.resume(data, self.place, *saved, self._source.seeks)
+        if unread:
+            advance = self._loaders.replays.begin(unread, "batches")
+            for read, _ in enumerate(take(self._unread, unread), 1):
+                advance(read)
+        at.enter_loop(start, count + unread)
+        progress.arrive()
+
+    def _resume_without_start(self, epoch: int | None, end: Cursor) -> None:
+        progress, generators = self.progress, self.progress.generators
+        generators.set({**generators.get(), **{key: first for key, first, _ in end.items}})
+        self._unread, self._start = self._loaders.begin_at(self._data, end, epoch, self._source.seeks)
+        progress.at.enter_loop(self._start, progress.at.batches)
+        # Without these draws, the next loop would shuffle as this one has.
+        drawn = generators.get_random()
+        progress.arrive()
+        generators.set({**drawn, **generators.item_counts()})
 
     def _replay_seconds(self, feed: Feed) -> float:
         """Workers load during the steps, so for them only this upper bound is known."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from evershard._run.position.habits import Habits
 from evershard._run.position.loaders import Loaders, has_grown
 from evershard._run.position.loop import Loop, Source
 from evershard._run.position.manual import ManualChecks
+from evershard._run.position.pausing import paused
 from evershard._run.position.position import AFTER, BEFORE, BROKEN, EPOCH_START, INSIDE, Place
 from evershard._run.position.progress import Progress
 from evershard._run.position.stalls import Stalls
@@ -75,6 +77,8 @@ class Loops:
             raise self.error
 
     def stop(self) -> None:
+        with contextlib.suppress(ValueError):
+            self._member.cluster._catalog.checkpoint_pauses.remove(self._pause)
         if self._loop is not None:
             self._loop.stop()
 
@@ -117,6 +121,7 @@ class Loops:
                     progress.commit((outer, epoch, -1), BEFORE)
                     progress.at.begin_epoch(progress.generators.get())
                 else:
+                    progress.pass_place((outer, epoch, -1))
                     progress.generators.set(progress.at.marks[EPOCH_START])
                 self._next, started.habits.has_empty_loop = (outer, epoch, 0), False
                 started.stalls.begin_epoch()
@@ -199,8 +204,14 @@ class Loops:
                 loop.begin_next()
 
     def _loaded(self) -> Started:
-        self.started = self.started or self._start()
+        if self.started is None:
+            self.started = self._start()
+            self._member.cluster._catalog.checkpoint_pauses.append(self._pause)
         return self.started
+
+    def _pause(self) -> contextlib.AbstractContextManager[None]:
+        is_own = self._loaded().progress.thread == threading.get_ident()
+        return paused(self._member.join()) if is_own else contextlib.nullcontext()
 
     def _commits_epoch(self, started: Started) -> bool:
         """Commits of stalled epochs would make a schedule replace the checkpoints from before the stall."""
@@ -282,6 +293,7 @@ class Loops:
         """Whether an earlier start has finished this loop."""
         progress = started.progress
         target, at = progress.target, progress.at
+        progress.pass_place(place)
         if place == target and at.moment == AFTER:
             has_more = has_grown(data, at.start, self._member.size)
             if self._agreement.on_any_rank(has_more) if self._agreement else has_more:

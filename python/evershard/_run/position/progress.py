@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import copy
+import sys
+import threading
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from evershard._resume import placement
-from evershard._run.position.cursor import cursor_of
+from evershard._run.position.cursor import Cursor, cursor_of
 from evershard._run.position.generators import Generators
-from evershard._run.position.position import BROKEN, Draws, Place, Position
+from evershard._run.position.position import BROKEN, EPOCH_START, Draws, Place, Position
 from evershard._run.position.script_changes import ScriptChanges
 from evershard._torch.compat import private
 from evershard._torch.layers import DenseParameters, only_local
@@ -34,6 +36,14 @@ class OpenSteps:
 
     def clear(self) -> None:
         self._stamp = self.optimizer.push_stamp
+
+
+class Gap(NamedTuple):
+    """The steps that the tables have, and the loaded state lacks. See opening/catching_up.py."""
+
+    end: Cursor
+    #: How many trained batches follow the loaded state of the loop's loader.
+    unread: int = 0
 
 
 class Progress:
@@ -67,8 +77,14 @@ class Progress:
         #: Identifies this start of the workers.
         self.token = ""
         self.is_committing = False
+        #: The thread that trains.
+        self.thread = threading.get_ident()
         #: After a restart, until the script arrives there: where the state was saved.
         self.target: Place | None = None
+        #: Until then, if the state is older than the target: the steps between, and the place of the state.
+        self.gap: Gap | None = None
+        self._older: Place | None = None
+        self._has_put_back = False
         #: Until then: the loaded states, on the host.
         self._loaded: list[Any] = []
         self._places = placement.Placement()
@@ -121,6 +137,25 @@ class Progress:
             self._saved_changes = self._places.copy_to_host(changes)
             self.changes.load_state_dict(changes)
 
+    def skip_to(self, gap: Gap) -> None:
+        """Precedes `hold`, and makes the end of the gap the target. The generators continue from the loaded state."""
+        at, end, drawn = self.at, gap.end, self._saved_generators
+        if end.place[:2] == at.place[:2] and EPOCH_START in at.marks:
+            at.marks.setdefault(at.place[2], drawn)
+        else:
+            at.marks = {} if end.epoch is None else {EPOCH_START: drawn}
+        if end.outer != at.place[0]:
+            at.begin_outer(drawn)
+        self.gap, self._older = gap, at.place if at.start is None else None
+        at.move_to(end.place, end.moment)
+        self.target, self.has_saved_break = at.place, at.moment == BROKEN
+        self._saved_generators = {**drawn, **{key: now for key, _, now in end.items}}
+
+    def pass_place(self, place: Place) -> None:
+        """What the script does between an older state and the target is no repetition, so it must last."""
+        if self._older is not None and place >= self._older:
+            self._put_back()
+
     def hold(self) -> None:
         """Follows the load. Copies the state, because the script may change it on its way to the target."""
         if self.target is not None:
@@ -142,18 +177,9 @@ class Progress:
             # A step() that ends the accumulation of a skipped loop had no gradients.
             self._optimizer.last_job_step = None
             self._steps.clear()
-            # These buffers are pulled from the cluster, and a change to them would be pushed.
-            dense = [one for one in self._optimizer.table_members if isinstance(one, DenseParameters)]
-            pulled = [(buffer, buffer.clone()) for one in dense for buffer in one.module.buffers()]
-            with only_local():
-                for one, state in zip(self._objects, self._loaded):
-                    placement.free_slots(one)
-                    placement.load(one, self._places.for_loading(one, state))
-            for buffer, values in pulled:
-                buffer.copy_(values)
-            if self._saved_changes is not None:
-                self.changes.load_state_dict(self._places.for_loading(None, self._saved_changes))
-            self.changes.arrive()
+            if not self._has_put_back:
+                self._put_back()
+            self.gap = None
             self._left_off = self._saved_generators
             self.generators.set(self._left_off)
             self.target, self._loaded, self._saved_changes, self._places = None, [], None, placement.Placement()
@@ -168,11 +194,13 @@ class Progress:
 
     def skip_outer(self, outer: int) -> None:
         """The code after the last skipped loop may draw the data of the next one."""
+        self.pass_place((outer, sys.maxsize, 0))
         if self.target is not None and outer + 1 == self.target[0]:
             self.generators.set(self.at.between)
 
     def commit(self, place: Place | None, moment: str, is_forced: bool = False) -> None:
         """Ends the worker's step at this moment of the script, if the optimizer has stepped or `is_forced`."""
+        self.thread = threading.get_ident()
         if self.target is not None:
             return
         steps = self._steps.count()
@@ -191,6 +219,21 @@ class Progress:
                 function()
             self.has_saved_break = self.at.moment == BROKEN
             self._finish_step()
+
+    def _put_back(self) -> None:
+        # These buffers are pulled from the cluster, and a change to them would be pushed.
+        dense = [one for one in self._optimizer.table_members if isinstance(one, DenseParameters)]
+        pulled = [(buffer, buffer.clone()) for one in dense for buffer in one.module.buffers()]
+        with only_local():
+            for one, state in zip(self._objects, self._loaded):
+                placement.free_slots(one)
+                placement.load(one, self._places.for_loading(one, state))
+        for buffer, values in pulled:
+            buffer.copy_(values)
+        if self._saved_changes is not None:
+            self.changes.load_state_dict(self._places.for_loading(None, self._saved_changes))
+        self.changes.arrive()
+        self._older, self._has_put_back = None, True
 
     def _finish_step(self) -> None:
         steps, before = self.at.steps, self.at.steps - self.at.take_owed()

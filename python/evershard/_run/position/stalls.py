@@ -83,7 +83,7 @@ class Stalls:
             self.on_stall(max(self._idle, 1))
             warnings.warn(
                 f"run {self._name!r} has passed {span} without a step, and is still at step {self._steps()[0]}: if "
-                "its gradients are not finite, restore a checkpoint. To skip batches, test the epoch and run.batch, "
+                "its gradients are not finite, rewind the run. To skip batches, test the epoch and run.batch, "
                 "because a skipped batch does not advance run.step",
                 LoopWarning,
                 stacklevel=1,

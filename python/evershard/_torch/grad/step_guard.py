@@ -70,8 +70,9 @@ class StepGuard(Hook):
             self._meet(next(iter(self._open)))
         if self._refusal:
             raise EvershardError(
-                f"step {worker.clock} of job {worker.job.name!r} was not applied, because not all ranks have pushed "
-                f"their share of it: restart the ranks, or join the job again on all of them. Cause: {self._refusal}"
+                f"the step at clock {worker.clock} of job {worker.job.name!r} was not applied, because not all ranks "
+                "have pushed their share of it: restart the ranks, or join the job again on all of them. "
+                f"Cause: {self._refusal}"
             )
 
     def after_tick(self, clock: int | None) -> None:
@@ -98,6 +99,6 @@ def _check_ledger(ledger: Any, row: np.ndarray, job: str, clock: int) -> None:
     if ledger.pull(row).any():
         ledger.assign(row, [[0.0]])
         raise EvershardError(
-            f"a step of job {job!r} before step {clock} was applied without the share of a rank that died in tick(): "
+            f"a step of job {job!r} before clock {clock} was applied without the share of a rank that died in tick(): "
             "restore a checkpoint to undo it, or restart the ranks to accept it. on_dead_worker='wait' prevents this"
         )
