@@ -49,13 +49,12 @@ export function runEvents(run, unit = "step") {
 /** For each start, the known [time, step] points. */
 function curves({ history, marks, last_step_ms }, now) {
   const starts = history.filter(({ kind }) => kind === "start");
+  const points = marks.flatMap(({ time_ms, duration_ms, step }) => [[time_ms, step], [time_ms + duration_ms, step]]);
   return starts.map(({ time_ms: from, step, end_ms, end_step: reached }, at) => {
     // Independent workers continue after one of them has failed.
     const to = Math.max(end_ms ?? now, at === starts.length - 1 ? (last_step_ms ?? 0) : 0);
-    const stalls = marks.filter(({ kind }) => kind === "stall");
-    const points = stalls.flatMap((mark) => [[mark.time_ms, mark.step], [mark.time_ms + mark.duration_ms, mark.step]]);
     const within = [...points, [last_step_ms, reached]].filter(([time]) => time > from && time < to);
-    return [[from, step], ...within, [to, reached]];
+    return [[from, step], ...within.sort(([a], [b]) => a - b), [to, reached]];
   });
 }
 
