@@ -137,7 +137,7 @@ def test_a_run_that_skips_an_epoch_is_diverged_until_its_next_step(team):
         for epoch in run.epochs(3):
             if epoch == 2:
                 show(team, lambda found: found["problem"] == "diverged")
-                eventually(lambda: "degraded" in terminal(team, "health"))
+                eventually(lambda: f'{team.namespace}/run" may have diverged' in terminal(team, "health"))
             list(run.batches([IDS])) if epoch == 1 else loop(run)
     show(team, lambda found: found["problem"] is None)
 
@@ -148,7 +148,7 @@ def main(cause, endpoints, namespace, home):
             os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(90)
 
-    timeout = 3 if cause == "step_timeout" else None
+    timeout = 4 if cause == "step_timeout" else None
     train(es.connect(endpoints, namespace=namespace), 9, at={2: fault}, step_timeout=timeout, directory=home)
 
 

@@ -193,10 +193,13 @@ groups:
           or max by (cluster, training_job) (last_over_time(evershard_job_stream_ready_lag[3m]))
           or training_job:evershard_job_stream_lag:max
 
-      # The live workers of each running job. Finished, crashed and aborted jobs have no series.
+      # The live workers of each running job. Finished, crashed and aborted jobs have no series, and neither
+      # has the job that serves as a lock while a table is initialized.
       - record: training_job:evershard_job_workers:running
         expr: |
-          max without (state) (training_job:evershard_job_workers:max{state="live"}) > 0
+          max without (state) (
+            training_job:evershard_job_workers:max{state="live", training_job!~"(.*/)?evershard[.]initialize[.].*"}
+          ) > 0
           unless training_job:evershard_job_aborted:max == 1
 
       # The Unix time since which a job has advanced without a pause of ten minutes.

@@ -3,7 +3,7 @@
 rule_files: [../alerts.yml]
 
 tests:
-  - name: a stall fires on time across a leader change; the same name in another cluster and a finished job do not
+  - name: a stall fires on time across a leader change; the same name in another cluster, a finished job and a lock do not
     interval: 1m
     input_series:
       - {series: 'evershard_job_step{cluster="a", instance="1", training_job="ml"}', values: 0 7x4 stale}
@@ -14,6 +14,8 @@ tests:
       - {series: 'evershard_job_workers{cluster="b", training_job="ml", state="live"}', values: 2x20}
       - {series: 'evershard_job_step{cluster="a", training_job="finished"}', values: 9x20}
       - {series: 'evershard_job_workers{cluster="a", training_job="finished", state="live"}', values: 2 0x19}
+      - {series: 'evershard_job_step{cluster="a", training_job="ads/evershard.initialize.2.1"}', values: 0x20}
+      - {series: 'evershard_job_workers{cluster="a", training_job="ads/evershard.initialize.2.1", state="live"}', values: 1x20}
     alert_rule_test:
       - {eval_time: 9m, alertname: EvershardJobStalled}
       - eval_time: 11m
