@@ -75,6 +75,12 @@ def one_step(cluster, name, dim, route):
         with module.accumulate():
             yield module
         return
+    if route == "run":
+        with est.Run(cluster, name, module) as run:
+            for _ in run.batches([0]):
+                yield module
+                run.optimizer.step()
+        return
     optimizer = est.Optimizer(module)
     if route == "hook":
         module.weight.register_hook(lambda grad: None)
@@ -82,7 +88,7 @@ def one_step(cluster, name, dim, route):
     optimizer.step()
 
 
-@pytest.mark.parametrize("route", ["optimizer", "hook", "block"])
+@pytest.mark.parametrize("route", ["optimizer", "hook", "block", "run"])
 @pytest.mark.parametrize("passes", [1, 200])
 def test_each_row_is_merged_only_a_few_times(small, name, monkeypatch, route, passes):
     def counted(parts, merged=row_sum.merged):

@@ -133,6 +133,12 @@ class SparseRows(Source):
     def is_on_device(self) -> bool:
         return not self._weight.like.is_cpu
 
+    def any(self) -> bool:
+        """Whether a stored value is not zero. This seldom merges the parts, so each backward pass may ask."""
+        if isinstance(self._content, RowSum):
+            return not self._content.is_zero()
+        return bool(self.values[0].any() or self.values.any())
+
     def reported(self, number: torch.Tensor) -> torch.Tensor:
         """The result of a reduction, on the model's device. Filling a tensor there needs no copy."""
         if not self.is_on_device:

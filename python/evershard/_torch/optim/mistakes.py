@@ -213,7 +213,7 @@ def _is_unapplied(handle: Any) -> bool:
     gradient = handle.stored_gradient
     if gradient is None or handle.is_applied:
         return False
-    return bool((gradient.values if isinstance(gradient, SparseRows) else gradient).any())
+    return bool(gradient.any())
 
 
 def _ids_of(optimizer: Optimizer) -> tuple[int, int]:
