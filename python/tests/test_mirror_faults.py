@@ -1,7 +1,7 @@
 """Kills hosts and servers at each point of the mirror's protocol. Every start of the job is on a new host.
 
 A step writes the number of its start to a row, and appends it to the local state. So a stale or older copy differs from
-the rows. `EVERSHARD_JOB_SEEDS` selects other orders of the faults.
+the rows. `EVERSHARD_TEST_JOB_SEEDS` selects other orders of the faults.
 """
 
 import contextlib

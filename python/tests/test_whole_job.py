@@ -21,7 +21,7 @@ import evershard.torch as est
 
 STEPS = 30
 POINTS = ("resume", "forward", "backward", "step", "tick", "after")
-SEEDS = [int(seed) for seed in os.environ.get("EVERSHARD_JOB_SEEDS", "1").split(",")]
+SEEDS = [int(seed) for seed in os.environ.get("EVERSHARD_TEST_JOB_SEEDS", "1").split(",")]
 
 
 def train(rank, ranks, endpoints, home, attempt, fault, options):
