@@ -144,8 +144,7 @@ class Start:
             progress.after_commit.append(parts.agreement.after_commit)
             if (measured := pace.of(member.worker)) is not None:
                 parts.agreement.inform(measured)
-                # With manual commits, another thread may read the batches.
-                progress.on_batch += [measured.mark] if parts.given.commit == "auto" else []
+                progress.around_read = measured.mark
         loaders = Loaders(progress.generators, at.carried, member, self.replays)
         progress.after_commit.append(others.after_commit)
         progress.on_finish.append(others.finish)

@@ -170,6 +170,8 @@ class Loop:
             return []
         self._require_room()
         self.is_threaded |= self.is_manual and self.is_on_other_thread
+        around_read = bool if self.is_on_other_thread else self.progress.around_read
+        around_read(False)
         self._is_reading = True
         try:
             batch = next(feed.batches) if self.is_threaded else self._read(feed)
@@ -178,6 +180,7 @@ class Loop:
             return []
         finally:
             self._is_reading = False
+        around_read(self.is_leased)
         self._yielded += 1
         if self._remedy:
             self._loaders.replays.foresee(self._replay_seconds(feed), self._remedy)

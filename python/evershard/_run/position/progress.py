@@ -69,6 +69,8 @@ class Progress:
         self.on_finish: list[Callable[[], None]] = []
         #: These get each batch that the script reads, after its index in its loop.
         self.on_batch: list[Callable[[int, Any], None]] = []
+        #: The training thread calls this before and after it reads a batch, with whether it may have waited for others.
+        self.around_read: Callable[[bool], object] = bool
         #: These are told whether the optimizer has stepped.
         self.before_commit: list[Callable[[bool], None]] = []
         self.after_commit: list[Callable[[], None]] = []

@@ -58,7 +58,7 @@ class Pace(Hook):
         ticks, count = self._at_tick
         return (ticks << _POSITION_BITS) + 2 * (self._collectives() - count) + self.is_waiting() + 1
 
-    def mark(self, *_: Any, has_waited: bool = False) -> None:
+    def mark(self, has_waited: bool = False) -> None:
         """Ends an interval, which counts as busy unless it had a collective or another wait."""
         since, now, count = self._since, perf_counter(), self._collectives()
         if since is not None and since[1] == count and not has_waited:
@@ -121,4 +121,4 @@ def of(worker: Worker | None) -> Pace | None:
 def mark(worker: Worker | None, has_waited: bool = False) -> None:
     """See `Pace.mark`."""
     if (pace := of(worker)) is not None:
-        pace.mark(has_waited=has_waited)
+        pace.mark(has_waited)
