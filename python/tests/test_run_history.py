@@ -11,6 +11,7 @@ import unicodedata
 import forks
 import pytest
 import teams
+from conftest import CALM
 from teams import eventually, terminal
 from test_run import IDS, Crash, team  # noqa: F401
 from test_run_life import loop, open_run
@@ -83,7 +84,7 @@ def test_the_lost_time_is_that_of_the_faults(team):
 
 def test_the_history_survives_a_failover_and_a_rewind(binary, tmp_path):
     url = tmp_path.as_uri()
-    with es.local(3, 1) as cluster:
+    with es.local(3, 1, server_args=CALM) as cluster:
         killed = []
 
         def kill_leader():

@@ -75,7 +75,10 @@ def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool
     try:
         convert_for(caller, model, job.cluster, rule, name=job.name, if_exists=if_exists, **options)
     except Conflict as error:
-        remedy = "Give Run the table's settings, another name or fresh=True. A new stage= can change the rule's options"
+        remedy = (
+            "Give Run the table's settings, another name or fresh=True. A new stage= can change the rule's options, "
+            "but starts the data and the schedulers again: to change only a rate, set it inside the loop"
+        )
         raise Conflict(str(error).replace(CONVERT_AGAIN, remedy)) from None
     if fresh:
         job.found.clear()
