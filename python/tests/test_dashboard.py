@@ -175,7 +175,7 @@ def test_a_page_that_opens_later_shows_what_happened_to_a_run(binary, browser, t
         expect(browser, "#reasons", "job “run”: 1 restart, 1 rewind in the last 15 min; goodput")
         expect(browser, "#jobs .heading", "step 5,.* batch 5")
         expect(browser, ".goodput", r"Goodput [\d.]+% over .* 2 starts.* to stalls, .* to discarded steps")
-        for title in ("checkpoint at step 3 · good", "stall at step 7", "rewind at step 12 · to step 3", "restart at"):
+        for title in ("checkpoint at step 3 · good", "stall at step 9", "rewind at step 12 · to step 3", "restart at"):
             expect(browser, ".timeline svg title", title)
         expect(browser, ".events", re.escape(f"Crash: {TABLE}{JOB}"))
         expect(browser, "#tables .name", r"^run\.0$")
@@ -184,7 +184,7 @@ def test_a_page_that_opens_later_shows_what_happened_to_a_run(binary, browser, t
         assert browser.get_log("browser") == []
 
     with es.local(1, 1) as cluster:
-        train(cluster, 12, Crash(TABLE + JOB), {3: lambda: cluster.checkpoint(url, "good"), 7: lambda: time.sleep(4)})
+        train(cluster, 12, Crash(TABLE + JOB), {3: lambda: cluster.checkpoint(url, "good"), 9: lambda: time.sleep(6)})
         ended(cluster, 1)
         ctl.run(cluster, "run", "rewind", "run", "--before-step=5", f"--url={url}", "--yes")
         train(cluster, 5, at={5: look})

@@ -95,7 +95,7 @@ def test_the_history_survives_a_failover_and_a_rewind(binary, tmp_path):
 
         train(cluster, 10, Crash("first"), {5: lambda: cluster.checkpoint(url, "good")})
         before = ended(cluster, 1)["history"][0]
-        train(cluster, 25, Crash("second"), {15: kill_leader})
+        train(cluster, 25, Crash("second"), {22: kill_leader})
         earlier = ended(cluster, 2)
         cluster.start_node(killed[0])
         ctl.run(cluster, "run", "rewind", "run", "--before-step=8", f"--url={url}", "--yes")
