@@ -181,7 +181,8 @@ def backup_seconds(job: Job) -> tuple[Limits, Limits]:
         return {"CPU": shard_gb * cpu_per_gb * max(1, shards / job.cores), "network": shards * shard_gb / gb_per_s}
 
     writes = {"disk writes": hosted * shard_gb * RESTORE_WRITES_PER_BYTE / (job.disk_mb_per_s / 1e3)}
-    return limits(led, CHECKPOINT_CPU_SECONDS_PER_GB), limits(hosted, RESTORE_CPU_SECONDS_PER_GB) | writes
+    cap = {"checkpoint_bytes_per_second": led * shard_gb / (job.checkpoint_mb_per_s / 1e3)}
+    return limits(led, CHECKPOINT_CPU_SECONDS_PER_GB) | cap, limits(hosted, RESTORE_CPU_SECONDS_PER_GB) | writes
 
 
 def resident_share(job: Job) -> float:

@@ -52,6 +52,7 @@ class Job:
     disk_reads_per_s: float = number(500_000, 1, 1e9, "its rate of random reads of 4 KiB")
     memory_gb: float = number(0, 0, 1e6, "a node's memory_budget; 0 keeps all rows in memory")
     restart_seconds: int = number(0, 0, 3600, "the server setting; 0 if it is not set")
+    checkpoint_mb_per_s: float = number(105, 1, 1e6, "the server setting checkpoint_bytes_per_second")
 
     def __post_init__(self) -> None:
         for key in fields(self):

@@ -182,9 +182,9 @@ def test_a_checkpoint_reads_the_leaders_and_a_restore_writes_all_replicas(monkey
     monkeypatch.setattr(job_model, "RESTORE_CPU_SECONDS_PER_GB", 7)
     monkeypatch.setattr(job_model, "RESTORE_WRITES_PER_BYTE", 3)
     # Each node leads two shards of 1 GB, and hosts six.
-    job = replace(ROUND, rows=8 * 10**9 // ROUND.row_bytes, cores=3)
+    job = replace(ROUND, rows=8 * 10**9 // ROUND.row_bytes, cores=3, checkpoint_mb_per_s=100)
     checkpoint, restore = job_model.backup_seconds(job)
-    assert checkpoint == pytest.approx({"CPU": 5, "network": 2})
+    assert checkpoint == pytest.approx({"CPU": 5, "network": 2, "checkpoint_bytes_per_second": 20})
     assert restore == pytest.approx({"CPU": 14, "network": 6, "disk writes": 18})
     assert "restore: 18 s or more, limited by disk writes" in sizing.describe(job, estimate(job, FREE))
 
