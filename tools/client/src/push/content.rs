@@ -12,6 +12,9 @@ use crate::non_finite::Found;
 /// From this size on, a table's part of a push gains nothing from sharing messages with other tables.
 pub(crate) const STREAM_BYTES_MIN: usize = 2 << 20;
 
+/// From this size on, two threads may share one table's part of a push.
+const CUT_BYTES_MIN: usize = 8 << 20;
+
 /// One table's part of a push, checked.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Content<'a> {
@@ -43,6 +46,20 @@ impl Content<'_> {
     pub(crate) fn touches_residuals(&self) -> bool {
         self.encoding == Encoding::Int8
             || matches!(self.operation, Operation::Set | Operation::Replace | Operation::Remove)
+    }
+
+    /// Its two halves if it is large and no id can be in both, and otherwise itself. It must have passed [`check`].
+    pub(super) fn pieces(self) -> Vec<Self> {
+        if size_of_val(self.values) < CUT_BYTES_MIN || !self.ids.is_sorted_by(|a, b| a < b) {
+            return vec![self];
+        }
+        let piece = |start: usize, end: usize| Content {
+            ids: &self.ids[start..end],
+            values: &self.values[start * self.dim..end * self.dim],
+            times: self.times.map(|times| &times[start..end]),
+            ..self
+        };
+        vec![piece(0, self.ids.len() / 2), piece(self.ids.len() / 2, self.ids.len())]
     }
 
     fn check(&self, found: &mut Found) -> Result<bool, Error> {

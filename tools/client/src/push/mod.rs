@@ -261,11 +261,12 @@ pub(crate) async fn pack_for_step(
     let deadline = inner.deadline();
     let is_safe = check_whole(inner, contents, options).await?;
     let bytes: usize = contents.iter().map(|content| size_of_val(content.values)).sum();
-    let is_divisible = contents.len() > 1 && !contents.iter().any(Content::touches_residuals);
+    let pieces: Vec<_> = contents.iter().flat_map(|content| content.pieces()).collect();
+    let is_divisible = pieces.len() > 1 && !contents.iter().any(Content::touches_residuals);
     let (messages, rows) = if is_safe && is_divisible && bytes >= HALVED_BYTES_MIN {
         let routing = inner.routing.table(deadline).await?;
         contents.iter().try_for_each(|content| routing.check_table(content.table, content.name))?;
-        packing::pack_in_halves(contents, &routing, |found| inner.reports.tell(found))?
+        packing::pack_in_halves(&pieces, &routing, |found| inner.reports.tell(found))?
     } else {
         pack_checked(inner, contents, options, deadline).await?
     };

@@ -277,6 +277,17 @@ fn counts_give_the_same_messages_as_rows_of_zeros() {
 }
 
 #[test]
+fn a_large_table_is_cut_only_if_its_ids_ascend() {
+    let values = Vec::from_iter((0..3 << 20).map(|at: u32| at as f32));
+    let pieces =
+        Content { times: Some(&[4, 5, 6]), ..gradients(&[1, 2, 3], &values, Encoding::F32) }.pieces();
+    assert_eq!((pieces[0].ids, pieces[0].times), (&[1][..], Some(&[4][..])));
+    assert_eq!((pieces[1].ids, pieces[1].times), (&[2, 3][..], Some(&[5, 6][..])));
+    assert!((pieces[0].values, pieces[1].values) == values.split_at(1 << 20));
+    assert_eq!(gradients(&[1, 1, 3], &values, Encoding::F32).pieces().len(), 1);
+}
+
+#[test]
 fn a_push_with_a_sum_beyond_the_range_is_refused_whole() {
     let pack_as = |operation, non_finite, values: &[f32]| {
         let ids = &[7, 8, 7];
