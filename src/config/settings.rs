@@ -204,10 +204,11 @@ settings! { |host|
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]
     node_in_flight_bytes: u64 = 512 << 20,
-    /// Memory for mirrors of jobs' local state, in addition to memory_budget. 0 refuses all mirrors.
+    /// Memory for mirrors of jobs' local state, in addition to memory_budget. 0 refuses all mirrors
+    /// [default: 10% of the RAM or cgroup limit above 512MiB, from 40MiB to 1GiB].
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
-    mirror_bytes: u64 = 1 << 30,
+    mirror_bytes: u64 = (host.memory_budget() / 6).clamp(40 << 20, 1 << 30),
     /// Gradients of unfinished BSP steps that a node keeps in memory. The rest spill to disk.
     #[arg(skip)]
     #[serde(deserialize_with = "size::deserialize")]

@@ -24,11 +24,25 @@ pub(super) fn apply_record(state: &mut MetaState, record: RecordSchedule) -> Met
 
 /// A restore changes the step. If it replaces a `known` job, this cluster's relation to the target stays.
 pub(super) fn after_restore(restored: &MetaJob, known: Option<&MetaJob>) -> Option<ScheduleProgress> {
-    let progress = restored.schedule_progress.clone()?;
     let before = known.filter(|known| known.id == restored.id).and_then(of);
+    // From cluster version 12 on, the schedule then owes a checkpoint of the restored state.
+    if let Some(before) = before.filter(|before| !before.is_inherited)
+        && restored.lineage.as_ref().is_some_and(|lineage| !lineage.ancestors.is_empty())
+    {
+        let (step, restore) =
+            (restored.rollback?.step, before.restore.or(known.map(super::progress::restore)));
+        return Some(ScheduleProgress {
+            step,
+            restore,
+            name: String::new(),
+            created_ms: 0,
+            ..before.clone()
+        });
+    }
+    let progress = restored.schedule_progress.clone()?;
     Some(match before.filter(|before| before.url == progress.url) {
-        Some(&ScheduleProgress { has_written, is_inherited, restore, .. }) => {
-            ScheduleProgress { has_written, is_inherited, restore, ..progress }
+        Some(&ScheduleProgress { has_written, is_inherited, .. }) => {
+            ScheduleProgress { has_written, is_inherited, ..progress }
         }
         None => progress,
     })

@@ -96,7 +96,12 @@ impl Stalls {
         for job in state.jobs.iter().filter(|_| leads) {
             let pulse = self.histories.pulse(job);
             let (paces, delays) = self.delays(job, &pulse);
-            of_jobs.extend(job_problem(job, pulse.stalled_ms, &delays));
+            // A crash loop or a divergence explains the stall.
+            of_jobs.extend(job_problem(
+                job,
+                if pulse.trouble.is_some() { 0 } else { pulse.stalled_ms },
+                &delays,
+            ));
             if let Some((kind, detail)) = trouble(&pulse).or_else(|| slow_ranks(job, &paces, &delays)) {
                 of_runs.push(RunProblem { kind: kind.into(), job: jobs::name_of(job).to_owned(), detail });
             }

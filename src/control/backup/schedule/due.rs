@@ -48,7 +48,11 @@ impl Last {
     }
 
     pub(super) fn is_rolled_back(&self, job: &MetaJob) -> bool {
-        is_restored_since(self.restore, job)
+        is_restored_since(self.saved_restore(job), job)
+    }
+
+    fn saved_restore(&self, job: &MetaJob) -> Option<u64> {
+        self.restore.or_else(|| schedule_progress::of(job)?.restore)
     }
 
     pub(super) fn is_due(&self, schedule: &CheckpointSchedule, steps: u64, now: Instant) -> bool {
@@ -66,7 +70,7 @@ impl Last {
             created_ms: self.created_ms,
             has_written: self.is_own || known.is_some_and(|known| known.has_written),
             is_inherited: false,
-            restore: self.restore,
+            restore: self.saved_restore(job),
         };
         (Some(&progress) != known).then_some(progress)
     }

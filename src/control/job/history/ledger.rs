@@ -22,6 +22,8 @@ const DECAY: f64 = 0.9;
 pub(super) struct Ledger {
     history: JobHistory,
     seen: HistoryTracking,
+    /// Since a rank has reported the end of a start under DDP: the ranks that have not, with their labels.
+    silent: Vec<(usize, String)>,
     /// Something other than a step has happened since this was last reset.
     pub(super) has_news: bool,
 }
@@ -31,9 +33,13 @@ fn joined(job: &MetaJob) -> impl Iterator<Item = (usize, &MetaWorker)> {
     job.workers.iter().enumerate().filter(|(_, worker)| !worker.nonce.is_empty())
 }
 
+fn is_shared(job: &MetaJob) -> bool {
+    job.local_states.iter().any(|state| state.shared)
+}
+
 impl Ledger {
     pub(super) fn new(mut history: JobHistory) -> Self {
-        Ledger { seen: history.tracking.take().unwrap_or_default(), history, has_news: false }
+        Ledger { seen: history.tracking.take().unwrap_or_default(), history, ..Ledger::default() }
     }
 
     /// What [`Self::new`] takes.
@@ -175,8 +181,7 @@ impl Ledger {
         self.seen.epoch = from(0).map(|worker| worker.epoch).max().unwrap_or(0);
         let HistoryTracking { epoch, first_epoch, step, has_stepped, .. } = self.seen;
         let has_rank_rejoined = epoch - first_epoch >= from(first_epoch).count() as u64;
-        let is_shared = job.local_states.iter().any(|state| state.shared);
-        let is_late = has_stepped && !is_shared && epoch > job.workers.len() as u64;
+        let is_late = has_stepped && !is_shared(job) && epoch > job.workers.len() as u64;
         if self.is_running() && !has_rank_rejoined && !is_late {
             return;
         }
@@ -209,10 +214,12 @@ impl Ledger {
             return;
         }
         // Independent workers may have finished without the dead one.
-        let has_failed = dead.is_some()
-            && (job.local_states.iter().any(|it| it.shared)
-                || joined(job).all(|(_, it)| it.state() != WorkerState::Done));
-        if !has_failed {
+        let has_failed =
+            dead.is_some() && (is_shared(job) || joined(job).all(|(_, it)| it.state() != WorkerState::Done));
+        if has_failed {
+            self.name_silent_ranks();
+        } else {
+            self.silent.clear();
             if self.history.skipped_batches > 0 {
                 self.book(0.0);
                 self.end("finished, but its last batches had no steps", false);
@@ -235,14 +242,30 @@ impl Ledger {
         }
     }
 
-    /// What the worker of this epoch says of itself.
-    pub(super) fn report(&mut self, epoch: u64, skipped_batches: u64, end: Option<&str>) {
+    /// What a live worker says of itself.
+    pub(super) fn report(&mut self, job: &MetaJob, rank: usize, skipped_batches: u64, end: Option<&str>) {
         if skipped_batches > 0 {
             self.has_news |= std::mem::replace(&mut self.history.skipped_batches, skipped_batches) == 0;
         }
         // Ranks of an earlier start may outlive its replacement's beginning.
-        if let Some(cause) = end.filter(|_| epoch >= self.seen.first_epoch || self.seen.has_stepped) {
-            self.end(cause, true);
+        let is_current = job.workers.get(rank).is_some_and(|worker| worker.epoch >= self.seen.first_epoch);
+        let Some(cause) = end.filter(|_| is_current || self.seen.has_stepped) else { return };
+        if is_shared(job) && self.history.starts.last().is_some_and(|start| start.end_ms == 0) {
+            let live = joined(job)
+                .filter(|(_, it)| it.epoch >= self.seen.first_epoch && it.state() == WorkerState::Live);
+            self.silent = live.map(|(rank, worker)| (rank, worker.name.clone())).collect();
+        }
+        self.silent.retain(|(other, _)| *other != rank);
+        self.end(cause, true);
+    }
+
+    /// A killed rank reports nothing, while the others report their broken connections.
+    fn name_silent_ranks(&mut self) {
+        let silent = std::mem::take(&mut self.silent);
+        if let Some(((rank, name), start)) = silent.first().zip(self.history.starts.last_mut()) {
+            let others =
+                if silent.len() > 1 { format!(" and {} more", silent.len() - 1) } else { String::new() };
+            start.cause += &format!("; no report from rank {rank} ({name}){others}, as after a kill");
         }
     }
 
@@ -297,6 +320,7 @@ impl Ledger {
     }
 
     fn add_start(&mut self, start: JobStart) {
+        self.name_silent_ranks();
         let starts = &mut self.history.starts;
         starts.push(start);
         starts.drain(..starts.len().saturating_sub(STARTS_MAX));

@@ -164,7 +164,12 @@ impl Histories {
             let end = &report.end[..report.end.floor_char_boundary(END_CAUSE_BYTES_MAX)];
             let cause =
                 if job.workers.len() > 1 { format!("rank {}: {end}", worker.rank) } else { end.to_owned() };
-            ledger.report(worker.epoch, report.skipped_batches, (!end.is_empty()).then_some(&cause));
+            ledger.report(
+                job,
+                worker.rank as usize,
+                report.skipped_batches,
+                (!end.is_empty()).then_some(&cause),
+            );
         });
     }
 

@@ -60,7 +60,7 @@ impl Run {
     }
 
     fn raise(&mut self) -> &mut Self {
-        self.ledger.report(self.job.next_epoch, 0, Some("OSError"));
+        (0..2).for_each(|rank| self.ledger.report(&self.job, rank, 0, Some("OSError")));
         self
     }
 
@@ -131,4 +131,14 @@ fn a_week_of_checkpoints_leaves_marks_in_the_last_night() {
     assert!(
         marks.iter().filter(|mark| (4..12).contains(&((run.now - mark.time_ms) / 3_600_000))).count() >= 5
     );
+}
+
+#[test]
+fn a_rank_that_ends_without_a_report_is_named() {
+    let mut run = Run::new();
+    let Run { ledger, job, now, .. } = run.start().train(1);
+    ledger.report(job, 0, 0, Some("connection reset"));
+    job.workers.iter_mut().for_each(|worker| worker.set_state(WorkerState::Dead));
+    ledger.observe(job, *now);
+    assert!(ledger.describe().starts[0].cause.starts_with("connection reset; no report from rank 1 "));
 }

@@ -210,6 +210,14 @@ impl JobService for FakeNode {
 #[tonic::async_trait]
 impl CheckpointService for FakeNode {
     type RestoreJobStream = Events<pb::RestoreCheckpointEvent>;
+    type RewindJobStream = Events<pb::RestoreCheckpointEvent>;
+
+    async fn rewind_job(
+        &self,
+        _: Request<pb::RewindJobRequest>,
+    ) -> Result<Response<Self::RewindJobStream>, Status> {
+        not_scripted()
+    }
 
     async fn restore_job(
         &self,

@@ -78,8 +78,16 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
         );
         // A live run has continued until the end of the restore.
         connection.begin_anew();
-        let history =
-            job::with_history(&connection, &run.name).await.ok().flatten().and_then(|job| job.history);
+        let job = job::with_history(&connection, &run.name).await.ok().flatten();
+        if job
+            .as_ref()
+            .is_some_and(|job| job::JobView::of(job).checkpoints.is_none_or(|it| it.to != point.url))
+        {
+            eprintln!(
+                "no schedule saves the run there: run `checkpoint create` if a serving copy follows that URL"
+            );
+        }
+        let history = job.and_then(|job| job.history);
         if let Some(done) =
             history.and_then(|history| history.starts.into_iter().rfind(|start| start.is_restore))
         {
