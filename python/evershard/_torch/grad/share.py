@@ -38,7 +38,7 @@ _SUPPORTED = IN_PLACE | ELEMENTWISE | _REDUCTIONS
 _EXTREMES = {"max": np.max, "any": np.max, math.inf: np.max, "min": np.min, "all": np.min, -math.inf: np.min}
 #: An id's owner adds a rank's later gradients to the mean one by one, which gives the bits of the default mode. Other
 #: ranks lack that mean, so they must keep their gradients apart. Above this size they add them, which rounds otherwise.
-LATER_BYTES = 64 << 20
+LATER_BYTES = 1 << 30
 
 #: Results of reductions over the whole gradient, by name or by the order of the norm.
 Known = dict[Any, float]
