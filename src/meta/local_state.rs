@@ -64,6 +64,12 @@ pub fn is_stranded(job: &MetaJob) -> bool {
     unsaved(job).any(|rank| !can_upload(job, rank))
 }
 
+/// The same, even if no checkpoint needs that state, as after a worker has joined and left without loading it.
+pub fn has_orphan(job: &MetaJob) -> bool {
+    let is_lacking = |state: &LocalState| !state.clocks.contains(&clock_of(job, state.rank));
+    job.local_states.iter().any(|state| is_lacking(state) && !can_upload(job, state.rank))
+}
+
 /// The job of a fenced worker that may still add its last state to the record of `rank`.
 pub fn handed_over<'a>(state: &'a MetaState, worker: &WorkerIdentity, rank: u32) -> Option<&'a MetaJob> {
     let job =

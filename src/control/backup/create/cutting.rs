@@ -132,7 +132,7 @@ impl Cutter {
         let mut awaited = Vec::new();
         loop {
             let state = self.holds.wait_until_held(&self.view, held, deadline).await?;
-            let stranded = namespaces::jobs(&state, scope).filter(|job| local_state::is_stranded(job));
+            let stranded = namespaces::jobs(&state, scope).filter(|job| local_state::has_orphan(job));
             let new = Vec::from_iter(stranded.map(|job| job.number).filter(|job| !awaited.contains(job)));
             if new.is_empty() {
                 return Ok(state);
