@@ -37,6 +37,7 @@ impl Stalls {
     pub fn report(&self, worker: &WorkerIdentity, report: &WorkerReport) {
         let (pace, mut reports) =
             (Pace { progress: report.progress, busy_us: report.busy_us }, self.reports.lock());
+        let pace = if report.end.is_empty() { pace } else { Pace::default() };
         if !reports.contains_key(&worker.job) {
             if pace == Pace::default() {
                 return;
