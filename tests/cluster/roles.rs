@@ -153,8 +153,8 @@ async fn every_method_confines_a_scoped_token_and_refuses_an_expired_one() {
 #[tokio::test]
 async fn a_scoped_token_cannot_use_the_local_state_of_another_namespace() {
     let certs = Certs::new();
-    for name in ["ads", "feed"] {
-        let namespaces = [(name.to_owned(), Role::Train)].into();
+    for (name, role) in [("ads", Role::Admin), ("feed", Role::Train)] {
+        let namespaces = [(name.to_owned(), role)].into();
         certs.authority.add_token(name, Permissions { role: None, namespaces, expires_at: None }).unwrap();
     }
     let cluster = certs.start(single()).await;

@@ -159,7 +159,7 @@ async fn a_table_shows_who_pushed_what_is_not_finite() {
     assert_eq!((&of["last"][0]["action"], &of["last"][0]["column"]), (&"skipped".into(), &3.into()));
     let plain = ctl(&node, &["table", "show", "items"]).await;
     let text = String::from_utf8_lossy(&plain.stdout);
-    assert!(text.contains("job 3 rank 1 (session 9)") && text.contains("NaN"), "{text}");
+    assert!(text.contains("job \"ml\" rank 1 (session 9)") && text.contains("NaN"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -35,10 +35,10 @@ fn runs_are_rewound_and_lose_their_hosts_beside_a_split() {
         step(span, json!({"unattended": {"recovery": recovery, "expires": expires}}))
     };
     let steps = [
-        recover(0, "lose-host", true),
-        recover(2, "rewind", false),
-        recover(1, "lose-host", false),
+        recover(1, "lose-host", true),
         step(0, json!({"split": {"shard": 0}})),
+        recover(1, "rewind", false),
+        recover(0, "lose-host", false),
     ];
     let mut run = Run::of(&history(1, 3, 1, &steps));
     assert_eq!(run.expect_valid()["operations"], json!({"unattended": 3, "split": 1}));
