@@ -47,7 +47,7 @@ FILTER_BYTES_PER_ROW, INDEX_BYTES_PER_BLOCK, BLOCK_BYTES = 4, 32, 4096
 EVICTION_ROWS_PER_S, SCRUB_BYTES_PER_S = 1e6, 300e6
 #: From `make bench-storage ARGS="--parts restore"`, per byte of rows. A restore's are those of a namespace, divided by
 #: its three replicas.
-CHECKPOINT_CPU_SECONDS_PER_GB, RESTORE_CPU_SECONDS_PER_GB, RESTORE_WRITES_PER_BYTE = 4.0, 10.0, 3.5
+CHECKPOINT_CPU_SECONDS_PER_GB, RESTORE_CPU_SECONDS_PER_GB, RESTORE_WRITES_PER_BYTE = 11.1, 18.2, 2.2
 
 THREAD_KINDS = ("runtime", "read", "apply", "log")
 #: CPU time by kind of server thread.
