@@ -82,7 +82,7 @@ impl ScheduleRequests {
         Ok(RestoreCheckpointRequest { url, name: found.name.to_string(), ..Default::default() })
     }
 
-    /// The newest checkpoint before a step of the run's current stage from which it can resume, whoever asked for it.
+    /// Finds the newest resumable checkpoint, scheduled or manual, before a step of the run's current stage.
     pub async fn rewind_point(
         &self,
         job: &MetaJob,
