@@ -207,6 +207,8 @@ impl VoterReconciler {
                 if raft.leading_term().ok() != Some(term) {
                     return Ok(());
                 }
+                // The successor lacks the log before its snapshot, so unarchived entries have one copy fewer.
+                self.retention.archive_now();
                 // One change a time: the next one has to see what this one made of the members, or takes a vote away again.
                 return self.set_voters(raft, voters_with(placement, replacement, &members)).await;
             }

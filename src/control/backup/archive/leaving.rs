@@ -168,9 +168,14 @@ impl ArchiveRetention {
             self.replicas.shard(group).is_ok_and(|shard| shard.machine.remembered_above().is_none());
         let is_archived = !self.archive.is_on || is_uncut || self.archive.index(group) >= Some(index);
         if !is_archived {
-            self.archive.leaving.news.notify_one();
+            self.archive_now();
         }
         is_archived
+    }
+
+    /// Starts the next turn without waiting for the interval.
+    pub(crate) fn archive_now(&self) {
+        self.archive.leaving.announce();
     }
 
     /// How long it can take until another replica has archived what a leader lacks.
