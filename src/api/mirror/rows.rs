@@ -121,12 +121,11 @@ fn lay_out(table: u32, keys: &[u64], rows: &[Bytes]) -> PushBodyBuilder {
     let mut builder = PushBodyBuilder::new((rows.len() + 1) * FLOAT_BYTES);
     let payload = builder.section(table, operation, Encoding::F32, DIM, None, keys);
     for (floats, row) in payload.chunks_mut(FLOAT_BYTES).zip(rows) {
-        let mut padded = [0; ROW_BYTES];
+        // The extra byte lets one load read each triple.
+        let mut padded = [0; ROW_BYTES + 1];
         padded[..row.len()].copy_from_slice(row);
-        for (float, &[low, middle, high]) in
-            floats.as_chunks_mut().0.iter_mut().zip(padded.as_chunks::<3>().0)
-        {
-            *float = (i32::from_le_bytes([low, middle, high, 0]) as f32).to_le_bytes();
+        for (float, word) in floats.as_chunks_mut().0.iter_mut().zip(padded.array_windows().step_by(3)) {
+            *float = ((i32::from_le_bytes(*word) & 0xff_ffff) as f32).to_le_bytes();
         }
     }
     builder
