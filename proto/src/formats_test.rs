@@ -326,8 +326,8 @@ fn what_follows_an_unsafe_recovery_stays_as_it_is() {
 
 fn load_command() -> ShardCommand {
     let mut body = LoadBodyBuilder::new(9, LoadShape { dim: 2, state: 1, notes: 1 });
-    body.push((10, 3, 0), [1.0, -2.0, 0.5, 4.0]);
-    body.push((u64::MAX, 2, LOADED_COUNTING), [8.0]);
+    body.push((10, 3, 0), &[&[1.0, -2.0, 0.5, 4.0]]);
+    body.push((u64::MAX, 2, LOADED_COUNTING), &[&[8.0]]);
     ShardCommand::Load(body.finish())
 }
 

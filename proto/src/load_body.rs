@@ -73,8 +73,9 @@ pub struct LoadedRow<'a> {
 
 impl LoadedRow<'_> {
     /// Its floats: of a live row weights, state, notes; of a counting record its notes.
+    #[inline]
     pub fn floats(&self) -> impl ExactSizeIterator<Item = f32> + '_ {
-        self.floats.chunks_exact(4).map(|raw| f32::from_bits(le_u32(raw, 0)))
+        self.floats.as_chunks().0.iter().map(|raw| f32::from_le_bytes(*raw))
     }
 }
 
@@ -115,7 +116,7 @@ impl LoadBody {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
+    pub(crate) fn decode(bytes: &[u8], keep: impl Fn(&[u8]) -> Bytes) -> Result<Self, &'static str> {
         let head = bytes.get(..HEAD_BYTES).ok_or("cut short")?;
         let shape = LoadShape { dim: le_u32(head, 4), state: le_u32(head, 8), notes: le_u32(head, 12) };
         let floats = u64::from(shape.dim) + u64::from(shape.state) + u64::from(shape.notes);
@@ -138,7 +139,7 @@ impl LoadBody {
         if found != count {
             return Err("the row count does not match the header");
         }
-        Ok(LoadBody { table: le_u32(head, 0), shape, count, rows: Bytes::copy_from_slice(rows) })
+        Ok(LoadBody { table: le_u32(head, 0), shape, count, rows: keep(rows) })
     }
 }
 
@@ -178,13 +179,17 @@ impl LoadBodyBuilder {
         self.count == 0
     }
 
-    /// Adds a row: `(key, steps, flags)`, with the floats that the shape says, of a higher key than the one before.
-    pub fn push(&mut self, (key, steps, flags): (u64, u32, u32), floats: impl IntoIterator<Item = f32>) {
+    /// Adds a row: `(key, steps, flags)`, of a higher key than the one before. Together, `parts` are the floats of its shape.
+    pub fn push(&mut self, (key, steps, flags): (u64, u32, u32), parts: &[&[f32]]) {
         self.rows.put_u64_le(key);
         self.rows.put_u32_le(steps);
         self.rows.put_u32_le(flags);
-        for float in floats {
-            self.rows.put_f32_le(float);
+        for floats in parts {
+            let start = self.rows.len();
+            self.rows.resize(start + 4 * floats.len(), 0);
+            for (raw, float) in self.rows[start..].as_chunks_mut().0.iter_mut().zip(*floats) {
+                *raw = float.to_le_bytes();
+            }
         }
         self.count += 1;
     }
@@ -209,8 +214,8 @@ mod tests {
 
     fn example() -> LoadBody {
         let mut builder = LoadBodyBuilder::new(7, LoadShape { dim: 2, state: 1, notes: 1 });
-        builder.push((3, 5, 0), [1.0, -2.0, 0.5, 9.0]);
-        builder.push((u64::MAX, 2, LOADED_COUNTING), [4.0]);
+        builder.push((3, 5, 0), &[&[1.0, -2.0, 0.5], &[9.0]]);
+        builder.push((u64::MAX, 2, LOADED_COUNTING), &[&[4.0]]);
         builder.finish()
     }
 
@@ -222,7 +227,7 @@ mod tests {
 
     #[test]
     fn rows_come_back_as_they_went() {
-        let body = LoadBody::decode(&encoded(&example())).expect("our own bytes");
+        let body = LoadBody::decode(&encoded(&example()), Bytes::copy_from_slice).expect("our own bytes");
         assert_eq!(body, example());
         let rows: Vec<(u64, u32, u32, Vec<f32>)> =
             body.rows().map(|row| (row.key, row.steps, row.flags, row.floats().collect())).collect();
@@ -245,11 +250,11 @@ mod tests {
             if what == "ascend" {
                 bad[24..32].fill(0xff);
             }
-            let error = LoadBody::decode(&bad).expect_err(what);
+            let error = LoadBody::decode(&bad, Bytes::copy_from_slice).expect_err(what);
             assert!(error.contains(what), "{error} of {what}");
         }
         for cut in 0..good.len() {
-            assert!(LoadBody::decode(&good[..cut]).is_err(), "cut at {cut}");
+            assert!(LoadBody::decode(&good[..cut], Bytes::copy_from_slice).is_err(), "cut at {cut}");
         }
     }
 }

@@ -303,7 +303,7 @@ impl ShardCommand {
         Self::decode_with(bytes, Bytes::copy_from_slice)
     }
 
-    /// As [`ShardCommand::decode`], but the sums of a step share the memory of `bytes`.
+    /// As [`ShardCommand::decode`], but the sums of a step and the rows of a load share the memory of `bytes`.
     ///
     /// # Errors
     /// As [`ShardCommand::decode`].
@@ -393,7 +393,7 @@ impl ShardCommand {
                 };
                 Ok(ShardCommand::Cut { checkpoint, above, is_recorded: version == CUT_VERSION_RECORDED })
             }
-            KIND_LOAD => LoadBody::decode(body).map(ShardCommand::Load).map_err(malformed),
+            KIND_LOAD => LoadBody::decode(body, keep).map(ShardCommand::Load).map_err(malformed),
             KIND_LOAD_STATE => {
                 let state = v1::LoadedState::decode(body).map_err(|error| malformed(&error.to_string()))?;
                 Ok(ShardCommand::LoadState(state))

@@ -38,13 +38,14 @@ pub fn digest(machine: &ShardMachine) -> Option<(u64, Digest)> {
     }
 }
 
-/// Every table as it is now, counted and digested, beside everything else, on this thread, which blocks on the disk. `go_on` is
+/// Every table from `first_table` on as it is now, counted and digested, beside everything else, on this thread, which blocks on the disk. `go_on` is
 /// asked now and then: false ends it.
 ///
 /// # Errors
 /// [`SkipReason`] when this replica cannot tell.
 pub fn table_digests(
     machine: &ShardMachine,
+    first_table: u32,
     go_on: &mut dyn FnMut() -> bool,
 ) -> Result<Vec<CutTable>, SkipReason> {
     let id = next_local_scan(machine);
@@ -55,6 +56,7 @@ pub fn table_digests(
             return Err(SkipReason::Replaying);
         }
         scan_begin::begin_own_scan(&machine.rows, id)?;
+        machine.rows.read().scans().skip_tables_before(id, first_table);
     }
     let gathered = scan_run::scan(&machine.rows, id, go_on, None)?;
     Ok(tables_of(&gathered))

@@ -165,7 +165,7 @@ impl<F: FnMut(usize, SplitRows) -> bool> Batches<'_, F> {
             let Some(RowShape { dim, state, notes }) = self.shapes.get(&table).copied() else { continue };
             let mut body = LoadBodyBuilder::new(table, LoadShape { dim, state, notes });
             for (key, (header, floats)) in rows {
-                body.push((key, header.steps, header.flags), floats);
+                body.push((key, header.steps, header.flags), &[&floats]);
             }
             let load = ShardCommand::Load(body.finish()).encode();
             if !(self.send)(half, SplitRows { round: 0, load, removed }) {

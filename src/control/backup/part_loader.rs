@@ -74,7 +74,7 @@ impl PartLoader {
         request: LoadPartRequest,
         events: &LoadEvents,
     ) -> Result<(), RequestError> {
-        let group = request.group;
+        let (group, first_table) = (request.group, request.first_counted_table);
         let replica = self.replicas.shard(group)?;
         replica.raft.lease().await.map_err(|error| RequestError::from_not_serving(group, &error))?;
         let machine = Arc::clone(&replica.machine);
@@ -86,7 +86,7 @@ impl PartLoader {
         fail::fail_point!("part_loader::loaded");
         let is_wanted = events.clone();
         let mut digests = tokio::task::spawn_blocking(move || {
-            own_scans::table_digests(&machine, &mut || !is_wanted.is_closed())
+            own_scans::table_digests(&machine, first_table, &mut || !is_wanted.is_closed())
         });
         let tables = loop {
             match tokio::time::timeout(TOLD_EVERY, &mut digests).await {
@@ -199,8 +199,7 @@ impl Loader {
                     return Err(RequestError::new(ErrorKind::Corrupt, what));
                 }
                 for row in batch.rows() {
-                    let floats = row.values.iter().chain(row.notes).copied();
-                    entry.push((row.key, row.head.steps, row.head.flags), floats);
+                    entry.push((row.key, row.head.steps, row.head.flags), &[row.values, row.notes]);
                     self.rows += u64::from(row.head.is_live());
                     self.bytes += 4 * (row.values.len() + row.notes.len()) as u64;
                     if entry.bytes() >= PUSH_BODY_BYTES_MAX {

@@ -127,6 +127,8 @@ struct Scan {
     has_cleared: bool,
     /// By table, the only keys that the pass has to read.
     keys: Option<BTreeMap<u32, Vec<u64>>>,
+    /// Otherwise, the table at which it starts.
+    first_table: u32,
 }
 
 /// The scans that run over a replica's rows.
@@ -174,7 +176,15 @@ impl Scans {
             counted_to: None,
             changed: None,
         };
-        running.push(Scan { id, gathered, claimed, viewed: false, has_cleared: false, keys: None });
+        running.push(Scan {
+            id,
+            gathered,
+            claimed,
+            viewed: false,
+            has_cleared: false,
+            keys: None,
+            first_table: 0,
+        });
         true
     }
 
@@ -234,6 +244,18 @@ impl Scans {
         let mut running = self.running.lock();
         let scan = running.iter_mut().find(|scan| scan.id == id)?;
         Some((scan.keys.take()?, scan.gathered.index))
+    }
+
+    /// Narrows a scan that has just begun.
+    pub(crate) fn skip_tables_before(&self, id: ScanId, first: u32) {
+        if let Some(scan) = self.running.lock().iter_mut().find(|scan| scan.id == id) {
+            scan.gathered.tables.retain(|number, _| *number >= first);
+            scan.first_table = first;
+        }
+    }
+
+    pub(super) fn first_table(&self, id: ScanId) -> u32 {
+        self.running.lock().iter().find(|scan| scan.id == id).map_or(0, |scan| scan.first_table)
     }
 
     /// To be told before a row is made for an absent key.

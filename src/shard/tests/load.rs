@@ -53,7 +53,7 @@ fn loads(machine: &ShardMachine, rows: &CutOut, at_once: usize) -> Vec<Bytes> {
         for some in same.chunks(at_once) {
             let mut body = LoadBodyBuilder::new(some[0].0, shape);
             for (_, key, header, floats) in some {
-                body.push((*key, header.steps, header.flags), floats.iter().copied());
+                body.push((*key, header.steps, header.flags), &[floats]);
             }
             commands.push(ShardCommand::Load(body.finish()).encode());
         }
@@ -100,7 +100,7 @@ proptest! {
             let outcome = CommandOutcome::decode(&apply(undisturbed.machine(), entry.clone()));
             prop_assert_eq!(outcome, Ok(CommandOutcome::Done));
         }
-        let found = own_scans::table_digests(undisturbed.machine(), &mut || true).expect("counted");
+        let found = own_scans::table_digests(undisturbed.machine(), 0, &mut || true).expect("counted");
         prop_assert_eq!(&found, &tables);
 
         let first = entries.len() as u64 + 1;
@@ -128,7 +128,7 @@ proptest! {
 
 fn load(table: u32, shape: LoadShape, key: u64, values: &[f32]) -> Bytes {
     let mut body = LoadBodyBuilder::new(table, shape);
-    body.push((key, 0, 0), values.iter().copied());
+    body.push((key, 0, 0), &[values]);
     ShardCommand::Load(body.finish()).encode()
 }
 
@@ -159,9 +159,38 @@ fn nothing_comes_late_and_nothing_that_does_not_fit() {
     assert_eq!(outcome(machine, SESSIONS.encode()), CommandOutcome::Done);
     assert_eq!(outcome(machine, load(2, PLAIN, 6, &[1.0])), CommandOutcome::Closed);
     assert_eq!(outcome(machine, ShardCommand::LoadState(state).encode()), CommandOutcome::Closed);
-    let found = own_scans::table_digests(machine, &mut || true).expect("counted");
+    let found = own_scans::table_digests(machine, 0, &mut || true).expect("counted");
     assert_eq!(found.iter().map(|table| (table.table, table.rows)).collect::<Vec<_>>(), [(2, 1), (6, 0)]);
-    assert_eq!(own_scans::table_digests(machine, &mut || false), Err(SkipReason::Stopped));
+    assert_eq!(own_scans::table_digests(machine, 0, &mut || false), Err(SkipReason::Stopped));
+}
+
+#[test]
+fn a_count_does_not_read_the_tables_before_its_first() {
+    let replica = Replica::new(1, KeyRange::ALL);
+    let machine = replica.machine();
+    let fill = |table: u32, keys: std::ops::Range<u64>| {
+        let shape = machine.rows().schemas()[&table].shape();
+        let values = vec![1.0; shape.floats()];
+        let shape = LoadShape { dim: shape.dim, state: shape.state, notes: shape.notes };
+        for key in keys {
+            assert_eq!(outcome(machine, load(table, shape, key, &values)), CommandOutcome::Done);
+        }
+    };
+    for (table, rows) in [(2, 100), (3, 2), (6, 1)] {
+        outcome(machine, schema(table, false));
+        fill(table, 0..rows);
+    }
+    flush(machine);
+    fill(2, 100..200);
+    fill(3, 2..3);
+    let all = own_scans::table_digests(machine, 0, &mut || true).expect("counted");
+    assert_eq!(Vec::from_iter(all.iter().map(|table| table.rows)), [200, 3, 1]);
+    // A slice has three rows in tests.
+    let mut slices = 0..5;
+    assert_eq!(
+        own_scans::table_digests(machine, 3, &mut || slices.next().is_some()).as_deref(),
+        Ok(&all[1..])
+    );
 }
 
 #[test]

@@ -196,11 +196,12 @@ impl Database {
         Ok(db.latest_sequence_number())
     }
 
-    /// Calls `found` with every row in order, of one table in a range of keys or of all, until it says to stop. `opened` is called once what is to
+    /// Calls `found` with every row in order, of one table in a range of keys or of all from `first_table` on, until it says to stop. `opened` is called once what is to
     /// be seen is settled: runs that are taken in after it are not seen.
     pub(super) fn scan(
         &self,
         table: Option<(u32, u64, u64)>,
+        first_table: u32,
         opened: impl FnOnce(),
         mut found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
@@ -209,7 +210,10 @@ impl Database {
         let mut rows = db.raw_iterator_opt(scan_options(table));
         opened();
         let mut floats = Vec::new();
-        rows.seek_to_first();
+        match first_table {
+            0 => rows.seek_to_first(),
+            table => rows.seek(DiskKey::table_range(table).0),
+        }
         while let Some((key, value)) = rows.item() {
             let DiskKey::Row { table, key } =
                 DiskKey::from_bytes(key).map_err(|what| StoreError::corrupt(&self.path, what))?;

@@ -172,14 +172,21 @@ impl ReplicaStore {
         opened: impl FnOnce(),
         found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.database().scan(None, opened, found)
+        self.scan_rows_from(0, opened, found)
+    }
+
+    /// As [`ReplicaStore::scan_rows`], without the tables before `first_table`.
+    pub fn scan_rows_from(
+        &self,
+        first_table: u32,
+        opened: impl FnOnce(),
+        found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        self.database().scan(None, first_table, opened, found)
     }
 
     /// As [`ReplicaStore::scan_rows`], for some keys by table. Rows that are committed after `opened` must be above
     /// `version`, or of no interest.
-    ///
-    /// # Errors
-    /// As [`ReplicaStore::scan_rows`].
     pub fn scan_keys(
         &self,
         keys: BTreeMap<u32, Vec<u64>>,
@@ -191,9 +198,6 @@ impl ReplicaStore {
     }
 
     /// As [`ReplicaStore::scan_rows`], for one table from a key on.
-    ///
-    /// # Errors
-    /// As [`ReplicaStore::scan_rows`].
     pub fn scan_table(
         &self,
         (table, from_key): (u32, u64),
@@ -210,21 +214,15 @@ impl ReplicaStore {
         opened: impl FnOnce(),
         mut found: impl FnMut(u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.database().scan(Some(range), opened, |_, key, header, floats| found(key, header, floats))
+        self.database().scan(Some(range), 0, opened, |_, key, header, floats| found(key, header, floats))
     }
 
     /// Whether there is a row or tombstone of a table: one seek.
-    ///
-    /// # Errors
-    /// As [`ReplicaStore::scan_rows`].
     pub fn has_rows(&self, table: u32) -> Result<bool, StoreError> {
         self.database().has_rows(table)
     }
 
     /// Calls `found` with the position of each key and its row or tombstone, if there is one.
-    ///
-    /// # Errors
-    /// As [`ReplicaStore::scan_rows`].
     pub fn get_many(
         &self,
         table: u32,

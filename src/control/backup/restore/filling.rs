@@ -113,16 +113,21 @@ impl Filler {
         Ok(filled.into_iter().flatten().collect())
     }
 
-    /// Rows and digests of all tables, as the shards' leaders find them.
+    /// Rows and digests of the tables from `first_counted_table` on, as the shards' leaders find them.
     pub(super) async fn count_tables(
         &self,
         groups: &[GroupPlacement],
+        first_counted_table: u32,
         plan: &Plan,
         request: &RestoreCheckpointRequest,
     ) -> Result<BTreeMap<u32, (u64, Digest)>, RequestError> {
         let mut counts = Vec::new();
         for group in groups {
-            let ask = LoadPartRequest { group: group.group, ..self.request_for(plan, request) };
+            let ask = LoadPartRequest {
+                group: group.group,
+                first_counted_table,
+                ..self.request_for(plan, request)
+            };
             counts.push((nodes_of(group), self.fill_one(ask, &|_, _, _| ())));
         }
         let counted = per_node::run(counts).await?;

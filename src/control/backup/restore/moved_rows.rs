@@ -104,7 +104,7 @@ impl Waiting {
         let mut body = LoadBodyBuilder::new(table, shape);
         for at in order {
             let (key, steps, flags, end) = heads[at];
-            body.push((key, steps, flags), floats[start(at)..end].iter().copied());
+            body.push((key, steps, flags), &[&floats[start(at)..end]]);
         }
         body.finish()
     }

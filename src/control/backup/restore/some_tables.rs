@@ -190,8 +190,13 @@ impl TableRestore<'_> {
 
     /// Compares what was read with the manifest, and what the shards have with what was sent.
     async fn verify(&self) -> Result<(), RequestError> {
-        let found =
-            self.context.filler.count_tables(&self.groups, self.order.plan, self.order.request).await?;
+        // Older tables have lower numbers, and may be far larger.
+        let Some(first) = self.tables.iter().map(|table| table.number).min() else { return Ok(()) };
+        let found = self
+            .context
+            .filler
+            .count_tables(&self.groups, first, self.order.plan, self.order.request)
+            .await?;
         for ((entry, table), sum) in self.entries.iter().zip(&self.tables).zip(&self.copied) {
             let read = sum.read.to_string();
             if (sum.rows, &read) != (entry.rows, &entry.digest) {
