@@ -31,7 +31,7 @@ fn few() -> ProptestConfig {
 fn of_restores() -> Vec<Bytes> {
     let mut rows = LoadBodyBuilder::new(4, LoadShape { dim: 2, state: 0, notes: 0 });
     rows.push((3, 0, 0), &[&[1.0, 2.0]]);
-    rows.push((u64::MAX, 0, 0), [3.0, 4.0]);
+    rows.push((u64::MAX, 0, 0), &[&[3.0, 4.0]]);
     let state = LoadedState {
         clock_ms: u64::MAX,
         clocks: vec![TableClock { table: 6, clock: u64::MAX }],
