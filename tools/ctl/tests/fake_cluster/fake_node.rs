@@ -294,6 +294,8 @@ fn url(address: SocketAddr) -> String {
 
 /// An address where nobody listens.
 pub(crate) fn dead() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    url(listener.local_addr().unwrap())
+    // It stays bound, or another fake node could get the port.
+    let socket = Box::leak(Box::new(tokio::net::TcpSocket::new_v4().unwrap()));
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    url(socket.local_addr().unwrap())
 }
