@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! the state beside the rows -> tables in turn: batches of the merged links -> entries of a push's length, some in flight -> all applied
-//!   -> every table counted and digested as it is now
+//!   -> the requested tables counted and digested as it is now
 //! ```
 //!
 //! Invariants:
