@@ -45,9 +45,9 @@ COLD_STORE_MEAN, COLD_STORE_PEAK = 1.6, 2.4
 FILTER_BYTES_PER_ROW, INDEX_BYTES_PER_BLOCK, BLOCK_BYTES = 4, 32, 4096
 #: A node's limit for eviction scans, and a planning rate for one scrub.
 EVICTION_ROWS_PER_S, SCRUB_BYTES_PER_S = 1e6, 300e6
-#: From `make bench-storage ARGS="--parts restore"`, per byte of rows. A restore's are those of a namespace, divided by
-#: its three replicas.
-CHECKPOINT_CPU_SECONDS_PER_GB, RESTORE_CPU_SECONDS_PER_GB, RESTORE_WRITES_PER_BYTE = 11.1, 18.2, 2.2
+#: From the restore benchmark of the performance page, per byte of rows. A restore's are those of a namespace,
+#: divided by its three replicas.
+CHECKPOINT_CPU_SECONDS_PER_GB, RESTORE_CPU_SECONDS_PER_GB, RESTORE_WRITES_PER_BYTE = 8.2, 15.8, 3.2
 
 THREAD_KINDS = ("runtime", "read", "apply", "log")
 #: CPU time by kind of server thread.

@@ -1,14 +1,14 @@
 """Times a full checkpoint and its restore, beside ``torch.save`` and ``torch.load`` of as many bytes.
 
-CPU time and written bytes are those of this process and all servers, until they are idle again. They are divided by
-the size of the weights and the optimizer state. Reads come from the page cache.
+CPU time and written bytes are those of this process and all servers, divided by the size of the weights and the
+optimizer state. Reads come from the page cache. All shards are flushed before and after each case, so a restore counts
+the flush of its own rows, and not that of earlier pushes.
 """
 
 from __future__ import annotations
 
 import os
 import tempfile
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -21,25 +21,25 @@ import system_evershard as system
 import usage
 from workload import Workload
 
-#: The processes are idle once they use less than this share of a core for a second.
-IDLE_SHARE, SETTLE_SECONDS_MAX = 0.15, 60
+import evershard as es
+
+#: An idle shard is flushed after 30 intervals, which would take a minute by default.
+SERVER_ARGS = ["--flush-interval-ms", "250"]
 
 
-def settled_usage(pids: list[int]) -> np.ndarray:
+def settled_usage(cluster: es.LocalCluster | None) -> np.ndarray:
     """CPU seconds and written bytes so far."""
-    for _ in range(SETTLE_SECONDS_MAX):
-        cpu = usage.cpu_seconds(pids)
-        time.sleep(1)
-        if usage.cpu_seconds(pids) - cpu < IDLE_SHARE:
-            break
+    pids = [os.getpid()]
+    if cluster is not None:
+        monitor.settle(cluster)
+        pids += monitor.pids(cluster)
     return np.array([usage.cpu_seconds(pids), usage.written_bytes(pids)])
 
 
-def measure(case: str, size: int, servers: list[int], call: Callable[[], object]) -> None:
-    pids = [os.getpid(), *servers]
-    before = settled_usage(pids)
+def measure(case: str, size: int, cluster: es.LocalCluster | None, call: Callable[[], object]) -> None:
+    before = settled_usage(cluster)
     _, seconds = runner.timed(call)
-    cpu, written = settled_usage(pids) - before
+    cpu, written = settled_usage(cluster) - before
     print(
         f"restore: {case}: {seconds:.2f} s, {size / seconds / 1e6:.0f} MB/s, {cpu / size * 1e9:.1f} CPU s per GB, "
         f"{written / size:.2f} bytes written per byte"
@@ -57,18 +57,18 @@ def with_pytorch(size: int) -> None:
 
     with tempfile.TemporaryDirectory() as home:
         values, path = torch.randn(size // 4), Path(home, "values.pt")
-        measure("torch.save", size, [], save)
-        measure("torch.load", size, [], lambda: values.copy_(torch.load(path)))
+        measure("torch.save", size, None, save)
+        measure("torch.load", size, None, lambda: values.copy_(torch.load(path)))
 
 
 def with_evershard(workload: Workload, namespace: str, scope: str) -> None:
-    with system.local(3, namespace=namespace) as cluster:
+    with system.local(3, namespace=namespace, server_args=SERVER_ARGS) as cluster:
         (table,), url = system.fill(cluster, workload), f"file://{cluster.dir}/checkpoints"
-        size, servers, ids = workload.live_bytes, monitor.pids(cluster), np.arange(0, workload.rows, 100)
-        measure(f"checkpoint of {scope}", size, servers, partial(cluster.checkpoint, url, "base"))
+        size, ids = workload.live_bytes, np.arange(0, workload.rows, 100)
+        measure(f"checkpoint of {scope}", size, cluster, partial(cluster.checkpoint, url, "base"))
         saved = table.pull(ids)
         table.push(ids, np.ones_like(saved))
-        measure(f"restore of {scope}", size, servers, partial(cluster.restore, url, "base"))
+        measure(f"restore of {scope}", size, cluster, partial(cluster.restore, url, "base"))
         if not np.array_equal(cluster.table(table.name).pull(ids), saved):
             raise SystemExit("the restored rows differ")
 
