@@ -2,7 +2,7 @@
 
 One server and memory durability: neither replicas nor disks change a bit of a model that is trained in step, and so a run
 needs less of the machine. Prints one line a run, and the mean distance to f32 for each encoding; exit code 1 when that is
-above what docs/guide/pipelining.md says (0.002 for bf16, 0.005 for int8).
+above what docs/reference/performance.md says (0.002 for bf16, 0.005 for int8).
 
 Not here: the training (training.py, worker.py).
 """
