@@ -140,7 +140,7 @@ def movielens():
             pytest.skip(str(error))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def small(binary, tmp_path_factory):
     """One node and two shards without fsync, for tests that take many steps."""
     with es.local(1, 2, str(tmp_path_factory.mktemp("small")), durability="memory") as cluster:
