@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use evershard_proto::v1::UnsafeRecoverRequest;
 
-#[cfg(feature = "failpoints")]
 use crate::support::metrics::metric;
 use crate::support::placement::{ctl, ctl_ok};
 use crate::support::small_disk::SmallDisk;
@@ -249,16 +248,24 @@ async fn removing_rows_frees_a_full_disk() {
         || !is_low(&cluster).await
     {
         mibs += 1;
+        // At full speed, a writer can fill a third of this disk between two measurements of it.
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // A fast writer passes the mark before the disk is measured again, so `mibs` varies. The kept rows fit in any case, but copying
-    // them takes twice the space that the mark alone leaves.
-    let kept = 26;
-    assert!(mibs > kept + 4, "refused after {mibs} MiB");
+    // Copying the kept rows takes more space than the mark alone leaves. The others are enough for a compaction on any disk.
+    let kept = 20;
+    assert!(mibs >= 35, "refused after {mibs} MiB");
     let (operator, removed) = (create(&cluster, "items").await, mibs - kept);
     operator.table.remove(&Vec::from_iter(0..removed * ROWS_PER_MIB)).await.unwrap();
+    // A compaction may start in the middle of the removal. If the disk has space afterwards, the rest waits for a later one.
     eventually("the space returns", || async {
         let stored = cluster.replica(1, 0).await.unwrap().tables[0].disk_bytes / MIB;
-        if (kept / 2..kept + 3).contains(&stored) { Ok(()) } else { Err(format!("{stored} MiB of {mibs}")) }
+        let pending = metric(&cluster, 1, "evershard_compaction_pending_bytes").await as u64 / MIB;
+        let is_low = is_low(&cluster).await;
+        if !is_low && stored < mibs - 2 && (kept..kept + 4).contains(&stored.saturating_sub(pending)) {
+            Ok(())
+        } else {
+            Err(format!("{stored} MiB of {mibs}, of which {pending} are obsolete; the disk is low: {is_low}"))
+        }
     })
     .await;
     write(&operator, 0..2).await;
