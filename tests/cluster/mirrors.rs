@@ -82,6 +82,22 @@ async fn a_state_that_is_lost_with_its_node_is_not_replaced_by_an_older_one() {
     assert!(matches!(start(&cluster, LONG_LEASE, 2).await, Err(StartError::Lost(2))));
 }
 
+/// A node whose meta replica lags is in the same position as one that stops before the tick.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_node_stores_a_copy_whose_tick_it_has_not_seen() {
+    let mut cluster =
+        Cluster::start(Options { shards: 2, ..Options::default() }.arg("--stop-wait-seconds", 0)).await;
+    let mut run = start(&cluster, LONG_LEASE, 1).await.unwrap();
+    run.prepare().await.unwrap();
+    let node = holder(&cluster, 1).await;
+    cluster.node(node).begin_stop();
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    run.tick().await.unwrap();
+    assert!(cluster.node_mut(node).wait_end().success());
+    cluster.restart(node);
+    assert_eq!(start(&cluster, LONG_LEASE, 2).await.unwrap().value, 1.0);
+}
+
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     /// The node that takes the copies dies at this point.

@@ -200,15 +200,9 @@ impl Held {
         (mirror.is_storing, mirror.failure) = (false, error.map(|error| (Instant::now(), error)));
     }
 
-    /// Whether a copy is of a clock that its job has reached, or is certain to reach.
-    pub(super) fn has_unsaved(&self, state: &MetaState) -> bool {
-        let is_reached = |copy: &Arc<StateCopy>| {
-            let job = state.jobs.numbered(copy.job);
-            job.is_some_and(|job| {
-                copy.clock <= local_state::clock_of(job, copy.rank) || job.publication.is_some()
-            })
-        };
-        self.mirrors.values().any(|mirror| mirror.is_storing || mirror.copies.iter().any(is_reached))
+    /// A copy of the next clock counts too: its tick may be in flight, or committed and not yet applied on this node.
+    pub(super) fn has_unsaved(&self) -> bool {
+        self.mirrors.values().any(|mirror| mirror.is_storing || !mirror.copies.is_empty())
     }
 
     pub(super) fn list(&self, jobs: &[u64]) -> Vec<MirroredCopy> {

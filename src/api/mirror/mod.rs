@@ -100,11 +100,11 @@ impl Mirrors {
         self.held.lock().end_attempt(&copy, stored.err());
     }
 
-    /// Refuses further mirrors, and waits until `run` has stored the current ones.
+    /// Refuses further mirrors, and waits until `run` has stored or dropped the others.
     pub async fn store_before_stop(self: Arc<Self>) {
         self.held.lock().is_closed = true;
         let deadline = Instant::now() + STORE_AT_STOP_WITHIN;
-        while self.held.lock().has_unsaved(&meta_of(&self.replicas)) {
+        while self.held.lock().has_unsaved() {
             if Instant::now() > deadline {
                 return tracing::warn!("stopping with a mirrored state that is not stored");
             }

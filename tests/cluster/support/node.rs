@@ -169,8 +169,13 @@ impl Node {
 
     /// SIGTERM, and waits for the end.
     pub(crate) fn stop(&mut self) -> ExitStatus {
-        self.signal(libc::SIGTERM);
+        self.begin_stop();
         self.wait_end()
+    }
+
+    /// Sends SIGTERM, and does not wait.
+    pub(crate) fn begin_stop(&self) {
+        self.signal(libc::SIGTERM);
     }
 
     /// Waits until it ends by itself.

@@ -117,6 +117,14 @@ impl MirroredRun {
     /// A call failed.
     pub async fn step(&mut self) -> Result<(), Error> {
         self.prepare().await?;
+        self.tick().await
+    }
+
+    /// Ends a step that was prepared.
+    ///
+    /// # Errors
+    /// A call failed.
+    pub async fn tick(&mut self) -> Result<(), Error> {
         self.worker.tick(format!("evershard.run step={}", self.worker.clock() + 1).as_bytes()).await?;
         self.value += self.gain;
         Ok(())
