@@ -54,7 +54,52 @@ class Run:
 
     It keeps the model, the optimizer, its schedulers, the global generators and the position in the data. The first
     loop loads them, so create schedulers, and call `keep` and `after_step`, before it. By default the ranks step
-    together under DDP, and must run the same loops. docs/guide/restarts.md has the guarantees and corner cases.
+    together under DDP, and must run the same loops. docs/guide/restarts.md has the guarantees.
+
+    When it starts:
+
+    - An existing job is joined at the first loop. That fences its earlier workers, and raises the errors of `resume`.
+      A scheduler, `keep` or `after_step` after that point raises ``RuntimeError``.
+    - A restart warns, and continues from its stored state, if the number of ranks has changed, or the initial options
+      of the optimizers, the rule or the schedulers.
+    - ``fresh=True`` resumes if ``TORCHELASTIC_RESTART_COUNT`` or ``SLURM_RESTART_COUNT`` reports a restart, and the
+      same ``SLURM_JOB_ID``, or else ``TORCHELASTIC_RUN_ID``, started the run last. A `launch_id` replaces these
+      variables, and the run remembers the last 400 ids.
+    - Before ``fresh=True`` deletes anything, it checks the token's role, the quotas, the rule and the job's settings.
+      The function in `local` runs afterwards.
+    - With `start_from`, rank 0 copies the rows in pieces, so they need not fit in memory. A table with ``unbounded``,
+      ``admission`` or ``eviction`` gets the rows that exist.
+    - In a new stage, another class of local optimizer starts without state, and another kind of rule raises. A
+      server-side schedule and a stream's offsets continue.
+    - ``if_lost="restore"`` needs only a ``train`` token, and waits up to five minutes for another restore. It raises
+      `LocalStateLost` if the checkpoint lacks one of the tables, another run has one of them, or other independent
+      workers are live or have finished. After restoring a checkpoint of clock 0 it raises, and the next start trains
+      from the beginning.
+
+    With several ranks:
+
+    - After a load, an unfreezing or a step that bypassed DDP, the ranks compare their parameters. If some have begun
+      to differ, all ranks raise ``RuntimeError`` instead of committing.
+    - `step_timeout` covers reading a batch, the loop's body, `after_step` and each commit, also at the end of a loop
+      or epoch. If native code holds the GIL, or the process is suspended, the rank exits 10 s later and uploads
+      nothing. That uses the process's only ``faulthandler.dump_traceback_later`` timer.
+    - A rank that is restarted alone after the others have finished waits 20 s for them, if it has the same
+      `launch_id`, or has none and had not finished itself. It then runs without a process group: the loops load the
+      state and yield nothing, and a commit raises. This needs `Run` to initialize the process group, outside torchrun.
+    - For independent workers, the end of an epoch or loop commits a step without gradients, which counts for the
+      staleness and in the divisor of ``aggregate="mean"``. With ``staleness=0`` they refuse a process group of several
+      ranks.
+
+    When the script calls ``run.module.load_state_dict()``:
+
+    - The optimizer's state is kept. Until the next commit, the cluster holds a copy of the overwritten rows, at 4/3 of
+      their size.
+    - A restart ignores a load that comes before the point where it continues. So does a later stage before its first
+      loop.
+    - An independent worker raises ``RuntimeError``, and changes nothing, if the load would change its `dense` layers.
+      Evaluate such a state in the result of `materialize`. With several workers, a load of the run's own
+      ``state_dict()``, or of rows together with layers, also raises once the first loop has begun. Plain rows alone
+      are then written with a `StateWarning`.
 
     Args:
         name: of the job, and the prefix of the tables.
@@ -285,6 +330,32 @@ class Run:
         Of a finished loop, it reads both batches of a list or array, and the first of a ``DataLoader`` with PyTorch's
         samplers or of a loader with a state. The last batch does not count if it is on a device, or if the loader
         draws from a global generator.
+
+        A replay of trained batches prints its progress, and a run says once, on stderr, when one may take more than
+        five minutes. For a loader with workers, that estimate is the time of the whole loop, which is an upper bound.
+        For other data, it is the time spent waiting for batches.
+
+        A restart is not exact in these cases:
+
+        - The dataset draws random numbers in ``persistent_workers``, or shuffles in the training process with a global
+          generator that the model also uses. `seek` makes both exact.
+        - The script gives its loader's generator the same seed in each epoch, and restarts before the second epoch's
+          first step.
+        - Two runs of one script share a generator or persistent workers, and it restarts before the second run's first
+          step. For a generator, `keep` in both runs avoids that.
+
+        With `seek`:
+
+        - A restart loads at most ``2 + num_workers * (prefetch_factor + 1)`` trained batches. Persistent workers load
+          ``num_workers * prefetch_factor`` more.
+        - The global generators of PyTorch, NumPy and ``random`` are seeded from the script's seed, the loop, the rank
+          and the batch's index. That affects the dataset, ``collate_fn`` and a sampler of your own, but not the model.
+        - If the dataset has a generator or a position of its own, the restart warns that the checksum of the last
+          trained batch differs.
+        - You can add the option at a restart. With PyTorch's samplers, the epoch continues with the same samples.
+        - An ``IterableDataset``, a generator, ``in_order=False`` and the loaders of torchdata and accelerate are
+          refused.
+        - A prefetcher's thread can read the loader only if that has workers and one of PyTorch's samplers.
 
         Args:
             data: a loader or other iterable, :class:`evershard.Partitions`, a :class:`PartitionDataset` or its
