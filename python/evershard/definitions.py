@@ -4,6 +4,24 @@ The optimizers run on the servers (docs/guide/optimizers.md). Their arguments ar
 ``beta1`` and ``beta2`` for ``betas``. ``clip_value`` limits each element of a gradient and ``clip_norm`` the norm of
 each row; 0 turns a limit off. ``schedule`` scales the learning rate.
 
+Under a PyTorch scheduler, each step carries its rate. The table's definition gets that rate when the program uses the
+cluster for more than reading rows, at a checkpoint, at the end of a loop, when the rate exceeds it by a quarter, and at
+least every 1,000 steps. A rate that another program sets has no effect until the scheduled one has been constant for
+100 steps.
+
+As in PyTorch, a gradient whose square overflows freezes that weight under Adagrad, RMSprop and Adam. Clipping prevents
+this. Unlike in PyTorch, centered RMSprop clamps a negative variance to 0 instead of producing NaN.
+
+A hot row can get billions of updates, so the servers depart from plain float32 where it would fail. The results stay
+deterministic.
+
+- From a row's 2^20th update, the sums of squares of Adagrad and FTRL round stochastically. They would otherwise stop
+  growing.
+- Subnormal moments become 0, unless ``eps`` is below 1e-16, and so do weights below 1e-30 under weight decay. They
+  would otherwise slow each update several times.
+- A row's update count wraps from 2^32 - 1 to 2^31, because it seeds the rounding of 16-bit weights. Its frequency for
+  ``max_rows`` saturates instead.
+
 An initial value depends only on the seed, the id and the column, so tables with one seed start out equal.
 """
 
@@ -86,7 +104,10 @@ class Adam:
 
 @dataclasses.dataclass(frozen=True)
 class SparseAdam:
-    """``torch.optim.SparseAdam``. Steps are counted by the job, or else by an ``evershard.torch.Optimizer``."""
+    """``torch.optim.SparseAdam``. Steps are counted by the job, or else by an ``evershard.torch.Optimizer``.
+
+    Outside a job, Rust and gRPC clients set the push's ``clock``.
+    """
 
     lr: float = 0.001
     beta1: float = 0.9
@@ -232,6 +253,9 @@ class Eviction:
     Leaders scan every ``eviction_interval_ms``, at up to a million rows per second, and spare rows that change
     meanwhile. ``max_rows`` evicts at most 65,536 rows per shard and scan, and none from a shard within its share. Like
     ``expire_seconds``, it records the time of each write, so ``checkpoint diff`` finds two equal runs different.
+
+    The steps are those of the table's fastest worker, and a later job continues from them. Pushes outside a job do not
+    advance them.
 
     Time without a leader, and between a checkpoint and its restore, does not count. A restore that merges shards
     continues from their lowest time and step, which can only delay evictions.

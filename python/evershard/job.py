@@ -131,6 +131,16 @@ class Worker:
     After an exception, or if it cannot leave, its lease ends and ``on_dead_worker`` applies. A replacement continues
     from the last tick. Calls raise ``Fenced`` once the worker has lost its rank.
 
+    Under BSP, the batch of a worker that dies in step 10 counts once:
+
+    - If the step is still open, the replacement repeats the batch, and only its gradients count.
+    - If the servers had stored all workers' gradients, those count, and the replacement starts at step 11.
+    - If the others finished it under ``"continue"``, the replacement trains that batch in the next open step.
+
+    A failed or cancelled push is not part of a BSP step, and can be repeated. Leaving discards the pushes since the
+    last tick. A push cannot override the step's learning rate, and if workers schedule different ones, the lowest
+    rank's holds.
+
     A signal handler that has interrupted one of its calls cannot use it (``RuntimeError``). Raise an exception there,
     as ``sys.exit()`` does, to end the block.
     """

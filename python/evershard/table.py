@@ -314,6 +314,24 @@ class Table:
         The keywords are that command's flags, and None means detected. ``progress`` draws a bar on standard error,
         by default if that is a terminal.
 
+        Without ``ids``, the ids are the first of these:
+
+        1. ``NAME.ids`` beside ``NAME.vectors``, or a field ``id``.
+        2. A field named like an id (``item_id``, ``movieId``), a named pandas index, or the leading integers or words
+           of a text file without a header.
+        3. Any other field with one whole number or string per row.
+        4. The row numbers, from 0.
+
+        A repeated id is an error. It keeps its last row instead if the field is ``id``, a single ``NAME.ids``, or
+        given with ``ids``.
+
+        Several files are joined if their names count parts (``part-1.npy``, ``part-2.npy``) or their ids are distinct.
+        Files that may be versions of one table (``best.pt`` and ``last.pt``, or ``epoch_1.npz`` and ``epoch_2.npz``)
+        are refused if they have no ids or share one. To join them, name them in order, with ``row_numbers`` or ``ids``.
+
+        1-D files are joined as rows of width 1. Files such as ``3.npy`` and ``17.npy`` may instead each be one item's
+        vector, so check the report, and stack such vectors into one array first.
+
         Returns:
             How the input was read: ``rows``, ``dim``, ``id_source``, ``vector_source``, ``notes`` and more.
             The logger ``evershard`` also gets each note, at level INFO.

@@ -48,7 +48,15 @@ def dtype_name(dtype: Any) -> str:
 
 
 class Tensor:
-    """A dense tensor, from :meth:`evershard.Cluster.create_tensor` or :meth:`evershard.Cluster.tensor`."""
+    """A dense tensor, from :meth:`evershard.Cluster.create_tensor` or :meth:`evershard.Cluster.tensor`.
+
+    The servers store it as float32, in blocks of up to 16,384 elements. So:
+
+    - A pull is atomic only per block, except between synchronous steps.
+    - Row-wise Adagrad, ``clip_norm`` and ``skip_row`` are refused, because they would act on blocks.
+    - ``assign``, and pushes with most optimizers, need slices at multiples of :attr:`aligned_rows`. They would
+      otherwise disturb the rest of a block.
+    """
 
     _pickled_binding: Tuple[int, bool]
 

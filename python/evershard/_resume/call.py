@@ -59,6 +59,19 @@ def resume(
     A state holds only tensors, arrays, numbers and strings, in dicts, lists and tuples. Loading runs no pickle. A
     DTensor must be laid out like one of the parameters, and loads only on the same ranks.
 
+    Each host keeps two copies of the state, and one more per step in flight. The files have checksums, and a running
+    rank writes them again if something like systemd's ``RemoveIPC`` deletes them. They are removed once the worker has
+    stopped and the cluster has the state. The table ``evershard.state.<job>`` gets the state every three minutes, when
+    the workers stop, for a checkpoint, and for `load`. It takes 4/3 of the state's size, and twice that during an
+    upload.
+
+    If no server has space for a mirror, the default tries again each minute. Independent workers have a mirror each.
+    If the mirror's server fails, the rank sends the state to another at its next step, or within about five seconds of
+    the cluster answering again. A restart waits while a server stores the mirror. If that keeps failing, it raises
+    `DeadlineExceeded` with the cause, whatever `if_lost` is: fix the cause, and start again. A restart does not wait
+    for a server that has been silent for 3.5 s. By default it then raises, and a later start finds the state if that
+    server has returned with its memory.
+
     On SIGTERM or SIGUSR1 one rank uploads the state. The others do so only if that has not happened within 1 s plus 1 s
     per 20 MB. If the program has its own handler, the upload happens when the worker leaves, or when the job's clock
     stands still for a second within five minutes of the signal. SIGUSR1 is left to Lightning, if that is imported. An

@@ -38,6 +38,15 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     server-side checkpoint at the URL of ``checkpoints=``, which is deleted when Lightning removes or overwrites the
     file. Without one, loading the file raises ``RuntimeError``, unless the run's tables are still at its step.
 
+    - Such a checkpoint is incremental, and named ``lightning-STEP-...``. If it fails, the fit warns and continues.
+      ``keep_last`` spares it, and ``checkpoint prune`` does not.
+    - The loading process reads the URL that the file names, with its own credentials, and needs space for the rows in
+      ``TMPDIR``. During ``ckpt_path=``, the cluster also holds a copy of the rows that change.
+    - ``load_from_checkpoint`` needs ``import evershard.torch``, memory for twice the tables, and no cluster. For
+      untrained rows from the meta device, it starts a temporary server. For an ``unbounded`` table, its error gives
+      the call of `load` to use instead.
+    - A module that opens its tables itself, outside a run, keeps the cluster's rows and warns.
+
     A Slurm requeue writes no file, and the trainer loads none that Lightning finds by itself. After SIGTERM, the exit
     status is 143. A deep copy of the trainer fits the same run.
 

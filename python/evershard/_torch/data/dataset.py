@@ -48,6 +48,16 @@ class PartitionDataset(IterableDataset):
     as when every batch is padded to one size, it calls ``collate([])``, which must return the empty batch. An empty
     batch's non-finite gradients become zero. In a step that mixes samples and empty micro-batches, so do those of any
     pass with a non-finite loss.
+
+    In a job without a `Run`, Lightning and accelerate take each batch early, so pass ``lookahead=1``, and train every
+    batch in order.
+
+    | Raises | Alternative |
+    |---|---|
+    | Batching in ``DataLoader`` | The dataset's `batch_size` and `collate` |
+    | Loader processes over a wrapper or an overridden ``__iter__`` | Transform in `read`, `collate` or ``collate_fn`` |
+    | Taking batches in another thread | Loader processes |
+    | ``accelerator.prepare(loader)`` with several processes | The unprepared loader |
     """
 
     def __init__(

@@ -100,6 +100,9 @@ class Optimizer(torch.optim.Optimizer):
     It also covers the model's `DenseParameters`. There is one parameter group for each initial learning rate.
     As in PyTorch, gradients stay until ``zero_grad()``, and ``eval()`` does not stop them.
 
+    Every other optimizer drops the tables, so that none is updated twice. Give them back to one that only edits
+    gradients, such as a task balancer: ``balancer.param_groups[0]["params"].append(model.user.weight)``.
+
     Under ``torch.distributed``, every rank must use a table in each backward pass. ``no_sync()`` works, and so does
     ``join()`` outside a job. Without ``torch.distributed``, clipping and overflow checks see only this worker's
     gradients.
@@ -110,6 +113,10 @@ class Optimizer(torch.optim.Optimizer):
     - Norms of order 1, 2 and infinity, ``min``, ``max``, ``any`` and ``isfinite().all()``, also on one rank alone.
     - Other reductions to one number, and norms after clamping, on all ranks together. Otherwise they raise after 10 s,
       or 30 s if all have asked before.
+
+    The sums are bit-identical to unsharded ones, but norms and clipped gradients can differ by rounding. So can a step
+    that continues after a synchronized backward pass, once a rank has computed more than 1 GiB of further gradients of
+    one table.
 
     The gradients of `DenseParameters` are not sharded, nor are any inside ``join()`` once a rank has run out of data.
     If a rank dies inside ``tick()`` under ``on_dead_worker="continue"``, the step can apply without its share. The
