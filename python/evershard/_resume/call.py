@@ -56,6 +56,9 @@ def resume(
     own rank. After a resize from n ranks whose states differed, rank r gets that of rank r mod n, with a warning. In a
     job without a process group, an added worker starts with the state of worker 0.
 
+    With a ``StatefulDataLoader``, keep the epoch too, and restart in that epoch. After an epoch's last tick, the loaded
+    loader yields nothing once.
+
     A state holds only tensors, arrays, numbers and strings, in dicts, lists and tuples. Loading runs no pickle. A
     DTensor must be laid out like one of the parameters, and loads only on the same ranks.
 

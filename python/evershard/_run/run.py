@@ -76,6 +76,15 @@ class Run:
       workers are live or have finished. After restoring a checkpoint of clock 0 it raises, and the next start trains
       from the beginning.
 
+    With ``if_lost="continue"``, no batch is trained twice except in these cases, whose warning names the batches:
+
+    - The loop began after the last upload, and its order came from a random generator, as with ``shuffle=True``. If
+      the order now differs, samples of this loop's trained batches can repeat, and as many are left out. A
+      ``DistributedSampler`` avoids that.
+    - A loader with ``state_dict()`` continues from loop to loop, and a loop has ended since the upload. Its batches
+      repeat from the start of the upload's loop.
+    - Under Lightning, all batches since the upload repeat, and `step` goes back too.
+
     With several ranks:
 
     - After a load, an unfreezing or a step that bypassed DDP, the ranks compare their parameters. If some have begun

@@ -47,6 +47,16 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
       the call of `load` to use instead.
     - A module that opens its tables itself, outside a run, keeps the cluster's rows and warns.
 
+    Some of Lightning's callbacks need a change:
+
+    - To unfreeze an embedding with ``BaseFinetuning``, set its rate in ``optimizer.table_groups`` in
+      ``configure_optimizers()``. Tables with one rate share a group. Or keep it local, with
+      ``convert={"exclude": [...]}``, which ``BackboneFinetuning`` needs.
+    - For ``EMAWeightAveraging`` or ``StochasticWeightAveraging``, use `include_tables` instead of this function, and
+      convert in the module's ``setup()``. Each update of the average reads whole tables, so they must fit
+      ``max_pull_bytes``.
+    - ``LearningRateMonitor`` logs the tables' rate under ``pg1``.
+
     A Slurm requeue writes no file, and the trainer loads none that Lightning finds by itself. After SIGTERM, the exit
     status is 143. A deep copy of the trainer fits the same run.
 

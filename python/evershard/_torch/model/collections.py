@@ -20,6 +20,10 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
     `tables`, `is_weighted` and `device` are TorchRec's. The other arguments are those of `convert`. A table
     has its config's name, after ``<name>.`` if `name` is given. The servers generate TorchRec's uniform
     initial rows; a custom ``init_fn`` runs locally, and its result is uploaded.
+
+    It sends the rows of all its features to a device in one copy. So does a collection that `convert` has converted,
+    unless that has a custom ``forward``, or a table that is local or has ``max_norm`` or module hooks. It then takes a
+    copy or a wait for each feature.
     """
 
     _plain_class = torchrec.EmbeddingBagCollection

@@ -78,6 +78,10 @@ class Prefetched:
 class Prefetch:
     """Pulls the rows of the next batches on a thread, which makes them stale. Yields a :class:`Prefetched` for each.
 
+    In an SSP or ASP job without a `Run`, it can pull through a failover, and ``job.worker(steps_in_flight=)`` can push
+    through one. Their staleness adds up. Size both to cover twice the failover time: with steps of 50 ms, use
+    ``steps_in_flight=14`` and ``depth=15``.
+
     Args:
         group: the :class:`evershard.torch.EmbeddingGroup` that will take them; its ``worker`` must be set before.
         batches: iterated over by the thread. A ``DataLoader`` starts its processes here, before the thread.
