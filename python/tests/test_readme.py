@@ -23,9 +23,12 @@ def test_the_example_trains_through_a_server_kill(binary: str, capsys: Any) -> N
 def test_each_headline_figure_is_in_its_section_of_the_measurements() -> None:
     page = (ROOT / "docs/reference/performance.md").read_text(encoding="utf-8")
     sections = {text.partition("\n")[0].lower().replace(" ", "-"): text for text in page.split("\n## ")}
-    rows = re.findall(r"^\| .*", README.partition("## Performance")[2].partition("\n## ")[0], re.MULTILINE)[1:]
-    sources = ["training", "training", "throughput", "large-tables", "failover"]
-    assert len(rows) == len(sources)
-    numbers = re.compile(r"\d+(?:\.\d+)*").findall
-    for row, anchor in zip(rows, sources):
-        assert set(numbers(row)) <= set(numbers(sections[anchor])), row
+    performance = README.partition("## Performance")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| .*\n(?!\|-)", performance + "\n", re.MULTILINE)
+    bullets = re.findall(r"^- .*(?:\n  .*)*", performance, re.MULTILINE)
+    assert rows
+    numbers = re.compile(r"\d+(?:[.,]\d+)*").findall
+    for claim in rows + bullets:
+        anchors = re.findall(r"performance\.md#([\w-]+)", claim)
+        assert len(anchors) == 1, f"link the section with the measurement: {claim}"
+        assert set(numbers(claim)) <= set(numbers(sections[anchors[0]])), claim
