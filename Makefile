@@ -1,13 +1,13 @@
 # Evershard, by two commands: `make demo` and `make test`. Everything else is in scripts/, one short script a target.
 #
 # Nothing is installed outside the system's package manager, .venv and one cache folder ($EVERSHARD_CACHE, default
-# ~/.cache/evershard), which serves every checkout on this machine; but `make test` adds cargo-nextest to cargo's own
+# ~/.cache/evershard), which serves every checkout on this machine; but `make test-all` adds cargo-nextest to cargo's own
 # tools where it is missing.
 
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
 BENCHMARKS := $(addprefix bench-,peers growth storage failover scale elastic large training mirror top-k sharing torch-modules steps slack increments checkpoint-cost text-import stream follow network)
-.PHONY: help setup build dist docs reference test test-install test-upgrade test-buckets test-gpu test-frameworks test-monitoring test-deploy drill one quick demo lint bench $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-buckets test-gpu test-frameworks test-monitoring test-deploy drill one quick demo lint bench $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -30,6 +30,12 @@ reference:
 
 test:
 	@scripts/test.sh
+
+test-all: test
+	@scripts/test-gate.sh
+
+test-long:
+	@scripts/test-long.sh
 
 test-install:
 	@scripts/test-install.sh $(ONLY)

@@ -7,22 +7,34 @@ export EVERSHARD_CACHE
 # Cargo does not notice a change of its wrapper, so each version of that script gets its own folder.
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$EVERSHARD_CACHE/target-$(sha256sum < scripts/rustc.sh | cut -c 1-8)}"
 VENV="${VENV:-.venv}"
-# Cargo's options for development builds. Each codegen unit compiles its own copy of every async function that it awaits, so there
-# are few. Without CFLAGS, jemalloc would compile at level 3, and any change of them compiles it again.
-DEVELOPMENT=(--locked --config 'env.CFLAGS="-O1 -g0"' --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
-# Every test command uses the same features and options, so that nothing is compiled twice.
-TESTING=("${DEVELOPMENT[@]}" --features failpoints)
+# Cargo's options for the development build. The demo, the drill and all tests use the same ones, so nothing is compiled twice.
+# Each codegen unit compiles its own copy of every async function that it awaits, so there are few.
+TESTING=(--locked --features failpoints --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
+# By default, jemalloc compiles each file three times at level 3: to list its symbols, and for two archives, of which one is
+# linked. Any change of CFLAGS compiles it again.
+TESTING+=(--config 'env.CFLAGS="-O1 -g0"' --config 'env.MAKEFLAGS.value="C_OBJS= C_SYMS="' --config 'env.MAKEFLAGS.force=true')
 TESTED_RUST="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
 is_tested_rust() { [[ "$("${RUSTC:-rustc}" --version 2> /dev/null)" = "rustc $TESTED_RUST."* ]]; }
-# The wrapper names LLVM passes, and as the second wrapper it adds Clippy. Either could fail with another Rust.
+# The wrapper names LLVM passes, and can add Clippy. Either could fail with another Rust.
 if is_tested_rust; then
-    DEVELOPMENT+=(--config 'build.rustc-wrapper="scripts/rustc.sh"')
-    TESTING+=(--config 'build.rustc-wrapper="scripts/rustc.sh"' --config 'build.rustc-workspace-wrapper="scripts/rustc.sh"')
+    TESTING+=(--config 'build.rustc-wrapper="scripts/rustc.sh"')
 fi
 WORKSPACE=(--workspace "${TESTING[@]}")
 
 say() { printf '\033[1mevershard:\033[0m %s\n' "$*" >&2; }
 fail() { printf 'evershard: %s\n' "$*" >&2; exit 1; }
+
+# with_progress WHAT COMMAND...: runs a long command, and says every minute that it is still running.
+with_progress() {
+    local what="$1" began="$SECONDS"
+    shift
+    say "$what"
+    # The reader's input ends with the command. A status above 128 is a timeout.
+    {
+        { "$@" >&3 3>&-; exit; } |
+            while read -r -t 60 || [ $? -gt 128 ]; do say "still $what ($((SECONDS - began)) s)"; done
+    } 3>&1
+}
 
 # conda_environment NAME SIZE PACKAGE...: installs conda-forge packages into the cache, once, and prints the prefix.
 # Fails without micromamba, or if the packages are unavailable.
@@ -30,8 +42,8 @@ conda_environment() {
     local prefix="$EVERSHARD_CACHE/$1"
     if [ ! -e "$prefix/.complete" ]; then
         command -v micromamba > /dev/null || return 1
-        say "installing ${*:3} from conda-forge into $prefix ($2 download)"
-        micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "${@:3}" >&2 || return 1
+        with_progress "installing ${*:3} from conda-forge into $prefix ($2 download)" \
+            micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "${@:3}" >&2 || return 1
         touch "$prefix/.complete"
     fi
     echo "$prefix"
@@ -77,6 +89,13 @@ use_rocksdb() {
     else
         use_static_rocksdb
     fi
+}
+
+# build_programs [PACKAGE]...: the development build of the server, evershardctl, the Python module and these packages.
+build_programs() {
+    # evershard-features builds nothing. It selects the features that the tests need. Huge pages make the compiler faster.
+    local packages=(evershard-features evershard evershardctl evershard-python "$@")
+    MALLOC_CONF=thp:always with_progress "building the programs" cargo build "${TESTING[@]}" "${packages[@]/#/--package=}" --timings
 }
 
 # Makes Python use this checkout with the development build, through a copy of the package in directory $1.

@@ -4,10 +4,8 @@ source "$(dirname "$0")/common.sh"
 
 WITHOUT_PYTHON=1 scripts/setup.sh demo
 use_rocksdb
-say "building the server, evershardctl and the Python module (development profile)"
 # PyTorch installs while the build leaves a core idle. A pipeline runs both at once, and Ctrl-C reaches both.
-nice -n 19 scripts/setup-python.sh demo >&2 |
-    CARGO_INCREMENTAL=0 cargo build "${DEVELOPMENT[@]}" --no-default-features -p evershard -p evershardctl -p evershard-python
+nice -n 19 scripts/setup-python.sh demo >&2 | build_programs
 
 package="$(mktemp -d)"
 trap 'rm -rf "$package"' EXIT

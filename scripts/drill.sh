@@ -12,8 +12,7 @@ DRILL_SEAWEEDFS="$(conda_environment seaweedfs-4.18 "80 MB" seaweedfs=4.18)" &&
 if [ -z "${EVERSHARD_BIN:-}" ]; then
     scripts/setup.sh build
     use_rocksdb
-    say "building the programs and the Python module (development profile)"
-    CARGO_INCREMENTAL=0 cargo build "${DEVELOPMENT[@]}" --no-default-features -p evershard -p evershardctl -p evershard-doctor -p evershard-python
+    build_programs evershard-doctor
     package="$(mktemp -d)"
     trap 'rm -rf "$package"' EXIT
     use_development_package "$package"

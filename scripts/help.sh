@@ -5,8 +5,10 @@ cat <<TEXT
 Evershard: a parameter server for distributed ML training that does not lose anything.
 
   make demo     train a recommender with DDP on a 3-node cluster while leaders and a rank are killed, and prove that nothing was lost
-  make test     everything that must hold: unit, cluster, crash and Python tests
+  make test     failover, a restore, a chaos check and training on real servers, and the core unit tests
 
+  make test-all   the gate for every change: make test, lint, and all other tests but the long ones
+  make test-long  the matrices and long histories: before a release, and after a change to their subject
   make setup    install the tools, and let plain cargo commands link the cached RocksDB
   make build    release binaries in bin/, the Python wheel installed in .venv
   make dist     the wheel, the sdist and a tarball of the binaries in dist/

@@ -84,7 +84,7 @@ if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"
 fi
 unset EVERSHARD_MUTANT
-# Some faults need one of several schedules. `make test` runs only one of them.
+# Some faults need one of several schedules. The gate runs only one of them.
 export EVERSHARD_TEST_SCHEDULES=8
 scripts/setup.sh test
 use_rocksdb

@@ -4,5 +4,5 @@ source "$(dirname "$0")/common.sh"
 
 scripts/setup.sh test
 use_rocksdb
-cargo nextest run "${WORKSPACE[@]}" \
-    -E 'not binary_id(evershard-tests::cluster) and not binary_id(evershard::simulation) and not package(evershard-simulator)' "$@"
+clusters='binary_id(evershard-tests::cluster) or binary_id(evershard::simulation) or package(evershard-simulator)'
+cargo nextest run "${WORKSPACE[@]}" -E "not ($clusters or $("$VENV/bin/python" scripts/tiers.py filter long))" "$@"

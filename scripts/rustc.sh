@@ -2,13 +2,8 @@
 # Compiles every crate of a development build, with options that Cargo's profiles cannot express. Cargo passes the path of rustc,
 # and its arguments.
 
-# In a test build, it is both of Cargo's wrappers for this workspace's crates. Clippy then lints while it compiles, which saves a
-# second pass over every crate and dependency.
-clippy=()
-if [ "$1" = "$0" ]; then
-    clippy=(clippy-driver)
-    shift
-fi
+rustc="$1"
+shift
 
 case "${CARGO_PKG_NAME:-} ${CARGO_CRATE_NAME:-} $* " in
     */examples/*.rs" "*) is_optimized=false ;;
@@ -28,6 +23,22 @@ elif [[ " $* " = *" opt-level=1 "* ]]; then
         -C llvm-args=-inline-threshold=40
 fi
 
+# Incremental compilation costs up to 40% more the first time, so it starts when a crate is compiled again, and never in CI.
+arguments=()
+for argument in "$@"; do
+    case "${arguments[*]: -1} $argument" in
+        "--out-dir "*) directory="$argument" ;;
+        "-C extra-filename="*) suffix="${argument#*=}" ;;
+    esac
+    arguments+=("$argument")
+done
+if [ -n "${CI:-}" ] || [ ! -e "${directory:-}/${CARGO_CRATE_NAME:-}${suffix:-}.d" ]; then
+    for index in "${!arguments[@]}"; do
+        [[ "${arguments[index]}" != incremental=* ]] || unset 'arguments[index - 1]' 'arguments[index]'
+    done
+    set -- "${arguments[@]}"
+fi
+
 # An edit compiles its codegen unit again, and one unit of these crates would take minutes.
 case "${CARGO_PKG_NAME:-} $* " in
     "evershard-api "*" incremental="* | "evershard-control "*" incremental="*) set -- "$@" -C codegen-units=16 ;;
@@ -38,4 +49,33 @@ esac
 if [[ "${CARGO_PKG_NAME:-}" = evershard* && "$CARGO_PKG_NAME" != evershard-storage ]]; then
     set -- "$@" -C debug-assertions=off -C overflow-checks=on --cfg debug_assertions -A explicit_builtin_cfgs_in_flags
 fi
-exec "${clippy[@]}" "$@"
+
+# Clippy checks our programs and test binaries; a library's code is part of its test binary. scripts/lint.sh sets EVERSHARD_CLIPPY,
+# and Clippy then lints while it compiles, which saves a second pass over every crate and dependency. Any other build leaves a
+# script in `unlinted/` that checks the crate later, without compiling it.
+if [[ "${CARGO_PKG_NAME:-}" = evershard* && " $* " != *" --crate-type lib "* && -n "${directory:-}" ]]; then
+    kind=program
+    [[ " $* " != *" --test "* ]] || kind=test
+    later="$CARGO_TARGET_DIR/unlinted/$CARGO_PKG_NAME-$CARGO_CRATE_NAME-$kind"
+    if [ -n "${EVERSHARD_CLIPPY:-}" ]; then
+        rm -f "$later"
+        exec clippy-driver "$rustc" "$@"
+    fi
+    check=(clippy-driver "$rustc" --emit=metadata --deny=warnings)
+    for argument in "$@"; do
+        case "$argument" in
+            --emit=* | --error-format=* | --json=*) ;;
+            incremental=*) unset 'check[-1]' ;;
+            "$directory") check+=("$later.out") ;;
+            *) check+=("$argument") ;;
+        esac
+    done
+    mkdir -p "${later%/*}"
+    {
+        export -p | grep -E '^declare -x (CARGO=|CARGO_(PKG|CRATE|BIN|MANIFEST|TARGET_TMPDIR)|OUT_DIR=)'
+        # The target may be gone by then.
+        for argument in "$@"; do [[ "$argument" != *.rs ]] || echo "[ -e ${argument@Q} ] || exit 0"; done
+        echo "${check[*]@Q}"
+    } > "$later"
+fi
+exec "$rustc" "$@"

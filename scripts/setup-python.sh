@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Creates the virtual environment and installs what it lacks for the purposes named (build, test, bench, demo).
+# Creates the virtual environment and installs what it lacks for the purposes named (build, core, test, bench, demo).
 # PyTorch comes from $PYTHON or python3 if that has it, otherwise from conda-forge, otherwise from pip.
 source "$(dirname "$0")/common.sh"
 
@@ -29,18 +29,20 @@ need() { site_of "$VENV/bin/python" "$1" > /dev/null || missing+=("${2:-$1}"); }
 need numpy
 [ "$*" = build ] || need torch
 for purpose in "$@"; do
+    if [ "$purpose" = core ] || [ "$purpose" = test ]; then
+        need pytest "pytest>=8,<10"
+        need xdist pytest-xdist
+        need safetensors
+        need torchdata
+    fi
     case "$purpose" in
         demo) need matplotlib ;;
         bench) need confluent_kafka confluent-kafka ;;
         test)
-            need pytest "pytest>=8,<10"
-            need xdist pytest-xdist
             need ruff "ruff==0.17.8"
             need mypy
             need griffe "griffe==1.14.0"
-            need safetensors
             need pyarrow
-            need torchdata
             need confluent_kafka confluent-kafka
             need selenium
             need grpc_tools grpcio-tools
@@ -49,9 +51,9 @@ for purpose in "$@"; do
     esac
 done
 if [ "${#missing[@]}" -gt 0 ]; then
-    say "installing ${missing[*]} with pip into $VENV"
     [[ " ${missing[*]} " != *" torch "* ]] || say "torch is a 3 GB download; to avoid it, set PYTHON to a Python that has it"
     # An installed PyTorch may not work with another NumPy.
     numpy="$("$VENV/bin/python" -c 'import numpy; print("numpy==" + numpy.__version__)' 2> /dev/null || echo numpy)"
-    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check "$numpy" "${missing[@]}"
+    with_progress "installing ${missing[*]} with pip into $VENV" \
+        "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check "$numpy" "${missing[@]}"
 fi

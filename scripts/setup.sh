@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what is missing for building (always), for `test` and for `demo` (when named). Quick when nothing is.
+# Installs what is missing for building (always), and for `core`, `test`, `bench` and `demo` (when named). Quick when nothing is.
 # With WITHOUT_PYTHON=1, the caller runs setup-python.sh itself.
 source "$(dirname "$0")/common.sh"
 
@@ -14,8 +14,8 @@ for purpose in "$@"; do
             # The dashboard's tests, which are skipped without a browser. Ubuntu has Chromium only as a snap.
             if grep -qsx ID=debian /etc/os-release; then packages+=(chromium chromium-driver); fi
             ;;
-        build | bench | demo) ;;
-        *) fail "setup.sh knows build, test, bench and demo, not '$purpose'" ;;
+        build | core | bench | demo) ;;
+        *) fail "setup.sh knows build, core, test, bench and demo, not '$purpose'" ;;
     esac
 done
 
@@ -46,7 +46,7 @@ scripts/check-tools.sh
 for purpose in "$@"; do
     if [ "$purpose" = test ] && ! command -v cargo-nextest > /dev/null; then
         say "installing cargo-nextest (5-10 minutes on 2 cores, once)"
-        cargo install cargo-nextest --version 0.9.143 --locked --quiet
+        cargo install cargo-nextest --version 0.9.143 --locked
     fi
 done
 

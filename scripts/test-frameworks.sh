@@ -5,8 +5,9 @@
 source "$(dirname "$0")/common.sh"
 
 if [ -z "${EVERSHARD_BIN:-}" ]; then
+    scripts/setup.sh build
     use_rocksdb
-    cargo build "${WORKSPACE[@]}"
+    build_programs evershard-doctor evershard-chaos
     scratch="$(mktemp -d)"
     trap 'rm -rf "$scratch"' EXIT
     use_development_package "$scratch"
@@ -24,5 +25,5 @@ if "$VENV/bin/python" -c 'import importlib.metadata as m, sys; sys.exit(not m.ve
 fi
 
 export DO_NOT_TRACK=1 HF_HUB_DISABLE_TELEMETRY=1 HF_HUB_OFFLINE=1 WANDB_MODE=disabled
-# The files are not named test_*.py, so that `make test` leaves them out.
+# The files are not named test_*.py, so that the tiers leave them out.
 "$VENV/bin/python" -m pytest -q python/tests/frameworks/check_*.py "$@"

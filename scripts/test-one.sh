@@ -9,8 +9,7 @@ if [[ "${1%%::*}" = *.py || "${1%/}" = python/tests ]]; then
     [ -e "${1%%::*}" ] || fail "${1%%::*} does not exist"
     scripts/setup.sh test
     use_rocksdb
-    # With a test among its targets, Cargo selects the same features as for `make test`.
-    cargo build "${WORKSPACE[@]}" --lib --bins --test tidy
+    build_programs evershard-doctor evershard-chaos
     package="$(mktemp -d)"
     trap 'rm -rf "$package"' EXIT
     use_development_package "$package"

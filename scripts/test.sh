@@ -1,51 +1,30 @@
 #!/usr/bin/env bash
-# Lint, Rust tests (with failpoints), doc tests and Python tests, all on one development build.
-source "$(dirname "$0")/common.sh"
+# The core tier of tests/tiers.toml, on the demo's build: failover, a restore, a chaos check, training, and the core unit tests.
+source "$(dirname "$0")/testing.sh"
 
-scripts/lint.sh
+WITHOUT_PYTHON=1 scripts/setup.sh core
 use_rocksdb
+# PyTorch installs while the build leaves a core idle. A pipeline runs both at once, and Ctrl-C reaches both.
+nice -n 19 scripts/setup-python.sh core >&2 | build_programs
 
-scratch="$(mktemp -d)"
-trap 'rm -rf "$scratch"' EXIT
-export EVERSHARD_TEST_SKIPPED="$scratch/skipped"
-export PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-1}"
-
-on_disk='test(/^(kill_leader|all_killed|power_cut)::/) or (package(evershard-storage) and not binary(store_crash))'
-untimed='binary(=simulation) or binary_id(evershard-simulator::histories) or (package(evershard-meta) and test(/^decisions::/))'
-
-# On a disk, most tests would wait for each other's fsync calls.
-disk="${TMPDIR:-/tmp}"
-if [ -z "${TMPDIR:-}" ] && free="$(findmnt -nb -o AVAIL -O rw,nonoexec /dev/shm | tail -n 1)" && [ "$free" -gt $((6 << 30)) ]; then
-    export TMPDIR=/dev/shm
-fi
-
-# These use no real clock, so they can take what the others leave of the cores.
-untimed_tests() {
-    nice -n 7 cargo nextest run "${WORKSPACE[@]}" --profile background -E "$untimed" &&
-        nice -n 7 cargo test --doc "${WORKSPACE[@]}" --quiet
+on_servers() {
+    step "Python tests on real servers, while the unit tests compile" python_tests core
+    say "unit tests (after $SECONDS s)"
 }
 
-timed_tests() {
-    local status=0
-    say "Rust tests that need a real disk (after $SECONDS s)"
-    TMPDIR="$disk" cargo nextest run "${WORKSPACE[@]}" -E "$on_disk" || status=1
-    say "other Rust tests, with files in ${TMPDIR:-/tmp} (after $SECONDS s)"
-    cargo nextest run "${WORKSPACE[@]}" -E "not ($on_disk or $untimed)" || status=1
-    say "Python tests (after $SECONDS s)"
-    use_development_package "$scratch"
-    "$VENV/bin/python" -m pytest -q -rfEs --durations 10 -n 3 --dist loadfile python/tests || status=1
-    say "simulations, model checks and doc tests, which ran meanwhile (after $SECONDS s)"
-    return "$status"
+unit_tests() {
+    local packages
+    mapfile -t packages < <(tiers packages)
+    # Failpoints are global to a process, so its tests run one at a time.
+    TMPDIR="$memory" step "unit tests of ${packages[*]}" nice -n 7 \
+        cargo test "${TESTING[@]}" -p evershard-features "${packages[@]/#/--package=}" --lib --no-fail-fast -- --quiet --test-threads 1
 }
 
-# A pipeline runs both at once, and Ctrl-C reaches both.
-trap 'exit 130' INT
-status=0
-untimed_tests > "$scratch/untimed" 2>&1 | (trap 'exit 130' INT && timed_tests) || status=$?
-cat "$scratch/untimed" >&2
-if [ -s "$scratch/skipped" ]; then
-    say "skipped on this machine:"
-    sort -u "$scratch/skipped" | sed 's/^/  /' >&2
-fi
-[ "$status" -eq 0 ] || fail "tests failed: see the summaries above"
-say "all passed in $SECONDS s"
+beside on_servers unit_tests
+finish
+say "that was the core. It left these to other commands:"
+cat >&2 <<TEXT
+  make test-all   lint, simulations, the fault matrix, and the other Rust and Python tests; every change must pass it
+  make test-long  matrices and long histories; before a release, and after a change to their subject
+  make help       lists the tests that need other software, such as buckets, Docker or training frameworks
+TEXT

@@ -7,16 +7,17 @@ on:
     tags: ["v*"]
   pull_request:
   workflow_dispatch:
+  schedule:
+    - cron: "17 2 * * 0"
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
-  CARGO_INCREMENTAL: "0"
   RUSTUP_TOOLCHAIN: "1.95.0" # Pinned, because a new clippy can add warnings.
 
 jobs:
@@ -37,6 +38,45 @@ jobs:
           key: test-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock') }}
       - run: .ci/run
       - run: make docs
+
+  # The targets outside the gate, each as the manual gives it: it builds and installs what it needs.
+  scheduled:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test-long, test-install, test-upgrade, test-buckets, test-frameworks, test-monitoring]
+        include:
+          - target: drill
+            as_root_with: debootstrap debian-archive-keyring
+          - target: test-deploy
+            as_root_with: debootstrap debian-archive-keyring systemd-container buildah crun
+    name: make ${{ matrix.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # test-upgrade builds the last release.
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo apt-get update
+      - if: ${{ !matrix.as_root_with }}
+        run: make ${{ matrix.target }}
+      - if: ${{ matrix.as_root_with }}
+        run: |
+          sudo apt-get install -y ${{ matrix.as_root_with }}
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make ${{ matrix.target }}
+
+  # Needs a runner with a GPU, whose label is the repository's variable GPU_RUNNER.
+  gpu:
+    if: vars.GPU_RUNNER != '' && (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
+    runs-on: ${{ vars.GPU_RUNNER }}
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: make test-gpu
 
   wheel:
     runs-on: ubuntu-22.04

@@ -24,7 +24,10 @@ os.environ["EVERSHARD_LOG_SEGMENT_BYTES"] = "8MiB"
 # In a pod, fresh=True warns.
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)
 
+sys.path.append(str(pathlib.Path(__file__).parents[2] / "scripts"))
+
 import pytest
+import tiers
 
 import evershard as es
 from evershard.demo import data
@@ -41,13 +44,20 @@ PORTS_PER_PROCESS = 24
 LONG_FILES = ("test_torch_device.py", "test_torch_weight.py", "test_whole_job.py", "test_torch_sharded.py")
 
 
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=tiers.TIERS, help="run only the tests of this tier of tests/tiers.toml")
+
+
 def pytest_configure(config):
     """Keeps xdist from sorting the files again."""
     config.option.loadscopereorder = False
 
 
-def pytest_collection_modifyitems(items):
-    """Runs the files that use `cluster` last, because its nodes also take CPU time while they are idle."""
+def pytest_collection_modifyitems(config, items):
+    """Selects a tier. Runs the files that use `cluster` last, because its nodes also take CPU time while they are idle."""
+    if tier := config.getoption("--tier", None):
+        lists = tiers.read()
+        items[:] = [item for item in items if lists.of_python(f"{item.path.name}::{item.nodeid.partition('::')[2]}") == tier]
     late = {item.path for item in items if "cluster" in item.fixturenames}
     items.sort(key=lambda item: (item.path in late, item.path.name not in LONG_FILES))
 

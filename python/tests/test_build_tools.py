@@ -149,10 +149,10 @@ def test_only_the_tested_rust_gets_llvm_passes_and_clippy(tools):
         env = {**os.environ, "RUSTC": str(tools / "rustc")}
         return subprocess.check_output(command, cwd=ROOT, env=env, text=True, timeout=60).strip()
 
-    options = ("${DEVELOPMENT[*]}", "${WORKSPACE[*]}")
+    options = ("${TESTING[*]}", "${WORKSPACE[*]}")
     assert [expand(words).count("rustc.sh") for words in options] == [0, 0]
     program(tools / "rustc", f"echo rustc {expand('$TESTED_RUST')}.1")
-    assert [expand(words).count("rustc.sh") for words in options] == [1, 2]
+    assert [expand(words).count("rustc.sh") for words in options] == [1, 1]
 
 
 def until(condition):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from support import wait_for
 
 from . import images
-from .deployment import TARGET, Deployment
+from .deployment import TARGET, CannotStart, Deployment
 from .faults import FAULTS, LOSES_STATE
 
 LIMIT_SECONDS = 90
@@ -58,6 +58,8 @@ def drill(home: pathlib.Path, faults: list[str]) -> list[str]:
     missed = []
     with contextlib.ExitStack() as cleanup:
         site = Deployment(cleanup, home / "disturbed", "--pause=0.1", "--overlap")
+        print("waiting for the first steps and a checkpoint", flush=True)
+        wait_for("the first step", site.has_started, HANG_SECONDS)
         wait_for("the first steps", lambda: len(site.steps()) >= 60, HANG_SECONDS)
         wait_for("a checkpoint", lambda: site.ask("checkpoint", "list", "--from", TARGET).get("checkpoints"))
         print(f"{'fault':22}{'stalled (s)':>14}{'recovery (s)':>14}{'steps lost':>14}", flush=True)
@@ -73,6 +75,7 @@ def drill(home: pathlib.Path, faults: list[str]) -> list[str]:
     print(f"repeating the {found['steps']} steps undisturbed and without overlap, on a new cluster", flush=True)
     with contextlib.ExitStack() as cleanup:
         site = Deployment(cleanup, home / "undisturbed", f"--steps={found['steps']}")
+        wait_for("the first step", site.has_started, HANG_SECONDS)
         expected = site.result(HANG_SECONDS + found["steps"])
     if found != expected:
         return [*missed, f"the weights differ from the undisturbed run's:\n{found}\n{expected}"]
@@ -92,7 +95,11 @@ def main() -> None:
     home = pathlib.Path(tempfile.mkdtemp(prefix="evershard-drill-"))
     print(f"building the images and starting the containers; their logs go to {home}", flush=True)
     images.build()
-    sys.exit("\n".join(drill(home, faults)) or 0)
+    try:
+        missed = drill(home, faults)
+    except CannotStart as error:
+        sys.exit(str(error))
+    sys.exit("\n".join(missed) or 0)
 
 
 if __name__ == "__main__":

@@ -22,6 +22,12 @@ ENDPOINTS = ",".join(f"https://{name}:7400" for name in SERVERS)
 TARGET = "s3://drill/checkpoints"
 # docs/guide/many-ranks.md says why this is not the c10d rendezvous.
 TORCHRUN = ["--nnodes=2", "--nproc-per-node=1", "--master-addr=trainer-1", "--max-restarts=100"]
+#: A trainer that has failed this often before the job's first step is not expected to start.
+FAILED_STARTS_MAX = 2
+
+
+class CannotStart(Exception):
+    """The trainers keep failing before the first step. The message has their last output."""
 
 
 class Step(NamedTuple):
@@ -42,6 +48,7 @@ class Deployment:
         self.mailbox = home / "mailbox"
         self.mailbox.mkdir(parents=True)
         (self.mailbox / "steps").touch()
+        (self.mailbox / "starts").touch()
         self._home, secret = home, secrets.token_hex()
         run(BIN / "evershardctl", "certs", "init", "--dir", home / "certs", *(f"--node={name}" for name in SERVERS))
         user = {"name": "drill", "credentials": [{"accessKey": "drill", "secretKey": secret}], "actions": ["Admin"]}
@@ -60,6 +67,22 @@ class Deployment:
 
     def steps(self) -> list[Step]:
         return [Step(*json.loads(line)) for line in (self.mailbox / "steps").read_text().split("\n")[:-1]]
+
+    def has_started(self) -> bool:
+        """Whether the job has taken a step.
+
+        Raises:
+            CannotStart: it has not, and torchrun or Docker keeps restarting a trainer.
+        """
+        if self.steps():
+            return True
+        starts = (self.mailbox / "starts").read_text().split()
+        for rank, host in enumerate(self.trainers):
+            failures = max(starts.count(str(rank)) - 1, int(host.inspect("RestartCount")))
+            if failures >= FAILED_STARTS_MAX:
+                outputs = [f"--- {trainer.name}\n{trainer.last_output(40)}" for trainer in self.trainers]
+                raise CannotStart("\n".join([*outputs, f"{host.name} failed {failures} times before the first step"]))
+        return False
 
     def leader(self) -> Host:
         """The server that leads the meta group."""

@@ -58,6 +58,9 @@ class Host:
     def inspect(self, field: str) -> str:
         return docker("inspect", "--format={{." + field + "}}", self._id)
 
+    def last_output(self, lines: int) -> str:
+        return run("sh", "-c", 'docker logs --tail "$1" "$0" 2>&1', self._id, lines).stdout
+
     def kill(self) -> None:
         """SIGKILL for the main process, and so for all. `docker kill` would turn the restart policy off."""
         self.execute("sh", "-c", "kill -KILL $(cat /proc/1/task/1/children)")

@@ -1,17 +1,24 @@
 """The drill's training script. It handles no error and no signal.
 
 In /mailbox, rank 0 appends each step to `steps`, and writes `result`. The file `finish` ends the training, and `hang`
-makes rank 1 sleep forever, once.
+makes rank 1 sleep forever, once. Each start of a rank adds a line to `starts`.
 """
+# ruff: noqa: E402
 
 from __future__ import annotations
 
 import argparse
 import hashlib
 import json
+import os
 import pathlib
 import threading
 import time
+
+MAILBOX = pathlib.Path("/mailbox")
+# Before the other imports, which can fail.
+with open(MAILBOX / "starts", "a") as starts:
+    print(os.environ["RANK"], file=starts)
 
 import torch
 import torch.distributed as dist
@@ -20,7 +27,6 @@ from torch import nn
 import evershard as es
 import evershard.torch as est
 
-MAILBOX = pathlib.Path("/mailbox")
 IDS, DIM, BATCH = 10_000, 16, 64
 
 
