@@ -1,4 +1,4 @@
-"""The guides' examples that need other frameworks, or take too long for `make test`."""
+"""The guides' examples that need other frameworks, or take too long for the gate."""
 
 import re
 import subprocess
