@@ -34,6 +34,11 @@ for purpose in "$@"; do
         need xdist pytest-xdist
         need safetensors
         need torchdata
+        # The core's files import other test files, which need these.
+        need pyarrow
+        need confluent_kafka confluent-kafka
+        need grpc_tools grpcio-tools
+        need grpc_status grpcio-status
     fi
     case "$purpose" in
         demo) need matplotlib ;;
@@ -42,11 +47,7 @@ for purpose in "$@"; do
             need ruff "ruff==0.17.8"
             need mypy
             need griffe "griffe==1.14.0"
-            need pyarrow
-            need confluent_kafka confluent-kafka
             need selenium
-            need grpc_tools grpcio-tools
-            need grpc_status grpcio-status
             ;;
     esac
 done

@@ -8,7 +8,7 @@ use_rocksdb
 nice -n 19 scripts/setup-python.sh core >&2 | build_programs
 
 on_servers() {
-    step "Python tests on real servers, while the unit tests compile" python_tests core
+    step "Python tests on real servers, while the unit tests compile" python_tests core --disable-warnings
     say "unit tests (after $SECONDS s)"
 }
 

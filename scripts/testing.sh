@@ -29,12 +29,13 @@ beside() {
     cat "$scratch/background" >&2
 }
 
-# python_tests TIER
+# python_tests TIER [OPTION]...
 python_tests() {
     local files
     mapfile -t files < <(tiers files "$1")
     use_development_package "$scratch"
-    TMPDIR="$memory" "$VENV/bin/python" -m pytest -q -rfEs -n 3 --dist loadfile --tier "$1" --junitxml "$scratch/python.xml" "${files[@]}"
+    TMPDIR="$memory" "$VENV/bin/python" -m pytest -q -rfEs -n 3 --dist loadfile --tier "$1" --junitxml "$scratch/python.xml" \
+        "${@:2}" "${files[@]}"
 }
 
 # nextest NAME DIRECTORY FILTER [OPTION]...: runs Rust tests with their files in DIRECTORY, and leaves their times in NAME.xml.
