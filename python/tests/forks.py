@@ -6,6 +6,7 @@ A child does not finalize its interpreter, so a test of how a program exits need
 import contextlib
 import gc
 import multiprocessing
+import multiprocessing.connection
 import os
 import runpy
 import signal
@@ -26,10 +27,11 @@ def run(*arguments, **options):
     return run_together(arguments, [{}], **options)[0]
 
 
-def run_together(arguments, environments, timeout=300, cwd=".", forks=False):
+def run_together(arguments, environments, timeout=300, cwd=".", forks=False, needs_all=False):
     """Runs a script, or ``-m`` and a module, once for each dict of more environment variables.
 
-    With `forks`, the program forks the processes that it would spawn.
+    With `forks`, the program forks the processes that it would spawn. With `needs_all`, the failure of one process
+    ends the others, which would wait for it.
     """
     arguments, deadline = list(map(str, arguments)), time.monotonic() + timeout
     with contextlib.ExitStack() as stack:
@@ -41,8 +43,12 @@ def run_together(arguments, environments, timeout=300, cwd=".", forks=False):
             process.start()
             stack.callback(_end, process)
             started.append((process, home))
-        for process, _ in started:
-            process.join(max(deadline - time.monotonic(), 0))
+        processes = [process for process, _ in started]
+        while (running := [one for one in processes if one.is_alive()]) and time.monotonic() < deadline:
+            if needs_all and any(one.exitcode for one in processes):
+                for one in running:
+                    one.kill()
+            multiprocessing.connection.wait([one.sentinel for one in running], max(deadline - time.monotonic(), 0))
         done = [
             subprocess.CompletedProcess(arguments, process.exitcode, *((home / at).read_text() for at in "12"))
             for process, home in started

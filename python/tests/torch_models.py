@@ -95,6 +95,6 @@ def torchrun(logs, restarts, *arguments):
     else:
         shared = {**environments[0], "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2"}
         environments = [{**shared, "RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
-    done = forks.run_together(arguments, environments, forks=restarts > 0)
+    done = forks.run_together(arguments, environments, forks=restarts > 0, needs_all=True)
     assert not any(one.returncode for one in done), "".join(one.stdout + one.stderr for one in done)
     return "".join(one.stdout for one in done)

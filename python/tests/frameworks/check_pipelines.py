@@ -77,7 +77,7 @@ def compare(cluster, train, *, late_max, **options):
 
         with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
             patch.setattr(es.Cluster, "pull_many", counting)
-            warnings.filterwarnings("error", ".*pipeline")
+            warnings.filterwarnings("error", ".*pipeline", es.EvershardWarning)
             extra = train(net, is_piped, **options)
         assert len(late - {None}) <= late_max if is_piped else len(late - {None}) == len(net.seen) > late_max
         weights = {key: value.tolist() for key, value in est.materialize(net).state_dict().items()}
