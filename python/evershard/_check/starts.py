@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from evershard._check import plan, sandbox
 from evershard._check.servers import LeaderKiller
 from evershard._check.startup import evershard_test_files as files
+from evershard._check.startup import evershard_test_launchers as launchers
 from evershard.local import LocalCluster, local
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -75,7 +76,7 @@ class Script:
         durability = "memory" if nodes == 1 else "fsync"
         try:
             cluster = local(nodes, self._shards, str(root / "cluster"), durability=durability)
-            with cluster:
+            with cluster, sandbox.marking_descendants():
                 yield Trial(self, root, cluster)
         finally:
             with _uninterrupted():
@@ -106,6 +107,7 @@ class Trial:
         clusters = _children().get(os.getpid(), [])
         with open(output / "log", "wb") as log:
             try:
+                launchers.check(command, str(self._root))
                 streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
                 process = subprocess.Popen(command, env=self._environment, start_new_session=True, **streams)
                 status = self._wait(process, output, steps)
@@ -116,6 +118,8 @@ class Trial:
         process.poll()
         failure = _with_log(f"has failed with status {status}", output) if status else None
         found = _read(output)
+        if not found and (refusal := self._root / launchers.REFUSAL).exists():
+            raise Failed(_with_log(refusal.read_text(), output))
         ends = [set(_lines(output / f"{rank}.ends")) for rank in found] or [set()]
         return Start(found, _models(output), set.intersection(*ends), status == 0, failure)
 

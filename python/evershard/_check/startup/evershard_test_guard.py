@@ -23,10 +23,14 @@ def install() -> None:
     guard = _Guard(importlib.import_module("evershard_test_files").Journal(sandbox))
     guard.wrap_os_open()
     guard.wrap_torch_save()
+    launchers = importlib.import_module("evershard_test_launchers")
+    launchers.patch_ray()
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
         if event in _EVENTS:
             guard.before(event, arguments)
+        elif event in launchers.EVENTS:
+            launchers.before(event, arguments)
 
     sys.addaudithook(hook)
 
