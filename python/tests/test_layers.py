@@ -322,8 +322,9 @@ def test_a_missing_function_is_reported(monkeypatch):
 def test_pytorch_has_each_private_name():
     """Many uses have a fallback, which would otherwise hide that a version has renamed something."""
     used = set()
+    of_others = ("collisions.py", "libraries.py", "lightning.py", "transformers.py")
     for path, text in sources().items():
-        if path.startswith("_torch/compat/") and not path.endswith(("lightning.py", "libraries.py")):
+        if path.startswith("_torch/compat/") and not path.endswith(of_others):
             nodes = list(ast.walk(ast.parse(text)))
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}
@@ -335,7 +336,7 @@ def test_pytorch_has_each_private_name():
     for path in (root / "distributed/fsdp").glob("*.py"):
         known.update(re.findall(r"\w+", path.read_text(encoding="utf-8")))
     known.add("_initial_iter_for_state_dict")  # This is torchdata's.
-    known.add(patches.PATCHES["rate labels"].attribute)
+    known.update(patch.attribute for patch in patches.PATCHES.values() if not patch.module.startswith("torch."))
     missing = {name for name in used - known if not hasattr(torch.ops.aten, name)}
     assert {"_version", "_task_info", *private.SINCE} <= used
     assert {name for name in missing if private.SINCE.get(name, (0, 0)) <= patches.VERSION} == set()

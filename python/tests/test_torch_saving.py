@@ -162,7 +162,7 @@ class Exported(Net):
 @pytest.mark.parametrize("limit", [0, 1 << 20])
 def test_the_state_of_a_jobs_model_has_its_rows_or_says_so(cluster, name, limit):
     def check(save):
-        if limit:
+        if limit or save == model.save_pretrained:
             torch.testing.assert_close(save()["user.weight"], est.materialize(model).user.weight)
         else:
             with pytest.warns(UserWarning, match="no rows"):

@@ -10,7 +10,7 @@ from torch import nn
 
 from evershard._run.stored import description, layers, saved
 from evershard._torch.layers import DenseParameters, Rows, assign, counters, find_members
-from evershard._torch.tables import upload
+from evershard._torch.tables import made_up, upload
 from evershard.cluster import Cluster
 from evershard.errors import Conflict
 
@@ -41,6 +41,9 @@ class WarmStart:
                 given[layers.key_of(path, "weight")] = one["rows"] and [one["rows"], table.dim]
         else:
             self._state = {layers.plain_key(key): one for key, one in source.items()}
+            for key, value in self._state.items():
+                if (found := made_up.find(value, "")) is not None and found.is_certain:
+                    raise ValueError(f"start_from= has a random {key!r}, because {found.problem}: pass its run's name")
         layers.require_fit(own, {**given, **layers.shapes_of(self._state)}, "start_from")
 
     def load_layers(self) -> None:

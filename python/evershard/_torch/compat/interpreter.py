@@ -83,8 +83,18 @@ def caller() -> FrameType | None:
 
 
 def is_exporting() -> bool:
-    """Whether Hugging Face's ``save_pretrained()`` is running. It has no hook, and missing rows load at random."""
-    return "save_pretrained" in [frame.f_code.co_name for frame in list(_callers())]
+    """Whether Hugging Face's ``save_pretrained()`` is running. It has no hook, and missing rows load at random.
+
+    sentence-transformers also calls it ``save()``.
+    """
+    calls = {(str(one.f_globals.get("__name__")).partition(".")[0], one.f_code.co_name) for one in list(_callers())}
+    return ("sentence_transformers", "save") in calls or any(name == "save_pretrained" for _, name in calls)
+
+
+def is_loading_hub_model() -> bool:
+    """Whether ``from_pretrained()`` of huggingface_hub is running. It loads a new model, and ignores missing keys."""
+    calls = {(one.f_globals.get("__name__"), one.f_code.co_name) for one in list(_callers())}
+    return ("huggingface_hub.hub_mixin", "from_pretrained") in calls
 
 
 def live_objects(is_wanted: Callable[[Any], bool]) -> dict[int, Any]:

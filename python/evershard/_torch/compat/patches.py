@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 import re
 import sys
 import warnings
@@ -30,6 +31,8 @@ class Patch(NamedTuple):
     classes: str
     attribute: str
     since: tuple[int, int] = (1, 13)
+    #: Whether some versions of its library lack it.
+    is_optional: bool = False
 
     @property
     def applies(self) -> bool:
@@ -49,6 +52,8 @@ class Patch(NamedTuple):
 _DDP = ("torch.nn.parallel", "DistributedDataParallel")
 _SCHEDULERS = "torch.optim.lr_scheduler"
 _MONITOR = ("LearningRateMonitor", "_check_duplicates_and_update_name")
+_PRETRAINED = ("transformers.modeling_utils", "PreTrainedModel")
+_SAVED_MODULE = ("peft.utils.other", "ModulesToSaveWrapper")
 PATCHES = {
     "scale loss": Patch("torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp", "GradScaler", "scale"),
     # ``clip_grad_norm_`` calls the first two, also in a program that imported it before this package.
@@ -73,6 +78,7 @@ PATCHES = {
     "load plain module": Patch("torch.nn", "Module", "load_state_dict"),
     "load embedding": Patch("torch.nn", "Embedding", "_load_from_state_dict"),
     "load bag": Patch("torch.nn", "EmbeddingBag", "_load_from_state_dict"),
+    "new embedding": Patch("torch.nn", "Embedding", "__init__"),
     "broadcast": Patch("torch.distributed", "", "_broadcast_coalesced"),
     "new DDP": Patch(*_DDP, "__init__"),
     "DDP parameters": Patch(*_DDP, "_build_params_for_reducer"),
@@ -85,6 +91,12 @@ PATCHES = {
     "dispatch": Patch("accelerate.data_loader", "DataLoaderDispatcher", "_fetch_batches"),
     # Installed by a run, once the script has used this class.
     "trainer batches": Patch("transformers.trainer", "Trainer", "get_batch_samples"),
+    # Installed with a new or converted embedding.
+    "read pretrained": Patch(*_PRETRAINED, "_load_pretrained_model", is_optional=True),
+    "finish pretrained": Patch(*_PRETRAINED, "_finalize_model_loading", is_optional=True),
+    "save pretrained": Patch(*_PRETRAINED, "save_pretrained", is_optional=True),
+    "save adapter": Patch("peft.peft_model", "PeftModel", "save_pretrained", is_optional=True),
+    "load adapter's module": Patch(*_SAVED_MODULE, "_load_from_state_dict", is_optional=True),
     # Installed by an optimizer with named groups.
     "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR),
     "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR),
@@ -104,6 +116,10 @@ def wrap(name: str, wrapper: Callable[..., Any]) -> None:
     try:
         owner = patch.owner()
     except (AttributeError, ImportError):
+        if patch.is_optional:
+            # Its module may still be being imported.
+            installed.remove(name)
+            return
         warnings.warn(
             f"the installed {patch.module} lacks {patch.attribute} of {patch.classes or patch.module}, which "
             "evershard.torch adapts to weights on a cluster: use a version that the PyTorch guide lists",
@@ -119,7 +135,8 @@ def wrap(name: str, wrapper: Callable[..., Any]) -> None:
     def wrapped(*args: Any, **kwargs: Any) -> Any:
         return wrapper(original, *args, **kwargs)
 
-    setattr(owner, patch.attribute, wrapped)
+    is_static = isinstance(inspect.getattr_static(owner, patch.attribute), staticmethod)
+    setattr(owner, patch.attribute, staticmethod(wrapped) if is_static else wrapped)
 
 
 def watch_aliases(check: Callable[[torch.Tensor, torch.Tensor], None]) -> None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from evershard._torch.layers.state import decode, names_table
-from evershard._torch.tables import checkpoint_rows
+from evershard._torch.tables import checkpoint_rows, made_up
 
 REMEDY = "pass checkpoints=es.CheckpointEvery(url, seconds=600) to run_trainer(), with a URL that all hosts reach"
 
@@ -51,7 +51,7 @@ class Reference(NamedTuple):
 
 
 def references(model: nn.Module, state: Any) -> list[Reference]:
-    """Those of a state that `model` loads. Rows that the caller has added to the state take precedence."""
+    """Those of a state that `model` loads. Rows that the caller has added take precedence, unless they are made up."""
     found = []
     for key in state if isinstance(state, Mapping) else ():
         if isinstance(key, str) and key.endswith("_extra_state"):
@@ -62,4 +62,10 @@ def references(model: nn.Module, state: Any) -> list[Reference]:
                 if hasattr(module, "embedding_dim") and prefix + "weight" not in state:
                     record = decode(state[key])
                     found += [Reference(module, prefix, record)] if names_table(record) and "rows" in record else []
+        elif isinstance(key, str) and key.endswith("weight") and (origin := made_up.find(state[key], "")) is not None:
+            prefix = key.removesuffix("weight")
+            with contextlib.suppress(AttributeError):
+                module = model.get_submodule(prefix[:-1])
+                if origin.is_certain and "rows" in origin.record and hasattr(module, "weight_handle"):
+                    found.append(Reference(module, prefix, origin.record))
     return found

@@ -90,6 +90,8 @@ class Rows(Member, private.OwnWeights):
     dynamic_rows: Any = None
     #: Whether ``state_dict()`` has the rows themselves.
     saves_rows = False
+    #: Whether this process has held all rows, so that an exported model can have them whatever their size.
+    was_in_memory = False
     has_bags = False
     consistency = "leader"
     max_staleness_ms: Optional[int] = None
@@ -158,7 +160,7 @@ class Rows(Member, private.OwnWeights):
                 stacklevel=2,
             )
         module = cls(rows, dim, table=table, **{"device": embeddings.device, "dtype": embeddings.dtype, **options})
-        module.is_from_pytorch = True
+        module.is_from_pytorch = module.was_in_memory = True
         module.saves_rows, module.state_origins = module.weight_handle.source.fits, (secrets.randbits(62),)
         module.list_handles()
         return module.requires_grad_(not freeze)

@@ -5,6 +5,10 @@ or else the name of a server-side checkpoint if `include_tables` was called. In 
 workers save it as their local state. A `Run` keeps that state itself, so there it has the rows, and the run loads them.
 The files of a run's trainer refer to the rows of large tables, as file_rows.py describes.
 
+A model that ``save_pretrained()`` exports is loaded without the cluster, so its state also has the rows of each large
+table that fits in memory, and the save warns of the others. A loader makes up the rows that its file lacks, and those
+never replace a table's: see tables/made_up.py.
+
 A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
 after `include_tables`.
 """
@@ -25,7 +29,7 @@ import torch
 from evershard._torch.compat.interpreter import is_exporting
 from evershard._torch.grad import materializing
 from evershard._torch.layers import in_place, restarts
-from evershard._torch.tables import rules, upload
+from evershard._torch.tables import made_up, rules, upload
 from evershard.errors import AlreadyClosed, ModelWarning, StateWarning
 from evershard.tensor import Tensor
 
@@ -35,6 +39,7 @@ local_only = ContextVar("local_only", default=False)
 describe_rows: ContextVar[Callable[[Any], dict[str, Any]] | None] = ContextVar("describe_rows", default=None)
 #: By module: the record whose rows its run has loaded, at the start of the current ``load_state_dict()``.
 preloaded: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
+_exports = ContextVar("exports", default=False)
 _NAMES = ("table", "namespace", "path", "initializer")
 
 
@@ -46,6 +51,16 @@ def only_local() -> Iterator[None]:
         yield
     finally:
         local_only.reset(token)
+
+
+@contextlib.contextmanager
+def exporting() -> Iterator[None]:
+    """Makes ``state_dict()`` behave as it does in ``save_pretrained()``."""
+    token = _exports.set(True)
+    try:
+        yield
+    finally:
+        _exports.reset(token)
 
 
 def remedy_for(member: Any) -> str:
@@ -109,18 +124,20 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     table, checkpoints = module.table, module.table_checkpoints
     record: dict[str, Any] = {}
     run = module.effective_run()
+    is_export = _exports.get() or is_exporting()
+    has_rows = module.saves_rows or (is_export and exports_rows(module))
     if checkpoints is not None:
         checkpoints.refuse_jobs()
     elif run is not None:
-        if module.saves_rows:
+        if has_rows:
             module.before_whole_read()
         elif (describe_file := describe_rows.get()) is not None:
             with contextlib.suppress(AlreadyClosed):
                 module.before_whole_read()
                 record["rows"] = describe_file(module)
-    elif (module.is_in_job() or not module.is_from_pytorch) and not is_exporting():
+    elif (module.is_in_job() or not module.is_from_pytorch) and not is_export:
         return
-    if module.saves_rows:
+    if has_rows:
         try:
             state[prefix + "weight"] = upload.read_rows(table, module.num_embeddings)
         except AlreadyClosed:
@@ -131,22 +148,29 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
         record["origin"] = module.state_origins[-1] if module.state_origins else 0
         if run is not None and run.lacks_layers:
             record["lacks_layers"] = True
-    if checkpoints is not None and (not record or (module.table_optimizer is None and rules.has_state(table))):
+    has_unsaved_state = module.table_optimizer is None and rules.has_state(table)
+    if checkpoints is not None and (not module.saves_rows or has_unsaved_state):
         record.update(checkpoints.reference(checkpoints.save(module, module.table_optimizer), table))
     if record:
         record = {**_identity(table), "namespace": table.cluster.namespace, **record}
         state[prefix + "_extra_state"] = encode(record, size_of(record, 192))
-    elif is_exporting():
+    if is_export and not has_rows:
         warnings.warn(
-            f"save_pretrained() writes no rows of table {table.name!r}, so the model will load with random ones: save "
-            "evershard.torch.materialize(model), or export a checkpoint of the cluster",
+            f"save_pretrained() writes no rows of table {table.name!r}, so from_pretrained() will draw random ones: "
+            "save evershard.torch.materialize(model), or export a checkpoint of the cluster",
             StateWarning,
             stacklevel=1,
         )
-    else:
+    elif not record:
         reason = "the tables are large" if module.dynamic_rows is None else "they come and go"
         reason, remedy = reason if module.is_from_pytorch else "it only names these tables", remedy_for(module)
         table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {remedy}", StateWarning)
+
+
+def exports_rows(module: Any) -> bool:
+    """Whether an exported model has them. They must fit in memory, and a load must not bypass the table's rules."""
+    is_complete = module.is_from_pytorch and module.dynamic_rows is None
+    return bool(is_complete and (module.was_in_memory or module.weight_handle.source.fits))
 
 
 def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
@@ -160,6 +184,10 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
             f"the _extra_state for table {module.table.name!r} is not what evershard.torch saves: load an unchanged "
             f"state_dict(), not {record!r}"
         )
+    if weight is not None and saved is None and (found := made_up.find(weight, module.table.name)) is not None:
+        if found.is_certain:
+            return _load_named(module, found)
+        _warn_of_overwrite(module.table, weight, found)
     if weight is None and preloaded.pop(module, ()) == record:
         return
     run = module.effective_run()
@@ -183,6 +211,9 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
             _reopen(module, record, must_have_rows=not (has_rows and may_write))
             if checkpoints is not None and "checkpoint" in record:
                 checkpoints.restore({module.table.name: record}, module, module.table_optimizer)
+                # After a write, the optimizer's state would restore the table again.
+                if weight is not None and not module.saves_rows and upload.has_values(module.table, weight):
+                    return
             elif not (weight is not None and may_write):
                 reason = "the tables may have other users" if has_rows else "the state only names the tables"
                 warnings.warn(
@@ -195,8 +226,34 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
         with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
             # A handle that has written does not follow a restore by another rank.
             assign(module.table if checkpoints is None else module.table.cluster.table(module.table.name), weight)
+        if checkpoints is not None and not module.saves_rows:
+            checkpoints.note_rows(module.table, weight)
         if not rules.has_state(module.table):
             module.rows_begin_with = module.rows_begin_with or restarts.NEW_ROWS
+
+
+def _load_named(module: Any, found: made_up.MadeUp) -> None:
+    """In place of made-up rows, loads those that their file refers to."""
+    can_restore = module.table_checkpoints is not None and "checkpoint" in found.record
+    if can_restore or preloaded.get(module) == found.record:
+        load(module, None, found.record)
+    else:
+        warnings.warn(
+            f"load_state_dict() has not changed table {module.table.name!r}, because {found.problem}: "
+            f"{remedy_for(module)}",
+            StateWarning,
+            stacklevel=1,
+        )
+
+
+def _warn_of_overwrite(table: Any, weight: torch.Tensor, found: made_up.MadeUp) -> None:
+    """After a load with ``strict=False``, the script may have meant to keep rows of its own."""
+    if found.is_of(table.name, table.cluster.namespace) and not upload.has_values(table, weight):
+        warnings.warn(
+            f"load_state_dict() overwrites a table, although {found.problem}: load that file into the converted model",
+            StateWarning,
+            stacklevel=1,
+        )
 
 
 def assign(table: Any, weight: torch.Tensor) -> None:

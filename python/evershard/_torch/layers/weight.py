@@ -12,7 +12,7 @@ from evershard._torch.device import Distinct
 from evershard._torch.grad import Handle, Request, Source, pull, run
 from evershard._torch.layers.lookahead import discard_rows
 from evershard._torch.ranks import world_size
-from evershard._torch.tables import read_whole, upload
+from evershard._torch.tables import made_up, read_whole, upload
 from evershard.errors import LoopWarning
 
 
@@ -99,6 +99,9 @@ class TableWeight(_Weight):
         return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
 
     def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        if (found := made_up.find_among(ids, rows, self.table.name, self.table.cluster.namespace)) is not None:
+            raise ValueError(f"cannot write to {self.name}, because {found.problem}: use load_state_dict()")
+
         def assign() -> None:
             for chunk in upload.chunks(len(ids), self.width):
                 self.table.assign(ids[chunk], rows[chunk])

@@ -30,10 +30,10 @@ from evershard._torch.layers import (
     lookahead,
     restarts,
 )
-from evershard._torch.model import plain_models
+from evershard._torch.model import hugging_face, plain_models
 from evershard._torch.model.opening import Dynamic, check_initializer, open_table
 from evershard._torch.ranks import on_first_rank
-from evershard._torch.tables import plain_path, rules, table_names, upload
+from evershard._torch.tables import made_up, plain_path, rules, table_names, upload
 from evershard.catalog import Retunable
 from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
 from evershard.errors import Conflict, ModelWarning, OptimizerWarning, StateWarning
@@ -44,6 +44,7 @@ from evershard.tensor import table_dtype_name
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
 
 plain_models.install()
+hugging_face.install()
 
 
 class Caller(NamedTuple):
@@ -129,7 +130,8 @@ def convert(
         if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
             and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
         max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
-            Above it, such an operation raises ``TooLarge``.
+            Above it, such an operation raises ``TooLarge``. ``save_pretrained()`` also writes larger tables, unless
+            they are from the meta device or their rows come and go: it warns of those.
         table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
         admission, eviction: the tables' rules, as for :meth:`evershard.Cluster.create_table`.
         unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None.
@@ -245,6 +247,7 @@ def move(
     `is_shared`, the caller means to read the tables of another model.
     """
     check_consistency(*terms)
+    hugging_face.watch()
     dtype = table_dtype_name(table_dtype)
     paths = {
         module: plain_path(model, path)
@@ -273,6 +276,9 @@ def move(
     if optimizer is not None:
         for name, (_, modules) in zip(names, movable):
             check_initializer(name, modules[0], configs.get(modules[0]), dynamic)
+    if optimizer is not None and dynamic is None:
+        for name, (_, modules) in zip(names, movable):
+            _check_origin(cluster, name, modules[0].weight, if_exists)
     if movable and if_exists in ("replace", "error"):
         device = movable[0][1][0].weight.device
         device = torch.device("cpu") if device.type == "meta" else device
@@ -304,6 +310,7 @@ def move(
             "consistency": terms[0],
             "max_staleness_ms": terms[1],
             "dynamic_rows": kind,
+            "was_in_memory": not weight.is_meta,
             "may_resume_rows": if_exists is not None or is_generated,
             "rows_begin_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
         }
@@ -363,6 +370,26 @@ def move(
         for module in converted:
             module.read_check = check
     local_layers.forget_loads(model)
+
+
+def _check_origin(cluster: Any, name: str, weight: torch.Tensor, if_exists: str | None) -> None:
+    """Keeps rows that a loader has made up from replacing the trained ones, or from passing for them."""
+    found = made_up.find(weight, name)
+    if found is None or not found.is_certain:
+        return
+    exists = name in cluster.tables()
+    if exists and if_exists == "replace" and found.is_of(name, cluster.namespace):
+        raise ValueError(
+            f"cannot replace table {name!r}, because {found.problem}: keep the table, use another name, or call the "
+            "embedding's reset_parameters() if random rows are intended"
+        )
+    if not exists or if_exists == "replace":
+        warnings.warn(
+            f"table {name!r} starts from random rows, because {found.problem}: convert with that table's name, or "
+            "restore it first",
+            StateWarning,
+            stacklevel=4,
+        )
 
 
 def _has_ended(module: Any) -> bool:

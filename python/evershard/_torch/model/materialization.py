@@ -32,7 +32,8 @@ from evershard._torch.tables import upload
 
 _CLUSTER_ATTRIBUTES = (
     "table lr consistency max_staleness_ms weight_handle table_checkpoints saves_rows dynamic_rows is_from_pytorch "
-    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset is_read_only"
+    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset is_read_only "
+    "was_in_memory"
 )
 
 

@@ -13,8 +13,9 @@ from typing import Any
 from torch import nn
 
 from evershard._torch.compat import patches
+from evershard._torch.compat.interpreter import is_loading_hub_model
 from evershard._torch.layers import decode, file_rows, names_table
-from evershard._torch.tables import checkpoint_rows
+from evershard._torch.tables import checkpoint_rows, made_up
 from evershard.errors import EvershardError, StateWarning
 
 
@@ -53,8 +54,13 @@ def _with_rows(state: Any, references: list[file_rows.Reference]) -> Any:
 
 def _load(original: Any, self: Any, state_dict: Any, prefix: str, *args: Any, **kwargs: Any) -> None:
     key = prefix + "_extra_state"
-    if key in state_dict and prefix + "weight" in state_dict and _is_unexpected_record(self, state_dict[key]):
-        state_dict = {name: value for name, value in state_dict.items() if name != key}
+    if key in state_dict and _is_unexpected_record(self, state_dict[key]):
+        record = decode(state_dict[key])
+        if prefix + "weight" in state_dict:
+            state_dict = {name: value for name, value in state_dict.items() if name != key}
+        # The rows of a record with an origin are in another part of a sharded file.
+        elif "origin" not in record:
+            made_up.remember(self.weight, record, is_certain=is_loading_hub_model())
     original(self, state_dict, prefix, *args, **kwargs)
 
 

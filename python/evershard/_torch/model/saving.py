@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import torch
 import torch.distributed as dist
 from torch import nn
 
@@ -84,6 +85,8 @@ class TableCheckpoints:
         self._writes = 0
         #: Tables whose rows an optimizer state has brought back, although no model state asked for them.
         self._unasked: set[str] = set()
+        #: The count and checksum of the rows that a model state has written to a large table since the last step.
+        self._loaded: dict[str, tuple[int, int]] = {}
 
     def prune(self, unsaved: bool = False) -> list[str]:
         """Deletes the checkpoints whose files have left ``prune_with``, and returns their names.
@@ -156,7 +159,10 @@ class TableCheckpoints:
                 for table in names:
                     self._equals[table][name].add(id(user))
                 self._equals = {table: entry for table, entry in self._equals.items() if table not in kept}
-                self._unasked = self._unasked | (stale - kept.keys()) if user is optimizer else self._unasked - names
+                if user is optimizer:
+                    self._unasked |= stale - kept.keys() - self._with_loaded_rows(stale)
+                else:
+                    self._unasked -= names
 
         device = self._members[0].cluster_weights()[0][1].like.device
         # Before the first step, each rank that saves makes a checkpoint of its own.
@@ -175,8 +181,14 @@ class TableCheckpoints:
         yield
         self._writes = self._count()
 
+    def note_rows(self, table: Any, weight: torch.Tensor) -> None:
+        """Follows the load of a large table's rows from a model state, such as that of an exported model."""
+        self._loaded[table.name] = (len(weight), upload.checksum(table, len(weight), weight))
+        self._unasked.discard(table.name)
+
     def warn_unasked(self) -> None:
         """Called before a step."""
+        self._loaded.clear()
         if self._unasked:
             names, self._unasked = sorted(self._unasked), set()
             warnings.warn(
@@ -244,6 +256,11 @@ class TableCheckpoints:
         shown = ctl.run(self._cluster, "checkpoint", "show", f"--from={self.url}", "--", name)
         saved = [table["name"] for table in shown["tables"]]
         return {table: {"table": former_name(table, saved), **reference} for table, reference in tables.items()}
+
+    def _with_loaded_rows(self, names: set[str]) -> set[str]:
+        """The tables that have exactly the rows of `note_rows`."""
+        noted = [(one, *self._loaded[one.name]) for one in self._tables() if one.name in names & self._loaded.keys()]
+        return {table.name for table, rows, checksum in noted if upload.checksum(table, rows) == checksum}
 
     def _small_weights(self, names: set[str]) -> dict[str, Any]:
         weights = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -60,6 +61,15 @@ def has_values(table: Any, weight: torch.Tensor) -> bool:
         np.array_equal(table.pull(np.r_[chunk]), as_stored(table, weight[chunk]))
         for chunk in chunks(len(weight), table.dim)
     )
+
+
+def checksum(table: Any, rows: int, weight: torch.Tensor | None = None) -> int:
+    """Of the table's first rows, or of those that it would have if `weight` were assigned."""
+    total = 0
+    for chunk in chunks(rows, table.dim):
+        values = table.pull(np.r_[chunk]) if weight is None else as_stored(table, weight[chunk])
+        total = zlib.crc32(values.tobytes(), total)
+    return total
 
 
 def upload_rows(table: Any, weight: torch.Tensor, first: int = 0, finish: Callable[[], None] | None = None) -> bool:
