@@ -1,6 +1,7 @@
 //! A run's position in its cursors, and the figures that follow from its history.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use crate::v1::run_problem::Kind;
 use crate::v1::{Delay, JobHistory, RunPosition};
@@ -9,6 +10,8 @@ use crate::v1::{Delay, JobHistory, RunPosition};
 const CRASH_LOOP_STARTS: u32 = 3;
 /// A run that nobody restarts stops being a problem of the cluster.
 const PROBLEM_LASTS_MS: u64 = 60 * 60 * 1000;
+/// How long a run counts as going on after a start has ended. Kubernetes pauses for up to five minutes.
+const NEXT_START_WITHIN_MS: RangeInclusive<u64> = 20_000..=10 * 60 * 1000;
 
 impl RunPosition {
     /// Reads a cursor such as `evershard.run step=12 epoch=1 batch=3`. Other words are ignored.
@@ -73,6 +76,20 @@ impl JobHistory {
         })
     }
 
+    /// Whether a start is running, or the next one is not overdue. It is overdue after 1.5 times the shortest pause between
+    /// the starts that have failed in a row, so a launcher's loop goes on however long its script takes to start.
+    #[must_use]
+    pub fn is_going_on(&self) -> bool {
+        let Some(last) = self.starts.last() else { return false };
+        let failed = Vec::from_iter(
+            self.starts.iter().rev().filter(|start| !start.is_restore).take(self.failed_starts as usize),
+        );
+        let pauses = failed.windows(2).map(|pair| pair[0].time_ms.saturating_sub(pair[1].end_ms));
+        let expected = pauses.min().unwrap_or(0).saturating_mul(3) / 2;
+        let limit = expected.clamp(*NEXT_START_WITHIN_MS.start(), *NEXT_START_WITHIN_MS.end());
+        last.end_ms == 0 || self.as_of_ms.saturating_sub(last.end_ms) <= limit
+    }
+
     /// Whether the run is in a crash loop, or has diverged.
     #[must_use]
     pub fn problem(&self) -> Option<Kind> {
@@ -94,6 +111,26 @@ mod tests {
     use super::*;
 
     const CURSOR: &[u8] = b"evershard.run step=12 epoch=1 batch=3 loop=-1";
+
+    #[test]
+    fn a_loop_goes_on_until_its_next_start_is_overdue() {
+        // Three starts of a second each, after these pauses.
+        let is_going_on = |pauses: [u64; 3], seconds_since: u64| {
+            let mut history = JobHistory { failed_starts: 3, ..Default::default() };
+            for pause in pauses {
+                let time_ms = history.as_of_ms + 1000 * pause;
+                history.as_of_ms = time_ms + 1000;
+                history.starts.push(crate::v1::JobStart { time_ms, end_ms: history.as_of_ms, ..Default::default() });
+            }
+            history.as_of_ms += 1000 * seconds_since;
+            assert_eq!(history.problem(), Some(Kind::CrashLoop));
+            history.is_going_on()
+        };
+        assert_eq!([20, 21].map(|since| is_going_on([1, 2, 2], since)), [true, false]);
+        assert_eq!([180, 181].map(|since| is_going_on([1, 120, 125], since)), [true, false]);
+        assert!(!is_going_on([1, 900, 10], 30));
+        assert!(!is_going_on([1, 3000, 3000], 601));
+    }
 
     #[test]
     fn the_furthest_cursor_of_a_run_is_its_position() {

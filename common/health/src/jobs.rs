@@ -22,24 +22,28 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
         )
     });
     let mut runs = Vec::from_iter(leader.into_iter().flat_map(|status| status.run_problems.iter().rev()));
-    runs.sort_by_key(|problem| problem.kind() == Kind::SlowRank);
-    let runs = runs.into_iter().take(LISTED_MAX).map(run_finding);
+    runs.sort_by_key(|problem| (!degrades(survey, problem), problem.kind() == Kind::SlowRank));
+    let runs = runs.into_iter().take(LISTED_MAX).map(|problem| run_finding(survey, problem));
     runs.chain(problems.into_iter().take(LISTED_MAX).map(finding)).chain(more).collect()
 }
 
-/// A crash loop and a diverged run look alive, and no launcher repairs them.
-fn run_finding(problem: &RunProblem) -> Finding {
-    let (verdict, state, remedy) = match problem.kind() {
-        Kind::SlowRank => (Verdict::Healthy, "has a slow rank", "check that rank's host, device and data"),
-        Kind::CrashLoop => {
-            (Verdict::Degraded, "is in a crash loop", "`evershardctl run show` says why each start ended")
-        }
-        Kind::Diverged => (
-            Verdict::Degraded,
-            "may have diverged",
-            "check its loss, and go back with `evershardctl run rewind`",
+/// A crash loop and a diverged run look alive, and no launcher repairs them. Once the run has stopped, they must not keep a
+/// repaired script from starting.
+fn degrades(survey: &Survey, problem: &RunProblem) -> bool {
+    let is_counted = survey.counted_runs.as_ref().is_some_and(|scope| scope.contains(&problem.job));
+    is_counted && problem.kind() != Kind::SlowRank && !problem.has_stopped
+}
+
+fn run_finding(survey: &Survey, problem: &RunProblem) -> Finding {
+    let (state, remedy) = match problem.kind() {
+        Kind::SlowRank => ("has a slow rank", "check that rank's host, device and data"),
+        Kind::CrashLoop => (
+            if problem.has_stopped { "has stopped after a crash loop" } else { "is in a crash loop" },
+            "`evershardctl run show` says why each start ended",
         ),
+        Kind::Diverged => ("may have diverged", "check its loss, and go back with `evershardctl run rewind`"),
     };
+    let verdict = if degrades(survey, problem) { Verdict::Degraded } else { Verdict::Healthy };
     Finding::new(verdict, format!("job {:?} {state}: {}", display_name(&problem.job), problem.detail), remedy)
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use evershard_proto::namespace::Scope;
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{NodeStatus, Placement, ReplicaDescription, ReplicaStatus, Routing};
 use tonic::{Code, Status};
@@ -62,6 +63,8 @@ pub struct Survey {
     pub meta: MetaEvidence,
     /// The time against which certificates are checked.
     pub now: SystemTime,
+    /// The runs that can degrade the verdict. Problems of other runs are warnings.
+    pub counted_runs: Option<Scope>,
 }
 
 impl Survey {
@@ -69,7 +72,8 @@ impl Survey {
     #[must_use]
     pub fn new(routing: Routing, now: SystemTime) -> Self {
         let (answers, absences) = Default::default();
-        Survey { routing, answers, absences, placement: None, meta: MetaEvidence::Confirmed(false), now }
+        let meta = MetaEvidence::Confirmed(false);
+        Survey { routing, answers, absences, placement: None, meta, now, counted_runs: Some(Scope::all()) }
     }
 
     /// Records what came back from a node's address. Returns whether that node itself answered.

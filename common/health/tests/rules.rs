@@ -38,6 +38,7 @@ fn cluster(nodes: u64, replicas: u64) -> Survey {
         absences: BTreeMap::new(),
         meta: MetaEvidence::Confirmed(true),
         now: SystemTime::UNIX_EPOCH + Duration::from_secs(NOW),
+        counted_runs: Some(evershard_proto::namespace::Scope::all()),
     }
 }
 
@@ -312,4 +313,26 @@ fn an_excess_over_max_rows_is_a_warning_once_it_lasts() {
         survey.expect(Verdict::Healthy, &[]);
         assert_eq!(judge(&survey).health.findings.first().map(|found| found.text.as_str()), expected);
     }
+}
+
+#[test]
+fn a_crash_loop_degrades_its_own_namespace_while_it_goes_on() {
+    let status = |counted: Option<&str>, has_stopped| {
+        let mut survey = cluster(3, 3);
+        survey.counted_runs = counted.map(|scope| scope.parse().unwrap());
+        survey.node(1).run_problems = vec![evershard_proto::v1::RunProblem {
+            kind: evershard_proto::v1::run_problem::Kind::CrashLoop.into(),
+            job: " student/draft".into(),
+            detail: String::new(),
+            has_stopped,
+        }];
+        let health = judge(&survey).health;
+        assert!(health.findings[0].text.contains("crash loop"), "{health:?}");
+        health.status
+    };
+    assert_eq!(status(Some("*"), false), Verdict::Degraded);
+    assert_eq!(status(Some("student"), false), Verdict::Degraded);
+    assert_eq!(status(Some("student"), true), Verdict::Healthy);
+    assert_eq!(status(Some("production"), false), Verdict::Healthy);
+    assert_eq!(status(None, false), Verdict::Healthy);
 }

@@ -104,7 +104,9 @@ impl Stalls {
                 &delays,
             ));
             if let Some((kind, detail)) = trouble(&pulse).or_else(|| slow_ranks(job, &paces, &delays)) {
-                of_runs.push(RunProblem { kind: kind.into(), job: jobs::name_of(job).to_owned(), detail });
+                let has_stopped = pulse.trouble.as_ref().is_some_and(|history| !history.is_going_on());
+                let job = jobs::name_of(job).to_owned();
+                of_runs.push(RunProblem { kind: kind.into(), job, detail, has_stopped });
             }
         }
         (of_jobs, of_runs)

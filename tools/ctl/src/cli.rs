@@ -129,7 +129,7 @@ pub(crate) enum Command {
     Status(status::StatusArgs),
     /// Check whether the cluster is healthy, degraded or unavailable.
     #[command(after_help = health::HELP)]
-    Health,
+    Health(health::HealthArgs),
     /// Monitor nodes, shards and jobs live.
     Top(top::TopArgs),
     /// Inspect, drain and remove nodes (server processes).

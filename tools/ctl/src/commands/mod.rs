@@ -54,7 +54,7 @@ pub(crate) async fn run(cli: Cli, sandbox: Option<Sandbox>) -> Result<ExitCode, 
 async fn ask(global: &Global, command: &Command) -> Result<ExitCode, CtlError> {
     match command {
         Command::Status(args) => status::run(global, args).await,
-        Command::Health => health::run(global).await,
+        Command::Health(args) => health::run(global, args).await,
         Command::Top(args) => top::run(global, args).await,
         Command::Node(command) => node::run(global, command).await,
         Command::Shard(command) => shard::run(global, command).await,

@@ -37,6 +37,8 @@ pub(crate) struct Global {
     pub(crate) timeout: u64,
     pub(crate) credentials: Credentials,
     pub(crate) namespace: Scope,
+    /// Whether a flag, variable or context has named it.
+    pub(crate) is_namespace_given: bool,
 }
 
 impl Global {
@@ -137,6 +139,7 @@ impl Settings {
             timeout: self.timeout.value,
             credentials: self.credentials.clone(),
             namespace: self.scope.clone(),
+            is_namespace_given: self.namespace.from != "default",
         }
     }
 }

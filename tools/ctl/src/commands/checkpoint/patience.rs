@@ -76,6 +76,7 @@ mod tests {
             timeout: 1,
             credentials: Default::default(),
             namespace: Default::default(),
+            is_namespace_given: false,
         };
         let silent = std::future::pending::<Result<(), TargetError>>();
         let error = within(&global, &target, "manifests", silent).await.unwrap_err();

@@ -54,6 +54,9 @@ pub(crate) async fn find_cluster(global: &Global) -> Result<Result<Routing, Fail
 
 pub(crate) async fn take(global: &Global, routing: Routing) -> Result<Survey, CtlError> {
     let mut survey = Survey::new(routing, SystemTime::now());
+    if global.is_namespace_given {
+        survey.counted_runs = Some(global.namespace.clone());
+    }
     ask_nodes(global, &mut survey).await?;
     if judge(&survey).health.status == Verdict::Unavailable && survey.answers.len() > survey.absences.len() {
         // The answers are not of one instant, so a leader change can look like an outage.
