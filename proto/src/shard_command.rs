@@ -85,6 +85,8 @@ pub const CLUSTER_VERSION_RETURNING_REPLICAS: u32 = 11;
 pub const CLUSTER_VERSION_STEP_RATES: u32 = 11;
 /// The cluster version that adds mirrors, the history and ancestry of jobs, and retention rules.
 pub const CLUSTER_VERSION_RUNS: u32 = 12;
+/// The cluster version from which a job's lease can change.
+pub const CLUSTER_VERSION_LEASE_CHANGES: u32 = 13;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.

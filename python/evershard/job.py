@@ -41,6 +41,8 @@ class Job:
 
     # For jobs that an earlier release pickled.
     _sums = "f32"
+    #: If the job exists with another lease: "keep" that one, "replace" it, or with None raise Conflict.
+    _lease_rule: Optional[str] = None
 
     def __init__(
         self,
@@ -102,14 +104,16 @@ class Job:
         schedule = None if every is None else every.numbers()
         retention = (0, 0, False) if every is None else (every.keep_hourly, every.keep_daily, every.prune_archive)
         definition = self.workers, self.staleness, self._on_dead_worker, self._lease, self._aggregate, self._sums
-        handle = native.join_job(self.name, rank, *definition, schedule, retention)
+        handle = native.join_job(self.name, rank, *definition, schedule, retention, self._lease_rule)
+        if self._lease_rule is not None:
+            self._lease = handle.lease
         return Worker(self, handle, 0 if self.staleness == 0 else steps_in_flight)
 
     def describe(self) -> Dict[str, Any]:
         """The current state of the job and its workers.
 
         Returns:
-            ``{"name", "staleness", "aborted", "workers": [{"rank", "state", "epoch", "clock", "cursor",
+            ``{"name", "staleness", "lease", "aborted", "workers": [{"rank", "state", "epoch", "clock", "cursor",
             "waits_for"}]}``; ``state`` is ``"absent"``, ``"live"``, ``"dead"`` or ``"done"``. A job with partitions of an
             :class:`evershard.Stream` also has ``"stream": [{"name", "offset", "end", "lag", "rank"}]``.
 
@@ -272,6 +276,16 @@ class Worker:
 def step_of(worker: Worker) -> Step:
     """The package's interface to a worker's steps."""
     return worker._step
+
+
+def set_lease_rule(job: Job, rule: str) -> None:
+    """If the job exists with another lease, its workers ``"keep"`` that one or ``"replace"`` it."""
+    job._lease_rule = rule
+
+
+def lease_of(job: Job) -> float:
+    """In seconds. After a join, it is the lease in force."""
+    return float(job._lease)
 
 
 def silence_seconds(job: Job) -> float:

@@ -377,7 +377,7 @@ impl Connection {
     }
 
     /// A worker of a job, which is made when it is not there.
-    #[pyo3(signature = (job, rank, workers, staleness, dead_worker, lease, aggregate, sums, checkpoints, retention = None))]
+    #[pyo3(signature = (job, rank, workers, staleness, dead_worker, lease, aggregate, sums, checkpoints, retention = None, lease_rule = None))]
     #[allow(clippy::too_many_arguments)] // As Python calls it.
     fn join_job(
         &self,
@@ -392,11 +392,14 @@ impl Connection {
         sums: &str,
         checkpoints: Option<(String, u64, u64, u32)>,
         retention: Option<(u32, u32, bool)>,
+        lease_rule: Option<&str>,
     ) -> PyResult<WorkerHandle> {
         let lease = seconds("lease", lease)?;
         let options = worker::options(workers, staleness, dead_worker, lease, aggregate)?;
+        let sums = worker::sums(sums)?;
+        let other_lease = worker::other_lease(lease_rule)?;
         let client = self.client.get()?;
-        let job = self.run(py, client.job_with_sums(job, options, worker::sums(sums)?))?;
+        let job = self.run(py, client.job_with_lease_rule(job, options, sums, other_lease))?;
         if let Some(schedule) = checkpoints {
             self.run(py, checkpoints::schedule(&job, schedule, retention.unwrap_or_default()))?;
         }
@@ -450,6 +453,15 @@ impl Connection {
 
     fn mirrored(&self, py: Python<'_>, job: &str, rank: u32) -> PyResult<Option<String>> {
         self.run(py, evershard::local_state::mirrored(self.client.get()?, job, rank))
+    }
+
+    fn is_uploading(&self, py: Python<'_>, job: &str, rank: u32) -> PyResult<bool> {
+        wait(py, evershard::mirror::is_uploading(self.client.get()?, job, rank))
+    }
+
+    /// Says why a worker of another process has stopped. The servers take it while that worker's lease runs.
+    fn report_end(&self, py: Python<'_>, job: &str, rank: u32, epoch: u64, text: &str) -> PyResult<()> {
+        wait(py, crate::reporter::report_end(self.client.get()?, job, (rank, epoch), text))
     }
 
     fn remove_job(&self, py: Python<'_>, name: &str) -> PyResult<()> {

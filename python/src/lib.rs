@@ -22,6 +22,7 @@ mod optimizers;
 mod parts;
 mod pending;
 mod process_bound;
+mod pulse;
 mod records;
 mod reporter;
 mod routing;
@@ -67,6 +68,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<worker::WorkerHandle>()?;
     module.add_class::<local_state::LocalStateHandle>()?;
     module.add_class::<mirror::MirrorHandle>()?;
+    module.add_class::<pulse::Pulse>()?;
     module.add_class::<reporter::Reporter>()?;
     module.add_class::<streams::StreamHandle>()?;
     module.add_class::<directory::Directory>()?;

@@ -37,3 +37,10 @@ impl Reporter {
         self.send(text.py(), 0, text.to_string_lossy().into_owned())
     }
 }
+
+/// Reports for the worker with this rank and epoch.
+pub(crate) async fn report_end(client: &evershard::Client, job: &str, (rank, epoch): (u32, u64), text: &str) {
+    if let Some(reporter) = evershard::report::Reporter::on_behalf(client, job, rank, epoch).await {
+        reporter.send(0, text).await;
+    }
+}

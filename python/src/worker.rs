@@ -66,6 +66,15 @@ pub(crate) fn options(
     Ok(JobOptions { workers, staleness, dead_worker, lease, aggregation })
 }
 
+pub(crate) fn other_lease(rule: Option<&str>) -> PyResult<evershard::OtherLease> {
+    match rule {
+        None => Ok(evershard::OtherLease::Conflicts),
+        Some("keep") => Ok(evershard::OtherLease::Stays),
+        Some("replace") => Ok(evershard::OtherLease::IsReplaced),
+        Some(other) => Err(InvalidArgument::new_err(format!("a lease rule is 'keep' or 'replace', not {other:?}"))),
+    }
+}
+
 pub(crate) fn sums(name: &str) -> PyResult<Encoding> {
     match name {
         "f32" => Ok(Encoding::F32),
@@ -88,6 +97,7 @@ pub(crate) fn describe<'py>(py: Python<'py>, job: &JobDescription) -> PyResult<B
     let all = PyDict::new(py);
     all.set_item("name", &definition.name)?;
     all.set_item("staleness", (!definition.asynchronous).then_some(definition.staleness))?;
+    all.set_item("lease", f64::from(definition.lease_ms) / 1e3)?;
     all.set_item("aborted", Some(&job.aborted).filter(|why| !why.is_empty()))?;
     let workers = PyList::empty(py);
     for worker in &job.workers {
@@ -134,6 +144,9 @@ pub(crate) struct WorkerHandle {
     /// Whether the cluster took rates with steps when it joined.
     #[pyo3(get)]
     carries_rates: bool,
+    /// In seconds.
+    #[pyo3(get)]
+    lease: f64,
     /// Beside the worker: a call that waits has that.
     waits_no_more: Arc<AtomicBool>,
     /// It stopped without a word, and can leave no more.
@@ -188,7 +201,8 @@ impl WorkerHandle {
         let carries_rates = StepRates::are_supported(&worker);
         let (is_abandoned, worker) = (AtomicBool::new(false), ProcessBound::new(Mutex::new(Some(worker))));
         let callers = std::sync::Mutex::default();
-        Ok(WorkerHandle { rank, epoch, carries_rates, waits_no_more, is_abandoned, callers, worker })
+        let lease = f64::from(job.definition().lease_ms) / 1e3;
+        Ok(WorkerHandle { rank, epoch, carries_rates, lease, waits_no_more, is_abandoned, callers, worker })
     }
 
     /// What the worker knows of itself.

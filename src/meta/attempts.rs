@@ -31,6 +31,7 @@ pub fn needs_attempt(command: Option<&Command>, cluster_version: u32) -> bool {
             | Command::SetQuota(_)
             | Command::CreateJob(_)
             | Command::ResizeJob(_)
+            | Command::ReplaceLease(_)
             | Command::JoinJob(_),
         ) => CLUSTER_VERSION_WHOLE_JOBS,
         // A removal names a number, but a restore can bring that back.

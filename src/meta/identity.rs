@@ -25,6 +25,7 @@ pub fn creates(command: &Command) -> bool {
             | Command::CreateTensor(_)
             | Command::CreateJob(_)
             | Command::ResizeJob(_)
+            | Command::ReplaceLease(_)
             | Command::JoinJob(_)
             | Command::BeginTables(_)
             | Command::FinishRestore(_)

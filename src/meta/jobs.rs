@@ -276,6 +276,7 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
     worker.nonce = join.nonce;
     worker.name = join.name;
     worker.follows_splits = join.follows_splits;
+    worker.former_lease_ms = 0;
     worker.arrived = false;
     if let Some(step) = sums.then_some(job.step) {
         // What was summed without it is over: it goes on where the others are, with its own data.

@@ -28,7 +28,7 @@ pub(super) fn blocks(state: &MetaState, command: &Command) -> bool {
         Command::CreateTable(create) | Command::CreateTensor(create) => {
             create.definition.as_ref().map(|it| &it.name)
         }
-        Command::CreateJob(create) | Command::ResizeJob(create) => {
+        Command::CreateJob(create) | Command::ResizeJob(create) | Command::ReplaceLease(create) => {
             create.definition.as_ref().map(|it| &it.name)
         }
         Command::RemoveJob(remove) => Some(&remove.name),

@@ -42,6 +42,7 @@ pub(super) fn keeps_waiting(state: &MetaState, command: &Command) -> Option<Meta
         | Command::SeekStream(_)
         | Command::CreateJob(_)
         | Command::ResizeJob(_)
+        | Command::ReplaceLease(_)
         | Command::RemoveJob(_) => true,
         // By name it only asks which number that is.
         Command::RemoveTable(remove) => remove.number > 0,

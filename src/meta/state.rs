@@ -78,6 +78,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::FinishReplacement(finish) => apply_finish_replacement(state, &finish),
         Command::CreateJob(create) => jobs::apply_create(state, create),
         Command::ResizeJob(resize) => super::resize::apply(state, resize),
+        Command::ReplaceLease(create) => super::lease::apply(state, create),
         Command::LeasePartition(request) => super::partitions::apply_lease(state, &request),
         Command::SyncStream(request) => streams::apply_sync(state, &request),
         Command::SeekStream(seek) => streams::apply_seek(state, &seek),

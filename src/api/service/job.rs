@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use derive_new::new;
 use evershard_control::backup::Backups;
-use evershard_control::job::Jobs;
+use evershard_control::job::{JobChange, Jobs};
 use evershard_proto::v1::job_service_server::JobService;
 use evershard_proto::v1::{
     ArriveAtStepReply, ArriveAtStepRequest, CheckpointSchedule, CompleteStepReply, CompleteStepRequest,
@@ -36,7 +36,16 @@ service!(
             &self,
             request: Request<CreateJobRequest>,
         ) -> Result<Response<JobDescription>, Status> {
-            let CreateJobRequest { definition, resize } = request.get_ref().clone();
+            let CreateJobRequest { definition, resize, replaces_lease } = request.get_ref().clone();
+            let change = match (resize, replaces_lease) {
+                (false, false) => JobChange::None,
+                (true, false) => JobChange::Workers,
+                (false, true) => JobChange::Lease,
+                (true, true) => {
+                    let what = "change a job's lease and its number of workers in separate calls";
+                    return Err(RequestError::new(ErrorKind::Invalid, what).into());
+                }
+            };
             let definition = definition
                 .ok_or_else(|| RequestError::new(ErrorKind::Invalid, "create_job needs a definition"))?;
             let mut stored = definition.clone();
@@ -59,7 +68,7 @@ service!(
             }
             self.jobs
                 .coordinator
-                .create_job(stored.clone(), resize, self.backups.scheduler.check_new_schedule(&stored))
+                .create_job(stored.clone(), change, self.backups.scheduler.check_new_schedule(&stored))
                 .await?;
             Ok(Response::new(JobDescription { definition: Some(definition), ..Default::default() }))
         }

@@ -11,7 +11,6 @@
 //!
 //! Not here: what the commands do (`meta::jobs`).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +24,7 @@ use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_PLACEMENT};
+use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_LEASE_CHANGES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, EndWorker, ErrorKind, JobDefinition, JobDescription, JoinJobReply, JoinJobRequest, JoinMetaJob,
@@ -36,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::holds::Holds;
 use super::sessions::{HEARD_WITHIN, Sessions};
+use super::worker_leases::WorkerLeases;
 
 const LEASES_PAUSE: Duration = Duration::from_millis(200);
 const SESSIONS_PAUSE: Duration = Duration::from_secs(5);
@@ -55,60 +55,12 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(250);
 const NONCE_BYTES: usize = 16;
 const CURSOR_ALLOWANCE_BYTES: usize = 64 << 10;
 
-/// When each worker was last heard of, on the meta leader.
-#[derive(Debug, Default)]
-pub(crate) struct WorkerLeases {
-    heard: Mutex<Heard>,
-}
-
-#[derive(Debug, Default)]
-struct Heard {
-    term: u64,
-    at: HashMap<(u64, u32), (u64, Instant)>,
-}
-
-impl WorkerLeases {
-    /// Hears of a worker in the meta leader's term `term`.
-    pub(crate) fn renew(&self, term: u64, worker: &WorkerIdentity) {
-        let mut heard = self.heard.lock();
-        heard.enter(term);
-        heard.at.insert((worker.job, worker.rank), (worker.epoch, Instant::now()));
-    }
-
-    /// The live workers of `state` that were not heard of for their lease; one seen for the first time in this term is
-    /// heard of now.
-    fn expired(&self, term: u64, state: &MetaState) -> Vec<WorkerIdentity> {
-        let now = Instant::now();
-        let mut heard = self.heard.lock();
-        heard.enter(term);
-        let mut live = HashMap::new();
-        let mut expired = Vec::new();
-        for job in &state.jobs {
-            let lease = job.definition.as_ref().map_or(0, |definition| definition.lease_ms);
-            let lease = Duration::from_millis(u64::from(lease));
-            for (rank, worker) in (0..).zip(&job.workers).filter(|(_, w)| w.state() == WorkerState::Live) {
-                let key = (job.number, rank);
-                // An earlier incarnation may have been heard of last.
-                let known = heard.at.get(&key).filter(|(epoch, _)| *epoch == worker.epoch);
-                let at = known.map_or(now, |(_, at)| *at);
-                live.insert(key, (worker.epoch, at));
-                if now.duration_since(at) > lease {
-                    expired.push(WorkerIdentity { job: job.number, rank, epoch: worker.epoch });
-                }
-            }
-        }
-        // What is remembered is bounded by the workers there are.
-        heard.at = live;
-        expired
-    }
-}
-
-impl Heard {
-    fn enter(&mut self, term: u64) {
-        if self.term != term {
-            *self = Heard { term, at: HashMap::new() };
-        }
-    }
+/// In what an existing job may differ from the one that is asked for.
+#[derive(Debug, Clone, Copy)]
+pub enum JobChange {
+    None,
+    Workers,
+    Lease,
 }
 
 /// Serves jobs and their workers.
@@ -148,7 +100,7 @@ impl JobCoordinator {
     pub async fn create_job(
         &self,
         definition: JobDefinition,
-        resize: bool,
+        change: JobChange,
         check_schedule: impl Future<Output = Result<(), RequestError>>,
     ) -> Result<(), RequestError> {
         self.view.require_cluster()?;
@@ -159,14 +111,14 @@ impl JobCoordinator {
         expect_job_room(&state, workers * WORKER_BYTES, definition.workers as usize * WORKER_BYTES)?;
         check_schedule.await?;
         let raise_until = Instant::now() + RAISE_WITHIN;
-        let version = jobs::needed_cluster_version(&definition).max(if resize {
-            CLUSTER_VERSION_ELASTIC_JOBS
-        } else {
-            0
-        });
+        let (since, command): (u32, fn(v1::CreateJob) -> Command) = match change {
+            JobChange::None => (0, Command::CreateJob),
+            JobChange::Workers => (CLUSTER_VERSION_ELASTIC_JOBS, Command::ResizeJob),
+            JobChange::Lease => (CLUSTER_VERSION_LEASE_CHANGES, Command::ReplaceLease),
+        };
+        let version = jobs::needed_cluster_version(&definition).max(since);
         self.versions.require_cluster_version(version, raise_until).await?;
-        let create = v1::CreateJob { definition: Some(definition) };
-        let create = if resize { Command::ResizeJob(create) } else { Command::CreateJob(create) };
+        let create = command(v1::CreateJob { definition: Some(definition) });
         self.proposer.propose_meta(create, Instant::now() + RECORD_WITHIN).await.map(|_| ())
     }
 
@@ -490,32 +442,4 @@ pub(super) fn live<'a>(
     worker: &WorkerIdentity,
 ) -> Result<(&'a v1::MetaJob, &'a v1::MetaWorker), RequestError> {
     jobs::live_worker(state, worker).map_err(|(kind, what)| RequestError::new(kind, what))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn state(lease_ms: u32, epoch: u64) -> MetaState {
-        let worker =
-            |epoch, state: WorkerState| v1::MetaWorker { epoch, state: state.into(), ..Default::default() };
-        let workers = vec![worker(epoch, WorkerState::Live), worker(9, WorkerState::Dead)];
-        let definition = JobDefinition { lease_ms, ..Default::default() };
-        let job = v1::MetaJob { number: 1, definition: Some(definition), workers, ..Default::default() };
-        MetaState { jobs: vec![job].into(), ..Default::default() }
-    }
-
-    #[test]
-    fn a_worker_dies_when_its_incarnation_was_not_heard_of_in_this_term() {
-        let leases = WorkerLeases::default();
-        let worker = |epoch| WorkerIdentity { job: 1, rank: 0, epoch };
-        leases.renew(3, &worker(5));
-        std::thread::sleep(Duration::from_millis(3));
-        assert_eq!(leases.expired(3, &state(1, 5)), [worker(5)]);
-        assert!(leases.expired(3, &state(60_000, 5)).is_empty());
-        assert!(leases.expired(3, &state(1, 6)).is_empty(), "a new incarnation is heard of now");
-        assert!(leases.expired(4, &state(0, 6)).is_empty(), "a new term knows nobody");
-        assert!(leases.expired(4, &MetaState::default()).is_empty());
-        assert!(leases.heard.lock().at.is_empty(), "who is gone is not remembered");
-    }
 }

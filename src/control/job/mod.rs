@@ -15,10 +15,13 @@ mod step_round;
 mod step_sweep;
 mod steps;
 mod streams;
+mod worker_leases;
 
 use std::sync::Arc;
 
-use coordinator::{JobCoordinator, WorkerLeases};
+pub use coordinator::JobChange;
+use coordinator::JobCoordinator;
+use worker_leases::WorkerLeases;
 use decider::StepDecider;
 use evershard_node::NodeParts;
 use evershard_process::wiring::{Tasks, shared};

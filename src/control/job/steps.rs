@@ -22,7 +22,8 @@ use evershard_proto::v1::{
 };
 
 use super::StepDriver;
-use super::coordinator::{JobCoordinator, LOOK_EVERY, RECORD_WITHIN, WAIT_MAX, WorkerLeases, live};
+use super::worker_leases::WorkerLeases;
+use super::coordinator::{JobCoordinator, LOOK_EVERY, RECORD_WITHIN, WAIT_MAX, live};
 use super::holds::{Holds, Recording};
 
 /// Whether the call of a worker that comes to the end of `step` is recorded, given whether one before was.

@@ -331,3 +331,28 @@ fn only_running_jobs_count_toward_the_lower_limit() {
     state.jobs[1].workers[0].set_state(WorkerState::Done);
     assert_eq!([1, 2].map(|nonce| join(&mut state, 0, nonce).error), ["", ""]);
 }
+
+#[test]
+fn a_new_lease_holds_for_the_workers_that_join_afterwards() {
+    let first = JobDefinition { name: "ml".into(), workers: 2, lease_ms: 60_000, ..Default::default() };
+    let mut state = with_job(first.clone());
+    let leases = |state: &MetaState| {
+        let job = find_job(state, "ml").unwrap();
+        Vec::from_iter(job.workers.iter().map(|worker| crate::lease::lease_ms(job, worker)))
+    };
+    let asking = |lease_ms, workers| v1::CreateJob {
+        definition: Some(JobDefinition { lease_ms, workers, ..first.clone() }),
+    };
+    join(&mut state, 0, 1);
+    assert!(run(&mut state, Command::CreateJob(asking(4000, 2))).conflict);
+    assert!(run(&mut state, Command::ReplaceLease(asking(4000, 3))).conflict);
+    assert_ne!(run(&mut state, Command::ReplaceLease(asking(1, 2))).error, "");
+    assert_eq!(leases(&state), [60_000, 60_000]);
+    for lease_ms in [5000, 4000] {
+        assert_eq!(run(&mut state, Command::ReplaceLease(asking(lease_ms, 2))).error, "");
+    }
+    join(&mut state, 1, 2);
+    assert_eq!(leases(&state), [60_000, 4000]);
+    join(&mut state, 0, 3);
+    assert_eq!(leases(&state), [4000, 4000]);
+}

@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::admin::Admin;
 use crate::checkpoint::{self, CheckpointDone, CheckpointOptions, RestoreDone, RestoreOptions};
 use crate::context::{Client, Inner, Shared, require_namespaces};
-use crate::job::{self, Job, JobOptions};
+use crate::job::{self, Job, JobOptions, OtherLease};
 use crate::node_channel::NodeChannels;
 use crate::options::check_namespace;
 use crate::parts::{self, Prepared, PullPart, PushPart};
@@ -334,7 +334,19 @@ impl Client {
     /// # Errors
     /// As [`Client::job`], or `Invalid` for an encoding other than f32 and bf16.
     pub async fn job_with_sums(&self, name: &str, options: JobOptions, sums: Encoding) -> Result<Job, Error> {
-        job::create(self, name, options, sums).await
+        job::create(self, name, options, sums, OtherLease::Conflicts).await
+    }
+
+    /// For the Python package; not a stable interface.
+    #[doc(hidden)]
+    pub async fn job_with_lease_rule(
+        &self,
+        name: &str,
+        options: JobOptions,
+        sums: Encoding,
+        other_lease: OtherLease,
+    ) -> Result<Job, Error> {
+        job::create(self, name, options, sums, other_lease).await
     }
 
     /// Describes all jobs in the namespace, or only the one called `name`.

@@ -55,6 +55,18 @@ impl Default for JobOptions {
     }
 }
 
+/// What happens if the job exists with another lease. For the Python package; not a stable interface.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OtherLease {
+    /// The call fails.
+    Conflicts,
+    /// The job keeps it.
+    Stays,
+    /// The job gets the new one.
+    IsReplaced,
+}
+
 /// A handle to a job, which coordinates the workers of a training run; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Job {
@@ -67,6 +79,7 @@ pub(crate) fn create<'a>(
     name: &'a str,
     options: JobOptions,
     sums: Encoding,
+    other_lease: OtherLease,
 ) -> BoxFuture<'a, Result<Job, Error>> {
     Box::pin(async move {
         let inner = &*client.inner;
@@ -77,7 +90,7 @@ pub(crate) fn create<'a>(
         let lease_ms = u32::try_from(options.lease.as_millis())
             .map_err(|_| Error::invalid(format!("a lease of {:?} is too long", options.lease)))?;
         let by_default = if options.staleness == Some(0) { Aggregation::Sum } else { Aggregation::Apart };
-        let definition = JobDefinition {
+        let mut definition = JobDefinition {
             name: name.into(),
             workers: options.workers,
             staleness: options.staleness.unwrap_or(0),
@@ -89,22 +102,15 @@ pub(crate) fn create<'a>(
             retention: None,
             bf16_sums,
         };
-        let create = |resize| {
-            let request = CreateJobRequest { definition: Some(definition.clone()), resize };
-            call(inner, "create a job", move |mut client| {
-                let request = request.clone();
-                async move { client.create_job(request).await }
-            })
-        };
-        let conflicts = |result: &Result<_, Error>| matches!(result, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict);
-        let mut created = create(false).await;
-        if conflicts(&created) && can_resize_to(inner, &definition).await? {
-            let until = Instant::now() + (options.lease + EXPIRY_DELAY).min(inner.options.deadline);
-            created = create(true).await;
-            while conflicts(&created) && Instant::now() < until {
-                tokio::time::sleep(RESIZE_PAUSE).await;
-                created = create(true).await;
+        let mut created = ask_to_create(inner, &definition, CreateJobRequest::default()).await;
+        if conflicts(&created)
+            && let Some(known) = list(inner, Some(name)).await?.pop().and_then(|job| job.definition)
+            && can_become(&known, &definition, other_lease)
+        {
+            if other_lease == OtherLease::Stays {
+                definition.lease_ms = known.lease_ms;
             }
+            created = change(inner, &known, &definition).await;
         }
         created?;
         if bf16_sums {
@@ -119,11 +125,46 @@ pub(crate) fn create<'a>(
     })
 }
 
-async fn can_resize_to(inner: &Inner, asked: &JobDefinition) -> Result<bool, Error> {
-    let known = list(inner, Some(&asked.name)).await?.pop().and_then(|job| job.definition);
-    Ok(known.is_some_and(|known| {
-        JobDefinition { workers: asked.workers, checkpoints: None, retention: None, ..known } == *asked
-    }))
+async fn ask_to_create(inner: &Inner, definition: &JobDefinition, flags: CreateJobRequest) -> Result<(), Error> {
+    let request = CreateJobRequest { definition: Some(definition.clone()), ..flags };
+    let created = call(inner, "create a job", |mut client| {
+        let request = request.clone();
+        async move { client.create_job(request).await }
+    });
+    created.await.map(drop)
+}
+
+fn conflicts(result: &Result<(), Error>) -> bool {
+    matches!(result, Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict)
+}
+
+fn can_become(known: &JobDefinition, asked: &JobDefinition, other_lease: OtherLease) -> bool {
+    let lease_ms = if other_lease == OtherLease::Conflicts { known.lease_ms } else { asked.lease_ms };
+    let workers = asked.workers;
+    JobDefinition { workers, lease_ms, checkpoints: None, retention: None, ..known.clone() } == *asked
+}
+
+/// Gives an existing job the lease and the number of workers that are asked for.
+async fn change(inner: &Inner, known: &JobDefinition, asked: &JobDefinition) -> Result<(), Error> {
+    if known.lease_ms != asked.lease_ms {
+        let same_size = JobDefinition { workers: known.workers, ..asked.clone() };
+        let flags = CreateJobRequest { replaces_lease: true, ..Default::default() };
+        let replaced = ask_to_create(inner, &same_size, flags).await;
+        // Another rank may have made both changes meanwhile.
+        if known.workers == asked.workers || !conflicts(&replaced) {
+            replaced?;
+        }
+    }
+    let longest_lease = Duration::from_millis(known.lease_ms.max(asked.lease_ms).into());
+    let until = Instant::now() + (longest_lease + EXPIRY_DELAY).min(inner.options.deadline);
+    let resize = known.workers != asked.workers;
+    loop {
+        let created = ask_to_create(inner, asked, CreateJobRequest { resize, ..Default::default() }).await;
+        if !resize || !conflicts(&created) || Instant::now() >= until {
+            return created;
+        }
+        tokio::time::sleep(RESIZE_PAUSE).await;
+    }
 }
 
 pub(crate) fn list<'a>(
@@ -227,7 +268,7 @@ impl Job {
         let definition =
             JobDefinition { checkpoints: Some(schedule), retention, ..self.definition().clone() };
         call(&self.client.inner, "schedule checkpoints", |mut client| {
-            let request = CreateJobRequest { definition: Some(definition.clone()), resize: false };
+            let request = CreateJobRequest { definition: Some(definition.clone()), ..Default::default() };
             async move { client.create_job(request).await }
         })
         .await

@@ -110,7 +110,7 @@ pub use evershard_proto::v1::{
     WorkerState,
 };
 pub use evershard_security::Credentials;
-pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions, require_retention};
+pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions, OtherLease, require_retention};
 pub use options::ClientOptions;
 pub use parts::{PullPart, PushPart};
 pub use pull::{Absent, PullInfo, PullOptions};

@@ -7,6 +7,7 @@ use evershard_proto::limits::MIRROR_PART_BYTES;
 use evershard_proto::v1::mirror_service_client::MirrorServiceClient;
 use evershard_proto::v1::{ErrorDetail, ErrorKind, ListMirrorsRequest, MirrorHead, MirrorPart};
 use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -22,6 +23,7 @@ use crate::{Client, Error};
 
 /// A working node sends several events per second, however slow the transfer is.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+const UPLOADS_LISTED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The mirror of one record. It stays on one node until that fails.
 #[derive(Debug)]
@@ -73,7 +75,7 @@ impl Mirror {
     /// Whether the node that took the last copy still has this clock.
     pub async fn holds(&self, clock: u64) -> bool {
         let holder = self.holder.lock().clone();
-        let Some(Ok(mut node)) = holder.map(|holder| self.node(&holder)) else { return false };
+        let Some(Ok(mut node)) = holder.map(|holder| node(&self.client, &holder)) else { return false };
         let request = ListMirrorsRequest { jobs: vec![self.states.worker.job] };
         let Ok(Ok(reply)) = timeout(SILENCE_MAX, node.list_mirrors(request)).await else { return false };
         reply
@@ -81,12 +83,6 @@ impl Mirror {
             .copies
             .iter()
             .any(|copy| copy.rank == self.rank && copy.clock == clock && !copy.is_upload)
-    }
-
-    fn node(&self, address: &str) -> Result<MirrorServiceClient<Asked>, ErrorDetail> {
-        let routing = &self.client.inner.routing;
-        let under = AskUnder::epoch(routing.recovery_epoch());
-        Ok(MirrorServiceClient::with_interceptor(routing.unary_channel(address)?, under))
     }
 
     /// The holder comes first. Mirrors begin on different nodes.
@@ -141,7 +137,7 @@ impl Mirror {
 
     /// False if the node lacks the copy that `head` refers to.
     async fn attempt(&self, address: &str, head: MirrorHead, data: &[u8]) -> Result<bool, ErrorDetail> {
-        let (mut node, (parts, queued)) = (self.node(address)?, mpsc::channel(2));
+        let (mut node, (parts, queued)) = (node(&self.client, address)?, mpsc::channel(2));
         let feed = async move {
             let (mut next, mut rest) =
                 (MirrorPart { head: Some(head), ..Default::default() }, data.chunks(MIRROR_PART_BYTES));
@@ -167,6 +163,28 @@ impl Mirror {
         };
         Ok(tokio::try_join!(feed, hear)?.1)
     }
+}
+
+/// Whether a node is receiving or storing a state of this record at a worker's request. A node that does not answer in time
+/// is not.
+pub async fn is_uploading(client: &Client, job: &str, rank: u32) -> bool {
+    let asking = async {
+        let jobs = &vec![client.jobs(Some(job)).await.ok()?.pop()?.number];
+        let ask = |address: String| async move {
+            let request = ListMirrorsRequest { jobs: jobs.clone() };
+            let copies = node(client, &address).ok()?.list_mirrors(request).await.ok()?.into_inner().copies;
+            copies.iter().any(|copy| copy.rank == rank && copy.is_upload).then_some(())
+        };
+        let answers = FuturesUnordered::from_iter(client.inner.routing.addresses().into_iter().map(ask));
+        std::pin::pin!(answers.filter_map(std::future::ready)).next().await
+    };
+    timeout(UPLOADS_LISTED_WITHIN, asking).await.is_ok_and(|found| found.is_some())
+}
+
+fn node(client: &Client, address: &str) -> Result<MirrorServiceClient<Asked>, ErrorDetail> {
+    let routing = &client.inner.routing;
+    let under = AskUnder::epoch(routing.recovery_epoch());
+    Ok(MirrorServiceClient::with_interceptor(routing.unary_channel(address)?, under))
 }
 
 async fn in_time<T>(call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, ErrorDetail> {

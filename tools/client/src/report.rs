@@ -6,9 +6,9 @@ use std::time::Duration;
 use evershard_proto::limits::END_CAUSE_BYTES_MAX;
 use evershard_proto::v1::{RenewWorkerRequest, WorkerIdentity, WorkerReport};
 
-use crate::Worker;
 use crate::context::Inner;
 use crate::job_call::call_within;
+use crate::{Client, Worker};
 
 const SEND_WITHIN: Duration = Duration::from_secs(2);
 
@@ -24,6 +24,12 @@ impl Reporter {
     #[must_use]
     pub fn of(worker: &Worker) -> Self {
         Reporter { inner: Arc::downgrade(&worker.client().inner), worker: worker.identity() }
+    }
+
+    /// For a worker that another process had, such as a killed child. `None` if the job is not found in time.
+    pub async fn on_behalf(client: &Client, job: &str, rank: u32, epoch: u64) -> Option<Self> {
+        let job = tokio::time::timeout(SEND_WITHIN, client.jobs(Some(job))).await.ok()?.ok()?.pop()?.number;
+        Some(Reporter { inner: Arc::downgrade(&client.inner), worker: WorkerIdentity { job, rank, epoch } })
     }
 
     /// Sets what the next renewals of the lease say.

@@ -70,7 +70,7 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
     let definition = JobDefinition { checkpoints: Some(schedule.clone()), retention, ..definition };
     connection
         .call("schedule checkpoints", |node| {
-            let request = CreateJobRequest { definition: Some(definition.clone()), resize: false };
+            let request = CreateJobRequest { definition: Some(definition.clone()), ..Default::default() };
             async move { node.jobs().create_job(request).await }
         })
         .await?;
