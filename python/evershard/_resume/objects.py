@@ -34,7 +34,7 @@ from evershard._step.hooks import Tick
 from evershard._torch.compat import local_state, private
 from evershard._torch.device import generators_of
 from evershard._torch.grad import Remote
-from evershard._torch.layers import DenseParameters, find_members, local_only
+from evershard._torch.layers import DenseParameters, find_members, hidden_state, local_only
 from evershard._torch.optim import own_state
 from evershard.errors import StateWarning
 
@@ -55,6 +55,7 @@ class Objects:
             if not has_state and not isinstance(one, torch.Generator):
                 kind = type(one).__name__
                 raise TypeError(f"resume() takes objects with state_dict() and load_state_dict(), not a {kind}")
+        hidden_state.watch()
         modules = [one for one in objects if isinstance(one, nn.Module)]
         members = [member for module in modules for member in find_members(module)]
         optimizers = [*objects, *(member.table_optimizer for member in members)]

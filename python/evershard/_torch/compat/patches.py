@@ -36,7 +36,7 @@ class Patch(NamedTuple):
 
     @property
     def applies(self) -> bool:
-        if not self.module.startswith("torch"):
+        if not self.module.startswith("torch."):
             return self.module in sys.modules
         return self.since <= VERSION and (dist.is_available() or not re.search("distributed|parallel", self.module))
 
@@ -54,6 +54,7 @@ _SCHEDULERS = "torch.optim.lr_scheduler"
 _MONITOR = ("LearningRateMonitor", "_check_duplicates_and_update_name")
 _PRETRAINED = ("transformers.modeling_utils", "PreTrainedModel")
 _SAVED_MODULE = ("peft.utils.other", "ModulesToSaveWrapper")
+_COLLISIONS = ("torchrec.modules.mc_modules", "MCHManagedCollisionModule")
 PATCHES = {
     "scale loss": Patch("torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp", "GradScaler", "scale"),
     # ``clip_grad_norm_`` calls the first two, also in a program that imported it before this package.
@@ -97,6 +98,9 @@ PATCHES = {
     "save pretrained": Patch(*_PRETRAINED, "save_pretrained", is_optional=True),
     "save adapter": Patch("peft.peft_model", "PeftModel", "save_pretrained", is_optional=True),
     "load adapter's module": Patch(*_SAVED_MODULE, "_load_from_state_dict", is_optional=True),
+    # Installed by a job that keeps a local state.
+    "save collisions": Patch(*_COLLISIONS, "_save_to_state_dict", is_optional=True),
+    "load collisions": Patch(*_COLLISIONS, "_load_from_state_dict", is_optional=True),
     # Installed by an optimizer with named groups.
     "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR),
     "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR),
