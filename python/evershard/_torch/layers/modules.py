@@ -391,6 +391,8 @@ class EmbeddingGroup(Accumulating, nn.Module):
         if unknown:
             raise KeyError(f"the group has no embedding {', '.join(unknown)}: choose from {list(self.embeddings)}")
         members = [(self.embeddings[name], value) for name, value in inputs.items()]
+        if any(getattr(one, "is_moved_subclass", False) for one, _ in members):
+            raise TypeError("an EmbeddingGroup would skip the forward of a converted subclass: call that module itself")
         requests = requests_for([(one, arguments_of(value, isinstance(one, EmbeddingBag))) for one, value in members])
         if self.dense is not None:
             requests.extend(self.dense._plans())

@@ -93,6 +93,8 @@ class Rows(Member, private.OwnWeights):
     #: Whether this process has held all rows, so that an exported model can have them whatever their size.
     was_in_memory = False
     has_bags = False
+    #: Whether `convert` has kept the methods of the module's own class.
+    is_moved_subclass = False
     consistency = "leader"
     max_staleness_ms: Optional[int] = None
     weight_handle: Handle

@@ -31,7 +31,8 @@ from evershard._torch.layers import (
     restarts,
 )
 from evershard._torch.model import hugging_face, plain_models
-from evershard._torch.model.opening import Dynamic, check_initializer, open_table
+from evershard._torch.model import subclasses as derived
+from evershard._torch.model.opening import Dynamic, check_initializer, has_generated_rows, open_table
 from evershard._torch.ranks import on_first_rank
 from evershard._torch.tables import made_up, plain_path, rules, table_names, upload
 from evershard.catalog import Retunable
@@ -67,6 +68,8 @@ class _Converted:
     _excluded: frozenset = frozenset()
     #: The ``reset_parameters`` of the module's original class.
     _reset: Any = None
+    #: The conversion's initializer for weights on the meta device.
+    _initializer: Initializer | None = None
 
     def reset_parameters(self) -> None:
         (self._reset or super().reset_parameters.__func__)(self)  # type: ignore[misc]
@@ -95,13 +98,14 @@ def convert(
     eviction: Eviction | None = None,
     unbounded: bool = False,
     initializer: Initializer | None = None,
+    subclasses: bool = False,
     consistency: str = "leader",
     max_staleness_ms: int | None = None,
 ) -> nn.Module:
     """Turns every ``nn.Embedding`` and ``nn.EmbeddingBag`` of a model into a table, in place.
 
     New tables get the current weights. All ranks may call this at the same time.
-    Weights on the meta device are not uploaded: the servers generate PyTorch's initial distribution.
+    Weights on the meta device are not uploaded: the servers generate `initializer`, or else PyTorch's distribution.
     An embedding that cannot move, such as one tied to an ``nn.Linear``, stays local with a warning.
     A later call applies its settings to the embeddings that are still local.
 
@@ -135,8 +139,10 @@ def convert(
         table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
         admission, eviction: the tables' rules, as for :meth:`evershard.Cluster.create_table`.
         unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None.
-        initializer: with one of these three, replaces PyTorch's initial distribution. Its seed is combined with
-            `seed` and each table's name.
+        initializer: replaces PyTorch's initial distribution, for weights on the meta device, or for all with one of
+            these three. Its seed is combined with `seed` and each table's name.
+        subclasses: also moves subclasses that have methods or further parameters, such as a ``forward`` that scales
+            its result. Their methods still run, and ``super().forward()`` and ``self.weight`` reach the table.
         consistency, max_staleness_ms: of the lookups, as for :class:`Embedding`.
 
     Returns:
@@ -172,6 +178,7 @@ def _conversion(
     eviction: Eviction | None,
     unbounded: bool,
     initializer: Initializer | None,
+    subclasses: bool,
     consistency: str,
     max_staleness_ms: int | None,
 ) -> Callable[..., None]:
@@ -189,8 +196,8 @@ def _conversion(
     dynamic = None
     if admission is not None or eviction is not None or unbounded:
         dynamic = Dynamic(admission, eviction, unbounded, initializer)
-    elif initializer is not None:
-        raise ValueError("initializer= needs admission=, eviction= or unbounded=: other tables get the model's weights")
+    if not isinstance(subclasses, bool):
+        raise TypeError(f"subclasses must be True or False, not {subclasses!r}: select modules with exclude=")
     paths = [exclude] if isinstance(exclude, str) else exclude
     excluded = {module for path in paths for module in model.get_submodule(path).modules()}
 
@@ -199,7 +206,8 @@ def _conversion(
 
     terms = (consistency, max_staleness_ms)
     options = (max_pull_bytes, table_dtype, dynamic)
-    return functools.partial(move, model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, *options, name)
+    call = functools.partial(move, model, cluster, optimizer, name_of, seed, excluded, if_exists, terms, *options, name)
+    return functools.partial(call, initializer=initializer if dynamic is None else None, subclasses=subclasses)
 
 
 def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], terms: tuple[str, int | None]) -> None:
@@ -222,7 +230,7 @@ def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], ter
 
     for dynamic, chosen in kinds.items():
         others = set(model.modules()) - chosen
-        move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, is_shared=True)
+        move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, is_shared=True, subclasses=True)
 
 
 def move(
@@ -240,11 +248,13 @@ def move(
     job: str = "",
     is_shared: bool = False,
     caller: Caller = Caller(),  # noqa: B008 - immutable
+    initializer: Initializer | None = None,
+    subclasses: bool = False,
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises.
 
     `terms` are the consistency and its bound. `job` is the name of a job that may have trained the model. With
-    `is_shared`, the caller means to read the tables of another model.
+    `is_shared`, the caller means to read the tables of another model. `initializer` is for weights on the meta device.
     """
     check_consistency(*terms)
     hugging_face.watch()
@@ -255,7 +265,7 @@ def move(
         if isinstance(module, (nn.Embedding, nn.EmbeddingBag))
     }
     excluded_paths = frozenset(path for module, path in paths.items() if module in excluded)
-    movable = list(_movable(model, excluded, dynamic is not None and dynamic.unbounded))
+    movable = list(_movable(model, excluded, dynamic is not None and dynamic.unbounded, subclasses))
     # The modules that keep the settings of an earlier call.
     settled = [module for module in paths if isinstance(module, _Converted)]
     if not movable:
@@ -265,6 +275,7 @@ def move(
             is_new |= optimizer is not None and dtype != table_dtype_name(module.table.dtype)
             is_new |= terms != (module.consistency, module.max_staleness_ms)
             is_new |= dynamic != module.dynamic_rows and (optimizer is not None or dynamic is not None)
+            is_new |= optimizer is not None and initializer != module._initializer
             settings = (paths[module], name_of(paths[module]), seed)
             problems[module] = _difference(module, cluster, optimizer, settings, is_new)
         settled = [module for module, problem in problems.items() if problem]
@@ -275,7 +286,9 @@ def move(
     configs = {module: config for parent in model.modules() for module, config in _torchrec_tables(parent)}
     if optimizer is not None:
         for name, (_, modules) in zip(names, movable):
-            check_initializer(name, modules[0], configs.get(modules[0]), dynamic)
+            check_initializer(name, modules[0], configs.get(modules[0]), dynamic, initializer)
+    if initializer is not None and movable and not any(modules[0].weight.is_meta for _, modules in movable):
+        _require_generated(cluster, [] if if_exists == "replace" else names)
     if optimizer is not None and dynamic is None:
         for name, (_, modules) in zip(names, movable):
             _check_origin(cluster, name, modules[0].weight, if_exists)
@@ -290,7 +303,8 @@ def move(
     for name, (_, modules) in zip(names, movable):
         path, weight = paths[modules[0]], modules[0].weight
         config = configs.get(modules[0])
-        table, is_uploaded, kind = open_table(cluster, name, modules[0], rule, config, seed, dtype, dynamic)
+        options = (config, seed, dtype, dynamic, initializer)
+        table, is_uploaded, kind = open_table(cluster, name, modules[0], rule, *options)
         is_generated = weight.is_meta or kind is not None
         if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
             discarded += [] if upload.has_values(table, weight) else [name]
@@ -307,6 +321,7 @@ def move(
         attributes = {
             "_settings": (path, name_of(path), seed),
             "_excluded": excluded_paths,
+            "_initializer": initializer,
             "consistency": terms[0],
             "max_staleness_ms": terms[1],
             "dynamic_rows": kind,
@@ -372,6 +387,15 @@ def move(
     local_layers.forget_loads(model)
 
 
+def _require_generated(cluster: Any, names: list[str]) -> None:
+    """A later start may build the model with weights, and must still repeat the initializer of its tables."""
+    if not any(has_generated_rows(cluster, name) for name in names):
+        raise ValueError(
+            "initializer= needs weights on the meta device, or admission=, eviction= or unbounded=: other tables get "
+            "the model's weights"
+        )
+
+
 def _check_origin(cluster: Any, name: str, weight: torch.Tensor, if_exists: str | None) -> None:
     """Keeps rows that a loader has made up from replacing the trained ones, or from passing for them."""
     found = made_up.find(weight, name)
@@ -431,10 +455,14 @@ def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_re
     handle = Handle.take_over(weight)
     handle.source = TableWeight(modules[0], handle)
     for module in modules:
-        del module.weight
-        if type(module).reset_parameters not in (nn.Embedding.reset_parameters, nn.EmbeddingBag.reset_parameters):
+        kind = _converted_class(module)
+        if not derived.is_plain(module):
+            kind = derived.combined(type(module), kind)
+        elif type(module).reset_parameters not in (nn.Embedding.reset_parameters, nn.EmbeddingBag.reset_parameters):
             module._reset = type(module).reset_parameters
-        module.__class__ = ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
+        # The handle takes this place in the order of the parameters.
+        private.parameters_of(module)["weight"] = None
+        module.__class__ = kind
         vars(module).update(attributes, table=table, lr=None, weight_handle=handle, is_table_reader=is_reader)
         module.normalize_sizes()
         module.state_origins = () if is_reader else (secrets.randbits(62),)
@@ -444,6 +472,10 @@ def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_re
     handle.grad = grad if modules[0].dynamic_rows is None else None
     for optimizer in optimizers:
         local_optimizers.remove_handles(optimizer)
+
+
+def _converted_class(module: nn.Module) -> type[nn.Module]:
+    return ConvertedEmbedding if isinstance(module, nn.Embedding) else ConvertedEmbeddingBag
 
 
 def _moves_unused_rows(optimizer: Any) -> bool:
@@ -458,7 +490,7 @@ def _batches_lookups(module: nn.Module) -> bool:
     return any(isinstance(child, Rows) for child in module.modules())
 
 
-def _movable(model: nn.Module, excluded: set, is_unbounded: bool) -> Iterator[tuple[str, list[Any]]]:
+def _movable(model: nn.Module, excluded: set, is_unbounded: bool, subclasses: bool) -> Iterator[tuple[str, list[Any]]]:
     """For each embedding weight that can move: the first path to it, and the modules that share it."""
     users: dict[int, list[Any]] = {}
     for module in model.modules():
@@ -474,9 +506,14 @@ def _movable(model: nn.Module, excluded: set, is_unbounded: bool) -> Iterator[tu
         if isinstance(module.weight, Handle):
             continue
         sharing = users.get(id(module.weight), [module])
-        if not _is_plain(module):
+        asked = [other for other in sharing if derived.is_subclass(other)]
+        allowed = [other for other in sharing if derived.is_plain(other) or (subclasses and other in asked)]
+        clashes = [name for other in asked for name in derived.clashes(other, _converted_class(other))]
+        if subclasses and clashes:
+            reason = f"its class uses the names {clashes}, which a converted embedding needs"
+        elif module not in allowed:
             reason = "it has custom methods or a computed weight"
-        elif not all(_is_plain(other) and other not in excluded for other in sharing):
+        elif not all(other in allowed and other not in excluded for other in sharing):
             reason = "its weight is tied to a local module"
         elif private.is_dtensor(module.weight) or module.weight.dim() != 2:
             reason = "its weight is sharded (pass it to fully_shard() in ignored_params to move it)"
@@ -486,24 +523,14 @@ def _movable(model: nn.Module, excluded: set, is_unbounded: bool) -> Iterator[tu
             if module is sharing[0] and module.weight.shape[1] and (len(module.weight) or is_unbounded):
                 yield path, sharing
             continue
+        is_option = asked and not subclasses and all(other in allowed or other in asked for other in sharing)
+        hint = ". To move it, pass subclasses=True, or convert={'subclasses': True} to a run" if is_option else ""
         warnings.warn(
             f"embedding {path!r} stays local because {reason}: train it with the local optimizer, "
-            "and list it in exclude= to silence this warning",
+            f"and list it in exclude= to silence this warning{hint}",
             ModelWarning,
             stacklevel=4,
         )
-
-
-def _is_plain(module: nn.Module) -> bool:
-    """Whether it is an embedding that differs from PyTorch's only in how it is initialized."""
-    if list(private.parameters_of(module)) != ["weight"] or "forward" in vars(module):
-        return False
-    for kind in type(module).__mro__:
-        if kind in (nn.Embedding, nn.EmbeddingBag):
-            return True
-        if any(key == "__call__" or not key.startswith(("__", "reset_parameters")) for key in vars(kind)):
-            break
-    return False
 
 
 def _torchrec_tables(module: Any) -> list[tuple[Any, Any]]:

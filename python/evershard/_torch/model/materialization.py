@@ -33,7 +33,7 @@ from evershard._torch.tables import upload
 _CLUSTER_ATTRIBUTES = (
     "table lr consistency max_staleness_ms weight_handle table_checkpoints saves_rows dynamic_rows is_from_pytorch "
     "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset is_read_only "
-    "was_in_memory"
+    "was_in_memory _initializer"
 )
 
 
@@ -73,8 +73,9 @@ def materialize(model: nn.Module) -> nn.Module:
     ids. ``torch.export`` or ``torch.jit.script`` makes a copy of such a module that loads without Evershard.
 
     Raises:
-        ValueError: a module overrides an embedding's ``forward``, or its ``forward`` was replaced by a function that
-            calls the original model, or it has the weight of an embedding without ``num_embeddings``.
+        ValueError: a module overrides the ``forward`` of an :class:`Embedding`, or is a converted subclass without
+            ``num_embeddings``, or has the weight of such an embedding, or its ``forward`` was replaced by a function
+            that calls the original model.
     """
     return _copy(model, None)
 
@@ -154,7 +155,9 @@ def _export(table: Any) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def _restore_embedding(module: Any, ids: torch.Tensor | None) -> None:
-    if type(module).forward not in (Embedding.forward, EmbeddingBag.forward):
+    own = vars(type(module)).get("_plain_class")
+    has_forward = type(module).forward not in (Embedding.forward, EmbeddingBag.forward)
+    if has_forward if own is None else ids is not None:
         raise ValueError(
             f"the module of table {module.table.name!r} has a custom forward, so PyTorch has no equivalent: read its "
             "rows with table.export()"
@@ -163,7 +166,7 @@ def _restore_embedding(module: Any, ids: torch.Tensor | None) -> None:
     for name in (*NO_CONTEXT, *_CLUSTER_ATTRIBUTES.split()):
         vars(module).pop(name, None)
     if ids is None:
-        module.__class__ = nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag
+        module.__class__ = own or (nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag)
         module.weight = weight
     else:
         module.__class__ = MappedEmbedding if isinstance(module, Embedding) else MappedEmbeddingBag

@@ -47,19 +47,37 @@ def _initializer(module: Any, config: Any, seed: int) -> Any:
     return Constant(low) if low == high else Uniform(low, high, seed)
 
 
-def check_initializer(name: str, module: Any, config: Any, dynamic: Dynamic | None) -> None:
+def check_initializer(name: str, module: Any, config: Any, dynamic: Dynamic | None, given: Any) -> None:
     """Raises if the initial rows of a new table would be unknown. It precedes `open_table`."""
     default = _initializer(module, config, 0)
     if dynamic is not None:
         _dynamic_initializer(name, dynamic.initializer, default, 0)
-    elif module.weight.is_meta and default is None and config is None:
-        raise ValueError(f"the initial distribution of {name!r} is unknown: build that module on the CPU")
+    elif module.weight.is_meta and default is None and config is None and given is None:
+        raise ValueError(
+            f"the initial distribution of {name!r} is unknown: build that module on the CPU, or pass initializer="
+        )
+
+
+def has_generated_rows(cluster: Any, name: str) -> bool:
+    """Whether the table exists, with other initial rows than zeros."""
+    return name in cluster.tables() and bool(cluster.table(name).pull([-1]).any())
 
 
 def open_table(
-    cluster: Any, name: str, module: Any, optimizer: Any, config: Any, seed: int, dtype: str, dynamic: Dynamic | None
+    cluster: Any,
+    name: str,
+    module: Any,
+    optimizer: Any,
+    config: Any,
+    seed: int,
+    dtype: str,
+    dynamic: Dynamic | None,
+    given: Any,
 ) -> Opened:
-    """Creates or finds the module's table, and returns it once it has its initial rows."""
+    """Creates or finds the module's table, and returns it once it has its initial rows.
+
+    `given` is the initializer for a weight on the meta device, or None.
+    """
     is_uploaded = False
     weight = module.weight
     (rows, dim), padding = weight.shape, plain_integer(module.padding_idx)
@@ -80,6 +98,8 @@ def open_table(
         except Conflict as error:
             raise _explain(error) from None
     else:
+        if given is not None:
+            initializer = _dynamic_initializer(name, given, None, seed)
         if weight.is_meta and initializer is None:
             weight = _run_initializer(module, config)
         is_generated = weight.is_meta
@@ -100,6 +120,9 @@ def open_table(
     if is_generated:
         if padding is not None:
             upload.upload_rows(table, torch.zeros(1, dim, device="cpu"), padding)
+        if optimizer is not None and not table.pull([-1]).any():
+            # Without its last row, a reader would take a table of zeros for an incomplete upload.
+            upload.upload_rows(table, torch.zeros(1, dim, device="cpu"), rows - 1)
     elif optimizer is not None and not weight.is_meta:
         is_uploaded = upload.upload_rows(table, weight, finish=lambda: _carry_state(table, module.weight))
     elif not upload.has_row(table, rows - 1):
