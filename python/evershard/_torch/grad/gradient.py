@@ -18,6 +18,7 @@ import torch
 from evershard._step.threads import Task
 from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_dtensor
 from evershard._torch.device import download
+from evershard._torch.grad import row_masks
 from evershard._torch.grad.remote import Remote, Source, View, find, names, replace
 from evershard._torch.grad.row_sum import Part, RowSum, merged
 from evershard._torch.tables import Occurrences
@@ -42,6 +43,7 @@ class SparseRows(Source):
     """Rows by id, on the host. `values` has one more row at the end, which stands for all other ids."""
 
     occurrences = Occurrences()
+    alternatives = "grad[rows] = 0 or grad * mask[:, None] to mask rows, or a larger convert(max_pull_bytes=...)"
 
     def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
         self._weight: Source = of._weight if isinstance(of, SparseRows) else of
@@ -150,6 +152,14 @@ class SparseRows(Source):
         """What ``.grad`` returns."""
         return Gradient(self)
 
+    def with_values(self, values: torch.Tensor) -> Gradient:
+        """A new gradient of the same ids."""
+        return Gradient(SparseRows(self, self.ids, values))
+
+    def emptied(self) -> Gradient:
+        """A new gradient without rows."""
+        return Gradient(SparseRows.zeros(self))
+
     def replaced_by(self, tensor: torch.Tensor) -> SparseRows:
         """The gradient after an assignment to ``.grad``. The present ids stay in the step."""
         return SparseRows.from_tensor(self, tensor, self.ids)
@@ -242,6 +252,8 @@ class Gradient(View):
 
     @classmethod
     def operate(cls, func: Any, name: str, args: tuple, kwargs: dict) -> Any:
+        if name in row_masks.NAMES and not kwargs and (result := _masked(func, name, args)) is not NotImplemented:
+            return result
         gradients = find(args[:1]) if name in IN_PLACE or name == FOREACH_NORM else []
         if not (gradients and all(isinstance(one, Gradient) for one in gradients) and _is_mixed(gradients, args)):
             return cls.compute(func, name, args, kwargs)
@@ -285,12 +297,36 @@ class Gradient(View):
             if name in ELEMENTWISE and not source.fits:
                 args, kwargs = with_host_operands(args, kwargs)
                 values = func(source.values, *args[1:], **kwargs)
-                return args[0] if values is source.values else Gradient(SparseRows(source, source.ids, values))
+                return args[0] if values is source.values else source.with_values(values)
             if name in _EXTREMES and len(args) == 1 and not kwargs:
                 return source.reported(func(source.values[: source.shape[0]]))
             if _ignores_zeros(name, args, kwargs) and not any(one.source.values[-1].any() for one in gradients):
                 return source.reported(func(*replace(args, lambda one: one.source.values), **kwargs))
         return super().operate(func, name, args, kwargs)
+
+
+def _masked(func: Any, name: str, args: tuple) -> Any:
+    """The result of an operation of row_masks.py on a large gradient, or else NotImplemented."""
+    if name == "__setitem__" and row_masks.is_written_back(*args):
+        return None
+    if name == "where" and len(args) == 3 and len(find(args)) == 2:
+        args = (*args[:2], 0.0) if _is_empty(args[2]) else (args[0], 0.0, args[2]) if _is_empty(args[1]) else args
+    found = find(args)
+    # A rank's share is a subclass.
+    if len(found) != 1 or type(found[0]) is not Gradient or _is_scaling(name, args):
+        return NotImplemented
+    source = found[0].source
+    is_large = source.is_bounded and not source.fits
+    return row_masks.apply(func, name, args, found[0]) if is_large and source.is_sparse else NotImplemented
+
+
+def _is_empty(grad: Any) -> bool:
+    """As the result of ``zeros_like`` is."""
+    return type(grad) is Gradient and not len(grad.source.ids) and grad.source.is_sparse
+
+
+def _is_scaling(name: str, args: tuple) -> bool:
+    return (name in IN_PLACE or name in ELEMENTWISE) and isinstance(args[0], Gradient) and has_scalar_operands(args, {})
 
 
 #: While clipping runs: the scalars of its last operation, and their values on the host by their ids.

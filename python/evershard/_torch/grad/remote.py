@@ -67,6 +67,8 @@ class Source:
     #: False if every 64-bit id is valid, so that `shape` is only nominal.
     is_bounded = True
     max_bytes = MAX_PULL_BYTES
+    #: To an operation that exceeds that.
+    alternatives = "table.scan(), weight_decay= for a penalty, or a larger convert(max_pull_bytes=...)"
 
     @property
     def width(self) -> int:
@@ -84,7 +86,7 @@ class Source:
             problem, remedy = "it has no num_embeddings", "table.scan()"
         elif self.is_table and size > self.max_bytes:
             problem = f"that takes {size} bytes, and the limit is {self.max_bytes}"
-            remedy = "table.scan(), weight_decay= for a penalty, or a larger convert(max_pull_bytes=...)"
+            remedy = self.alternatives
         else:
             return np.arange(start, stop, dtype=np.uint64)
         raise TooLarge(f"cannot use {self.name} whole, because {problem}: index it with ids, or use {remedy}")
