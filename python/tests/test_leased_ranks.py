@@ -10,6 +10,7 @@ import random
 import signal
 import threading
 import uuid
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -24,6 +25,7 @@ from torch_models import ADAGRAD, adagrad, assert_same
 import evershard as es
 import evershard.torch as est
 from evershard._data.open_step import open_step_of
+from evershard._torch.ranks import skipped_passes
 
 BOUNDS = [0, 0, 30, 31, 31, 50, 58, 75, 91, 91]
 RANGES = list(map(range, BOUNDS, BOUNDS[1:]))
@@ -235,6 +237,21 @@ def independent_workers(cluster):
             worker.tick()
 
 
+def steps_without_backward(cluster):
+    """All ranks stop training after two steps, when one of them has only empty batches."""
+    model = counter(cluster, "evaluated")
+    sizes = []
+    with join(cluster, "evaluated") as worker:
+        optimizer = est.Optimizer(model, worker)
+        for ids in est.PartitionDataset(worker, [range(BATCH), range(BATCH, 5 * BATCH)], BATCH):
+            sizes.append(len(ids))
+            if worker.clock < 2:
+                count(model, optimizer, ids)
+            worker.tick()
+    assert sizes in ([BATCH] * 4, [BATCH, 0, 0, 0])
+    assert counts(cluster, "evaluated").sum() == 3 * BATCH
+
+
 def refusals(cluster):
     model = counter(cluster, "refused")
     for at, (error, match, options, epoch) in enumerate(
@@ -251,7 +268,8 @@ def refusals(cluster):
         optimizer = est.Optimizer(model, worker)
         for ids in est.PartitionDataset(worker, [range(BATCH), range(2 * BATCH)], BATCH):
             if not len(ids):
-                with pytest.raises(RuntimeError, match="skipped its empty batch"):
+                is_refused = pytest.raises(RuntimeError, match="skipped its empty batch")
+                with mock.patch.object(skipped_passes, "WAIT_SECONDS", 0.2), is_refused:
                     worker.tick()
             count(model, optimizer, ids)
             worker.tick()
@@ -320,6 +338,7 @@ def cases(cluster, directory):
     drop_last(cluster, directory)
     for case in (training, interruptions, dense_parameters, late_join, local_layers, independent_workers, refusals):
         case(cluster)
+    steps_without_backward(cluster)
     if hasattr(torch.amp, "GradScaler"):
         overflow(cluster)
 

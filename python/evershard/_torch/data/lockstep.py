@@ -17,7 +17,7 @@ from evershard._torch.compat import patches
 from evershard._torch.grad import empty_steps
 from evershard._torch.layers import find_members
 from evershard._torch.optim import Optimizer, current_optimizers
-from evershard._torch.ranks import device_for, gather, world_size
+from evershard._torch.ranks import SkippedPasses, device_for, gather, world_size
 from evershard.errors import InvalidArgument
 from evershard.job import Worker, step_of
 
@@ -45,6 +45,7 @@ class Lockstep:
         self._group, self._device = _find_group(worker)
         self.count = 1 if self._group is None else dist.get_world_size(self._group)
         self._check(_sharing(worker))
+        self._skipped = SkippedPasses(self._group, worker.job.name) if self.count > 1 else None
         empty_steps.guard(open_step_of(step_of(worker)))
         #: The step that was ticked last, the backward passes until then, and whether one was its own.
         self._ticked: tuple[Leased | None, int, bool] = (None, empty_steps.passes(), False)
@@ -69,11 +70,14 @@ class Lockstep:
         # All ranks skip the backward pass of a step without a batch.
         if leased is not last and (leased.samples or leased.is_padded):
             is_trained = empty_steps.passes() != passes
-            if self.count > 1 and was_trained and not is_trained and not leased.samples:
-                raise RuntimeError(
-                    "this rank skipped its empty batch, but the other ranks wait for its gradients: run the forward "
-                    "and backward pass and step() on every batch"
-                )
+            if self._skipped is not None and not is_trained:
+                clock = step_of(self._worker).open_clock
+                self._skipped.post(clock)
+                if was_trained and not leased.samples and not self._skipped.have_all_skipped(clock):
+                    raise RuntimeError(
+                        "this rank skipped its empty batch, but the other ranks wait for its gradients: run the "
+                        "forward and backward pass and step() on every batch"
+                    )
             self._ticked = (leased, empty_steps.passes(), is_trained)
 
     def _check(self, sharing: list[Optimizer]) -> None:
