@@ -75,12 +75,13 @@ def resume(
     for a server that has been silent for 3.5 s. By default it then raises, and a later start finds the state if that
     server has returned with its memory.
 
-    On SIGTERM or SIGUSR1 one rank uploads the state. The others do so only if that has not happened within 1 s plus 1 s
-    per 20 MB. If the program has its own handler, the upload happens when the worker leaves, or when the job's clock
-    stands still for a second within five minutes of the signal. SIGUSR1 is left to Lightning, if that is imported. An
-    event loop that later calls ``signal.set_wakeup_fd``, as asyncio's ``add_signal_handler`` does, delays the upload
-    until a collective returns. A worker that was replaced or has lost its lease uploads too. Its successor waits 1 s
-    for that (5 s in a `Run`, if the old lease had not ended), and then up to 30 minutes while rows arrive.
+    On SIGTERM or SIGUSR1 one rank uploads the state. The others do so only if no upload arrives for a second, or it
+    takes longer than 1 s plus 1 s per 20 MB. If the program has its own handler, the upload happens when the worker
+    leaves, or when the job's clock stands still for a second within five minutes of the signal. SIGUSR1 is left to
+    Lightning, if that is imported. An event loop that later calls ``signal.set_wakeup_fd``, as asyncio's
+    ``add_signal_handler`` does, delays the upload until a collective returns. A worker that was replaced or has lost
+    its lease uploads too. Its successor waits 1 s for that (5 s in a `Run`, if the old lease had not ended), and then
+    up to 30 minutes while rows arrive.
 
     Args:
         worker: has not ticked yet.

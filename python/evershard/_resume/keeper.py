@@ -23,7 +23,9 @@ _ENDED = (Fenced, JobAborted, UnknownJob, AlreadyClosed)
 _POLL_SECONDS, _RETRY_SECONDS = 0.05, 1.0
 #: A tick in flight usually ends within this time, which saves the upload of the clock before it.
 _TICK_SECONDS = 0.2
-#: A low estimate, for how long to wait for another rank's upload.
+#: How long the second rank waits for the first one's upload to begin, usually and after `hurry`.
+_BEGIN_SECONDS, _HURRIED_SECONDS = 1.0, 0.05
+#: A low estimate, for how long to wait for an upload that has begun.
 _UPLOAD_BYTES_PER_SECOND = 20e6
 _ATTEMPTS = 4
 
@@ -55,6 +57,7 @@ class Keeper:
         self._pid = os.getpid()
         self._stopped = threading.Event()
         self._is_saving = False
+        self._begin_seconds = _BEGIN_SECONDS
         #: Spares a fenced worker's two threads the same upload. Signals and the watchdog do not take it.
         self._one_save = threading.RLock()
         self._checked_clock: int | None = None
@@ -72,6 +75,10 @@ class Keeper:
                 self._save(self._store, ahead)
         finally:
             self._is_saving = False
+
+    def hurry(self) -> None:
+        """For a rank that probably stops alone."""
+        self._begin_seconds = _HURRIED_SECONDS
 
     def close(self, is_saved: bool = False, ahead: float = math.inf) -> None:
         """Saves the state unless that was done, and deletes the copies. They stay if the cluster lacks the state."""
@@ -136,12 +143,7 @@ class Keeper:
         self.save(ahead)
 
     def _save(self, store: Store, ahead: float) -> None:
-        began = time.monotonic()
-        while wanted := self._wanted(store, ahead):
-            delay = math.log2(1 + self._turn) * (1 + max(wanted.values()) / _UPLOAD_BYTES_PER_SECOND)
-            if time.monotonic() - began >= delay + _TICK_SECONDS * (len(wanted) > 1):
-                break
-            time.sleep(_POLL_SECONDS)
+        wanted = self._await_turn(store, ahead)
         for at, label in enumerate(sorted(wanted, key=lambda label: label[1])):
             if not at or label in self._wanted(store, ahead):
                 self._upload(store, *label)
@@ -156,6 +158,20 @@ class Keeper:
                 f"this host's copy of the local state of clock {clock} was overwritten, and the cluster lacks it: save "
                 "the objects yourself, and restart with if_lost='continue'"
             )
+
+    def _await_turn(self, store: Store, ahead: float) -> dict[tuple[str, int], int]:
+        """Waits while an earlier rank may still begin its upload, or while one arrives. Returns what is wanted then."""
+        patience = math.log2(1 + self._turn)
+        began = active = time.monotonic()
+        while wanted := self._wanted(store, ahead):
+            if self._turn and store.is_receiving():
+                active = time.monotonic()
+            longest = _BEGIN_SECONDS + max(wanted.values()) / _UPLOAD_BYTES_PER_SECOND
+            deadline = min(active + patience * self._begin_seconds, began + patience * longest)
+            if time.monotonic() >= deadline + _TICK_SECONDS * (len(wanted) > 1):
+                break
+            time.sleep(_POLL_SECONDS)
+        return wanted
 
     def _wanted(self, store: Store, ahead: float) -> dict[tuple[str, int], int]:
         """The sizes of the copies that a restart may need and the cluster lacks, by run and clock."""

@@ -76,6 +76,7 @@ class Store:
         self.has_mirrors = False
         self._native_mirror: _evershard.MirrorHandle | None = None
         self._has_mirrored = False
+        self._rows: int | None = None
 
     def another(self) -> Store:
         """The same state through a separate connection."""
@@ -104,6 +105,17 @@ class Store:
 
     def is_mirrored(self, clock: int) -> bool:
         return self._has_mirrored and self._node().holds(clock)
+
+    def is_receiving(self) -> bool:
+        """Whether a node takes an upload, or the table has changed since the last call. False if that is unknown."""
+        before = self._rows
+        try:
+            if self.has_mirrors and self._cluster._connection().is_uploading(self.job, self.rank):
+                return True
+            self._rows = self._table.size()
+        except EvershardError:
+            return False
+        return before not in (None, self._rows)
 
     def await_mirror(self, rank: int) -> Record:
         """A rank's record, once no node has a state left to store for it."""
