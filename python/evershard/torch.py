@@ -21,6 +21,7 @@ from typing import Any
 from evershard._torch.optim import patches, Optimizer
 from evershard.launch import Launch, from_environment, job_from_environment
 from evershard._resume.call import resume
+from evershard._run.ranks.launch import init_process_group
 from evershard._run.reading import load
 from evershard._run.run import Run
 from evershard._run.trainers.choosing import run_trainer
@@ -48,6 +49,7 @@ __all__ = [
     "convert",
     "from_environment",
     "include_tables",
+    "init_process_group",
     "job_from_environment",
     "load",
     "materialize",

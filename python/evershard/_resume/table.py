@@ -49,6 +49,8 @@ class Note(enum.IntEnum):
     WARM = 4
     #: The start of the ranks in which one has left its ``with`` block by an exception.
     LEFT = 5
+    #: The task of a plain ``srun`` that has opened the run last.
+    TASK = 6
 
 
 class Stored(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 
 import torch
@@ -14,15 +15,16 @@ from evershard._resume.team import Team
 from evershard._run.opening import arguments, restoring, stages, tables
 from evershard._run.opening.warm_start import WarmStart
 from evershard._run.position.progress import OpenSteps
-from evershard._run.ranks import launch
+from evershard._run.ranks import launch, start_watch
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.peers import Peers
 from evershard._run.ranks.watchdog import Watchdog
-from evershard._run.stored import description, layers
+from evershard._run.stored import attempt, description, layers
 from evershard._run.stored.membership import Membership
 from evershard._run.weights.weights import Weights
 from evershard._torch.layers import DenseParameters, find_members
 from evershard._torch.optim import Optimizer
+from evershard._torch.ranks import world_size
 from evershard.catalog import Retunable
 from evershard.cluster import Cluster
 
@@ -38,15 +40,22 @@ class Parts:
             mirror.require_support(cluster.routing()["cluster_version"])
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
-        job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **given.job)
-        member = self.member = Membership(job, rank, given.launch_id, given.stage)
+        options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}
+        job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **options)
+        member = self.member = Membership(job, rank, given.launch_id, given.stage, "lease" in given.job)
         if given.fresh:
             arguments.check_fresh(given.ddp if workers > 1 else None, given.directory)
         lacks_group = given.is_distributed and launch.lacks_group()
         #: Whether the run has initialized the process group.
         self.owns_group = lacks_group and tables.meet_ranks(member, given.stage, given.fresh, self.device)
         has_ranks = given.is_distributed and workers > 1 and not member.is_alone
-        with tables.leaving_nothing(member, given.is_distributed):
+        team = self.team = Team(torch.distributed.group.WORLD if has_ranks else None, self.device)
+        watching = start_watch.ending_on_error() if has_ranks else contextlib.nullcontext()
+        with tables.leaving_nothing(member, given.is_distributed), watching:
+            if has_ranks and not self.owns_group:
+                launch.watch_start(team, member.lease)
+            elif given.rank is None and not world_size():
+                member.require_only_task()
             self._move_weights()
             self.model, self.optimizer = self._assemble(has_ranks) if given.driver is None else given.driver.assemble()
             self.local = self.optimizer.local_optimizer
@@ -57,7 +66,6 @@ class Parts:
         self.weights = Weights(member, module, self.optimizer, given.is_distributed)
         self.peers: Peers | None = None
         self.agreement: Agreement | None = None
-        team = self.team = Team(torch.distributed.group.WORLD if has_ranks else None, self.device)
         if has_ranks:
             peers = self.peers = Peers(member, team)
             self.agreement = self.weights.agreement = Agreement(name, self.model, self.local, team, lambda: peers.lost)

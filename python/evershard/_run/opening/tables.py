@@ -38,7 +38,7 @@ def meet_ranks(job: Membership, stage: str | None, fresh: bool, device: torch.de
         limit = f"for {launch.ALONE_SECONDS:g} s" if may_be_alone else "as a new launch; see launch_id="
         text = f"run {job.name!r} had finished, and rank {job.rank} waits for the other ranks {limit}"
         print(text, file=sys.stderr, flush=True)
-    job.note_meeting(is_alone=not launch.join_ranks(device, may_be_alone))
+    job.note_meeting(is_alone=not launch.join_ranks(device, may_be_alone, job.lease))
     return not job.is_alone
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import secrets
 import socket
 import threading
@@ -11,6 +12,7 @@ from typing import Any
 
 from evershard._resume.table import Note, StateTable
 from evershard._resume.team import Team
+from evershard._run.ranks import processes, start_watch
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.saved import workers_of
 from evershard._step.threads import Thread
@@ -28,7 +30,8 @@ class Peers:
         self._cluster = job.cluster._another()
         self._table = StateTable(self._cluster, job.name)
         former = sum(one["epoch"] for one in job.found[job.rank :][:1])
-        self._hosts, self._former, tokens = zip(*self._gather([socket.gethostname(), former, secrets.token_hex(8)]))
+        own = [socket.gethostname(), processes.identify(os.getpid()), former, secrets.token_hex(8)]
+        self._hosts, self._processes, self._former, tokens = zip(*self._gather(own))
         self._note = {"start": tokens[0]}
         #: By rank, the epochs of this start's workers, as far as they are known.
         self._epochs: dict[int, int] = {}
@@ -50,14 +53,23 @@ class Peers:
         """All ranks must call this."""
         self._epochs = dict(enumerate(self._gather(self._job.join().epoch)))
         self._lost_clock = None
+        start_watch.end()
 
     def expect_restore(self) -> None:
         """A restore fences all ranks, which is no loss if `note_joined` follows in time."""
         self._lost_clock = self._job.join().clock
 
+    def kill_stopped(self) -> None:
+        """Precedes this rank's exit. A stopped rank does not act on torchrun's SIGTERM, which would cost 30 s."""
+        if self.lost:
+            processes.kill_stopped(self._processes)
+
     def stop(self, error: BaseException | None) -> None:
         """Precedes the end of this rank's lease."""
         self._stopped.set()
+        start_watch.end(error)
+        if error is not None:
+            self.kill_stopped()
         is_own = error is not None and not isinstance(error, EvershardError) and not self.lost
         if is_own and self._job.worker is not None:
             with contextlib.suppress(EvershardError):

@@ -20,6 +20,7 @@ from evershard._resume.keeper import Keeper
 from evershard._run.ranks import backstop
 from evershard._run.ranks.peers import Peers
 from evershard._run.ranks.reports import Reports, describe
+from evershard._run.stored import attempt
 from evershard._run.stored.membership import Membership
 from evershard._step.threads import Thread
 
@@ -71,6 +72,9 @@ class Watchdog:
         if self._thread is not None:
             self._thread.finish()
         sigterm.on_death.discard(self.reports.end)
+        if isinstance(error, Exception) and attempt.current is not None and self.keeper is not None:
+            # The other ranks do not learn of the error until this one has exited, so none of them uploads.
+            self.keeper.hurry()
         if error is not None:
             self.reports.end((self._peers and self._peers.lost) or describe(error))
         if self._peers is not None:
@@ -120,6 +124,8 @@ class Watchdog:
             if self._step_timeout is not None and self._peers is not None and not self._peers.lost:
                 # The rank that is really stuck must print its stack before the launcher ends it.
                 time.sleep(GRACE_SECONDS)
+            if self._peers is not None:
+                self._peers.kill_stopped()
         finally:
             os._exit(1)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import hashlib
 import os
 import secrets
@@ -10,9 +11,9 @@ from typing import Any
 
 from evershard._resume.call import set_extended
 from evershard._resume.table import Note, StateTable
-from evershard._run.stored import saved
+from evershard._run.stored import attempt, saved, slurm_tasks
 from evershard.errors import Conflict, EvershardError, Fenced, JobAborted, PartialPush, SessionExpired, UnknownTable
-from evershard.job import Job, Worker, silence_seconds, step_of
+from evershard.job import Job, Worker, lease_of, set_lease_rule, silence_seconds, step_of
 from evershard.launch import from_environment
 
 #: From this cluster version on, release 0.4.0 need not be able to continue a run.
@@ -24,7 +25,8 @@ _LAUNCH_IDS_MAX = 400
 class Membership:
     """Joining fences the rank's current worker, so it waits until the script trains, unless the rank is unused."""
 
-    def __init__(self, job: Job, rank: int, launch_id: str | None, stage: str | None):
+    def __init__(self, job: Job, rank: int, launch_id: str | None, stage: str | None, replaces_lease: bool):
+        set_lease_rule(job, "replace" if replaces_lease else "keep")
         self._definition, self.rank, self.size = job, rank, job.workers
         self.cluster, self.name = job.cluster, job.name
         self.table = StateTable(self.cluster, self.name)
@@ -42,10 +44,21 @@ class Membership:
         #: Whether this rank has restarted without the others, which had finished.
         self.is_alone = False
         self.silence_seconds = silence_seconds(job)
+        stored = [one["lease"] for one in self.cluster._connection().jobs(self.name) if one["name"] == self.name]
+        #: In seconds. It is certain once the rank has joined.
+        self.lease: float = lease_of(job) if replaces_lease or not stored else stored[0]
+        attempt.tell_parent(lease=self.lease)
+        self._is_slurm_task = False
 
     def note_meeting(self, is_alone: bool) -> None:
         """The job may have changed during the wait for the other ranks."""
         self.is_alone, self.found = is_alone, saved.workers_of(self.cluster, self.name)
+
+    def require_only_task(self) -> None:
+        """For a process that nothing has given a rank."""
+        self._is_slurm_task = slurm_tasks.is_unranked_task()
+        if self._is_slurm_task:
+            slurm_tasks.require_only_task(self.table, self.name)
 
     @property
     def has_trained(self) -> bool:
@@ -64,7 +77,8 @@ class Membership:
         """Whether the launcher has restarted this script, and the job is that of its earlier attempt."""
         if self.launch_id:
             return self.launch_id in self._launch_ids
-        has_restarted = from_environment().restart_count or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+        is_restart = from_environment().restart_count > 0 if attempt.current is None else attempt.current.is_restart
+        has_restarted = is_restart or os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
         if not (has_restarted and self.found):
             return False
         return bool(self.table.read(Note.IDENTITY).get("launch", self._launch) == self._launch)
@@ -73,6 +87,9 @@ class Membership:
         if self.worker is None:
             self.worker = self._definition.worker(self.rank)
             self.reporter = step_of(self.worker).handle.reporter()
+            self.lease = lease_of(self._definition)
+            self.silence_seconds = silence_seconds(self._definition)
+            attempt.tell_parent(lease=self.lease, worker=[self.name, self.rank, self.worker.epoch])
         return self.worker
 
     def join_restored(self) -> Worker:
@@ -99,7 +116,8 @@ class Membership:
     def check_definition(self) -> None:
         """Raises if the servers would refuse the job's settings. Otherwise it may fence the rank's current worker."""
         with contextlib.suppress(Conflict, JobAborted):
-            step_of(self._definition.worker(self.rank)).abandon()
+            # Joining adopts the stored lease, which must not pass to the job that replaces this one.
+            step_of(copy.copy(self._definition).worker(self.rank)).abandon()
 
     def note_journal(self, is_used: bool) -> None:
         """Release 0.4.0 would ignore the journal of a load, so it must refuse the run while there is one."""
@@ -119,6 +137,9 @@ class Membership:
 
     def identify(self, is_new: bool) -> None:
         """Records the launch. The state table of a new job may be left from an earlier one."""
+        if self._is_slurm_task:
+            # ``fresh=True`` has dropped the note.
+            slurm_tasks.record(self.table)
         if not self.rank:
             known = self.table.read(Note.IDENTITY)
             for note in (Note.LOADS, Note.INDEX, Note.DESCRIPTION) if is_new and known else ():

@@ -20,6 +20,7 @@ from typing import Any
 from torch import nn
 
 from evershard._run.opening.driver import Controls
+from evershard._run.ranks import launch, links
 from evershard._run.run import Run
 from evershard._run.trainers import lightning_checks, lightning_tuning
 from evershard._run.trainers.lightning_files import Files
@@ -77,7 +78,18 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
                 self.fit.fail(error)
 
     lightning.disable_own_restarts(trainer)
+    if hasattr(trainer.strategy, "setup_distributed"):
+        join = functools.partial(_join_ranks, trainer.strategy, options.get("lease") or links.DEFAULT_SECONDS)
+        lightning.wrap(trainer.strategy, "setup_distributed", join)
     trainer.callbacks.insert(0, EvershardRun())
+
+
+def _join_ranks(strategy: Any, lease: float, set_up: Callable[[], None]) -> None:
+    """Lightning takes a process group that exists. Its own could find the addresses of dead ranks."""
+    if launch.store_outlives_ranks() and launch.lacks_group():
+        backend, timeout = lightning.group_options(strategy)
+        launch.form_lasting_group(backend, timeout, lease)
+    set_up()
 
 
 class _Fit:

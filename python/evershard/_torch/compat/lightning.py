@@ -85,6 +85,11 @@ def disable_own_restarts(trainer: Any) -> None:
     wrap(trainer._checkpoint_connector, "_parse_ckpt_path", functools.partial(_choose_file, trainer))
 
 
+def group_options(strategy: Any) -> tuple[str, Any]:
+    """The backend and the timeout with which a DDP strategy would initialize its process group."""
+    return strategy._get_process_group_backend(), strategy._timeout
+
+
 def noting_sigterm(trainer: Any) -> contextlib.AbstractContextManager[None]:
     """Drops the broadcast from Lightning's handler, which deadlocks ranks that get the signal at different points."""
 
