@@ -22,12 +22,12 @@ CLIENT = {
     "Errors": "evershard.errors",
 }
 PYTORCH = {
-    "Runs": "Run load run_trainer",
+    "Runs": "Run load run_trainer restart_here",
     "Converting a model": "convert materialize Optimizer",
     "Checkpoints": "resume include_tables TableCheckpoints",
     "Modules": "Embedding EmbeddingBag DenseParameters EmbeddingBagCollection EmbeddingCollection",
     "Loading data": "pipeline pipeline_trainer timings PartitionDataset",
-    "torchrun": "from_environment Launch job_from_environment",
+    "torchrun": "init_process_group from_environment Launch job_from_environment",
     "Older style": "EmbeddingGroup Accumulation Prefetch Prefetched",
 }
 #: Not in `__all__`, because they need TorchRec.

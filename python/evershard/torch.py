@@ -21,6 +21,7 @@ from typing import Any
 from evershard._torch.optim import patches, Optimizer
 from evershard.launch import Launch, from_environment, job_from_environment
 from evershard._resume.call import resume
+from evershard._run.ranks.forking.entry import restart_here
 from evershard._run.ranks.launch import init_process_group
 from evershard._run.reading import load
 from evershard._run.run import Run
@@ -55,6 +56,7 @@ __all__ = [
     "materialize",
     "pipeline",
     "pipeline_trainer",
+    "restart_here",
     "resume",
     "run_trainer",
     "timings",

@@ -204,6 +204,15 @@ def _on_device(tensor):
     return _share(tensor, torch._C._acc.create_empty_tensor((0,), tensor.dtype))
 
 
+def break_after_fork():
+    """From now on, as with CUDA, a process cannot use the device if it was forked from one that has used it."""
+
+    def refuse(_):
+        raise RuntimeError("cannot re-initialize the device in a forked subprocess")
+
+    os.register_at_fork(after_in_child=lambda: _peak[0] and globals().update(_on_device=refuse))
+
+
 def _pinned(tensor):
     tensor.untyped_storage().is_simulated_pinned = True
     weakref.finalize(tensor.untyped_storage(), _free_pinned, os.getpid()).atexit = False

@@ -1,0 +1,110 @@
+"""One attempt of a rank: the forked process, as it begins and as its parent sees it."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from types import TracebackType
+
+import torch.distributed as dist
+
+from evershard._run.ranks import reports
+from evershard._run.ranks.forking import signals
+from evershard._run.ranks.forking.head import Head, fork
+from evershard._run.ranks.forking.orders import Order
+from evershard._run.stored import attempt
+from evershard._run.stored.channel import Channel
+from evershard._step.threads import AtExit
+from evershard._torch.compat import open_files
+
+_PR_SET_PDEATHSIG = 1
+#: The store of this attempt, in rank 0's child.
+_store: dist.Store | None = None
+
+
+class Child:
+    """The child has a session of its own, so a signal to the parent's group reaches it once, through the parent."""
+
+    def __init__(self, pid: int, channel: Channel):
+        self.pid = pid
+        self.channel = channel
+
+    def send(self, number: int) -> None:
+        os.kill(self.pid, number)
+
+    def send_to_all(self, number: int) -> None:
+        """Also to the processes that it has started, such as a loader's workers."""
+        self.send(number)
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, number)
+
+    def poll(self) -> int | None:
+        """Its status once it has ended, which is negative for a signal. Call nothing else after that."""
+        ended = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        self.channel.receive()
+        if ended is None:
+            return None
+        if ended.si_status:
+            # They would keep its sockets and its device's memory. Until it is reaped, the group's id cannot be reused.
+            self.send_to_all(signal.SIGKILL)
+        self.channel.socket.close()
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+
+
+def start(head: Head, order: Order, serves_store: bool, leave_parent: Callable[[], None]) -> Child | None:
+    """Returns None in the child, where it calls `leave_parent` before any signal can arrive."""
+    parent = os.getpid()
+    parents_end, childs_end = socket.socketpair()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals.PASSED_ON)
+    try:
+        if pid := fork():
+            childs_end.close()
+            return Child(pid, Channel(parents_end))
+        parents_end.close()
+        os.setsid()
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+        if os.getppid() != parent:
+            os._exit(1)
+        leave_parent()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    attempt.current = attempt.Attempt(Channel(childs_end), order.is_restart)
+    head.restore()
+    _watch_for_errors(head)
+    os.environ["TORCHELASTIC_RESTART_COUNT"] = str(order.restarts)
+    if port := _serve_store() if serves_store else order.port:
+        os.environ.update(MASTER_PORT=str(port), TORCHELASTIC_USE_AGENT_STORE="True")
+    return None
+
+
+def _serve_store() -> int:
+    """A new store has no addresses of dead ranks, so any process group of the script can use it."""
+    global _store
+    store = _store = dist.TCPStore(os.environ["MASTER_ADDR"], 0, 1, is_master=True, wait_for_workers=False)
+    attempt.tell_parent(port=store.port)
+    return int(store.port)
+
+
+def _watch_for_errors(head: Head) -> None:
+    """After an uncaught exception, the head's exit handlers must not delete what the next child needs."""
+    show = sys.excepthook
+    failures: list[BaseException] = []
+
+    def note(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        if not isinstance(error, KeyboardInterrupt):
+            failures.append(error)
+            attempt.tell_parent(error=reports.describe(error))
+        show(kind, error, traceback)
+
+    def skip_older_handlers() -> None:
+        if failures:
+            open_files.flush(head.files)
+            os._exit(1)
+
+    sys.excepthook = note
+    AtExit(skip_older_handlers)
