@@ -4,6 +4,7 @@
 * A counter of the script's own, as in ``islice``, starts from 0 in a loop that a restart continues.
 * Data that outlives an epoch starts again.
 * A variable that a loop fills stays empty if a restart skips the loop.
+* Some data has another order in each pass, whatever its seeds.
 
 Each warning waits for evidence, because a correct script can look similar.
 """
@@ -23,6 +24,7 @@ from evershard._run.position.carried import remember
 from evershard._run.position.loaders import OUTLIVING_ADVICE
 from evershard._run.position.loop import Loop
 from evershard._run.position.progress import Progress
+from evershard._torch.compat.unordered import disorder_of
 from evershard.errors import DataWarning, EvershardError, LoopWarning
 
 _ARRAYS = (Sequence, np.ndarray, torch.Tensor)
@@ -59,6 +61,7 @@ class Habits:
         #: first batch of the first epoch.
         self._restarts: dict[tuple, tuple[bool, bool]] = {}
         self._has_same_data = self._is_in_epoch = False
+        self._has_checked_order = False
 
     def note_counter(self, is_between_loops: bool) -> None:
         """The script reads one of the run's counters."""
@@ -79,6 +82,16 @@ class Habits:
             error.add_note(note)
         else:
             print(note, file=sys.stderr, flush=True)
+
+    def before_loop(self, loop: Loop) -> None:
+        """The data of a later loop than the first matters only once that takes a step, because it may evaluate."""
+        self._has_checked_order = False
+        if self._loop is None:
+            self._check_order(loop)
+
+    def before_commit(self, loop: Loop) -> None:
+        if not self._has_checked_order and self._progress.open_steps:
+            self._check_order(loop)
 
     def begin_loop(self, loop: Loop, is_in_epoch: bool) -> None:
         self._has_same_data = self._loop is not None and self._loop.data is loop.data
@@ -134,6 +147,16 @@ class Habits:
         if self._lag == _STEADY and self._progress.backward_passes != self._passes:
             self._warn_of_prefetcher()
         self._lag = None
+
+    def _check_order(self, loop: Loop) -> None:
+        self._has_checked_order = True
+        if not loop.is_leased and (disorder := disorder_of(loop.data)) is not None:
+            cause, remedy = disorder
+            self._warn(
+                f"the data of run {self._name!r} does not repeat its order, because {cause}. So a restart inside a "
+                f"loop leaves out samples, and trains others twice: to train each once, {remedy}",
+                DataWarning,
+            )
 
     def _warn_of_prefetcher(self) -> None:
         self._warn(

@@ -23,7 +23,7 @@ class KeptIterator:
     """Skips the items of earlier starts when the script next reads one."""
 
     def __init__(self, iterator: Iterator[Any], count: ItemCount, replays: Replays):
-        self._items, self._count, self._replays = iterator, count, replays
+        self.source, self._count, self._replays = iterator, count, replays
         self._seconds = 0.0
         count.iterator = weakref.ref(self)
 
@@ -34,7 +34,7 @@ class KeptIterator:
         count, began = self._count, monotonic()
         if count.read < count.wanted:
             self._skip()
-        item = next(self._items)
+        item = next(self.source)
         count.read = count.wanted = count.read + 1
         self._seconds += monotonic() - began
         self._replays.foresee(self._seconds, "replace the kept iterator by leased data (es.Partitions)")
@@ -46,6 +46,6 @@ class KeptIterator:
         advance = self._replays.begin(count.wanted - first, "items of a kept iterator")
         with restoring_generators():
             while count.read < count.wanted:
-                next(self._items)
+                next(self.source)
                 count.read += 1
                 advance(count.read - first)
