@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+from evershard._run.trainers.lightning_hooks import CallbackHooks
 from evershard._torch.compat import lightning
 from evershard._torch.layers import only_local
 
@@ -16,6 +17,7 @@ class TrainerState:
         self._trainer, self._stage = trainer, stage
         hook = type(trainer.lightning_module).on_save_checkpoint
         self._has_hook = hook is not package.LightningModule.on_save_checkpoint
+        self._hooks = CallbackHooks(trainer, package)
         #: A logger gives these a new directory at each start, where they would forget their best files.
         self._follow_logger = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
         #: The keys of the other checkpoint callbacks that have a new directory, and can still reach their best file.
@@ -30,16 +32,18 @@ class TrainerState:
         if self.pending is not None:
             return self.pending
         trainer = self._trainer
+        objects = {key: state for key, one in self._objects().items() if (state := one.state_dict())}
         return {
             "stage": self._stage,
             "before_epoch": self.before_epoch,
             "counters": lightning.save_counters(trainer),
             "has_validated": lightning.has_validated(trainer),
             "logged": lightning.save_logged(trainer),
-            "objects": {key: state for key, one in self._objects().items() if (state := one.state_dict())},
+            "objects": objects,
             "checkpointers": {one.state_key: lightning.save_checkpointer(one) for one in trainer.checkpoint_callbacks},
             "module": self._save_module() if self._has_hook else None,
             "files": self.files,
+            "hooks": self._hooks.save(self._for_callbacks(objects)) if self._hooks.callbacks else {},
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -81,6 +85,9 @@ class TrainerState:
                 one.dirpath = state["objects"][one.state_key]["dirpath"]
             elif one.state_key in self._moved:
                 state["objects"][one.state_key]["dirpath"] = one.dirpath
+        if self._hooks.callbacks:
+            # Releases up to 0.7.0 stored none.
+            self._hooks.load(self._for_callbacks(state["objects"]), state.get("hooks", {}))
         for key, one in self._objects().items():
             if key in state["objects"]:
                 one.load_state_dict(state["objects"][key])
@@ -99,6 +106,10 @@ class TrainerState:
         given = set(checkpoint)
         self._trainer.lightning_module.on_save_checkpoint(checkpoint)
         return {key: value for key, value in checkpoint.items() if key not in given}
+
+    def _for_callbacks(self, objects: dict[str, Any]) -> dict[str, Any]:
+        keys = [one.state_key for one in self._trainer.callbacks]
+        return {**self._checkpoint(), "callbacks": {key: objects[key] for key in keys if key in objects}}
 
     def _checkpoint(self) -> dict[str, Any]:
         with only_local():
