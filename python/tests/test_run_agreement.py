@@ -5,6 +5,7 @@ import copy
 import inspect
 import os
 import sys
+import time
 import warnings
 
 import forks
@@ -170,11 +171,32 @@ def both_read_ahead(cluster):
 
 
 def both_drop_an_epoch(cluster):
-    """In the last epoch only one rank has batches to drop, so both commit it."""
+    """Both commit each epoch, although in the last only one rank has batches to drop."""
     with pytest.warns(es.LoopWarning, match="without a step"), open_run(cluster, "stalled") as run:
         for epoch in run.epochs(3):
-            list(run.batches(own_batches(run.rank if epoch == 2 else 1))) if epoch else loop(run, own_batches())
-        assert run.optimizer.worker.clock == 4
+            list(run.batches(own_batches(2 * run.rank if epoch == 2 else 2))) if epoch else loop(run, own_batches())
+        assert run.optimizer.worker.clock == 5
+
+
+def one_keeps_a_gradient(cluster):
+    """Neither commits the end of that epoch. Both commit the next, whose gradients the model has cleared."""
+    with open_run(cluster, "kept") as run:
+        for epoch in run.epochs(3):
+            loop(run, own_batches(1))
+            for ids in run.batches(own_batches(1)):
+                run.model(ids).pow(2).mean().backward()
+            if epoch != 1 or run.rank:
+                run.model.zero_grad(set_to_none=False)
+        assert run.optimizer.worker.clock == 5
+
+
+def one_is_slow_after_a_forward_pass_of_its_own(cluster):
+    with open_run(cluster, "logged") as run:
+        for ids in run.batches(own_batches(3)):
+            run.model(ids).pow(2).mean().backward(), run.optimizer.step(), run.optimizer.zero_grad()
+        for ids in run.batches(own_batches(2 - run.rank)):
+            run.model(ids)
+            time.sleep(4 * agreement.STALL_SECONDS * run.batch)
 
 
 def one_has_more_batches(cluster):
@@ -198,6 +220,8 @@ def main(endpoints, namespace, home):
     weights_are_swapped_and_the_first_loads_the_best(cluster)
     both_read_ahead(cluster)
     both_drop_an_epoch(cluster)
+    one_keeps_a_gradient(cluster)
+    one_is_slow_after_a_forward_pass_of_its_own(cluster)
     the_optimizer_is_sharded(cluster)
     the_model_is_sharded(cluster)
     one_has_more_batches(cluster)

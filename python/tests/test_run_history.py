@@ -15,6 +15,7 @@ from conftest import CALM
 from teams import eventually, terminal
 from test_run import IDS, Crash, team  # noqa: F401
 from test_run_life import loop, open_run
+from test_run_stalls import diverge
 
 import evershard as es
 from evershard import ctl
@@ -133,13 +134,14 @@ def test_a_crash_loop_degrades_health_and_its_text_is_inert_and_private(binary):
         eventually(lambda: "healthy" in terminal(own, "health"))
 
 
-def test_a_run_that_skips_an_epoch_is_diverged_until_its_next_step(team):
+def test_a_run_without_finite_gradients_is_diverged_until_its_next_step(team):
     with pytest.warns(es.LoopWarning, match="without a step"), open_run(team) as run:
         for epoch in run.epochs(3):
             if epoch == 2:
                 show(team, lambda found: found["problem"] == "diverged")
                 eventually(lambda: f'{team.namespace}/run" may have diverged' in terminal(team, "health"))
-            list(run.batches([IDS])) if epoch == 1 else loop(run)
+            [diverge(run, ids) for ids in run.batches([IDS] * 2)] if epoch == 1 else loop(run)
+            run.optimizer.zero_grad()
     show(team, lambda found: found["problem"] is None)
 
 

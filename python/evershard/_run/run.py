@@ -301,8 +301,11 @@ class Run:
         ``SparseAdam`` or a ``schedule``, which count commits. A restart then repeats the code since the last step.
         It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
 
-        An epoch that drops all of its training batches gets a `LoopWarning`, as do 1,000 such batches in a row. Its end
-        is not committed either, except by independent workers, so that a schedule keeps its older checkpoints.
+        In any case, `load` and a new stage get the layers with which a finished run's last loop has ended. Under
+        FSDP2, its sharded parameters are those of the last commit.
+
+        An epoch that drops all of its training batches, at least two, gets a `LoopWarning`, as do 1,000 such batches in
+        a row. Only if its gradients are not finite, or its weights NaN, does ``health`` report the run as diverged.
         """
         yield from self._loops.epochs(operator.index(count), data)
 

@@ -59,6 +59,8 @@ class Step:
         self.needs_tick = False
         #: Whether the step has had no lookup with gradients.
         self.awaits_lookup = True
+        #: How many lookups the worker has made, by whether gradients were enabled.
+        self.lookups = {False: 0, True: 0}
         self.holders: weakref.WeakSet[GradientHolder] = weakref.WeakSet()
         #: The ids of the optimizers that have stepped in it, on this rank or through another.
         self.stepped: set[int] = set()

@@ -16,6 +16,7 @@ from evershard._resume.tracker import Tracker
 from evershard._run.opening import catching_up, digests, restoring, settings, stages
 from evershard._run.opening.parts import Parts
 from evershard._run.position import generators
+from evershard._run.position.checkpoint_waits import CheckpointWaits
 from evershard._run.position.epoch_data import EpochData
 from evershard._run.position.generator_states import GeneratorStates
 from evershard._run.position.habits import Habits
@@ -47,6 +48,7 @@ class Start:
         self.is_resumed = self.has_committed = False
         self._schedulers: list[Any] = []
         self._others: OtherOptimizers | None = None
+        self._waits: CheckpointWaits | None = None
 
     def load(self, values: dict[Any, Any], may_restore: bool = True) -> Started:
         """`values` is ``run.state``."""
@@ -64,7 +66,7 @@ class Start:
         kept.fit = functools.partial(stages.fit, member.name, stage, progress, objects)
         kept.is_extended = member.is_extended
         with parts.team.patiently():
-            attached, tracker = parts.weights.recover(worker.clock), None
+            attached, tracker = parts.weights.recover(worker.clock, stage), None
         if member.is_alone:
             call.load_alone(worker, kept)
             progress.before_commit.append(self._refuse_alone)
@@ -86,6 +88,8 @@ class Start:
     def close(self) -> None:
         if self._others is not None:
             self._others.close()
+        if self._waits is not None:
+            self._waits.close()
 
     def _collect(self, values: dict[Any, Any]) -> tuple[Progress, list[Any]]:
         """The objects whose states follow that of the progress. Their order is a stored format."""
@@ -142,16 +146,20 @@ class Start:
             parts.agreement.start(progress.token, kept, at.own_layers, member.join().clock > 0)
             progress.before_commit.append(parts.agreement.before_commit)
             progress.after_commit.append(parts.agreement.after_commit)
+            progress.on_any_rank = parts.agreement.on_any_rank
             if (measured := pace.of(member.worker)) is not None:
                 parts.agreement.inform(measured)
                 progress.around_read = measured.mark
         loaders = Loaders(progress.generators, at.carried, member, self.replays)
         progress.after_commit.append(others.after_commit)
         progress.on_finish.append(others.finish)
+        progress.has_other_step = others.has_stepped
         stalls = Stalls(member.name, progress, parts.module, parts.optimizer, lambda: others.steps)
-        stalls.on_stall = parts.watchdog.reports.skipping
+        stalls.on_divergence = parts.watchdog.reports.skipping
         habits = Habits(progress, member.name)
-        return Started(progress, marks, loaders, EpochData(progress, loaders), habits, stalls, self._check)
+        self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, parts.agreement)
+        epoch_data = EpochData(progress, loaders)
+        return Started(progress, marks, loaders, epoch_data, habits, stalls, self._waits, self._check)
 
     def _announce(self, progress: Progress, has_loaded: bool) -> None:
         """Records this start on the cluster, and prints where it continues."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from evershard._run.position.automatic import BreakDetection
+from evershard._run.position.checkpoint_waits import CheckpointWaits
 from evershard._run.position.epoch_data import EpochData
 from evershard._run.position.generator_states import GeneratorStates
 from evershard._run.position.habits import Habits
@@ -38,6 +39,7 @@ class Started(NamedTuple):
     epoch_data: EpochData
     habits: Habits
     stalls: Stalls
+    checkpoint_waits: CheckpointWaits
     #: Raises or warns if the script does something that a restart would lose. It is told whether a batch ends.
     check_script: Callable[[bool], None]
 
@@ -128,9 +130,17 @@ class Loops:
                 yield epoch
                 self.between_loops()
                 progress.arrive()
+                started.stalls.end_epoch()
                 progress.at.end_epoch()
-                progress.commit((outer, epoch + 1, -1), BEFORE, self._commits_epoch(started))
+                progress.commit((outer, epoch + 1, -1), BEFORE, progress.may_commit_end)
             progress.arrive()
+            if first < count and not progress.has_committed:
+                progress.note_uncommitted_end()
+        except GeneratorExit:
+            # An exception in the loop's body also gets here, and may have left the device unusable.
+            with contextlib.suppress(RuntimeError):
+                progress.note_uncommitted_end()
+            raise
         finally:
             self._next = None
             progress.end_outer(progress.generators.get())
@@ -143,6 +153,7 @@ class Loops:
         habits = started.habits
         breaks = BreakDetection(loop, self._member.cluster, functools.partial(self._break, loop), self.raise_pending)
         try:
+            habits.before_loop(loop)
             # A failed commit ends the run.
             step_of(self._member.join()).pull_ahead = ahead.pull_ahead
             loop.start(self._member.join(), loop.place[1] if self._is_in_epoch else None)
@@ -209,21 +220,15 @@ class Loops:
             self._member.cluster._catalog.checkpoint_pauses.append(self._pause)
         return self.started
 
-    def _pause(self) -> contextlib.AbstractContextManager[None]:
-        is_own = self._loaded().progress.thread == threading.get_ident()
-        return paused(self._member.join()) if is_own else contextlib.nullcontext()
-
-    def _commits_epoch(self, started: Started) -> bool:
-        """Commits of stalled epochs would make a schedule replace the checkpoints from before the stall."""
-        if started.stalls.has_epoch_stepped:
-            return started.progress.may_commit_end
-        is_stalled = started.stalls.end_epoch()
-        if self._agreement is not None:
-            is_stalled = not self._agreement.on_any_rank(not is_stalled)
-        elif self._member.size > 1:
-            # Other independent workers wait for this commit.
-            is_stalled = False
-        return started.progress.may_commit_end and not is_stalled
+    @contextlib.contextmanager
+    def _pause(self) -> Iterator[None]:
+        """Surrounds a wait for a checkpoint. Only one of the training thread holds the run up."""
+        started = self._loaded()
+        if started.progress.thread != threading.get_ident():
+            yield
+            return
+        with started.checkpoint_waits.waiting(), paused(self._member.join()):
+            yield
 
     def _new_loop(self, started: Started, source: Source) -> Loop | None:
         """None if an earlier start has finished it."""
@@ -249,6 +254,7 @@ class Loops:
         """Counts the oldest open batches, and commits their step if there is one."""
         self._loaded().check_script(True)
         self._loaded().stalls.after_batches(loop, batches)
+        self._loaded().habits.before_commit(loop)
         loop.count(batches)
         # The job records each leased batch, also one that the loop has skipped.
         is_forced = loop.is_leased if batches else loop.progress.may_commit_end and not loop.is_leased
@@ -263,6 +269,7 @@ class Loops:
         is_last = may_commit and loop.is_exhausted and have_all_ended and not self._is_in_epoch and loop.has_trained
         moment = AFTER if loop.is_exhausted else BROKEN
         loop.progress.commit(loop.place, moment, is_last and loop.progress.may_commit_end)
+        self._note_end(loop)
 
     def _cut(self, loop: Loop, is_forced: bool = False, is_by_iterator: bool = False) -> None:
         """Ends the loop before its data, in one commit with its last step."""
@@ -270,11 +277,16 @@ class Loops:
             self._loaded().habits.end_loop(loop, is_by_iterator)
         loop.close(is_exhausted=False)
         loop.progress.commit(loop.place, BROKEN, is_forced)
+        self._note_end(loop)
         if self._overlaps:
             step_of(self._member.join()).drain()
         self._member.cluster._deferred.write_rates()
         if self._agreement is not None:
             self._agreement.end_loop(is_exhausted=False)
+
+    def _note_end(self, loop: Loop) -> None:
+        if not (self._is_in_epoch or loop.progress.has_committed):
+            loop.progress.note_uncommitted_end()
 
     @contextlib.contextmanager
     def _failing(self, loop: Loop) -> Iterator[None]:

@@ -35,6 +35,7 @@ class OtherOptimizers:
         self._uncommitted = ""
         #: In how many batches or gaps between loops any of them has stepped.
         self.steps = 0
+        self._committed_steps = 0
         _open.add(self)
 
     def after_batch(self, has_stepped: bool) -> None:
@@ -57,15 +58,20 @@ class OtherOptimizers:
                     note = functools.partial(_note_step, weakref.ref(self._main), self._stepped)
                     self._hooks[optimizer] = optimizer.register_step_post_hook(note)
 
+    def has_stepped(self) -> bool:
+        """Since the last commit."""
+        return self.steps != self._committed_steps
+
     def after_commit(self) -> None:
         self._uncommitted = ""
+        self._committed_steps = self.steps
 
     def finish(self) -> None:
         """Follows the run's last commit."""
         if self._uncommitted:
             warnings.warn(
-                f"a {self._uncommitted} has changed the layers of run {self._name!r} after its last commit, so the "
-                f"stored run lacks those steps, and its tables did not take them: {_REMEDY}",
+                f"a {self._uncommitted} has changed the layers of run {self._name!r} after its last commit, so its "
+                f"tables did not take those steps, and a restart starts without them: {_REMEDY}",
                 LoopWarning,
                 stacklevel=1,
             )

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from evershard._resume import placement
+from evershard._run.position import gradients
 from evershard._run.position.cursor import Cursor, cursor_of
 from evershard._run.position.generators import Generators
 from evershard._run.position.position import BROKEN, EPOCH_START, Draws, Place, Position
@@ -74,6 +75,14 @@ class Progress:
         #: These are told whether the optimizer has stepped.
         self.before_commit: list[Callable[[bool], None]] = []
         self.after_commit: list[Callable[[], None]] = []
+        #: These run at the end of an outermost loop, if no commit has the state of that moment.
+        self.on_uncommitted_end: list[Callable[[], None]] = []
+        #: Whether the last call of `commit` has made one.
+        self.has_committed = False
+        #: A collective, for ranks that step together.
+        self.on_any_rank: Callable[[bool], bool] = bool
+        #: Whether another optimizer than the run's has stepped since the last commit.
+        self.has_other_step: Callable[[], bool] = bool
         #: Whether a trainer repeats, after a restart, what it does between a commit and the next batch.
         self.is_driven = is_driven
         #: Identifies this start of the workers.
@@ -121,10 +130,16 @@ class Progress:
 
     @property
     def may_commit_end(self) -> bool:
-        """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step."""
+        """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step.
+
+        All ranks must ask together.
+        """
         tables = [weight.table for weight in self._optimizer.table_weights]
         counts = any(rules.counts_steps(one) or getattr(rules.rule_of(one), "schedule", None) for one in tables)
-        return not counts and not self._optimizer.has_unpushed_gradients
+        if counts or not self._optimizer.has_unpushed_gradients:
+            return not counts
+        # A script may clear gradients without the optimizer. If another one has used them, the tables lack that step.
+        return not self.on_any_rank(self.has_other_step() or not gradients.are_zero(self._optimizer))
 
     def state_dict(self) -> dict[str, Any]:
         generators = {"generators": self.generators.get(), "drawn": self.generators.drawn}
@@ -194,6 +209,11 @@ class Progress:
     def end_outer(self, generators: Draws) -> None:
         self._left_off = generators
 
+    def note_uncommitted_end(self) -> None:
+        if self.target is None:
+            for function in self.on_uncommitted_end:
+                function()
+
     def skip_outer(self, outer: int) -> None:
         """The code after the last skipped loop may draw the data of the next one."""
         self.pass_place((outer, sys.maxsize, 0))
@@ -207,7 +227,8 @@ class Progress:
             return
         steps = self._steps.count()
         self.at.move_to(place or self.at.place, moment)
-        if steps or is_forced:
+        self.has_committed = bool(steps or is_forced)
+        if self.has_committed:
             if self._optimizer.is_half_stepped:
                 raise RuntimeError("step() was interrupted between the tables and the layers: start the run again")
             for check in self.before_commit:

@@ -3,6 +3,7 @@
 Ranks may take different numbers of batches, as long as they train the same number. So a collective for each batch
 would be wrong. Instead each rank posts its count of training passes in the store of ``torch.distributed``, and the
 ranks meet there at the end of a loop. One that stalls in a pass that another will never make is waiting in vain.
+A forward pass counts for that while it runs, and again once its backward pass begins. A script may never begin that.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import contextlib
 import time
 import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -50,6 +51,9 @@ class Agreement(local_layers.Listener):
         self._store: Any = None
         self._pace: pace.Pace | None = None
         self._passes = self._committed_passes = self._meetings = 0
+        #: The loop's passes in which this rank may wait, or has waited, for the others. The last may be a forward pass.
+        self._joint_passes = 0
+        self._is_in_forward = False
         #: The commits and meetings that this rank has begun.
         self._boundaries = 0
         self._is_in_loop = self._has_stepped = self._has_warned = self._owes_sync = self.is_meeting = False
@@ -62,6 +66,7 @@ class Agreement(local_layers.Listener):
         local_layers.listeners.add(self)
         first: dict[str, Any] = {"prepend": True} if self._ddp is None else {}
         self._hooks = [model.register_forward_pre_hook(_before_forward, **first)]
+        self._hooks.append(model.register_forward_hook(_after_forward))
         if hasattr(local, "register_load_state_dict_post_hook"):
             self._hooks.append(local.register_load_state_dict_post_hook(lambda _: self._note_load()))
         _of_model[model] = self
@@ -96,6 +101,7 @@ class Agreement(local_layers.Listener):
 
     def begin_loop(self) -> None:
         self._is_in_loop, self._passes, self._committed_passes = True, 0, 0
+        self._joint_passes = 0
         if self._ddp is not None:
             self._ddp.require_forward_param_sync = True
 
@@ -112,6 +118,11 @@ class Agreement(local_layers.Listener):
     def on_any_rank(self, value: bool) -> bool:
         return b"\1" in self._team.gather_fixed(bytes([value]))
 
+    def count_waits(self, more: int) -> int:
+        """Adds to a count of all ranks, and returns it. Any thread may call this. See checkpoint_waits.py."""
+        store = self._store
+        return 0 if store is None else int(store.add("waits", more))
+
     def abandon_loop(self) -> None:
         """For a loop whose last step is not committed, which other ranks may be waiting for."""
         self._meet(1 + _FIELD**2, waits=False)
@@ -125,6 +136,7 @@ class Agreement(local_layers.Listener):
                 ddp.require_forward_param_sync = False
         elif has_grad and (ddp is None or ddp.require_backward_grad_sync):
             self._passes += 1
+            self._is_in_forward = True
             self._post()
         if ddp is not None and self._is_in_loop:
             if has_grad or ddp.module.training:
@@ -137,6 +149,25 @@ class Agreement(local_layers.Listener):
             self._lacks_mean = ddp.find_unused_parameters
             # A rank that does not use the parameter would not join the collective.
             self._hooks += [] if ddp.find_unused_parameters else [one.register_hook(self._mean) for one in thawed]
+
+    def after_forward(self, output: Any) -> None:
+        def begin_backward(*_: Any) -> None:
+            if not begun:
+                begun.append(True)
+                self._joint_passes += 1
+                self._post()
+
+        if not self._is_in_forward:
+            return
+        self._is_in_forward = False
+        begun: list[bool] = []
+        nodes = _nodes_of(output)
+        for node in nodes:
+            node.register_hook(begin_backward)
+        # An output of another kind hides its backward pass.
+        if not nodes:
+            self._joint_passes += 1
+        self._post()
 
     def before_average(self) -> None:
         """Ends a backward pass. If only some ranks have bypassed DDP, their collectives would wait for each other."""
@@ -228,7 +259,8 @@ class Agreement(local_layers.Listener):
 
     def _post(self) -> None:
         if self._store is not None:
-            self._store.set(f"passes/{self._rank}", f"{self._meetings} {self._passes} {self._boundaries}")
+            joint = self._joint_passes + self._is_in_forward
+            self._store.set(f"passes/{self._rank}", f"{self._meetings} {self._passes} {self._boundaries} {joint}")
 
     def _posted(self, rank: int) -> tuple[int, ...]:
         return tuple(map(int, self._store.get(f"passes/{rank}").split()))
@@ -248,7 +280,7 @@ class Agreement(local_layers.Listener):
         total, checked, ahead = self._store.add(key, own), began, None
         is_first = total % _FIELD == 1
         # A rank that waits is not stalled, whatever its count.
-        self._store.set(f"passes/{self._rank}", f"{self._meetings} 0 0")
+        self._store.set(f"passes/{self._rank}", f"{self._meetings} 0 0 0")
         while waits and total % _FIELD < self._size:
             now = time.monotonic()
             if now - began > dist.default_pg_timeout.total_seconds():
@@ -259,9 +291,9 @@ class Agreement(local_layers.Listener):
                 earlier, ahead, checked = ahead, self._rank_ahead() if is_first else None, now
                 if ahead and ahead == earlier:
                     raise RuntimeError(
-                        f"rank {self._rank} of run {self._name!r} has ended a loop after {self._passes} training "
-                        f"passes, but rank {ahead[0]} waits in pass {ahead[1]}: give all ranks as many batches, with a "
-                        "DistributedSampler or leased data, and break at the same step"
+                        f"rank {self._rank} of run {self._name!r} has ended a loop after {self._joint_passes} "
+                        f"training passes, but rank {ahead[0]} waits in pass {ahead[1]}: give all ranks as many "
+                        "batches, with a DistributedSampler or leased data, and break at the same step"
                     )
             time.sleep(min(max((now - began) / 4, 1e-4), 0.1))
             total = self._store.add(key, 0)
@@ -276,13 +308,27 @@ class Agreement(local_layers.Listener):
 
     def _rank_ahead(self) -> tuple[int, int] | None:
         for rank in range(self._size):
-            meetings, passes, _ = self._posted(rank)
-            if meetings == self._meetings and passes > self._passes:
+            meetings, _, _, passes = self._posted(rank)
+            if meetings == self._meetings and passes > self._joint_passes:
                 return rank, passes
         return None
+
+
+def _nodes_of(output: Any) -> set[Any]:
+    """The autograd nodes of its tensors."""
+    if isinstance(output, torch.Tensor):
+        return {output.grad_fn} - {None}
+    parts = output.values() if isinstance(output, Mapping) else output if isinstance(output, (list, tuple)) else ()
+    return {node for part in parts for node in _nodes_of(part)}
 
 
 @private.eager
 def _before_forward(model: nn.Module, _: Any) -> None:
     if model in _of_model:
         _of_model[model].before_forward()
+
+
+@private.eager
+def _after_forward(model: nn.Module, _: Any, output: Any) -> None:
+    if model in _of_model:
+        _of_model[model].after_forward(output)

@@ -3,6 +3,8 @@
 A load overwrites rows at once, while layers are kept only at commits. So the journal first saves the rows, and a
 restart puts them back. The next commit makes the journal obsolete. If the script ends instead, the journal keeps the
 loaded layers, which then replace those of the last commit. Only the first rank writes.
+
+Pending layers without saved rows are a run's *ending*. See weights/ending.py.
 """
 
 from __future__ import annotations
@@ -32,11 +34,17 @@ class Journal:
         note = self._table.read(Note.LOADS)
         note = note if note.get("clock") == clock else {}
         self._entries = {key: [Stored(*one) for one in note.get(key, ())] for key in ("undo", "pending", "final")}
+        #: That of the ending.
+        self.stage: str | None = note.get("stage")
 
     @property
     def attached(self) -> list[Stored]:
         """What remains after `undo`."""
-        return self._entries["final"]
+        return self._entries["final"] + (self._entries["pending"] if self.has_ending else [])
+
+    @property
+    def has_ending(self) -> bool:
+        return bool(self._entries["pending"] and not self._entries["undo"])
 
     @property
     def is_loading(self) -> bool:
@@ -61,12 +69,25 @@ class Journal:
         """Follows a load."""
         self._replace(pending=[self._attach(layers)])
 
+    def save_ending(self, layers: dict[str, Any], stage: str | None) -> None:
+        self.stage = stage
+        self.save_layers(layers)
+
     def confirm(self) -> None:
         """Makes the loads permanent, unless the last one has failed."""
         if self._entries["pending"]:
             self._close(self._entries["pending"])
 
+    def adopt_ending(self, writes: bool) -> None:
+        """Makes it permanent. The other ranks may have read the journal before the first one `writes` that."""
+        if writes:
+            self.confirm()
+        else:
+            self._entries = {"undo": [], "pending": [], "final": self._entries["pending"]}
+
     def undo(self) -> None:
+        if self.has_ending:
+            return
         for name, chunks in self._saved_rows().items():
             table = self._cluster.table(name)
             for ids, rows, exists in map(self._read, chunks):
@@ -86,7 +107,7 @@ class Journal:
     def _replace(self, **changes: list[Stored]) -> None:
         old, new = self._entries, {**self._entries, **changes}
         if new != old:
-            self._table.write(Note.LOADS, {"clock": self.clock, **new})
+            self._table.write(Note.LOADS, {"clock": self.clock, "stage": self.stage, **new})
             self._entries = new
             for unused in set().union(*old.values()).difference(*new.values()):
                 self._table.remove(ATTACHED, unused)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import secrets
@@ -93,9 +94,13 @@ class Files:
         self._place = None if old == self._place else self._place
         url, _, name = old
         try:
-            # A restart repeats a removal.
-            if any(one["name"] == name for one in self._cluster.checkpoints(url)):
-                self._cluster.delete_checkpoint(url, name)
+            with contextlib.ExitStack() as stack:
+                # `step_timeout` does not count this wait either.
+                for pause in list(self._cluster._catalog.checkpoint_pauses):
+                    stack.enter_context(pause())
+                # A restart repeats a removal.
+                if any(one["name"] == name for one in self._cluster.checkpoints(url)):
+                    self._cluster.delete_checkpoint(url, name)
         except EvershardError as error:
             warnings.warn(
                 f"checkpoint {name!r} of a removed file stays at {url}: give this process write access, or run "

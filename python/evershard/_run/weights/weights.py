@@ -21,6 +21,7 @@ from evershard._run.stored import layers, saved
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
 from evershard._run.weights import from_files, independent
+from evershard._run.weights.ending import Ending
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
 from evershard._torch.layers import state as module_state
@@ -45,6 +46,9 @@ class Weights(local_layers.Listener):
         self._journal: Journal | None = None
         #: The layers before the first commit.
         self._initial: dict[str, Any] | None = None
+        self._stage: str | None = None
+        #: Until the next commit or load.
+        self._ending: Ending | None = None
         #: How many tables were loaded since the last commit.
         self.loads = 0
         #: Counts this start's commits and loads.
@@ -89,9 +93,13 @@ class Weights(local_layers.Listener):
         if self._job.worker is None and not self.is_over:
             self._optimizer.worker = self._job.join()
 
-    def recover(self, clock: int) -> Sequence[Stored]:
+    def recover(self, clock: int, stage: str | None) -> Sequence[Stored]:
         """Precedes the load of the local state. Returns the attachments that are still needed."""
         journal = self._journal = Journal(self._job.cluster, self._job.name, clock)
+        self._stage = stage
+        # A new stage does not repeat the code that has led to the ending.
+        if journal.has_ending and journal.stage != stage:
+            journal.adopt_ending(writes=not self._job.rank)
         if not self._job.rank:
             journal.undo()
         return journal.attached
@@ -99,6 +107,8 @@ class Weights(local_layers.Listener):
     def start(self, progress: Progress, tracker: Tracker | None) -> bool:
         """Follows it. Returns whether the weights are those of a load."""
         self._progress, self._tracker = progress, tracker
+        if tracker is not None and self.is_exclusive and not self._job.rank:
+            progress.on_uncommitted_end.append(self._note_ending)
         final = None if self._journal is None else self._journal.layers()
         if final is not None:
             layers.put(self._model, final)
@@ -110,6 +120,7 @@ class Weights(local_layers.Listener):
     def after_commit(self) -> None:
         journal, has_loaded = self._journal, self.loads > 0
         self._journal, self._initial, self.loads = None, None, 0
+        self._ending = None
         self.changes += 1
         if journal is not None and not self._job.rank and (has_loaded or journal.attached):
             step_of(self._job.join()).drain()
@@ -217,6 +228,7 @@ class Weights(local_layers.Listener):
 
     def _note_load(self, tables: list[str]) -> None:
         self.loads, self.changes = self.loads + len(tables), self.changes + 1
+        self._ending = None
         self._rewritten_at.update({name: steps for name, steps in self._steps_by_table().items() if name in tables})
 
     def _write_once(self, tables: list[str], write: Callable[[bool], None], checkpoint: str) -> None:
@@ -255,10 +267,30 @@ class Weights(local_layers.Listener):
                 self.confirm()
 
     def confirm(self) -> None:
-        """The script ends with the weights that it has loaded."""
+        """The script ends with the weights that it has loaded, or that its last loop has left."""
         if self.loads and self._journal is not None and not self._job.rank:
             self._journal.confirm()
         self.loads = 0
+        self._store_ending()
+
+    def _note_ending(self) -> None:
+        if not self.is_over:
+            self._ending = Ending(self._model)
+
+    def _store_ending(self) -> None:
+        ending = self._ending
+        self._ending = None
+        if ending is None or self._tracker is None or not self._tracker.clock:
+            return
+        worker = self._job.join()
+        step_of(worker).drain()
+        journal = Journal(self._job.cluster, self._job.name, self._tracker.clock)
+        stored = journal.layers(with_pending=True)
+        if stored is None and (data := self._tracker.last_copy()) is not None:
+            stored = Snapshot(data).whole(saved.MODEL)
+        if stored is not None and not journal.is_loading and (merged := ending.merged(stored)) is not None:
+            require_current(worker)
+            journal.save_ending(merged, self._stage)
 
     @contextlib.contextmanager
     def rolling_back(self, error: BaseException | None) -> Iterator[None]:

@@ -194,6 +194,7 @@ def _worker_of(request: Request, group: Any) -> Any:
                 f"job {worker.job.name!r} allows: train with consistency='leader', or in a job with staleness=None"
             )
         step = step_of(worker)
+        step.lookups[torch.is_grad_enabled()] += 1
         if step.stepped:
             request.table.cluster._deferred.run_due()
         if step.awaits_lookup and torch.is_grad_enabled():

@@ -142,6 +142,8 @@ class Optimizer(torch.optim.Optimizer):
     table_run: TableRun | None = None
     #: Whether ``step()`` has pushed, and has not finished with the local parameters.
     is_half_stepped = False
+    #: A run's check at the end of each backward pass that reaches the tables.
+    after_table_pass: Callable[[], None] | None = None
     #: Stands in for `state` while PyTorch packs it.
     _packed_state: dict[Any, Any] | None = None
 
@@ -503,6 +505,8 @@ class Optimizer(torch.optim.Optimizer):
                 if isinstance(ranks, ShardedRanks) and (worker := self.worker) and step_of(worker).is_summed:
                     StepGuard.of(worker).expect(ranks)
                 pace.mark(self.worker, has_waited=True)
+        if self.after_table_pass is not None:
+            self.after_table_pass()
 
     @eager
     @timed(OTHER)
