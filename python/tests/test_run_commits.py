@@ -1,6 +1,5 @@
 """``Run(commit="manual")``: a script that reads ahead ends like plain PyTorch, wherever it is interrupted."""
 
-import collections
 import contextlib
 import itertools
 import queue
@@ -9,6 +8,7 @@ import warnings
 
 import pytest
 import torch
+from script_parts import ahead
 from test_run import (
     IDS,
     ROWS,
@@ -31,15 +31,6 @@ import evershard.torch as est
 from evershard._run.position import loop
 
 # ruff: noqa: F811
-
-
-def ahead(batches, depth=2):
-    held = collections.deque()
-    for batch in batches:
-        held.append(batch)
-        if len(held) > depth:
-            yield held.popleft()
-    yield from held
 
 
 def on_a_thread(batches):

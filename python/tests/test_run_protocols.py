@@ -4,28 +4,12 @@ import functools
 
 import pytest
 import torch
+from script_parts import Rewinding, Seeded, Wrapper
 from test_run import IDS, ROWS, Endless, assert_resumes, backward, over, step, team, train, weights  # noqa: F401
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader, DistributedSampler
 
 # ruff: noqa: F811
-
-
-class Rewinding:
-    """Is its own iterator, and shuffles in ``__iter__``."""
-
-    def __init__(self, ids=IDS, size=8):
-        self.ids, self.size = ids, size
-
-    def __len__(self):
-        return len(self.ids) // self.size
-
-    def __iter__(self):
-        self.rest = iter(self.ids[torch.randperm(len(self.ids))].split(self.size))
-        return self
-
-    def __next__(self):
-        return next(self.rest)
 
 
 class OnlyNext:
@@ -74,18 +58,6 @@ def test_two_loops_share_a_loader_with_a_state(team, tmp_path):
         return weights(run.materialize())
 
     assert_resumes(team, tmp_path, script, gaps=(2, 3, 2, 3))
-
-
-class Seeded:
-    """A sampler that is not PyTorch's."""
-
-    epoch = 0
-
-    def set_epoch(self, epoch):
-        self.epoch = epoch
-
-    def __iter__(self):
-        return iter(torch.randperm(ROWS, generator=torch.Generator().manual_seed(self.epoch)).tolist())
 
 
 @pytest.mark.parametrize(
@@ -162,41 +134,6 @@ def test_an_initial_epoch_that_stays_is_reported(team, tmp_path, capsys):
     train(team, tmp_path, "stuck", epochs_of(kind()))
     assert capsys.readouterr().err.count("run.epochs(data=)") == 1
     assert train(team, tmp_path, "advised", epochs_of(kind(), compares=True)) == [0, 1, 2]
-
-
-class Wrapper(torch.optim.Optimizer):
-    """Keeps its state in another optimizer, as ZeRO does, and has PyTorch's layout."""
-
-    def __init__(self, parameters, make):
-        self.inner = None
-        super().__init__(parameters, {"lr": None})
-        self.inner = make([{"params": list(group["params"])} for group in self.param_groups])
-        _copy_rates(self.inner, self)
-
-    def add_param_group(self, group):
-        super().add_param_group(group)
-        if self.inner is not None:
-            self.inner.add_param_group(dict(group))
-
-    def step(self):
-        _copy_rates(self, self.inner)
-        self.inner.step()
-
-    def state_dict(self):
-        state = self.inner.state_dict()
-        for own, group in zip(self.param_groups, state["param_groups"]):
-            group.update({key: own[key] for key in ("lr", "initial_lr") if key in own})
-        return state
-
-    def load_state_dict(self, state):
-        assert [one for group in state["param_groups"] for one in group["params"]][:1] == [0]
-        self.inner.load_state_dict(state)
-        _copy_rates(self.inner, self)
-
-
-def _copy_rates(source, target):
-    for one, other in zip(source.param_groups, target.param_groups):
-        other["lr"] = one["lr"]
 
 
 class Counting(torch.optim.Adam):
