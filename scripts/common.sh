@@ -10,9 +10,7 @@ VENV="${VENV:-.venv}"
 # Cargo's options for the development build. The demo, the drill and all tests use the same ones, so nothing is compiled twice.
 # Each codegen unit compiles its own copy of every async function that it awaits, so there are few.
 TESTING=(--locked --features failpoints --config "profile.dev.codegen-units=$((($(nproc) + 1) / 2))")
-# By default, jemalloc compiles each file three times at level 3: to list its symbols, and for two archives, of which one is
-# linked. Any change of CFLAGS compiles it again.
-TESTING+=(--config 'env.CFLAGS="-O1 -g0"' --config 'env.MAKEFLAGS.value="C_OBJS= C_SYMS="' --config 'env.MAKEFLAGS.force=true')
+TESTING+=(--config scripts/development.toml)
 TESTED_RUST="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
 is_tested_rust() { [[ "$("${RUSTC:-rustc}" --version 2> /dev/null)" = "rustc $TESTED_RUST."* ]]; }
 # The wrapper names LLVM passes, and can add Clippy. Either could fail with another Rust.
