@@ -17,8 +17,8 @@ The command must use this installation of Evershard, with PyTorch 2 or later.
 
 The command must also stay on this host, and pass its environment on. The check refuses launchers such as ssh, srun,
 sbatch, kubectl and docker, unless EVERSHARD_TEST_ALLOW lists them, as in "ssh,docker". Run it inside them instead.
-ray.init() starts a private Ray, whatever address it gets. A process with a cleared environment cannot connect from
-Python. Not noticed are work that is submitted through another API, and a launcher that a shell script calls by path.
+ray.init() starts a private Ray, whatever address it gets. A process with a cleared environment cannot connect.
+Not noticed are work that is submitted through another API, and a launcher that a shell script calls by path.
 
 Exit status:
   0  The runs are equal. If two undisturbed runs differ in their weights, as with many GPU kernels, it says so, and

@@ -66,6 +66,8 @@ def marking_descendants() -> Iterator[None]:
     prctl = ctypes.CDLL(None).prctl
     before, _ = _name_and_parent(os.getpid())
     prctl(_PR_SET_NAME, _PROCESS_NAME)
+    # This lets the check's own calls of evershardctl through.
+    os.environ.setdefault(VARIABLE, "")
     try:
         yield
     finally:
