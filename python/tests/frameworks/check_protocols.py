@@ -17,7 +17,7 @@ import torchmetrics
 from test_run import IDS, ROWS, assert_resumes, backward, new_model, step, team, train, weights  # noqa: F401
 from test_run_commits import ahead, prefetching
 from torch.optim.lr_scheduler import ExponentialLR
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import evershard as es
@@ -69,6 +69,18 @@ def foreign_warnings(team):
 @pytest.mark.parametrize("options", OPTIONS)
 def test_a_prepared_loader_resumes(team, tmp_path, options):
     assert_resumes(team, tmp_path, prepared(options), gaps=[1] * 16)
+
+
+@pytest.mark.parametrize("dispatches", [False, True])
+def test_a_prepared_loader_that_draws_for_its_next_batch_resumes(team, tmp_path, dispatches):
+    class Noisy(Dataset):
+        def __len__(self):
+            return len(IDS)
+
+        def __getitem__(self, at):
+            return IDS[at] * torch.randint(2, ())
+
+    assert_resumes(team, tmp_path, prepared({"dispatch_batches": dispatches}, Noisy, passes=1), gaps=[3, 1, 2, 3])
 
 
 @pytest.mark.parametrize("dispatches", [False, True])

@@ -379,7 +379,9 @@ class Loaders:
             advance(found := found + 1)
             drawn = self._generators.get_random() if found == 1 else drawn
             # If the loader draws from these generators, the draws of the steps in between are missing now.
-            if found - 1 in marks and drawn == self._generators.get_random():
+            # Only the rank that makes the batches can tell.
+            can_compare = found - 1 in marks and (found == 1 or not libraries.receives_batches(loader))
+            if can_compare and drawn == self._generators.get_random():
                 sums.append(_compared(marks[found - 1], batch))
             if found == 1 and seeking.can_skip(loader, start.get("seeds")):
                 # The last trained batch is loaded for its checksum.
@@ -387,6 +389,9 @@ class Loaders:
                     advance(found := found + 1)
             if found == count:
                 break
+            if found == count - 1 and (draws := start.get("before_last_read")) is not None:
+                # The next read also makes the first batch that is not trained yet.
+                self._generators.set(draws)
         return iterator, found, sums
 
     def _report(self, facts: Sequence[tuple], advice: str = OUTLIVING_ADVICE) -> bool:

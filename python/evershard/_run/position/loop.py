@@ -28,6 +28,7 @@ from evershard._run.position.loader_traits import is_stateful
 from evershard._run.position.position import BEFORE, INSIDE, Draws, LoopStart, Place
 from evershard._run.position.progress import Gap, Progress
 from evershard._run.ranks.watchdog import Watchdog
+from evershard._torch.compat.libraries import is_prepared
 from evershard._torch.data import Batches, Feed, PartitionDataset, Settings, partitions_of
 from evershard.job import Worker
 from evershard.partitions import Partitions
@@ -76,6 +77,8 @@ class Loop:
         self._source, self._data, self.is_manual = source, source.data, is_manual
         self.is_leased = leased_data(self._data) is not None
         self._is_stateful = not self.is_leased and is_stateful(self._data)
+        #: Whether reading a batch makes the next one.
+        self._is_one_ahead = not self.is_leased and is_prepared(self._data)
         #: Whether no further batch will be read, and whether that is because the data has ended.
         self.is_read = self.is_exhausted = False
         #: Whether a prefetcher's thread has read a batch. That thread leaves the pipeline and the commits alone.
@@ -202,6 +205,8 @@ class Loop:
             if not self.is_leased:
                 loaders.note_checksum(self._start, at.batches, oldest.checksum)
                 self._start["before_last"] = self._position or None
+            if self._is_one_ahead:
+                self._start["before_last_read"] = at.ahead[0] if at.ahead else None
             if self._is_stateful:
                 is_saved = at.batches + 1 in self._states
                 state = self._states.pop(at.batches + 1) if is_saved else copy.copy(self._data.state_dict())
@@ -314,7 +319,7 @@ class Loop:
         """A batch that was open at the last commit gets the random numbers that it had before the restart."""
         at, generators = self.progress.at, self.progress.generators
         is_repeated = len(self._open) < len(at.ahead)
-        if not (is_repeated or self.is_manual):
+        if not (is_repeated or self.is_manual or self._is_one_ahead):
             return feed.read()
         before = generators.get()
         if is_repeated and (drawn := at.ahead[len(self._open)]) is not None:

@@ -32,6 +32,9 @@ class LoopStart(TypedDict, total=False):
     state: bytes | None
     state_length: int | None
     before_last: bytes | None
+    #: Of accelerate's loader, which makes each batch during the read before it: the generators before the read of the
+    #: last counted batch, if it drew from them.
+    before_last_read: Draws | None
     #: The index and checksum of the first and the last counted batch.
     first: tuple[int, int] | None
     last: tuple[int, int] | None

@@ -31,6 +31,11 @@ def base_of(loader: Any) -> Any:
     return loader.base_dataloader if is_prepared(loader) else loader
 
 
+def receives_batches(loader: Any) -> bool:
+    """Whether another rank makes this loader's batches."""
+    return _is_instance(loader, "accelerate.data_loader", "DataLoaderDispatcher") and loader.state.process_index > 0
+
+
 def has_started_early(loader: Any) -> bool:
     """Whether its first pass has begun in its constructor, and so draws no seed."""
     return is_prepared(loader) and bool(loader.use_stateful_dataloader)
