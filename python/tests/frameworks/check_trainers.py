@@ -185,11 +185,9 @@ def test_the_trainer_of_transformers_refuses_a_run(cluster, tmp_path):
     arguments = transformers.TrainingArguments(tmp_path, max_steps=3, use_cpu=True, report_to=[], disable_tqdm=True)
     run = est.Run(cluster, "run", Model(), ADAGRAD, local=torch.optim.Adam, directory=tmp_path)
     trainer = transformers.Trainer(run.model, arguments, None, samples, optimizers=(run.optimizer, None))
-    with pytest.raises(TypeError, match="include_tables"), run:
+    with pytest.raises(TypeError, match=r"run_trainer.*include_tables"), run:
         trainer.train()
     assert [worker["clock"] for worker in cluster.job("run", 1).describe()["workers"]] == [0]
-    with pytest.raises(TypeError, match="include_tables"):
-        est.run_trainer(cluster, "run", trainer, ADAGRAD)
 
 
 def accelerate_loop(endpoint, directory, name, seedable, kill_at):

@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol
 
 from torch import nn
 
+from evershard._run.position.loops import Started
 from evershard._run.weights.weights import Weights
 from evershard._torch.optim import Optimizer
 
@@ -15,7 +16,7 @@ class Controls(NamedTuple):
     """What a driver may use besides the public methods of its run."""
 
     #: Loads the run's state before its first loop. Later calls load nothing.
-    load: Callable[[], object]
+    load: Callable[[], Started]
     weights: Weights
 
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from evershard._run.trainers import lightning_fit
-from evershard._torch.optim import other_trainers
+from evershard._run.trainers import lightning_fit, transformers_train
 from evershard.cluster import Cluster
 
 _OPTIONS = (
@@ -16,12 +15,12 @@ _OPTIONS = (
 
 
 def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **options: Any) -> None:
-    """Makes ``fit()`` of a Lightning ``Trainer`` a `Run`, so that it continues exactly after a restart::
+    """Makes the ``Trainer`` of Lightning or transformers train in a `Run`, so it continues exactly after a restart::
 
         est.run_trainer(cluster, "ranking", trainer, es.Adagrad(lr=0.05), overlap=True)
-        trainer.fit(model, train_loader, val_loader)
+        trainer.fit(model, train_loader, val_loader)  # or trainer.train()
 
-    ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
+    **Lightning.** ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
     ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers.
 
     Besides what `Run` keeps, this keeps the trainer's counters, the values of ``self.log()``, and the ``state_dict()``
@@ -64,26 +63,51 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     data. It refuses ``ckpt_path=``, the ``Tuner``, ``fast_dev_run``, ``reload_dataloaders_every_n_epochs`` above 1, a
     ``training_step(dataloader_iter)`` and a second ``fit()``. It refuses or warns of callbacks that average weights.
 
+    **transformers.** ``train()`` moves the embeddings to the cluster, and wraps the trainer's optimizer. The tables
+    take their rate and decay from `rule`, and follow the trainer's scheduler. One that the script passes in
+    ``optimizers=`` must be a new ``LambdaLR``.
+
+    Besides what `Run` keeps, this keeps ``trainer.state`` with its log, the running loss, the gradient scaler, the
+    ``state()`` of each ``ExportableState`` callback, and optimized parameters outside the model, such as those of a
+    loss. It does not keep other attributes of callbacks and subclasses, or later edits to old entries of the log.
+
+    A step is committed just before ``on_step_end``. A restart repeats ``on_train_begin``, ``on_epoch_begin``, and all
+    since that commit, so an external logger may get a line twice. ``train_runtime`` and ``train_loss`` cover all
+    starts. A run that has trained ignores ``resume_from_checkpoint=``, and a new one refuses it.
+
+    - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it. After
+      ``load_best_model_at_end``, it continues from the best weights.
+    - The trainer's files lack the rows of tables that were never in its memory, and are too large or dynamic. So
+      these cannot use ``load_best_model_at_end``.
+    - The trainer cannot move a model from the meta device. Before building it, call `convert` with the run's name and
+      ``if_exists="resume"``.
+
+    It needs transformers 5.27 and accelerate 1.16, with one device or DDP. It refuses DeepSpeed, FSDP, tensor
+    parallelism, ``nn.DataParallel``, ``auto_find_batch_size``, ``enable_jit_checkpoint``, ``ignore_data_skip``, LOMO,
+    layer-wise and schedule-free optimizers, ``hyperparameter_search()`` and a second ``train()``.
+
     Args:
         name, rule: as for `Run`.
-        trainer: has not started its fit.
+        trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
             ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of `Run`, and
             ``inputs`` and ``seek`` of `Run.batches`. ``step_timeout`` also covers validation and the saving of files.
 
     Raises:
-        TypeError: `trainer` is not Lightning's. For that of transformers, use `include_tables`.
+        TypeError: `trainer` is of another library. Use `include_tables` for those.
+        RuntimeError: the library's version is not supported.
         ValueError: it has a setting that is refused, or has been given to this function or `pipeline_trainer` before.
     """
     if unknown := sorted(options.keys() - set(_OPTIONS.split())):
         raise TypeError(f"run_trainer() has no argument {unknown[0]!r}: it takes {', '.join(_OPTIONS.split())}")
-    if isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ())):
-        raise TypeError(other_trainers.REFUSAL)
-    for package in map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")):
-        if package is not None and isinstance(trainer, package.Trainer):
-            if hasattr(trainer, "_evershard_pipeline"):
-                raise ValueError("this trainer has a pipeline already: call only run_trainer(), and once")
-            lightning_fit.attach(trainer, package, cluster, name, rule, options)
-            trainer._evershard_pipeline = True
-            return
-    raise TypeError(f"run_trainer() needs a Trainer of Lightning, not a {type(trainer).__name__}: use Run")
+    if hasattr(trainer, "_evershard_pipeline"):
+        raise ValueError("this trainer has a pipeline already: call only run_trainer(), and once")
+    packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
+    if (lightning := next((one for one in packages if isinstance(trainer, one.Trainer)), None)) is not None:
+        lightning_fit.attach(trainer, lightning, cluster, name, rule, options)
+    elif isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ())):
+        transformers_train.attach(trainer, cluster, name, rule, options)
+    else:
+        kind = type(trainer).__name__
+        raise TypeError(f"run_trainer() needs a Trainer of Lightning or transformers, not a {kind}: use Run")
+    trainer._evershard_pipeline = True

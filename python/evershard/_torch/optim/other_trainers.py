@@ -1,21 +1,24 @@
-"""Refuses the ``Trainer`` of transformers for the model of a run.
+"""Refuses the ``Trainer`` of transformers for the model of a run, unless `run_trainer` drives it.
 
-That trainer restores its counters and its place in the data only from its own checkpoint files. Inside a run it would
-continue at another step than the tables.
+By itself, that trainer restores its counters and its place in the data only from its own checkpoint files. Inside a run
+it would continue at another step than the tables.
 """
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 from evershard._torch.compat import patches
 from evershard._torch.layers import find_members
 
-REFUSAL = (
-    "the Trainer of transformers cannot continue a Run after a restart: remove the Run, call "
-    "evershard.torch.convert(..., if_exists='resume') and include_tables(), and use "
-    "trainer.train(resume_from_checkpoint=True)"
+_REFUSAL = (
+    "the Trainer of transformers cannot continue a Run after a restart: remove the Run, and give the trainer to "
+    "evershard.torch.run_trainer(). Or use convert() and include_tables(), and resume from the trainer's checkpoints"
 )
+#: The ids of the trainers that `run_trainer` drives.
+_driven: set[int] = set()
 
 
 def watch() -> None:
@@ -23,8 +26,18 @@ def watch() -> None:
     patches.wrap("trainer batches", _refuse)
 
 
+@contextlib.contextmanager
+def allowing(trainer: object) -> Iterator[None]:
+    _driven.add(id(trainer))
+    try:
+        yield
+    finally:
+        _driven.remove(id(trainer))
+
+
 def _refuse(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-    runs: list[Any] = [member.effective_run() for member in find_members(trainer.model)]
-    if any(run is not None and not run.is_over for run in runs):
-        raise TypeError(REFUSAL)
+    if id(trainer) not in _driven:
+        runs: list[Any] = [member.effective_run() for member in find_members(trainer.model)]
+        if any(run is not None and not run.is_over for run in runs):
+            raise TypeError(_REFUSAL)
     return original(trainer, *args, **kwargs)

@@ -1,0 +1,122 @@
+"""The private parts of the ``Trainer`` of transformers that `run_trainer` needs. Nothing here imports that package.
+
+Its own resume needs files, and does not repeat the log, evaluation and save that follow a step. So the functions here
+enter an epoch through that path with its loads turned off, and do the rest themselves.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+
+from evershard._torch.compat.lightning import wrap, wrapping
+
+#: The releases that the tests have passed with. Patch releases count as the same.
+TESTED = {"transformers": "5.27", "accelerate": "1.16"}
+#: What the trainer accumulates between two lines of its log. The last is that of sentence-transformers.
+_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos", "accum_loss_components")
+
+
+class Wrappers(NamedTuple):
+    """Each takes the trainer's original method, and then its arguments."""
+
+    #: Builds the optimizer and the scheduler, and wraps the model.
+    prepare: Callable[..., Any]
+    run_epoch: Callable[..., None]
+    #: Logs, evaluates and saves, as far as each is due.
+    report: Callable[..., None]
+    evaluate: Callable[..., Any]
+    gradient_norm: Callable[..., Any]
+    learning_rate: Callable[..., Any]
+    #: Logs the summary, loads the best model and calls ``on_train_end``.
+    finalize: Callable[..., Any]
+
+
+_WRAPPED = (
+    "_prepare_for_training",
+    "_run_epoch",
+    "_maybe_log_save_evaluate",
+    "_evaluate",
+    "_get_grad_norm",
+    "_get_learning_rate",
+    "_finalize_training",
+)
+
+
+def check_versions() -> None:
+    for package, tested in TESTED.items():
+        found = sys.modules[package].__version__
+        if found.split(".")[:2] != tested.split("."):
+            raise RuntimeError(
+                f"run_trainer() needs {package} {tested}, not {found}: run `pip install '{package}=={tested}.*'`, or "
+                "use evershard.torch.include_tables() and the trainer's own checkpoints"
+            )
+
+
+@contextlib.contextmanager
+def driving(trainer: Any, wrappers: Wrappers) -> Iterator[None]:
+    """Installs the wrappers until the block ends."""
+    with contextlib.ExitStack() as stack:
+        for method, wrapper in zip(_WRAPPED, wrappers):
+            stack.enter_context(wrapping(trainer, method, wrapper))
+        stack.enter_context(wrapping(trainer, "get_resumed_dataloader", lambda _, batches, count: batches))
+        stack.enter_context(wrapping(trainer, "_load_rng_state", lambda *_: None))
+        yield
+
+
+def wrap_saving(trainer: Any, wrapper: Callable[..., None]) -> None:
+    """Wraps what writes the model's files, for a checkpoint and for ``save_model()``."""
+    wrap(trainer, "_save", wrapper)
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Reaches the same objects as the trainer does. With several ranks, accelerate has wrapped the batch sampler."""
+    shard = getattr(loader, "batch_sampler", None)
+    for one in (loader, getattr(shard, "batch_sampler", None)):
+        if one is not None and hasattr(one, "set_epoch"):
+            one.set_epoch(epoch)
+
+
+def joins_ranks(loader: Any) -> bool:
+    """Whether a loader of accelerate gets its batches, or the generator that shuffles them, from the first rank."""
+    return not hasattr(loader, "synchronized_generator") or loader.synchronized_generator is not None
+
+
+def continue_epoch(
+    trainer: Any, run_epoch: Callable[..., None], arguments: dict[str, Any], batches: Iterable[Any], trained: int
+) -> None:
+    """Runs an epoch from the step after `trained` batches. If the trainer is stopping, it runs only the epoch's end."""
+    size = trainer.args.gradient_accumulation_steps
+    # The trainer steps at each multiple of the size, and takes a count of 0 for an empty dataset.
+    steps = max(trained // size, 1) if trained else 0
+    changes = {"train_dataloader": batches, "epochs_trained": arguments["epoch"], "resume_from_checkpoint": ""}
+    changes["steps_trained_in_current_epoch"] = steps * size
+    if trained and (trainer.control.should_training_stop or trainer.control.should_epoch_stop):
+        changes["num_update_steps_per_epoch"] = steps
+    run_epoch(**{**arguments, **changes})
+
+
+def report_step(trainer: Any, arguments: dict[str, Any]) -> None:
+    """Logs, evaluates and saves as after a step. `arguments` are those of the epoch."""
+    rest = (arguments[key] for key in ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time"))
+    trainer._maybe_log_save_evaluate(trainer._tr_loss, None, *rest)
+
+
+def save_sums(trainer: Any) -> dict[str, Any]:
+    return {name: copy.deepcopy(getattr(trainer, name)) for name in _SUMS if hasattr(trainer, name)}
+
+
+def load_sums(trainer: Any, sums: dict[str, Any]) -> None:
+    for name, value in sums.items():
+        setattr(trainer, name, _moved(value, trainer.args.device))
+
+
+def _moved(value: Any, device: torch.device) -> Any:
+    if isinstance(value, dict):
+        return {key: _moved(one, device) for key, one in value.items()}
+    return value.to(device, copy=True) if isinstance(value, torch.Tensor) else value
