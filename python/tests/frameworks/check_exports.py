@@ -139,3 +139,14 @@ def test_a_static_embedding_resumes(cluster, tmp_path, method):
     model.load_state_dict(library.SentenceTransformer(str(tmp_path / "saved"), device="cpu").state_dict())
     optimizer.load_state_dict(slots)
     assert_same(train(model, optimizer, range(2, 4), loss_of), train(plain, adagrad(plain), range(4), loss_of))
+
+
+def test_gemmas_scaled_embedding_trains_and_saves(cluster, tmp_path):
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "head_dim": 4, "num_key_value_heads": 1}
+    model = transformers.Gemma3TextModel(transformers.Gemma3TextConfig(vocab_size=ROWS, num_attention_heads=2, **sizes))
+    plain = copy.deepcopy(model)
+    est.convert(model, cluster, ADAGRAD, subclasses=True, max_pull_bytes=0)
+    train(model, est.Optimizer(model, local=adagrad(model)), range(2))
+    model.save_pretrained(tmp_path)
+    assert_same(transformers.AutoModel.from_pretrained(tmp_path), train(plain, adagrad(plain), range(2)))

@@ -57,7 +57,7 @@ def _read_records(original: Callable[..., Any], *args: Any, **kwargs: Any) -> An
 def _entries_in(files: Iterable[str | os.PathLike]) -> dict[str, Any]:
     """Those that may name a table."""
     entries: dict[str, Any] = {}
-    for path in map(os.fspath, files):
+    for path in map(str, files):
         if path.endswith(".safetensors"):
             with importlib.import_module("safetensors").safe_open(path, framework="pt") as file:
                 keys = file.keys()

@@ -8,7 +8,6 @@ So its own methods run, and ``super().forward()`` looks the ids up in the table.
 
 from __future__ import annotations
 
-import functools
 from typing import Any
 
 from torch import nn
@@ -17,6 +16,7 @@ from evershard._torch.compat import private
 
 #: The attributes that a converted module gets besides those of its class, and PyTorch's methods that it needs.
 _TAKEN = {"table", "lr", "weight_handle", "get_extra_state", "set_extra_state"}
+_combined: dict[tuple[type, type], type[nn.Module]] = {}
 
 
 def is_plain(module: nn.Module) -> bool:
@@ -47,16 +47,17 @@ def clashes(module: nn.Module, converted: type[nn.Module]) -> list[str]:
     return sorted(taken & (own | (set(dir(module)) - set(dir(type(module))))))
 
 
-@functools.cache
 def combined(own: type[nn.Module], converted: type[nn.Module]) -> type[nn.Module]:
     """The class of a moved module. It keeps its name, by which libraries select modules."""
 
     def reduce(module: Any, protocol: int) -> tuple:
         return _new, (own, converted), module.__getstate__()
 
-    members = {"__module__": __name__, "__reduce_ex__": reduce, "_plain_class": own, "is_moved_subclass": True}
-    metaclass: Any = type(own)
-    return metaclass(own.__name__, (own, converted), members)
+    if (own, converted) not in _combined:
+        members = {"__module__": __name__, "__reduce_ex__": reduce, "_plain_class": own, "is_moved_subclass": True}
+        metaclass: Any = type(own)
+        _combined[own, converted] = metaclass(own.__name__, (own, converted), members)
+    return _combined[own, converted]
 
 
 def _new(own: type[nn.Module], converted: type[nn.Module]) -> nn.Module:
