@@ -1,7 +1,7 @@
 """The update rules, initial values and row rules of a table, as arguments of :meth:`evershard.Cluster.create_table`.
 
-The optimizers run on the servers (docs/guide/optimizers.md). Their arguments are those of ``torch.optim``, with
-``beta1`` and ``beta2`` for ``betas``. ``clip_value`` limits each element of a gradient and ``clip_norm`` the norm of
+The optimizers run on the servers (docs/guide/optimizers.md). Their arguments are those of ``torch.optim``.
+``betas=`` sets ``beta1`` and ``beta2``. ``clip_value`` limits each element of a gradient and ``clip_norm`` the norm of
 each row; 0 turns a limit off. ``schedule`` scales the learning rate.
 
 Under a PyTorch scheduler, each step carries its rate. The table's definition gets that rate when the program uses the
@@ -28,8 +28,10 @@ An initial value depends only on the seed, the id and the column, so tables with
 from __future__ import annotations
 
 import dataclasses
+import functools
+import inspect
 from numbers import Integral
-from typing import Optional, Tuple, Union
+from typing import Any, Optional, Sequence, Tuple, TypeVar, Union
 
 from evershard._check import sandbox
 from evershard.errors import InvalidArgument
@@ -54,6 +56,30 @@ __all__ = [
     "Uniform",
     "Zeros",
 ]
+
+
+_Rule = TypeVar("_Rule", bound=type)
+
+
+def _takes_betas(rule: _Rule) -> _Rule:
+    """Adds PyTorch's keyword to the constructor. It is no field, because clusters store hashes of a rule's text."""
+    original = vars(rule)["__init__"]
+    signature = inspect.signature(original)
+
+    @functools.wraps(original)
+    def construct(self: Any, *args: Any, betas: Optional[Sequence[float]] = None, **options: Any) -> None:
+        if betas is not None:
+            if len(args) > 1 or options.keys() & {"beta1", "beta2"}:
+                raise TypeError(f"{rule.__name__}() takes either betas=, or beta1= and beta2=")
+            if not hasattr(betas, "__len__") or len(betas) != 2:
+                raise InvalidArgument(f"betas must be two numbers, such as (0.9, 0.999), not {betas!r}")
+            options["beta1"], options["beta2"] = map(float, betas)
+        original(self, *args, **options)
+
+    keyword = inspect.signature(construct, follow_wrapped=False).parameters["betas"]
+    vars(construct)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), keyword])
+    setattr(rule, "__init__", construct)
+    return rule
 
 
 @dataclasses.dataclass(frozen=True)
@@ -88,9 +114,13 @@ class Adagrad:
     schedule: Optional[Schedule] = None
 
 
+@_takes_betas
 @dataclasses.dataclass(frozen=True)
 class Adam:
-    """Adam (Kingma and Ba 2015), lazy: each row counts its own steps for the bias correction."""
+    """Adam (Kingma and Ba 2015), lazy: each row counts its own steps for the bias correction.
+
+    ``betas=(beta1, beta2)`` also works, here and in :class:`AdamW` and :class:`SparseAdam`.
+    """
 
     lr: float = 0.001
     beta1: float = 0.9
@@ -102,6 +132,7 @@ class Adam:
     schedule: Optional[Schedule] = None
 
 
+@_takes_betas
 @dataclasses.dataclass(frozen=True)
 class SparseAdam:
     """``torch.optim.SparseAdam``. Steps are counted by the job, or else by an ``evershard.torch.Optimizer``.
@@ -118,6 +149,7 @@ class SparseAdam:
     schedule: Optional[Schedule] = None
 
 
+@_takes_betas
 @dataclasses.dataclass(frozen=True)
 class AdamW:
     """Adam with decoupled weight decay (Loshchilov and Hutter 2019), lazy like :class:`Adam`."""

@@ -95,7 +95,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def grad(self, value: torch.Tensor | None) -> None:
         if value is not None and value is self.grad:
             return
-        # Assigned zeros are not pushed: PyTorch's checkpointing steps with them to create optimizer state.
+        # A step of only assigned zeros is not pushed: PyTorch's checkpointing creates optimizer state with one.
         self.is_applied = False
         self.is_blank = value is not None and not value.is_sparse and self.stored_gradient is None and not value.any()
         gradient: Any = value

@@ -72,11 +72,17 @@ class _Group(dict):
     #: The keys that come from the script's own groups, and those on which the groups of its tables differ.
     script_keys: tuple[str, ...] = ()
     differing_keys: tuple[str, ...] = ()
+    #: Its first rate, if the script's groups have ``initial_lr``. As a key, it would override the rule's schedule.
+    initial_rate: float | None = None
 
     def __missing__(self, key: str) -> Any:
-        raise KeyError(_UNKNOWN_RATE if key == "lr" else self._explain(key) if key in self.differing_keys else key)
+        if key == "initial_lr" and self.initial_rate is not None:
+            return self.initial_rate
+        raise KeyError(_MISSING.get(key) or (self._explain(key) if key in self.differing_keys else key))
 
     def get(self, key: str, default: Any = None) -> Any:
+        if key == "initial_lr" and self.initial_rate is not None:
+            return self[key]
         if key in self.differing_keys and key not in self:
             warnings.warn(self._explain(key), OptimizerWarning, stacklevel=2)
         return super().get(key, default)
@@ -92,6 +98,11 @@ _UNKNOWN_RATE = (
     "the optimizer of a table that was opened by name is unknown, so its rate cannot be scheduled: "
     "open it with cluster.create_table() or with optimizer="
 )
+_MISSING = {
+    "lr": _UNKNOWN_RATE,
+    "initial_lr": "a group of tables lacks 'initial_lr': set it in a loop over the evershard.torch.Optimizer's "
+    "param_groups, or in the local optimizer before you wrap it",
+}
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -214,8 +225,9 @@ class Optimizer(torch.optim.Optimizer):
 
         So positions differ from those in plain PyTorch, and ``param_groups[0]["lr"] = x`` misses the layers, with an
         `OptimizerWarning`. Loop over all groups, over `table_groups`, or over those of `local_optimizer`. A table's
-        group has the further keys of the group in which the script gave that table to `local`. PyTorch's schedulers
-        also take a list with a value for each of the script's groups.
+        group has the further keys of the group in which the script gave that table to `local`. If those have
+        ``initial_lr``, it reads as the table's own first rate. PyTorch's schedulers also take a list with a value for
+        each of the script's groups.
         """
         if self._local is not None:
             self._all_groups[self._own_groups :] = self._local.param_groups
@@ -363,6 +375,8 @@ class Optimizer(torch.optim.Optimizer):
             keys, differing = script_groups.own_keys(group["params"], local)
             group.update(keys)
             group.script_keys, group.differing_keys = tuple(keys), tuple(differing)
+            if any("initial_lr" in one for one in local.param_groups):
+                group.initial_rate = group.get("lr")
             if "name" in (*keys, *differing):
                 rate_monitor.watch()
 
@@ -529,6 +543,7 @@ class Optimizer(torch.optim.Optimizer):
             self._warn_of_local_scheduler(self._local)
         for checkpoints in {one.table_checkpoints for one in self.table_members if one.table_checkpoints}:
             checkpoints.warn_unasked()
+        self._accept_assigned_zeros()
         if ranks is None:
             self._send(worker, 1)
             self.push_stamp += 1
@@ -563,6 +578,14 @@ class Optimizer(torch.optim.Optimizer):
         if self._checks is not None:
             self._history["steps"] += 1
             self._checks.after_push(self)
+
+    def _accept_assigned_zeros(self) -> None:
+        """They count as in PyTorch, except in a step of only zeros, by which libraries create optimizer state."""
+        blank = [weight.handle for weight in self.table_weights if weight.handle.is_blank]
+        grads = (one.grad for group in self.param_groups for one in group["params"])
+        if blank and any(grad is not None and private.stored_values(grad).any() for grad in grads):
+            for handle in blank:
+                handle.is_blank = False
 
     def _send(self, worker: Any, factor: int) -> None:
         items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
