@@ -382,7 +382,7 @@ def test_fresh_resumes_only_its_own_launch(team, monkeypatch):
 
 def test_fresh_discards_once_for_each_launch_id(team, monkeypatch):
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
-    with pytest.warns(es.StateWarning, match="pass launch_id="):
+    with pytest.warns(es.StateWarning, match=r"pass launch_id=.*JobSet.*/jobset-uid"):
         train(team, fresh=True)
     launches = enumerate(["a", "a", None, "a", "b", "a"])
     steps = [train(team, fresh=bool(one), launch_id=one, stage=str(at)).step for at, one in launches]

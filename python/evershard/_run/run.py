@@ -117,7 +117,7 @@ class Run:
         local: makes the optimizer of the other parameters from ``model.parameters()``.
         dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
-        launch_id: is equal in all restarts of one launch, like a Kubernetes Job's uid. `fresh` discards once per id.
+        launch_id: is equal in all restarts of one launch, like a JobSet's uid. `fresh` discards once per id.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
             step later. It needs a `staleness` of 0.

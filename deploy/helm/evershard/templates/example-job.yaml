@@ -40,6 +40,8 @@ spec:
             - --fresh
             {{- end }}
           env:
+            # A JobSet, as under Kubeflow Trainer, replaces its Jobs at each restart. In one, use the label
+            # jobset.sigs.k8s.io/jobset-uid instead, or --fresh would discard the run each time.
             - name: JOB_UID
               valueFrom:
                 fieldRef:

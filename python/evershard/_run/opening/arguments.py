@@ -108,7 +108,7 @@ def _check_recovery(launch_id: Any, step_timeout: Any) -> None:
     if not isinstance(launch_id, (str, type(None))):
         raise TypeError(f"launch_id= takes a string, not a {type(launch_id).__name__}")
     if launch_id == "":
-        raise InvalidArgument("launch_id= is empty: pass a value that is new for each launch, such as the Job's uid")
+        raise InvalidArgument("launch_id= is empty: pass a value that is new for each launch, and kept by its restarts")
     if isinstance(step_timeout, bool) or not isinstance(step_timeout, (numbers.Real, type(None))):
         raise TypeError(f"step_timeout= takes seconds, not a {type(step_timeout).__name__}")
     if step_timeout is not None and not float(step_timeout) > 0:

@@ -47,7 +47,8 @@ def starts_afresh(job: Membership, device: torch.device) -> bool:
     if "KUBERNETES_SERVICE_HOST" in os.environ and not (job.launch_id or job.rank or "SLURM_JOB_ID" in os.environ):
         warnings.warn(
             f"fresh=True will discard run {job.name!r} again if Kubernetes replaces or restarts this pod: pass "
-            "launch_id=, such as the uid of the Job",
+            "launch_id=, such as the uid of the Job. JobSet and Kubeflow Trainer replace their Jobs, so there pass "
+            "the pod's label jobset.sigs.k8s.io/jobset-uid",
             StateWarning,
             stacklevel=5,
         )
