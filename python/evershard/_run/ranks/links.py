@@ -154,7 +154,7 @@ class Links:
     def _name_links(self) -> None:
         for link in [one for one in self._unnamed if one.heard or one.has_ended]:
             self._unnamed.remove(link)
-            rank = link.heard.get("rank")
+            rank = link.heard.get("rank", 0)
             if link.heard.get("token") != self.token or rank not in range(1, self.size):
                 link.close()
             elif rank in self.by_rank:

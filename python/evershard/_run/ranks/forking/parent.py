@@ -98,7 +98,8 @@ class Parent:
                 continue
             if self._order.is_last:
                 if self._child is None:
-                    return self._linger()
+                    self._linger()
+                    return None
             elif loss := self._links.find_loss():
                 return loss
             elif not self._links.is_complete and self._links.clock - met_at > self._links.seconds:
