@@ -1,11 +1,18 @@
 #!/usr/bin/env bash
-# Upgrades a cluster from a release under load, then runs that release's client tests against new servers.
-# RELEASE is its version, by default the latest.
+# Compares this tree with a release. PARTS selects among these, and defaults to all:
+#   programs  the same seeded programs give the same weights, stored state, warnings and exit codes on both
+#   rolling   a cluster upgrades under load
+#   client    the release's client tests pass against new servers
+# RELEASE is its version, by default the latest. HABIT_SEEDS sets the number of programs.
 # RELEASE_DIR names a built release (bin/ and the unpacked wheel) and EVERSHARD_BIN a new server, with
-# evershardctl beside it. What is not named is built.
+# evershardctl beside it. What is not named is built. The new package is the one that $VENV imports.
 source "$(dirname "$0")/common.sh"
 
-version="${RELEASE:-0.6.0}"
+version="${RELEASE:-0.7.0}"
+parts=" ${PARTS:-programs rolling client} "
+for part in $parts; do
+    [[ "$part" =~ ^(programs|rolling|client)$ ]] || fail "PARTS has programs, rolling or client, not '$part'"
+done
 # Each release's build script leaves the wheel in another directory.
 case "$version" in
     0.1.0) commit=0b40d03 wheels=target/wheels ;;
@@ -15,7 +22,8 @@ case "$version" in
     0.4.0) commit=f3924f70 wheels=.venv/wheel ;;
     0.5.0) commit=e80faad4 wheels=.venv/wheel ;;
     0.6.0) commit=333ac9e6 wheels=.venv/wheel ;;
-    *) fail "RELEASE is 0.1.0, 0.1.1, 0.2.0, 0.3.0, 0.4.0, 0.5.0 or 0.6.0, not '$version'" ;;
+    0.7.0) commit=9d7e0af1 wheels=.venv/wheel ;;
+    *) fail "RELEASE is 0.1.0, 0.1.1, 0.2.0, 0.3.0, 0.4.0, 0.5.0, 0.6.0 or 0.7.0, not '$version'" ;;
 esac
 git cat-file -e "$commit" || fail "commit $commit is missing; a shallow clone needs git fetch --unshallow"
 scripts/setup-python.sh test
@@ -35,14 +43,24 @@ fi
 [ -x "$release/bin/evershard" ] && [ -d "$release/evershard" ] || fail "$release lacks bin/evershard or evershard/"
 [ -n "${EVERSHARD_BIN:-}" ] || scripts/build.sh
 EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"
-export EVERSHARD_BIN PYTHONPATH="$release"
+export EVERSHARD_BIN
 
 scratch="$(mktemp -d)"
-say "rolling upgrade from $version; after a failure, the server logs are in $scratch"
-"$VENV/bin/python" python/tests/rolling_upgrade.py "$release/bin/evershard" "$EVERSHARD_BIN" "$scratch"
+if [[ "$parts" = *" programs "* ]]; then
+    say "the same programs on $version and on this tree; after a failure, their output is in $scratch"
+    "$VENV/bin/python" python/tests/compare_releases.py "$version" "$release" "$scratch/programs"
+fi
 
-say "the client of $version against new servers"
-git archive "$commit" python/tests | tar -x -C "$scratch"
-"$VENV/bin/python" -m pytest -q --basetemp "$scratch/pytest" \
-    "$scratch"/python/tests/test_{checkpoints,encodings,failover,job,optimizers,rules,table,tensor}.py
+export PYTHONPATH="$release"
+if [[ "$parts" = *" rolling "* ]]; then
+    say "rolling upgrade from $version; after a failure, the server logs are in $scratch"
+    "$VENV/bin/python" python/tests/rolling_upgrade.py "$release/bin/evershard" "$EVERSHARD_BIN" "$scratch"
+fi
+
+if [[ "$parts" = *" client "* ]]; then
+    say "the client of $version against new servers"
+    git archive "$commit" python/tests | tar -x -C "$scratch"
+    "$VENV/bin/python" -m pytest -q --basetemp "$scratch/pytest" \
+        "$scratch"/python/tests/test_{checkpoints,encodings,failover,job,optimizers,rules,table,tensor}.py
+fi
 rm -rf "$scratch"

@@ -94,6 +94,8 @@ def habits_of(seed):
     dice = random.Random(seed // 2)
     habits = {*dice.sample(HABITS, len(HABITS))[seed % 2 :: 2], LOADERS[seed % 4]}
     habits.update(dice.sample(STEPLESS, len(STEPLESS))[seed % 2 :: 2])
+    if seed // 4 % 2:
+        habits.add("optimizer_clears")
     # Early stopping would leave out the last epochs.
     if "patience" in habits:
         habits.add("outside")
@@ -155,6 +157,8 @@ def pass_without_steps(run, habits, habit, batches, point):
     # A gradient that stays keeps the run from committing. A restart would repeat the pass after a load of the best.
     if habit != "fisher" or "best" in habits:
         model.zero_grad()
+        if "optimizer_clears" in habits:
+            run.optimizer.zero_grad()
     run.state["scores"].append(run.state["fisher"])
 
 
@@ -356,6 +360,3 @@ def runs_that_share_objects(cluster, directory, seed):
         for number, (expected, live) in enumerate(zip(sweep(in_pytorch, lambda: None), models)):
             outcome.compare(expected, live, est.materialize(est.load(cluster, f"run{number}", new_model(2))))
     return outcome
-
-
-PROGRAMS = [one_run, runs_that_share_objects]
