@@ -60,6 +60,7 @@ nav:
       - CONTRIBUTING.md
       - internals/architecture.md
       - internals/pytorch-step.md
+      - internals/inferences.md
       - internals/invariants.md
       - internals/decisions.md
       - internals/formats.md

@@ -28,6 +28,10 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     each step, and keeps the keys that this adds. It keeps all metrics of torchmetrics in the module, so one that
     collects an epoch's training samples, such as ``AUROC`` without ``thresholds``, makes each commit slower.
 
+    A callback that has both ``on_save_checkpoint()`` and ``on_load_checkpoint()`` gets such a call too, and the entries
+    that it adds or replaces are kept. Its checkpoint has only ``epoch``, ``global_step``, ``callbacks`` and a
+    ``state_dict`` without rows. If a hook fails with that, the fit continues with a `StateWarning`.
+
     A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
     A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last
     commit. So ``ModelCheckpoint`` may write a file again, as ``-v1``. With ``dirpath=None`` it keeps the directory of
@@ -91,7 +95,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
             ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of `Run`, and
-            ``inputs`` and ``seek`` of `Run.batches`. ``step_timeout`` also covers validation and the saving of files.
+            ``inputs`` and ``seek`` of `Run.batches`. ``step_timeout`` also covers validation, and files except for their
+            server-side checkpoints.
 
     Raises:
         TypeError: `trainer` is of another library. Use `include_tables` for those.
