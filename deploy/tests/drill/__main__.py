@@ -53,11 +53,11 @@ def measure(site: Deployment, fault: str) -> Cost:
     return Cost(stalled, max([later()[0], *relapses]) - ended, repeated)
 
 
-def drill(home: pathlib.Path, faults: list[str]) -> list[str]:
+def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[str]:
     """Returns the requirements that were missed."""
     missed = []
     with contextlib.ExitStack() as cleanup:
-        site = Deployment(cleanup, home / "disturbed", "--pause=0.1", "--overlap")
+        site = Deployment(cleanup, home / "disturbed", "--pause=0.1", "--overlap", *job_flags)
         print("waiting for the first steps and a checkpoint", flush=True)
         wait_for("the first step", site.has_started, HANG_SECONDS)
         wait_for("the first steps", lambda: len(site.steps()) >= 60, HANG_SECONDS)
@@ -86,7 +86,9 @@ def drill(home: pathlib.Path, faults: list[str]) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/drill.sh", description=__doc__)
     parser.add_argument("faults", nargs="*", default=list(FAULTS), help=f"by default all: {', '.join(FAULTS)}")
-    faults = parser.parse_args().faults
+    parser.add_argument("--restart-here", action="store_true", help="the disturbed job calls est.restart_here()")
+    options = parser.parse_args()
+    faults = options.faults
     if unknown := [fault for fault in faults if fault not in FAULTS]:
         parser.error(f"no fault is named {unknown[0]}: choose from {', '.join(FAULTS)}")
     # Both then remove the containers, as Ctrl-C does.
@@ -96,7 +98,7 @@ def main() -> None:
     print(f"building the images and starting the containers; their logs go to {home}", flush=True)
     images.build()
     try:
-        missed = drill(home, faults)
+        missed = drill(home, faults, ["--restart-here"] * options.restart_here)
     except CannotStart as error:
         sys.exit(str(error))
     sys.exit("\n".join(missed) or 0)

@@ -1,7 +1,7 @@
 """The drill's training script. It handles no error and no signal.
 
 In /mailbox, rank 0 appends each step to `steps`, and writes `result`. The file `finish` ends the training, and `hang`
-makes rank 1 sleep forever, once. Each start of a rank adds a line to `starts`.
+makes rank 1 sleep forever, once. Each start by torchrun adds a line to `starts`.
 """
 # ruff: noqa: E402
 
@@ -66,6 +66,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--pause", type=float, default=0)
     parser.add_argument("--overlap", action="store_true")
+    parser.add_argument("--restart-here", action="store_true")
     options = parser.parse_args()
 
     torch.manual_seed(0)
@@ -74,6 +75,8 @@ def main() -> None:
     every = es.CheckpointEvery(options.checkpoints, steps=50, keep_last=3)
     settings = {"checkpoints": every, "if_lost": "restore", "step_timeout": 30, "overlap": options.overlap}
     with es.connect(options.endpoints) as cluster:
+        if options.restart_here:
+            est.restart_here(cluster, "drill")
         with est.Run(cluster, "drill", model, es.Adagrad(lr=0.1), local=torch.optim.Adam, **settings) as run:
             train(run, options.steps, options.pause)
         if run.rank == 0:
