@@ -17,6 +17,7 @@ nav:
       - guide/training-loop.md
       - guide/restarts.md
       - guide/many-ranks.md
+      - guide/slurm.md
       - guide/quick-restarts.md
       - guide/gpu.md
       - guide/pipelining.md

@@ -1,13 +1,17 @@
 """A job that Slurm may preempt and requeue at any moment. examples/slurm_job.sbatch submits it.
 
-It has no signal handler and writes no checkpoint. At the end it prints a digest of all weights, which is the same
-whether or not the job was preempted.
+It has no signal handler. It needs checkpoints only if its ranks are lost together with the server that has their
+mirror, as when a job on one node loses that node. At the end it prints a digest of all weights, which is the same
+whether or not the job was interrupted.
 """
 
 from __future__ import annotations
 
 import argparse
 import hashlib
+import os
+from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -32,7 +36,9 @@ class Model(nn.Module):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--endpoints", required=True, help="comma-separated server addresses")
+    endpoints = os.environ.get("EVERSHARD_ENDPOINTS")
+    parser.add_argument("--endpoints", default=endpoints, required=not endpoints, help="comma-separated server URLs")
+    parser.add_argument("--checkpoints", type=Path, help="a directory that every server can write to")
     parser.add_argument("--name", default="slurm-example", help="name of the run")
     parser.add_argument("--epochs", type=int, default=20, help="number of passes over the data")
     options = parser.parse_args()
@@ -41,9 +47,14 @@ def main() -> None:
     users, items = torch.randint(IDS, (2, SAMPLES))
     data = TensorDataset(users, items, (users > items).float())
     rule = es.Adagrad(lr=0.1)
+    settings: dict[str, Any] = {"local": lambda parameters: torch.optim.Adam(parameters, 0.01), "overlap": True}
+    if options.checkpoints:
+        # A real model would take one every few minutes.
+        settings["checkpoints"] = es.CheckpointEvery(options.checkpoints.absolute().as_uri(), steps=200, keep_last=3)
+        settings["if_lost"] = "restore"
     with (
         es.connect(options.endpoints, timeout=120) as cluster,
-        est.Run(cluster, options.name, Model(), rule, local=lambda p: torch.optim.Adam(p, 0.01), overlap=True) as run,
+        est.Run(cluster, options.name, Model(), rule, **settings) as run,
     ):
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9)
         loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, run.world_size, run.rank), num_workers=1)

@@ -73,12 +73,13 @@ def describe(program: Path, path: tuple[str, ...], inherited: frozenset[str]) ->
         yield from describe(program, (*path, child), inherited | set(items))
 
 
-def check_resume(package: Path) -> list[str]:
+def module_command(package: Path, name: str) -> list[str]:
     """Its help is its docstring, which is read here because running it needs the built package."""
-    text = ast.get_docstring(ast.parse((package / "check_resume.py").read_text(encoding="utf-8")))
-    return ["## python -m evershard.check_resume", f"```text\n{text}\n```"]
+    text = ast.get_docstring(ast.parse((package / f"{name}.py").read_text(encoding="utf-8")))
+    return [f"## python -m evershard.{name}", f"```text\n{text}\n```"]
 
 
 def page(directory: Path, package: Path) -> str:
     blocks = [block for name in PROGRAMS for block in describe(directory / name, (), frozenset())]
-    return "\n\n".join([INTRODUCTION, *filter(None, blocks), *check_resume(package)])
+    blocks += [block for name in ("check_resume", "slurm") for block in module_command(package, name)]
+    return "\n\n".join([INTRODUCTION, *filter(None, blocks)])

@@ -1,0 +1,162 @@
+"""``python -m evershard.slurm`` with stand-ins for Slurm's commands. launchers/check_slurm.py has the real ones."""
+
+import contextlib
+import json
+import os
+import random
+import shutil
+import subprocess
+import sys
+import types
+
+import pytest
+
+import evershard as es
+from evershard._slurm.directory import Directory
+from evershard._slurm.job import State, parse_state
+
+JOB = """JobId=7 JobName=x JobState=TIMEOUT Requeue=0
+   JobState=RUNNING Reason=None Dependency=(null)
+   Requeue=1 Restarts=0 BatchFlag=1 Reboot=0 ExitCode=0:0
+   RunTime=00:00:05 TimeLimit=2-01:00:00 TimeMin=N/A
+   PreemptEligibleTime=2030-01-01T00:00:00 PreemptTime=None
+   Comment=PreemptTime=2030 Reason=TimeLimit
+"""
+PROGRAMS = {
+    "scontrol": """case "$1 $2" in
+        "show hostnames") echo "$3" | tr , ' ' ;;
+        "show node") echo NodeAddr=127.0.0.1 ;;
+        "show job") cat job ;;
+        requeue*) echo "$2" >> requeued ;;
+    esac""",
+    "srun": """while [ "${1#-}" != "$1" ]; do name=${1#--job-name=}; shift; done
+        echo "$$ $name" >> steps
+        SLURM_PROCID=0 SLURM_LOCALID=0 SLURM_STEP_NUM_TASKS=1 exec "$@" """,
+    "squeue": "cat steps",
+    "scancel": 'kill "$2"',
+}
+COUNT = """
+import os, evershard as es
+table = es.connect(os.environ["EVERSHARD_ENDPOINTS"]).create_table("count", 1, es.SGD(lr=1.0))
+table.push([0], [[-1.0]])
+print("count", table.pull([0])[0, 0], "of rank", os.environ["RANK"], flush=True)
+"""
+
+
+@pytest.fixture
+def submit(binary, tmp_path):
+    (tmp_path / "bin").mkdir()
+    for name, text in PROGRAMS.items():
+        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+
+    def submit(*options, then="", nodes="a", job=JOB, **variables):
+        (tmp_path / "job").write_text(job)
+        variables.update(PATH=f"{tmp_path}/bin:{os.environ['PATH']}", SLURM_JOB_ID="7", SLURM_JOB_NODELIST=nodes)
+        command = [sys.executable, "-m", "evershard.slurm", *options, "--", sys.executable, "-c", COUNT + then]
+        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        done = subprocess.run(command, cwd=tmp_path, env={**os.environ, **variables}, timeout=300, **streams)
+        done.requeued = (tmp_path / "requeued").read_text().split() if (tmp_path / "requeued").exists() else []
+        (tmp_path / "requeued").unlink(missing_ok=True)
+        return done
+
+    return submit
+
+
+def test_a_job_stops_before_its_limit_and_the_next_continues(submit):
+    stop = "import signal, time; os.kill(os.getppid(), signal.SIGUSR1); time.sleep(200)"
+    done = submit("--dir=data", then=stop, SLURM_ARRAY_JOB_ID="7", SLURM_ARRAY_TASK_ID="2")
+    assert (done.returncode, done.requeued) == (143, ["7_2"]) and "count 1.0 of rank 0" in done.stdout, done.stdout
+    done = submit("--dir=data", then="exit(5)", nodes="a,b,c")
+    assert (done.returncode, done.requeued) == (5, []) and "count 2.0" in done.stdout, done.stdout
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "requeued"),
+    [
+        ("RunTime=00:00:05", "RunTime=2-00:59:00", ["7"]),
+        ("PreemptTime=None", "PreemptTime=2030-01-01T00:00:00", ["7"]),
+        ("RUNNING Reason=None", "COMPLETING Reason=TimeLimit", ["7"]),
+        ("RUNNING Reason=None", "COMPLETING Reason=None", []),
+    ],
+)
+def test_what_requeues_a_job(submit, small, old, new, requeued):
+    then = "import time; time.sleep(200)" if "RunTime" in old else "exit(1)"
+    done = submit(f"--endpoints={small.endpoints[0]}", then=then, job=JOB.replace(old, new))
+    assert done.returncode and done.requeued == requeued, done.stdout
+
+
+def test_three_servers_continue_on_one_node_and_notice_lost_data(submit, tmp_path):
+    assert "count 1.0" in submit("--dir=data", nodes="a,b,c").stdout
+    shutil.rmtree(tmp_path / "data/server-1")
+    done = submit("--dir=data")
+    assert "count 2.0" in done.stdout and done.stdout.count("https://") == 3, done.stdout
+    for server in (2, 3):
+        shutil.rmtree(tmp_path / f"data/server-{server}")
+    done = submit("--dir=data")
+    assert done.returncode == 2 and "has lost the data of the servers" in done.stdout, done.stdout
+
+
+def test_local_disks_continue_from_the_last_checkpoint(submit, tmp_path):
+    for count in range(1, 6):
+        done = submit("--dir=data", "--local-disk=disk")
+        assert f"count {count}.0" in done.stdout and "lost" not in done.stdout, done.stdout
+    assert not list((tmp_path / "disk").iterdir())
+    assert "count 6.0" in submit("--dir=data", "--local-disk=disk", then="os.kill(os.getppid(), 9)").stdout
+    done = submit("--dir=data", "--local-disk=disk")
+    assert "count 6.0" in done.stdout and "is lost: returns to checkpoint" in done.stdout, done.stdout
+    shutil.rmtree(tmp_path / "data/checkpoints")
+    done = submit("--dir=data", "--local-disk=disk")
+    assert done.returncode == 2 and "has no intact checkpoint" in done.stdout, done.stdout
+
+
+def test_the_data_of_a_single_plain_server_continues(submit, tmp_path):
+    with es.local(1, 1, str(tmp_path / "old")) as old:
+        old.create_table("count", 1, es.SGD(lr=1.0)).push([0], [[-41.0]])
+    for count in (42, 43):
+        done = submit("--dir=old/node-1/data", nodes="a,b,c")
+        assert f"count {count}.0" in done.stdout, done.stdout
+
+
+def test_a_server_that_cannot_start_ends_the_job(submit):
+    done = submit("--dir=data", EVERSHARD_MEMORY_BUDGET="plenty")
+    assert (done.returncode, done.requeued) == (2, []) and "plenty" in done.stdout, done.stdout
+
+
+def job(id="7", task=None):
+    return types.SimpleNamespace(id=id, task=task, nodes=["a"])
+
+
+def test_a_directory_says_why_a_job_cannot_use_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("evershard._slurm.directory.is_running", {"7"}.__contains__)
+    (tmp_path / "data").mkdir(mode=0o777)
+    with Directory(tmp_path / "data", job(task="0"), False), pytest.raises(es.Conflict, match="job 7 is using"):
+        Directory(tmp_path / "data", job("8"), False)
+    assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
+    with pytest.raises(es.Conflict, match="belongs to array task 0"):
+        Directory(tmp_path / "data", job(task="1"), False)
+    with pytest.raises(es.Conflict, match="without --local-disk"):
+        Directory(tmp_path / "data", job(), True)
+    with pytest.raises(es.InvalidArgument, match="has other files"):
+        Directory(tmp_path, job(), False)
+    record = tmp_path / "data/slurm.json"
+    intact = record.read_text()
+    for text in (intact[:-5], "[]", "{}", "null", json.dumps({**json.loads(intact), "servers": 0})):
+        record.write_text(text)
+        with pytest.raises(es.Corrupt, match="cannot read"):
+            Directory(tmp_path / "data", job(), False)
+    record.unlink()
+    (tmp_path / "data/server-1").mkdir()
+    with pytest.raises(es.Corrupt, match=r"has lost slurm\.json"):
+        Directory(tmp_path / "data", job(), False)
+
+
+def test_the_state_ignores_the_users_text_and_survives_garbage():
+    assert parse_state(JOB) == State(True, False, False, True, 5, 49 * 3600)
+    assert parse_state(JOB.replace("2-01:00:00", "UNLIMITED")).limit_seconds is None
+    draw = random.Random(0)
+    for _ in range(2000):
+        start, end = sorted(draw.sample(range(len(JOB)), 2))
+        with contextlib.suppress(es.Unavailable):
+            state = parse_state(JOB[:start] + "".join(draw.choices("0-:= \n", k=3)) + JOB[end:])
+            assert state.run_seconds >= 0
