@@ -22,6 +22,7 @@ nav:
       - guide/gpu.md
       - guide/pipelining.md
       - guide/frameworks.md
+      - guide/transformers.md
       - guide/leased-data.md
       - guide/streams.md
       - guide/tables.md

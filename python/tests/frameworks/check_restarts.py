@@ -16,9 +16,15 @@ COMMANDS = {
     "slurm_job": (205, "{script}"),
     "ranker": (12, f"{TORCHRUN} --run-path {{script}} train monday"),
     "lightning_job": (20, f"{TORCHRUN} --run-path {{script}} --devices 2"),
+    "transformers_job": (12, "{script} --steps 12 --samples 128 --tokens 32"),
     "ngram_model": (12, "{script} --text {script} {script} {script} {script}"),
     "dlrm": (6, "{script} --name dlrm --staleness 0"),
     "click_model": (6, "{script} --name clicks --batch 64 --test 500"),
+}
+#: Each start is forked after these.
+IMPORTS = {
+    "lightning_job": "import pytorch_lightning",
+    "transformers_job": "from transformers import LlamaForCausalLM, Trainer",
 }
 check = test_check_resume.check
 
@@ -79,9 +85,9 @@ def test_an_example_resumes_exactly(binary, tmp_path, request, monkeypatch, exam
         python(script, "pretrain")
     port = sys.modules["evershard.local"].free_ports(1)
     words = [word.format(script=script, port=port, python=sys.executable) for word in command.split()]
-    (tmp_path / "relay.py").write_text("import pytorch_lightning" * ("lightning" in example) + test_check_resume.RELAY)
+    (tmp_path / "relay.py").write_text(IMPORTS.get(example, "") + test_check_resume.RELAY)
     checker = ["-m", "evershard.check_resume"] if "{python}" in command else [tmp_path / "relay.py"]
-    checker += ["--kill-servers"] * (example == "ngram_model")
+    checker += ["--kill-servers"] * (example in ("ngram_model", "transformers_job"))
     output = python(*checker, "--steps", steps, "--", *words, "--endpoints", "http://127.0.0.1:1")
     # Only this example's workers are steps apart.
     assert "Equal: " in output and (example == "click_model" or "already differ" not in output), output

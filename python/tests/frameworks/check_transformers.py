@@ -188,6 +188,19 @@ def test_adamw_continues_at_its_step_on_new_hosts_and_ignores_the_trainers_check
     assert_equal(ours, start(case, tmp_path / f"{name}-whole", small.endpoints))
 
 
+def test_ranks_restart_by_themselves_after_restart_here(small, name, tmp_path):
+    def script(case, directory, endpoints):
+        est.restart_here(es.connect(endpoints), directory.name)
+        est.init_process_group("gloo")
+        return train(case, directory, endpoints, kills[est.from_environment().restart_count])
+
+    case = CASES["two ranks"]
+    kills = [("on_substep_end", 1), ("inside_save", 6), None]
+    ours = start(case, tmp_path / name, small.endpoints, script=script)
+    assert trained_steps(ours)[0] == 6
+    assert_equal(ours, start(case, tmp_path / f"{name}-whole", small.endpoints))
+
+
 @pytest.mark.parametrize("first", [3, 5])
 def test_sigterm_and_a_higher_limit_continue_the_run(small, name, tmp_path, first):
     def limited(steps):
