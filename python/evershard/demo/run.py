@@ -1,10 +1,10 @@
 """`make demo`: train a recommender on a replicated cluster, kill its leaders and a rank, and prove that nothing was lost.
 
 Starts three servers with eight shards and trains MovieLens 100k on them with four DDP ranks, twice. In the first run the node
-that leads the most shards is killed with SIGKILL, three times. So is one rank, after which all ranks restart and `est.Run`
-brings back their dense layers. The second run takes the same steps undisturbed. Then it compares the two models bit by bit,
-the audit table with what was acknowledged, and all replicas with each other, and writes `report.json` and `report.png` to the
-`--out` directory.
+that leads the most shards is killed with SIGKILL, three times. So is one rank, after which `est.restart_here` restarts all
+ranks and `est.Run` brings back their dense layers. The second run takes the same steps undisturbed. Then it compares the two
+models bit by bit, the audit table with what was acknowledged, and all replicas with each other, and writes `report.json` and
+`report.png` to the `--out` directory.
 
 DDP needs `--staleness 0`, the default. With another staleness the workers are independent, the dense layers are on the servers,
 and no worker is killed.
@@ -227,7 +227,7 @@ def train(
     by_operator = options.endpoints is not None and kill_count > 0
     settings = (WORKERS, options.epochs, options.batch, options.staleness, scratch, steps, options.encoding)
     seconds = options.seconds if by_operator else 0.0
-    training = Training(name, endpoints, *settings, seconds=seconds, ddp=options.staleness == 0)
+    training = Training(name, endpoints, *settings, seconds=seconds, ddp=options.staleness == 0, restarts=rank_kills > 0)
     killer = Watcher(ctl, training) if by_operator else kills.Killer(cluster, ctl, training, kill_count, rank_kills)
     try:
         training.begin()

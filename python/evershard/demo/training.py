@@ -11,6 +11,7 @@ import json
 import math
 import os
 import pathlib
+import signal
 import subprocess
 import sys
 import threading
@@ -24,12 +25,11 @@ import evershard as es
 
 from evershard.demo import data, model, worker
 from evershard.demo.audit import Audit
+from evershard.local import free_ports
 
 EVALUATE_EVERY_S = 2.5
 RATE_WINDOW_S = 2.0
 READY_SECONDS = 300.0
-#: Between SIGTERM and SIGKILL at a restart, as in torchrun.
-GRACE_SECONDS = 30.0
 #: Every id of every table of the model is below.
 IDS_MAX = 2048
 
@@ -56,11 +56,12 @@ class Training:
         row_dtype: Optional[str] = None,
         ddp: bool = False,
         sums: str = "f32",
+        restarts: bool = False,
     ):
         """`steps` says how many each rank trains; by default whole epochs, and on until :meth:`release`.
 
         The workers pause between steps so that the training lasts at least `seconds`. With `ddp`, which needs a staleness of
-        0, they are DDP ranks with local dense layers.
+        0, they are DDP ranks with local dense layers. With `restarts`, they survive :meth:`kill_rank`.
         """
         self.name = name
         self.workers = workers
@@ -105,12 +106,14 @@ class Training:
         common += [] if row_dtype is None else ["--row-dtype", row_dtype]
         common += ["--pace", str(seconds * workers / max(self.steps_planned, 1))]
         common += ["--ddp" if ddp else "--state", str(self._shared)]
+        common += ["--restarts"] * restarts
         self._common, self._steps = common, steps or {}
         #: When the workers were started again.
         self._restarts: list[float] = []
-        #: The processes whose end is no failure.
-        self._replaced: list[subprocess.Popen] = []
-        self._restarting = threading.Lock()
+        #: The ranks that are expected to report `ready`, and the processes that have done so last.
+        self._starting = set(range(workers))
+        self._pids: dict[int, int] = {}
+        self._port = free_ports(1)
         self._start_all()
         self._evaluator = threading.Thread(target=self._evaluate_often, daemon=True)
 
@@ -123,23 +126,10 @@ class Training:
             self._evaluator.start()
 
     def kill_rank(self, rank: int) -> None:
-        """Sends SIGKILL to a rank. Then, as torchrun does, terminates the others and starts all of them again."""
-        with self._restarting:
-            self._replaced = self._processes
-            self._processes[rank].kill()
-            self._processes[rank].wait()
-            for process in self._processes:
-                process.terminate()
-            deadline = time.monotonic() + GRACE_SECONDS
-            for process, thread in zip(self._processes, self._threads):
-                thread.join(max(deadline - time.monotonic(), 0))
-                process.kill()
-                process.wait()
-                thread.join()
-            if self.failure:
-                return
-            self._restarts.append(time.monotonic())
-            self._start_all()
+        """Sends SIGKILL to a rank's training process, and waits until `est.restart_here` has restarted all ranks."""
+        self._restarts.append(time.monotonic())
+        self._starting = set(range(self.workers))
+        os.kill(self._pids[rank], signal.SIGKILL)
         if self._await_ready():
             self._tell_all("go")
 
@@ -198,12 +188,11 @@ class Training:
     def kill(self) -> None:
         """Ends all workers at once, and the audit."""
         self._audit.stop(wait=False)
-        with self._restarting:
-            for process in self._processes:
-                if process.poll() is None:
-                    self._fail("the training was stopped")
-                    process.kill()
-                    process.wait()
+        for process in self._processes:
+            if process.poll() is None:
+                self._fail("the training was stopped")
+                process.kill()
+                process.wait()
 
     def gap(self, rank: int, since: float, until: float) -> Optional[float]:
         """The longest a worker waited between two acknowledged operations, of the waits that touch this time.
@@ -271,9 +260,10 @@ class Training:
 
     def _start(self, rank: int) -> subprocess.Popen:
         command = [sys.executable, "-m", worker.__name__, "--endpoints", self.endpoints, "--prefix", self.name]
-        command += ["--rank", str(rank), "--workers", str(self.workers), "--attempt", str(len(self._restarts)), *self._common]
+        command += ["--rank", str(rank), "--workers", str(self.workers), *self._common]
         command += ["--steps", str(self._steps[rank])] if rank in self._steps else []
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", "GLOO_SOCKET_IFNAME": "lo"}
+        environment.update(RANK=str(rank), WORLD_SIZE=str(self.workers), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(self._port))
         with open(self._errors[rank], "wb") as errors:
             return subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, env=environment, text=True
@@ -303,6 +293,10 @@ class Training:
                 continue
             event = json.loads(line)
             if event["kind"] == "ready":
+                if rank not in self._starting:
+                    self._fail(f"worker {rank} restarted without a kill: {self._last_error(rank)}")
+                self._starting.discard(rank)
+                self._pids[rank] = event["pid"]
                 self._ready.release()
             elif event["kind"] == "joined":
                 self.first_step = event["clock"]
@@ -311,11 +305,13 @@ class Training:
             else:
                 self.ended = time.monotonic()
                 self.done[rank] = event
-        if rank not in self.done and process not in self._replaced:
+        if rank not in self.done:
             process.wait()
-            last = self._errors[rank].read_text(errors="replace").strip().splitlines()[-1:]
-            self._fail(f"worker {rank} ended with code {process.returncode}: {''.join(last)}")
+            self._fail(f"worker {rank} ended with code {process.returncode}: {self._last_error(rank)}")
             self._ready.release()
+
+    def _last_error(self, rank: int) -> str:
+        return "".join(self._errors[rank].read_text(errors="replace").strip().splitlines()[-1:])
 
     def _progress(self, rank: int, event: dict[str, Any]) -> None:
         with self._lock:

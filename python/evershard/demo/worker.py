@@ -1,9 +1,9 @@
 """One training process of the demo: a worker of a job that trains its share of the ratings.
 
-It trains with `est.Run`. With `--ddp` it is a DDP rank with local dense layers. Otherwise it is an independent worker,
-whose dense layers are on the servers too, which works with any staleness.
+It trains with `est.Run`. With `--ddp` it is a DDP rank with local dense layers, and needs torchrun's
+variables. Otherwise it is an independent worker, whose dense layers are on the servers too, which works with any staleness.
 
-It writes JSON lines to stdout: `ready`; `joined`, with the step at which it starts; progress about four times a second
+It writes JSON lines to stdout: `ready`, also after a restart; `joined`, with the step at which it starts; progress about four times a second
 (each step's loss, rows, and the moment each pull and step was acknowledged); and `done`. It begins at the first line on stdin,
 trains its epochs, and goes on until a second line (or the end of stdin) tells it that all kills are over; or it trains as
 many steps as it is told.
@@ -14,10 +14,10 @@ Not here: starting processes, the audit, kills, verdicts.
 from __future__ import annotations
 
 import argparse
-import datetime
 import functools
 import itertools
 import json
+import os
 import pathlib
 import sys
 import threading
@@ -60,7 +60,7 @@ class Reporter:
     def step(self, clock: int, loss: float, rows: int) -> None:
         """The step that follows `clock` was trained. This pauses if the steps are faster than the pace."""
         if self._began is None:
-            self._began = time.monotonic()
+            self._began = time.monotonic() - clock * self._pace
             emit(kind="joined", rank=self.rank, clock=clock)
         self._losses.append(loss)
         self._clock, self._rows = clock + 1, self._rows + rows
@@ -108,15 +108,9 @@ def publish(layers: torch.nn.Module, path: pathlib.Path) -> None:
     partial.replace(path)
 
 
-def join_ranks(options: argparse.Namespace) -> None:
-    """Waits for the other ranks of this attempt."""
-    store = (options.ddp / f"rendezvous-{options.attempt}").as_uri()
-    dist.init_process_group("gloo", store, datetime.timedelta(seconds=2 * LEASE_S), options.workers, options.rank)
-
-
 def await_start(rank: int) -> threading.Event:
     """Reports `ready`, and waits for the first line on stdin. The second one sets the event."""
-    emit(kind="ready", rank=rank)
+    emit(kind="ready", rank=rank, pid=os.getpid())
     if not sys.stdin.readline():
         sys.exit()
     released = threading.Event()
@@ -142,7 +136,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=model.SEED)
     parser.add_argument("--ddp", type=pathlib.Path, metavar="DIR", help="be a DDP rank; all ranks share this directory")
     parser.add_argument("--state", type=pathlib.Path, metavar="DIR", help="for the copies of the local state")
-    parser.add_argument("--attempt", type=int, default=0, help="how often the ranks were restarted")
+    parser.add_argument("--restarts", action="store_true", help="with --ddp: restart all ranks in place after a kill")
     options = parser.parse_args()
 
     torch.set_num_threads(1)
@@ -152,8 +146,8 @@ def main() -> None:
     cluster = es.connect(options.endpoints, timeout=TIMEOUT_S, connect_timeout=TIMEOUT_S)
     tables = model.create_tables(cluster, options.prefix, options.encoding, options.seed, options.row_dtype)
     net = model.Recommender(tables, options.prefix, options.encoding, options.seed, local=bool(options.ddp))
-    if options.ddp:
-        join_ranks(options)
+    if options.restarts:
+        est.restart_here(cluster, options.prefix)
     reporter = Reporter(options.rank, options.pace)
     steps = train(net, cluster, ratings, reporter, options)
     reporter.flush()
