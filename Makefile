@@ -7,7 +7,7 @@
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
 BENCHMARKS := $(addprefix bench-,peers growth storage failover restart scale elastic large training mirror top-k sharing torch-modules steps slack increments checkpoint-cost text-import stream follow network)
-.PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-buckets test-gpu test-frameworks test-monitoring test-deploy drill one quick demo lint bench $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-buckets test-gpu test-frameworks test-launchers test-monitoring test-deploy drill one quick demo lint bench $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -51,6 +51,9 @@ test-gpu:
 
 test-frameworks:
 	@scripts/test-frameworks.sh
+
+test-launchers:
+	@scripts/test-launchers.sh
 
 test-monitoring:
 	@scripts/test-monitoring.sh

@@ -18,6 +18,7 @@ nav:
       - guide/restarts.md
       - guide/many-ranks.md
       - guide/slurm.md
+      - guide/ray.md
       - guide/quick-restarts.md
       - guide/gpu.md
       - guide/pipelining.md

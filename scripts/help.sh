@@ -19,6 +19,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
   make test-gpu        the accelerator tests and the training benchmark on a real GPU (DEVICE=cuda)
   make test-frameworks RecBole, PyG, DeepCTR, Lightning, transformers and accelerate against plain PyTorch
+  make test-launchers  jobs under a real Slurm and Ray, in private network namespaces (needs root)
   make test-monitoring the alert rules and Grafana queries against a real Prometheus
   make test-deploy     the Helm chart, the systemd unit, the server image and the Compose file (needs root)
   make drill    a job on Docker containers recovers from each fault with no operator (needs root; ARGS=--help)

@@ -49,6 +49,8 @@ jobs:
         include:
           - target: drill
             as_root_with: debootstrap debian-archive-keyring
+          - target: test-launchers
+            as_root_with: iproute2
           - target: test-deploy
             as_root_with: debootstrap debian-archive-keyring systemd-container buildah crun
     name: make ${{ matrix.target }}
