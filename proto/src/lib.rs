@@ -24,6 +24,7 @@ pub mod role;
 pub mod run;
 pub mod shard_command;
 pub mod slots;
+pub mod state_table;
 pub mod stream;
 pub mod tensor;
 pub mod top_k;

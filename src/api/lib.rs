@@ -2,8 +2,7 @@
 //!
 //! A call passes `access`, which identifies its caller and its namespace, and reaches a handler in `service`. Pushes and
 //! pulls go from there to a replica in `evershard_node`, and everything else to `evershard_control`.
-//! `gateway` translates plain gRPC into such
-//! calls, `mirror` holds jobs' local state, and `dashboard` serves the web page.
+//! `gateway` translates plain gRPC into such calls, and `dashboard` serves the web page.
 //!
 //! Invariants:
 //! - on a secured node, a method that `access::policy` does not list is open to nodes only;
@@ -16,7 +15,6 @@
 pub mod access;
 pub mod dashboard;
 mod gateway;
-pub mod mirror;
 pub(crate) mod service;
 mod service_macro;
 

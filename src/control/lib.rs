@@ -1,4 +1,4 @@
-//! The coordinators of the cluster: tables, jobs, membership, placement, scrubs and backups.
+//! The coordinators of the cluster: tables, jobs and their mirrors, membership, placement, scrubs and backups.
 //!
 //! Each folder builds its own parts, and gives the server one handle and its background tasks. A request or a
 //! task reads the meta state, and proposes commands to the meta group and the shards through `evershard_node`.
@@ -17,8 +17,10 @@ pub mod backup;
 pub mod catalog;
 pub mod job;
 pub mod membership;
+pub mod mirror;
 mod phases;
 pub mod placement;
+pub mod router;
 pub mod scrub;
 
 use std::sync::Arc;

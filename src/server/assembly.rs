@@ -64,7 +64,7 @@ pub(super) fn assemble(
     let (view, backups, jobs) = (node.view.clone(), control.backups.clone(), control.jobs.clone());
     let exporter =
         Exporter::new(recorder, move || gauges.sample() + &cluster_gauges::sample(&view, &backups, &jobs));
-    let mirrors = evershard_api::mirror::Mirrors::new(&node, &control);
+    let mirrors = evershard_control::mirror::Mirrors::new(&node, &control.jobs);
     tasks.add(|stop| mirrors.clone().run(stop));
     let (routes, relayed_steps) =
         evershard_api::routes(&node, &control, &mirrors, &exporter, streams, doors_stop)?;

@@ -1,9 +1,8 @@
 //! The plain gRPC service. It translates table names, ids and floats into calls of the fast protocol, as a client would.
 
 mod request;
-mod router;
 mod service;
 mod sessions;
+mod tables;
 
-pub(super) use router::Router;
 pub(super) use service::Gateway;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evershard_control::router::Router;
 use evershard_meta::state::META_GROUP;
 use evershard_model::TableSchema;
 use evershard_node::Usage;
@@ -29,7 +30,7 @@ use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::request::{Rows, push_bodies};
-use super::router::Router;
+use super::tables::Tables;
 use super::sessions::{Pool, Session};
 use crate::access::{Tenant, in_scope, set_subject};
 use crate::service_macro::service;
@@ -40,7 +41,8 @@ const CALLS_MAX: usize = 128;
 /// The plain table service.
 pub(crate) struct Gateway {
     peers: Arc<PeerClients>,
-    router: Router,
+    router: Arc<Router>,
+    tables: Tables,
     view: Arc<MetaView>,
     usage: Arc<Usage>,
     calls: Semaphore,
@@ -66,8 +68,10 @@ impl Gateway {
         liveness: Arc<Liveness>,
         usage: Arc<Usage>,
     ) -> Self {
+        let router = Arc::new(Router::new(view.clone(), liveness));
         Gateway {
-            router: Router::new(view.clone(), peers.clone(), liveness),
+            tables: Tables::new(view.clone(), peers.clone(), router.clone()),
+            router,
             view,
             usage,
             peers,
@@ -175,7 +179,7 @@ impl Gateway {
                 ));
             }
         };
-        let (schema, mut shards) = self.router.table(&request.table).await?;
+        let (schema, mut shards) = self.tables.table(&request.table).await?;
         tenant.check_session(request.session)?;
         if !request.values.is_empty() && !Mutant::QuotaBypassed.is_on() {
             // A repeated request may be applied on some shards already, so its number must not be used for another.
@@ -207,7 +211,7 @@ impl Gateway {
         while let Some(error) = self.push_to(&shards, bodies, numbers).await.into_iter().next() {
             // No shard is split while a session of this service is live. So the split preceded the session, the split
             // group applied nothing of it, and the other shards recognise the repeated number.
-            shards = self.router.after_split(&shards).ok_or(error)?;
+            shards = self.tables.after_split(&shards).ok_or(error)?;
             bodies = lay_out(shards.clone()).await?;
         }
         if let Some(pooled) = &mut pooled {
@@ -222,14 +226,14 @@ impl Gateway {
         mut request: TablePullRequest,
     ) -> Result<TablePullReply, RequestError> {
         tenant.qualify(&mut request.table)?;
-        let (mut schema, mut shards) = self.router.table(&request.table).await?;
+        let (mut schema, mut shards) = self.tables.table(&request.table).await?;
         let _turn = tenant.turn(request.ids.len().max(1) * schema.dim() as usize * 4).await;
         loop {
             match self.pull_from(&schema, &shards, &request.ids).await {
                 Err(error) if error.kind() == ErrorKind::UnknownTable => {
-                    (schema, shards) = self.router.successor(&schema).await?.ok_or(error)?;
+                    (schema, shards) = self.tables.successor(&schema).await?.ok_or(error)?;
                 }
-                Err(error) => shards = self.router.after_split(&shards).ok_or(error)?,
+                Err(error) => shards = self.tables.after_split(&shards).ok_or(error)?,
                 pulled => return pulled,
             }
         }
@@ -237,7 +241,7 @@ impl Gateway {
 
     async fn search(&self, tenant: Tenant, mut request: TableTopKRequest) -> Result<TopKReply, RequestError> {
         tenant.qualify(&mut request.table)?;
-        let (schema, mut shards) = self.router.table(&request.table).await?;
+        let (schema, mut shards) = self.tables.table(&request.table).await?;
         let query = request.query.unwrap_or_default();
         query.check(schema.dim() as usize).map_err(|(kind, what)| RequestError::new(kind, what))?;
         let request =
@@ -258,7 +262,7 @@ impl Gateway {
                     None => return Ok(best),
                 }
             };
-            shards = self.router.after_split(&shards).ok_or(error)?;
+            shards = self.tables.after_split(&shards).ok_or(error)?;
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_new::new;
+use evershard_control::mirror::Mirrors;
 use evershard_node::error::RequestError;
 use evershard_proto::v1::mirror_service_server::MirrorService;
 use evershard_proto::v1::{
@@ -17,7 +18,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::checkpoint::{Events, events_of};
 use crate::access::Tenant;
-use crate::mirror::Mirrors;
 use crate::service_macro::service;
 
 const HEARTBEAT: Duration = Duration::from_millis(250);

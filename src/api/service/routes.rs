@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evershard_control::mirror::Mirrors;
 use evershard_config::ServerConfig;
 use evershard_control::Control;
 use evershard_node::NodeParts;
@@ -52,7 +53,6 @@ use super::stream::StreamHandler;
 use super::{ClientBounds, ClientBudget, ParameterHandler, Puller, ReadConsistency, ReadPool, WriteAccess};
 use crate::access::{Fairness, KnownCluster, refuse_strangers, with_element_limit, with_tenants};
 use crate::gateway::Gateway;
-use crate::mirror::Mirrors;
 
 /// Also returns the handler of relayed steps, which serves until it is dropped.
 pub fn routes(

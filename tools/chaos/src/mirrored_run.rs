@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use evershard::local_state::{self, LocalState, LocalStates};
 use evershard::mirror::Mirror;
 use evershard::{Client, Error, ErrorKind, Job, Table, Worker, definition};
+use evershard_proto::state_table::{DIM, Note, floats_of, state_ids};
 use serde_json::{Value, json};
 
-const DIM: usize = 4096;
-const DESCRIPTION_ID: u64 = 0xffff_ffff_ffff_0100;
 /// A state has two parts, and ends in the middle of a row.
 const STATE_BYTES: usize = 280_000;
 const STORED_WITHIN: Duration = Duration::from_secs(300);
@@ -51,11 +50,6 @@ pub fn state_of(value: f32) -> Vec<u8> {
     value.to_le_bytes().repeat(STATE_BYTES / 4)
 }
 
-fn floats_of(mut bytes: Vec<u8>) -> Vec<f32> {
-    bytes.resize(bytes.len().next_multiple_of(3 * DIM), 0);
-    bytes.chunks(3).map(|it| u32::from_le_bytes([it[0], it[1], it[2], 0]) as f32).collect()
-}
-
 impl MirroredRun {
     /// Joins on a new host, and checks the state that the cluster has. Each start needs another `gain`.
     ///
@@ -67,9 +61,9 @@ impl MirroredRun {
         let create =
             |name: &str, dim| client.create_table(definition::sparse(name, dim, definition::sgd(1.0)));
         let (table, stored) =
-            (create(name, 1).await?, create(&format!("evershard.state.{name}"), DIM as u32).await?);
+            (create(name, 1).await?, create(&format!("evershard.state.{name}"), DIM).await?);
         let description = json!({ "name": name, "tables": [name] }).to_string();
-        stored.assign(&[DESCRIPTION_ID], &floats_of(description.into())).await?;
+        stored.assign(&[Note::Description.ids().start], &floats_of(description.as_bytes())).await?;
         let (clock, value, began) = (worker.clock(), table.pull_vec(&[0]).await?[0], Instant::now());
         while local_state::mirrored(client, name, 0).await?.is_some() && began.elapsed() < STORED_WITHIN {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -80,10 +74,9 @@ impl MirroredRun {
             let record: Value = serde_json::from_slice(&known.record).unwrap_or_default();
             let found = record["stored"].as_array().into_iter().flatten().find(|one| one[1] == clock);
             if clock > 0 {
-                let digest = found.and_then(|one| u64::from_str_radix(one[3].as_str()?.get(..7)?, 16).ok());
-                let (first, expected) =
-                    (digest.ok_or(StartError::Lost(clock))? << 24, floats_of(state_of(value)));
-                if stored.pull_vec(&Vec::from_iter((first..).take(expected.len() / DIM))).await? != expected {
+                let digest = found.and_then(|one| one[3].as_str()).ok_or(StartError::Lost(clock))?;
+                let ids = Vec::from_iter(state_ids(0, digest, STATE_BYTES as u64));
+                if stored.pull_vec(&ids).await? != floats_of(&state_of(value)) {
                     return Err(StartError::Wrong(clock, value));
                 }
             }

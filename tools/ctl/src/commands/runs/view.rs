@@ -1,8 +1,9 @@
 //! Finds the runs of a namespace. Each describes itself in the table of its local state, in the layout of
-//! `python/evershard/_resume/table.py`.
+//! [`evershard_proto::state_table`].
 
 use evershard::{Client, ErrorKind};
 use evershard_checkpoint::follow::is_local_state;
+use evershard_proto::state_table::{Note, bytes_of};
 use evershard_proto::v1::RunPosition;
 use serde::{Deserialize, Serialize};
 
@@ -11,8 +12,6 @@ use crate::commands::job::{self, JobView};
 use crate::connection::Connection;
 use crate::error::CtlError;
 
-/// The ids of a description: JSON that ends at a zero byte, with three bytes in each float.
-const ROWS: std::ops::Range<u64> = 0xffff_ffff_ffff_0100..0xffff_ffff_ffff_0200;
 pub(super) const RUNNING: &str = "running";
 
 #[derive(Debug, Deserialize)]
@@ -95,10 +94,8 @@ pub(crate) async fn warn_of_users(global: &Global, connection: &Connection, tabl
 /// `None` for the state of a job that is not a run.
 async fn describe(client: &Client, table: &str) -> Result<Option<Description>, evershard::Error> {
     let (table, mut text) = (client.table(table).await?, Vec::<u8>::new());
-    for id in ROWS {
-        for value in table.pull_vec(&[id]).await? {
-            text.extend_from_slice(&(value as u32).to_le_bytes()[..3]);
-        }
+    for id in Note::Description.ids() {
+        text.extend(bytes_of(&table.pull_vec(&[id]).await?));
         if text.last() == Some(&0) {
             break;
         }

@@ -1,24 +1,16 @@
-//! The part of a job's record of local state that the meta group does not read, and the ids of a state's rows.
+//! The part of a job's record of local state that the meta group does not read.
 //!
-//! These are stored formats, shared with `python/evershard/_resume/store.py` and `table.py`.
+//! This is a stored format, shared with `python/evershard/_resume/store.py`.
 
 use std::cmp::Ordering;
 use std::ops::Range;
 
 use evershard_node::error::RequestError;
+use evershard_proto::state_table::state_ids;
 use evershard_proto::v1::ErrorKind;
 use evershard_storage::mutants::Mutant;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-
-pub(super) const DIM: u32 = 4096;
-/// Each float holds three bytes.
-pub(super) const ROW_BYTES: usize = 3 * DIM as usize;
-/// The note that repeats the record for a cluster that has no jobs.
-pub(super) const INDEX_ID: u64 = 0xffff_ffff_ffff_0200;
-/// An id is the rank, the start of the digest, and the row's position.
-const DIGEST_BITS: usize = 28;
-const POSITION_BITS: usize = 24;
 
 /// A state in the table: its run, clock, size and digest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -38,10 +30,7 @@ impl Stored {
 
     pub(super) fn ids(&self, rank: u32) -> Range<u64> {
         let Stored(_, _, size, digest) = self;
-        let prefix = digest.get(..DIGEST_BITS / 4).and_then(|prefix| u64::from_str_radix(prefix, 16).ok());
-        let Some(prefix) = prefix else { return 0..0 };
-        let first = (u64::from(rank) << DIGEST_BITS | prefix) << POSITION_BITS;
-        first..first.saturating_add(size.div_ceil(ROW_BYTES as u64).min(1 << POSITION_BITS))
+        state_ids(rank, digest, *size)
     }
 }
 
@@ -129,7 +118,7 @@ mod tests {
         fn fuzz_mirror_record(bytes in bytes_or_damaged(Just(RECORD.to_vec()))) {
             for stored in Record::parse(&bytes).into_iter().flat_map(|record| record.stored) {
                 let ids = stored.ids(4095);
-                prop_assert!(ids.end - ids.start <= 1 << POSITION_BITS);
+                prop_assert!(ids.end - ids.start <= 1 << 24);
             }
         }
     }

@@ -18,7 +18,6 @@ mod store;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_control::Control;
 use evershard_meta::state::{META_GROUP, find_group};
 use evershard_meta::{jobs, local_state};
 use evershard_node::NodeParts;
@@ -30,14 +29,15 @@ use evershard_proto::v1::{ErrorKind, MetaState, MirrorHead, MirroredCopy, Worker
 use evershard_telemetry::metric_definitions as metric;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use held::Held;
-pub(crate) use held::StateCopy;
+pub use held::StateCopy;
 use parking_lot::Mutex;
 use record::Record;
 use rows::RowWriter;
 use store::{Storer, meta_of};
 use tokio_util::sync::CancellationToken;
 
-use crate::gateway::Router;
+use crate::job::Jobs;
+use crate::router::Router;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
@@ -59,9 +59,9 @@ fn unavailable(what: &str) -> RequestError {
 }
 
 impl Mirrors {
-    pub fn new(node: &NodeParts, control: &Control) -> Arc<Self> {
-        let router = wire!(Router(node.view, node.peers, node.liveness));
-        let rows = RowWriter::new(router, node.peers.clone(), control.jobs.clone());
+    pub fn new(node: &NodeParts, jobs: &Arc<Jobs>) -> Arc<Self> {
+        let router = wire!(Router(node.view, node.liveness));
+        let rows = RowWriter::new(router, node.peers.clone(), jobs.clone());
         Arc::new(Mirrors {
             node: node.config.node_id,
             view: node.view.clone(),
@@ -113,7 +113,7 @@ impl Mirrors {
     }
 
     /// Checks a request, once this node knows as much of the job as the worker does.
-    pub(crate) async fn admit(&self, worker: &WorkerIdentity, head: &MirrorHead) -> Result<(), RequestError> {
+    pub async fn admit(&self, worker: &WorkerIdentity, head: &MirrorHead) -> Result<(), RequestError> {
         let is_mirror = (2..=SLOTS_MAX).contains(&head.slots) && head.size > 0;
         if head.run.len() > RUN_BYTES_MAX || !(is_mirror || head.slots == 0) {
             let what = format!(
@@ -143,23 +143,23 @@ impl Mirrors {
     }
 
     /// Returns an empty copy, whose memory is accounted for.
-    pub(crate) fn reserve(&self, job: u64, head: &MirrorHead) -> Result<StateCopy, RequestError> {
+    pub fn reserve(&self, job: u64, head: &MirrorHead) -> Result<StateCopy, RequestError> {
         self.held.lock().reserve(job, head)
     }
 
-    pub(crate) fn keep(&self, copy: StateCopy) -> Result<(), RequestError> {
+    pub fn keep(&self, copy: StateCopy) -> Result<(), RequestError> {
         self.held.lock().keep(copy).then_some(()).ok_or_else(|| unavailable("this node is stopping"))
     }
 
-    pub(crate) fn find(&self, job: u64, head: &MirrorHead) -> Option<Arc<StateCopy>> {
+    pub fn find(&self, job: u64, head: &MirrorHead) -> Option<Arc<StateCopy>> {
         self.held.lock().find(job, head)
     }
 
-    pub(crate) async fn store(self: Arc<Self>, copy: Arc<StateCopy>) -> Result<(), RequestError> {
+    pub async fn store(self: Arc<Self>, copy: Arc<StateCopy>) -> Result<(), RequestError> {
         self.storer.store(&copy).await
     }
 
-    pub(crate) fn list(&self, jobs: &[u64]) -> Vec<MirroredCopy> {
+    pub fn list(&self, jobs: &[u64]) -> Vec<MirroredCopy> {
         self.held.lock().list(jobs)
     }
 }

@@ -10,12 +10,13 @@ use evershard_node::error::RequestError;
 use evershard_node::group::Proposer;
 use evershard_node::replica::Replicas;
 use evershard_process::turns::Turns;
+use evershard_proto::state_table::Note;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{ErrorKind, LocalState, MetaState, MetaTable, Rollback, StoreMirror};
 use evershard_telemetry::metric_definitions as metric;
 
 use super::held::StateCopy;
-use super::record::{INDEX_ID, Record, Stored};
+use super::record::{Record, Stored};
 use super::rows::{RowWriter, Session, blocking};
 
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
@@ -109,8 +110,9 @@ impl Storer {
             let replaced = place.lacks(copy).then(|| place.record.add(new.clone(), place.clock));
             // It comes first, because a checkpoint may follow the record at once. After a conflict it must be corrected.
             if copy.has_index && (replaced.is_some() || has_indexed) {
+                let id = Note::Index.ids().start;
                 self.rows
-                    .write(session, INDEX_ID..INDEX_ID + 1, &[place.record.index(place.clock).into()])
+                    .write(session, id..id + 1, &[place.record.index(place.clock).into()])
                     .await?;
                 has_indexed = true;
             }

@@ -20,7 +20,7 @@ const CHARGED_BYTES_MIN: u64 = 4096;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A job's local state at one clock.
-pub(crate) struct StateCopy {
+pub struct StateCopy {
     pub(super) job: u64,
     pub(super) rank: u32,
     pub(super) run: String,
@@ -35,11 +35,11 @@ pub(crate) struct StateCopy {
 }
 
 impl StateCopy {
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.lacking == 0
     }
 
-    pub(crate) fn append(&mut self, part: &MirrorPart) -> Result<(), RequestError> {
+    pub fn append(&mut self, part: &MirrorPart) -> Result<(), RequestError> {
         if part.data.len() as u64 != self.lacking.min(MIRROR_PART_BYTES as u64) {
             return Err(RequestError::new(ErrorKind::Invalid, "a part of the state has the wrong length"));
         }

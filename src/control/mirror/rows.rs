@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use derive_new::new;
-use evershard_control::job::Jobs;
 use evershard_meta::state::{META_GROUP, serving};
 use evershard_node::error::RequestError;
 use evershard_node::peer::PeerClients;
@@ -13,11 +12,12 @@ use evershard_proto::key::key_of;
 use evershard_proto::limits::MIRROR_PART_BYTES;
 use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
+use evershard_proto::state_table::{DIM, ROW_BYTES, encode_row};
 use evershard_proto::v1::{ErrorKind, MetaState, PushRequest, RenewSessionRequest};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use super::record::{DIM, ROW_BYTES};
-use crate::gateway::Router;
+use crate::job::Jobs;
+use crate::router::Router;
 
 const ROWS_PER_PART: usize = MIRROR_PART_BYTES / ROW_BYTES;
 const ROWS_PER_PUSH: usize = 30;
@@ -121,12 +121,7 @@ fn lay_out(table: u32, keys: &[u64], rows: &[Bytes]) -> PushBodyBuilder {
     let mut builder = PushBodyBuilder::new((rows.len() + 1) * FLOAT_BYTES);
     let payload = builder.section(table, operation, Encoding::F32, DIM, None, keys);
     for (floats, row) in payload.chunks_mut(FLOAT_BYTES).zip(rows) {
-        // The extra byte lets one load read each triple.
-        let mut padded = [0; ROW_BYTES + 1];
-        padded[..row.len()].copy_from_slice(row);
-        for (float, word) in floats.as_chunks_mut().0.iter_mut().zip(padded.array_windows().step_by(3)) {
-            *float = ((i32::from_le_bytes(*word) & 0xff_ffff) as f32).to_le_bytes();
-        }
+        encode_row(row, floats);
     }
     builder
 }
