@@ -41,6 +41,26 @@ impl fmt::Display for RunPosition {
     }
 }
 
+/// Finds a table that a run must not take back alone, and returns it with the job that may train it too.
+///
+/// `own` are the tables that the run trains. `jobs` are those of its namespace, each with the tables that it trains if it is a
+/// run. Other jobs record none, so they may train any table that has their prefix or lacks the run's.
+#[must_use]
+pub fn shared_table<'a>(
+    run: &str,
+    own: &'a [String],
+    jobs: &'a [(String, Option<Vec<String>>)],
+) -> Option<(&'a str, &'a str)> {
+    let is_named_for = |table: &str, job: &str| format!("{table}.").starts_with(&format!("{job}."));
+    jobs.iter().filter(|(job, _)| job != run && !job.starts_with("evershard.")).find_map(|(job, trained)| {
+        let is_shared = |table: &&String| match trained {
+            Some(trained) => trained.contains(table),
+            None => is_named_for(table, job) || !is_named_for(table, run),
+        };
+        Some((own.iter().find(is_shared)?.as_str(), job.as_str()))
+    })
+}
+
 impl Delay {
     /// As in JSON and tables.
     #[must_use]
@@ -120,7 +140,11 @@ mod tests {
             for pause in pauses {
                 let time_ms = history.as_of_ms + 1000 * pause;
                 history.as_of_ms = time_ms + 1000;
-                history.starts.push(crate::v1::JobStart { time_ms, end_ms: history.as_of_ms, ..Default::default() });
+                history.starts.push(crate::v1::JobStart {
+                    time_ms,
+                    end_ms: history.as_of_ms,
+                    ..Default::default()
+                });
             }
             history.as_of_ms += 1000 * seconds_since;
             assert_eq!(history.problem(), Some(Kind::CrashLoop));
@@ -130,6 +154,21 @@ mod tests {
         assert_eq!([180, 181].map(|since| is_going_on([1, 120, 125], since)), [true, false]);
         assert!(!is_going_on([1, 900, 10], 30));
         assert!(!is_going_on([1, 3000, 3000], 601));
+    }
+
+    #[test]
+    fn a_table_is_shared_with_a_run_that_trains_it_and_with_any_job_that_may() {
+        let own = ["ml.items".to_owned(), "users".to_owned()];
+        let shared = |job: &str, trained: Option<&str>| {
+            let jobs = [(job.to_owned(), trained.map(|table| vec![table.to_owned()]))];
+            shared_table("ml", &own, &jobs).map(|(table, _)| table.to_owned())
+        };
+        assert_eq!(shared("other", Some("users")).as_deref(), Some("users"));
+        assert_eq!(shared("other", Some("other.items")), None);
+        assert_eq!(shared("other", None).as_deref(), Some("users"));
+        assert_eq!(shared("ml.items", None).as_deref(), Some("ml.items"));
+        assert_eq!(shared("ml", Some("users")), None);
+        assert_eq!(shared("evershard.lock", None), None);
     }
 
     #[test]

@@ -220,6 +220,9 @@ class Records:
         order: float,
     ) -> Tuple[List[Tuple[_Ids, _Floats]], NDArray[np.float64]]: ...
 
+def _shared_table(
+    run: str, own: Sequence[str], jobs: Sequence[Tuple[str, Optional[Sequence[str]]]]
+) -> Optional[Tuple[str, str]]: ...
 def _top_k(
     table: TableHandle, queries: _Floats, k: int, metric: str, exclude: Sequence[_Ids], terms: Tuple[str, int, Optional[int]]
 ) -> Tuple[_Ids, _Floats]: ...

@@ -61,6 +61,8 @@ class Catalog:
         self.retuned: set[str] = set()
         #: Tables that this client has dropped.
         self.dropped: set[str] = set()
+        #: Tables whose rows this client has changed, or tried to. A `Run` takes out those that it watches.
+        self.written: set[str] = set()
         self._checkpoint_marks: list[Callable[[], dict[str, str]]] = []
         #: Each open run adds a context in which checkpoints are made.
         self.checkpoint_pauses: list[Callable[[], contextlib.AbstractContextManager[None]]] = []

@@ -432,7 +432,13 @@ class Cluster:
         return _log_incomplete(done)
 
     def rewind(
-        self, name: str, *, before_step: int, dry_run: bool = False, url: Optional[str] = None
+        self,
+        name: str,
+        *,
+        before_step: Optional[int] = None,
+        checkpoint: Optional[str] = None,
+        dry_run: bool = False,
+        url: Optional[str] = None,
     ) -> Dict[str, Any]:
         """Takes a ``Run`` back to its last complete checkpoint from before a step. No other run changes.
 
@@ -441,20 +447,22 @@ class Cluster:
 
         Args:
             before_step: the checkpoint has a lower ``run.step``. Only those of the run's current stage count, and none
-                that a restore has abandoned.
+                that a restore has abandoned. Checkpoints of the whole cluster count if the token may read them.
+            checkpoint: in place of `before_step`, a checkpoint's name. It may be abandoned, which undoes a rewind.
             dry_run: only returns what it would do.
             url: the target of the checkpoints, by default that of the run's schedule.
 
         Returns:
             ``{"run", "checkpoint", "url", "created_ms", "dry_run", "from", "to", "discarded_steps", "tables",
-            "fenced_workers"}``, where ``from`` and ``to`` are ``{"step", "epoch", "batch", "clock"}``.
+            "read_only", "fenced_workers"}``, where ``from`` and ``to`` are ``{"step", "epoch", "batch", "clock"}``.
+            The tables in ``read_only`` stay as they are, because the run has only read them.
 
         Raises:
             EvershardError: there is no such run, no checkpoint is old enough, or another job may train the run's
                 tables. Nothing has changed then.
         """
         self._connection()
-        done = ctl.rewind(self, name, before_step, dry_run, url)
+        done = ctl.rewind(self, name, before_step, checkpoint, dry_run, url)
         if not dry_run and done["tables"]:
             self._deferred.forget_rates(done["tables"])
         return done
@@ -599,6 +607,7 @@ class Cluster:
             rate = item[3] if len(item) > 3 and item[3] is not None else lr
             if not in_job:
                 self._catalog.check_push_outside_job(table, rate)
+            self._catalog.written.add(table.name)
             handle = table._in(self, native)
             group = groups.setdefault(rate, {})
             if isinstance(table, Tensor):

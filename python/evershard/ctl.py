@@ -140,13 +140,21 @@ def delete_checkpoints(cluster: Any, url: str, names: list[str]) -> None:
     run(cluster, "checkpoint", "delete", f"--from={url}", "--yes", "--", *names)
 
 
-def rewind(cluster: Any, name: str, before_step: int, dry_run: bool, url: str | None) -> dict[str, Any]:
+def rewind(
+    cluster: Any, name: str, before_step: int | None, checkpoint: str | None, dry_run: bool, url: str | None
+) -> dict[str, Any]:
     """See `Cluster.rewind`."""
     if not isinstance(name, str):
         raise TypeError(f"rewind() takes the name of a run, not a {type(name).__name__}")
-    if isinstance(before_step, bool) or not isinstance(before_step, Integral) or before_step < 1:
+    if checkpoint is not None:
+        if before_step is not None:
+            raise InvalidArgument("rewind() takes before_step= or checkpoint=, not both")
+        place = f"--checkpoint={checkpoint}"
+    elif isinstance(before_step, bool) or not isinstance(before_step, Integral) or before_step < 1:
         raise InvalidArgument(f"before_step must be a run.step of at least 1, not {before_step!r}")
-    options = [f"--before-step={before_step}", "--dry-run" if dry_run else "--yes"]
+    else:
+        place = f"--before-step={before_step}"
+    options = [place, "--dry-run" if dry_run else "--yes"]
     options += [] if url is None else [f"--url={sandbox.target(str(url))}"]
     return dict(run(cluster, "run", "rewind", *options, "--", name))
 

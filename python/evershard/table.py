@@ -188,6 +188,7 @@ class Table:
     def remove(self, ids: Any) -> None:
         """Removes rows, optimizer state included: they read as initial values again."""
         native = self.cluster._settled()
+        self.cluster._catalog.written.add(self.name)
         native.remove(self._in(self.cluster, native), as_ids(ids)[0])
 
     def clear(self) -> None:
@@ -441,7 +442,8 @@ class Table:
         return handle if encoding is None else handle.with_encoding(encoding)
 
     def _checked(self, ids: Any, values: Any) -> Tuple[np.ndarray, np.ndarray]:
-        """Flat ids and values that fit each other and the table."""
+        """Flat ids and values that fit each other and the table. Every write of values begins here."""
+        self.cluster._catalog.written.add(self.name)
         id_array, id_shape = as_ids(ids)
         rows, shape = as_rows(values)
         if id_array.size == 0 and rows.size == 0:

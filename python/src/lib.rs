@@ -27,6 +27,7 @@ mod records;
 mod reporter;
 mod routing;
 mod rows_ahead;
+mod runs;
 mod runtime;
 mod scan;
 mod statistics;
@@ -60,6 +61,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     unsafe { mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_function(wrap_pyfunction!(top_k::top_k, module)?)?;
+    module.add_function(wrap_pyfunction!(runs::shared_table, module)?)?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<table_handle::TableHandle>()?;
     module.add_class::<scan::ScanHandle>()?;

@@ -71,7 +71,9 @@ pub(crate) fn other_lease(rule: Option<&str>) -> PyResult<evershard::OtherLease>
         None => Ok(evershard::OtherLease::Conflicts),
         Some("keep") => Ok(evershard::OtherLease::Stays),
         Some("replace") => Ok(evershard::OtherLease::IsReplaced),
-        Some(other) => Err(InvalidArgument::new_err(format!("a lease rule is 'keep' or 'replace', not {other:?}"))),
+        Some(other) => {
+            Err(InvalidArgument::new_err(format!("a lease rule is 'keep' or 'replace', not {other:?}")))
+        }
     }
 }
 

@@ -59,3 +59,31 @@ def test_the_archive_keeps_what_any_target_needs(tmp_path):
             worker.tick()
         eventually(lambda: "the archive is not pruned" in findings())
         assert size() > 4 * MIB
+
+
+def test_health_names_what_pins_the_archive_and_one_command_frees_it(tmp_path):
+    archive, own, once = (tmp_path / name for name in ("archive", "own", "once"))
+    flags = [f"--archive={archive.as_uri()}", "--archive-interval-ms=100"]
+    every = es.CheckpointEvery(own.as_uri(), steps=1, keep_last=1, prune_archive=True)
+
+    def findings():
+        worker.tick()
+        return str(ctl.run(cluster, "health")["findings"])
+
+    def size():
+        return sum(path.stat().st_size for path in archive.rglob("*") if path.is_file())
+
+    with es.local(nodes=1, shards=1, durability="memory", server_args=flags) as cluster:
+        table = cluster.create_table("items", dim=256, optimizer=es.SGD(lr=0.1))
+        cluster.checkpoint(own.as_uri(), "before-upgrade")
+        cluster.checkpoint(once.as_uri(), "one-off")
+        for _ in range(20):
+            table.push(IDS, np.random.default_rng(0).standard_normal((len(IDS), 256), np.float32))
+        with cluster.job("ml", 1, checkpoints=every).worker(0) as worker:
+            eventually(lambda: "checkpoint before-upgrade at" in findings())
+            assert "cluster schedule --archive-for schedules" in findings()
+            shutil.rmtree(once)
+            assert ctl.run(cluster, "cluster", "schedule", "--archive-for=schedules")["archive_for"] == "schedules"
+            eventually(lambda: "archive" not in findings() and size() < 4 * MIB, (OSError, AssertionError))
+        cluster.restore(own.as_uri(), "before-upgrade", tables=["items"])
+        assert cluster.table("items").size() == 0

@@ -253,6 +253,18 @@ def test_states_are_uploaded_in_the_background_unless_that_is_refused(small, nam
         worker.leave(), worker.job.cluster.close()
 
 
+def test_a_run_that_has_had_room_continues_without_it(client, tmp_path, capsys):
+    worker, box = resumed(client, tmp_path, b"small", mirror=True)
+    worker.tick()
+    box.state = bytes(7 * MIB)
+    worker.tick()
+    assert "the servers have refused it" in capsys.readouterr().err
+    box.state = b"small again"
+    worker.tick()
+    crash(worker)
+    assert loaded(client, tmp_path / "new host") == b"small again"
+
+
 def test_past_the_nodes_limit_the_default_falls_back_and_returns(client, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(mirror, "REFUSED_SECONDS", 0)
     worker, _ = resumed(client, tmp_path / "a", large := bytes(7 * MIB), mirror=True)

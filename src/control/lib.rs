@@ -47,7 +47,8 @@ impl Control {
         let jobs = job::Jobs::new(node, tasks);
         let scrubs = scrub::Scrubs::new(node, tasks);
         let backups = backup::Backups::new(node, &catalog, &jobs, tasks)?;
-        let placement = placement::Placement::new(node, &membership.joiner, &backups.retention, tasks);
+        let placement =
+            placement::Placement::new(node, &membership.joiner, &backups.retention, &jobs.mirrors, tasks);
         Ok(Control { membership, catalog, table_repair, jobs, scrubs, backups, placement })
     }
 }

@@ -212,7 +212,10 @@ fn commands() -> Vec<Command> {
         Command::RecordHistory(v1::RecordHistory { job: 1, history: "history".into() }),
         Command::SetClusterRetention(Default::default()),
         Command::RecordTarget("file:///a".into()),
-        Command::ReplaceLease(v1::CreateJob { definition: Some(v1::JobDefinition { lease_ms: 4000, ..job() }) }),
+        Command::SetArchiveForSchedules(true),
+        Command::ReplaceLease(v1::CreateJob {
+            definition: Some(v1::JobDefinition { lease_ms: 4000, ..job() }),
+        }),
         Command::RecordSchedule(v1::RecordSchedule { job: 1, progress: Some(Default::default()) }),
     ]);
     let (moves, step) = (

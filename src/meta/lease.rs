@@ -2,7 +2,9 @@
 //!
 //! A worker renews at the pace of the lease that it joined with, so it keeps that lease until it is replaced.
 
-use evershard_proto::v1::{CreateJob, JobDefinition, MetaJob, MetaOutcome, MetaState, MetaWorker, WorkerState};
+use evershard_proto::v1::{
+    CreateJob, JobDefinition, MetaJob, MetaOutcome, MetaState, MetaWorker, WorkerState,
+};
 
 use super::jobs::{apply_create, check_definition};
 

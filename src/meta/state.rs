@@ -51,6 +51,10 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::SetClusterRetention(new) => {
             super::cluster_schedule::apply_set(state, new.checkpoints, new.retention)
         }
+        Command::SetArchiveForSchedules(is_on) => {
+            state.is_archive_for_schedules = is_on;
+            MetaOutcome::default()
+        }
         Command::RecordTarget(url) => super::targets::apply_record(state, url),
         Command::RecordHistory(record) => super::progress::apply_history(state, record),
         Command::StoreMirror(store) => super::local_state::apply_mirror(state, store),

@@ -98,6 +98,17 @@ async fn a_stopping_node_stores_a_copy_whose_tick_it_has_not_seen() {
     assert_eq!(start(&cluster, LONG_LEASE, 2).await.unwrap().value, 1.0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drained_node_stores_its_copy_although_the_lease_runs_on() {
+    let cluster = Cluster::start(Options { nodes: 4, shards: 1, ..Options::default() }).await;
+    let mut run = start(&cluster, LONG_LEASE, 1).await.unwrap();
+    run.step().await.unwrap();
+    let node = holder(&cluster, 1).await;
+    drop(run);
+    crate::support::placement::ctl_ok(&cluster, &format!("node drain {node}")).await;
+    assert_eq!(start(&cluster, LONG_LEASE, 2).await.unwrap().value, 1.0);
+}
+
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     /// The node that takes the copies dies at this point.

@@ -106,11 +106,12 @@ pub async fn trim(
     dry_run: bool,
 ) -> Result<Trimmed, ArchiveError> {
     let roots = Vec::from_iter(archive.into_iter().chain([checkpoints]).cloned());
-    trim_for(&roots, archive.unwrap_or(checkpoints), None, dry_run).await
+    trim_for(&roots, archive.unwrap_or(checkpoints), None, &mut |_, _| true, dry_run).await
 }
 
 /// Removes from the archive at `target` the log that no checkpoint under `roots` needs. With `floor`, it touches only that
-/// checkpoint's log, and keeps what that checkpoint needs, even if it was deleted.
+/// checkpoint's log, and keeps what that checkpoint needs, even if it was deleted. Only checkpoints that `is_served` accepts
+/// keep their log.
 ///
 /// # Errors
 /// As [`trim`].
@@ -118,6 +119,7 @@ pub async fn trim_for(
     roots: &[Target],
     target: &Target,
     floor: Option<&Content>,
+    is_served: &mut (dyn FnMut(&Target, &Content) -> bool + Send),
     dry_run: bool,
 ) -> Result<Trimmed, ArchiveError> {
     let mut clusters: BTreeMap<String, Needed> = BTreeMap::new();
@@ -132,7 +134,8 @@ pub async fn trim_for(
     for scope in &scopes {
         for name in manifest_names(scope).await? {
             match scope.get_manifest(&name).await {
-                Ok(content) => add(&content),
+                Ok(content) if is_served(scope, &content) => add(&content),
+                Ok(_) => {}
                 Err(error) if error.is_no_checkpoint() => {}
                 Err(error) => return Err(error.into()),
             }

@@ -45,7 +45,7 @@ impl From<Ancestor> for JobAncestor {
 }
 
 /// A job's branch, and where it left the earlier ones.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Descent {
     /// Identifies the job's latest restore. 0 if it had none.
     pub restore: u64,
@@ -74,6 +74,14 @@ impl Descent {
                 && then.state_ms <= end.state_ms
         };
         self.is_known().then(|| then.restore == self.restore || self.ancestors.iter().any(precedes))
+    }
+
+    /// The branch on which a job with this descent trained the step at `clock`. That is an earlier one until the job takes a
+    /// step after its restore.
+    #[must_use]
+    pub fn branch_of(&self, clock: u64) -> u64 {
+        let same = self.ancestors.iter().rev().take_while(|it| it.clock == clock && it.restore != ANY_BRANCH);
+        same.last().map_or(self.restore, |first| first.restore)
     }
 
     /// The ancestors of a job that is restored from the checkpoint which has this descent and this place.

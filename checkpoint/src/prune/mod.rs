@@ -14,10 +14,14 @@
 //!
 //! Not here: marks (`crate::target`).
 
+mod choose;
 mod plan;
 mod spare;
+mod summary;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod weeks;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -30,9 +34,12 @@ use crate::manifest::{Content, FileKind};
 use crate::name::CheckpointName;
 use crate::target::directory::{remove_staged, sync_folder};
 use crate::target::manifests::{manifest_names, remove_manifest};
-use crate::target::{BRIEF, Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, remove_stale};
+use crate::target::{
+    BRIEF, Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, branches, remove_stale,
+};
+pub use choose::{choose, surplus_copies};
 pub use plan::{Keep, KeepError};
-pub use spare::Completeness;
+pub use summary::{SCHEDULED_BY, Saved, Summary, mark_abandoned};
 
 /// What a put left that died is no longer written to after this long, whatever the grace.
 const STAGED_GRACE_MIN: Duration = Duration::from_secs(60 * 60);
@@ -111,27 +118,21 @@ async fn read(
 
 /// What the rules say of the checkpoints that are there.
 async fn decide(target: &Target, keep: Keep) -> Result<PruneReport, TargetError> {
-    let (mut whole, mut broken, mut jobs) = (Vec::new(), Vec::new(), Completeness::default());
+    let mut whole = Vec::new();
+    let mut broken = Vec::new();
     let take = |name: CheckpointName, content: Result<Content, String>| {
         match content {
-            Ok(content) => {
-                jobs.add(&name, &content);
-                whole.push((content.rank(), name, content.date_ms()));
-            }
+            Ok(content) => whole.push(Summary { name, ..Summary::of(&content) }),
             Err(why) => broken.push((name, why)),
         }
         Ok(())
     };
     // This `take` never stops it.
     let _ = read(target, take).await?;
+    whole.sort_by(|a, b| (b.rank, &b.name).cmp(&(a.rank, &a.name)));
+    mark_abandoned(&mut whole, &branches(target).await?);
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    whole.sort();
-    let mut kept = Vec::from_iter(whole.iter().rev().map(|(_, name, _)| name.clone()));
-    let mut report = keep.part(whole, now_ms);
-    jobs.spare(&kept, &mut report.removed);
-    let removed: BTreeSet<CheckpointName> = report.removed.iter().cloned().collect();
-    kept.retain(|name| !removed.contains(name));
-    Ok(PruneReport { broken, kept, ..report })
+    Ok(PruneReport { broken, ..choose(&whole, keep, now_ms) })
 }
 
 /// The files that checkpoints need, those in `but` left out; or why that cannot be known.

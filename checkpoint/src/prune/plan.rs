@@ -38,10 +38,36 @@ impl Keep {
         self.last
     }
 
+    /// The same rules, with one more of the newest checkpoints.
+    #[must_use]
+    pub fn and_one_more(self) -> Self {
+        Keep { last: self.last.max(1).saturating_add(1), ..self }
+    }
+
+    /// The newest abandoned checkpoint of each period that the calendar rules cover. `abandoned` has the newest first, and
+    /// `dates` are those of the other checkpoints.
+    pub(super) fn of_abandoned(
+        self,
+        abandoned: &[(CheckpointName, u64)],
+        mut dates: Vec<u64>,
+        now_ms: u64,
+    ) -> BTreeSet<CheckpointName> {
+        dates.extend(abandoned.iter().map(|(_, date_ms)| date_ms));
+        dates.retain(|date_ms| *date_ms <= now_ms.saturating_add(HOUR_MS));
+        let mut kept = BTreeSet::new();
+        for (length, most) in [(HOUR_MS, self.hourly), (DAY_MS, self.daily)] {
+            let periods = BTreeSet::from_iter(dates.iter().map(|date_ms| date_ms / length));
+            let mut open = BTreeSet::from_iter(periods.into_iter().rev().take(most));
+            let newest = abandoned.iter().filter(|(_, date_ms)| open.remove(&(date_ms / length)));
+            kept.extend(newest.map(|(name, _)| name.clone()));
+        }
+        kept
+    }
+
     /// Decides which checkpoints stay. Each comes with its date. A date well after `now_ms` is wrong, so the calendar rules
     /// keep its checkpoint without counting it.
     #[must_use]
-    pub fn part(self, mut checkpoints: Vec<(Rank, CheckpointName, u64)>, now_ms: u64) -> PruneReport {
+    pub(super) fn part(self, mut checkpoints: Vec<(Rank, CheckpointName, u64)>, now_ms: u64) -> PruneReport {
         checkpoints.sort_by(|a, b| b.cmp(a));
         let (mut hours, mut days) = (BTreeSet::new(), BTreeSet::new());
         let is_newest_of = |periods: &mut BTreeSet<u64>, period: u64, most: usize| {

@@ -1,8 +1,8 @@
-//! Keeps the last checkpoint from which a job can resume, while the newer ones lack its local state.
+//! Keeps the last checkpoint from which a job can resume, while the newer ones lack its local state or are abandoned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::manifest::Content;
+use super::summary::{Saved, Summary};
 use crate::name::CheckpointName;
 
 /// A job's id, and its name for one that has none.
@@ -10,18 +10,18 @@ type Job = (u64, String);
 
 /// Which jobs each checkpoint has, and whether they are incomplete there.
 #[derive(Debug, Default)]
-pub struct Completeness(BTreeMap<CheckpointName, Vec<(Job, bool)>>);
+pub(super) struct Completeness(BTreeMap<CheckpointName, Vec<(Job, bool)>>);
 
 impl Completeness {
-    /// Records a checkpoint.
-    pub fn add(&mut self, name: &CheckpointName, content: &Content) {
-        let jobs = content.jobs.iter().map(|job| ((job.id, job.name.clone()), job.incomplete));
-        self.0.insert(name.clone(), jobs.collect());
+    /// A job cannot resume from a checkpoint that it has abandoned either.
+    pub(super) fn of(all: &[Summary]) -> Self {
+        let job = |job: &Saved| ((job.key.id, job.key.name.clone()), job.is_incomplete || job.is_abandoned);
+        Completeness(all.iter().map(|one| (one.name.clone(), one.jobs.iter().map(job).collect())).collect())
     }
 
     /// Takes out of `removed` the newest complete checkpoint of each job that is incomplete in a newer one that stays.
     /// `all` has the newest first.
-    pub fn spare(&self, all: &[CheckpointName], removed: &mut Vec<CheckpointName>) {
+    pub(super) fn spare(&self, all: &[CheckpointName], removed: &mut Vec<CheckpointName>) {
         let mut going: BTreeSet<CheckpointName> = removed.iter().cloned().collect();
         let (mut lacking, mut saved) = (BTreeSet::new(), BTreeSet::new());
         for (name, jobs) in all.iter().filter_map(|name| self.0.get_key_value(name)) {

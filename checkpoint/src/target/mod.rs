@@ -7,6 +7,7 @@
 //! writing/<name>-<nonce>.json     a checkpoint in the making
 //! pruning/<nonce>.json            files are being collected
 //! schedules/<hash>.json           the jobs whose schedules a cluster runs here
+//! branches/<hash>.json            a job's latest restore
 //! evershard-hints/<period>        the name of the last checkpoint, once there are many
 //! archive/...                     the log behind checkpoints: `crate::archive`
 //! ```
@@ -25,6 +26,7 @@
 //! Not here: what files and manifests hold (`crate::run`, `crate::manifest`), which may go (`crate::prune`).
 
 pub(crate) mod archived;
+mod branches;
 #[cfg(feature = "clouds")]
 mod bucket;
 #[cfg(all(test, feature = "clouds"))]
@@ -73,6 +75,7 @@ use crate::manifest::{
 };
 use crate::name::CheckpointName;
 use crate::run::Run;
+pub use branches::{Branch, JobKey, branches, note_branches};
 #[cfg(test)]
 pub(crate) use dying::Dying;
 pub use error::TargetError;

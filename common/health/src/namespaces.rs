@@ -45,7 +45,8 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
         problems.entry((problem.kind, subject)).or_insert(problem);
     }
     let remedy = "give a schedule --prune-archive and keep its cluster's targets readable, or run `evershardctl checkpoint \
-                  prune --archive`";
+                  prune --archive`. To keep only the log that running schedules need, run `evershardctl cluster \
+                  schedule --archive-for schedules`";
     let excess =
         survey.answers.values().map(|status| status.archive_excess.clone()).find(|text| !text.is_empty());
     let others = problems

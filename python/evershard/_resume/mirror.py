@@ -48,6 +48,7 @@ class Mirror:
         self._uploaded_at = time.monotonic()
         self._said: set[str] = set()
         self._is_closed = False
+        self._has_mirrored_a_step = False
 
     def send(self, run: str, clock: int) -> None:
         """Returns when a node has this host's sealed copy, unless the state is not mirrored."""
@@ -59,6 +60,7 @@ class Mirror:
         try:
             if self._takes(len(data)):
                 self._put(run, clock, data)
+                self._has_mirrored_a_step = True
             else:
                 self._explain(len(data))
         except EvershardError:
@@ -112,7 +114,8 @@ class Mirror:
         try:
             self._store.mirror(run, clock, data)
         except TooLarge as error:
-            if self._option:
+            # Once a step has had its room, the cause may be a server's restart, which must not end the run.
+            if self._option and not self._has_mirrored_a_step:
                 raise
             self._refused_until = time.monotonic() + REFUSED_SECONDS
             self._say_unmirrored("the servers have refused it", str(error))

@@ -30,8 +30,8 @@ use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::request::{Rows, push_bodies};
-use super::tables::Tables;
 use super::sessions::{Pool, Session};
+use super::tables::Tables;
 use crate::access::{Tenant, in_scope, set_subject};
 use crate::service_macro::service;
 

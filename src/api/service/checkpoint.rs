@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_checkpoint::manifest::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX};
 use evershard_control::backup::Backups;
+use evershard_control::job::Initiator;
 use evershard_meta::jobs;
 use evershard_node::group::{Proposer, in_attempt, with_attempt};
 use evershard_node::peer::PeerClients;
@@ -204,7 +205,9 @@ service!(
             let tables = request.into_inner().tables;
             let events = events_of(|events| async move {
                 let found = backups.schedules.last_complete(&job).await?;
-                backups.restorer.restore_job(&job, RestoreCheckpointRequest { tables, ..found }, &events).await
+                let restore = RestoreCheckpointRequest { tables, ..found };
+                let source = Scope::of(jobs::name_of(&job));
+                backups.restorer.restore_job(&job, &source, Initiator::Job, restore, &events).await
             });
             let is_done =
                 |it: &RestoreCheckpointEvent| matches!(it.event, Some(restore_checkpoint_event::Event::Done(_)));
@@ -226,11 +229,13 @@ service!(
             let name = evershard_health::display_name(jobs::name_of(&job));
             set_subject(&request, |_| format!("{name} (before_step={before_step}, dry_run={dry_run})"));
             let (audit, backups) = (Audit::of_stream(&request), self.backups.clone());
+            let may_read_all = Tenant::of(&request).may_read(Scope::all().as_str());
             let request = request.into_inner();
             let events = events_of(|events| async move {
-                let point = backups.schedules.rewind_point(&job, &request).await?;
+                let point = backups.schedules.rewind_point(&job, &request, may_read_all).await?;
+                let source = if point.is_of_cluster { Scope::all() } else { Scope::of(jobs::name_of(&job)) };
                 let restore = RestoreCheckpointRequest {
-                    url: Scope::of(jobs::name_of(&job)).location(&point.url),
+                    url: source.location(&point.url),
                     name: point.name.clone(),
                     tables: request.tables,
                     dry_run,
@@ -238,7 +243,7 @@ service!(
                 };
                 // If the caller is gone, the restore notices.
                 let _ = events.send(Ok(RestoreCheckpointEvent { event: Some(Event::Rewind(point)) })).await;
-                backups.restorer.restore_job(&job, restore, &events).await
+                backups.restorer.restore_job(&job, &source, Initiator::Operator, restore, &events).await
             });
             Ok(audited(audit, events, move |it| {
                 matches!((&it.event, dry_run), (Some(Event::Done(_)), _) | (Some(Event::Plan(_)), true))
@@ -252,6 +257,8 @@ service!(
             if let Some(new) = &request.get_ref().schedule {
                 set_subject(&request, |_| format!("every_ms={}, keep_last={}", new.every_ms, new.keep_last));
                 Tenant::check_url(&new.url)?;
+            } else if let Some(is_on) = request.get_ref().archive_for_schedules {
+                set_subject(&request, |_| format!("archive_for_schedules={is_on}"));
             }
             Ok(Response::new(self.backups.schedules.of_cluster(request.into_inner()).await?))
         }

@@ -156,6 +156,9 @@ service!(
                 self.backups.scheduler.annotate(job);
                 self.jobs.streams.annotate(job);
                 if with_history {
+                    if !name.is_empty() {
+                        self.backups.schedules.confirm_last_checkpoint(job.number).await;
+                    }
                     job.history = self.jobs.histories.describe(job.number);
                     job.is_state_mirrored = !name.is_empty() && self.jobs.mirrors.covers(job.number).await;
                 }

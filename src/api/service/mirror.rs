@@ -20,7 +20,8 @@ use super::checkpoint::{Events, events_of};
 use crate::access::Tenant;
 use crate::service_macro::service;
 
-const HEARTBEAT: Duration = Duration::from_millis(250);
+/// A worker leaves a node after five of these in silence.
+const HEARTBEAT: Duration = Duration::from_millis(50);
 const PART_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Clone, new)]

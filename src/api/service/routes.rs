@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard_control::mirror::Mirrors;
 use evershard_config::ServerConfig;
 use evershard_control::Control;
+use evershard_control::mirror::Mirrors;
 use evershard_node::NodeParts;
 use evershard_process::wiring::{shared, wire};
 use evershard_proto::limits::MESSAGE_BYTES_MAX;

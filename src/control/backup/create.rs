@@ -144,6 +144,7 @@ impl Checkpointer {
     ) -> Result<(), RequestError> {
         let root = request.url.clone();
         let request = CreateCheckpointRequest { url: scope.location(&root), ..request };
+        let url = request.url.clone();
         let name: CheckpointName = request
             .name
             .parse()
@@ -195,7 +196,7 @@ impl Checkpointer {
         };
         finished.await.map_err(|error| target_error(&error))?;
         fail::fail_point!("checkpoint::finished");
-        self.histories.add_checkpoint(&content);
+        self.histories.add_checkpoint(&content, &url);
         let done = CheckpointDone {
             name: content.name.to_string(),
             bytes_total: content.bytes_total,

@@ -1,9 +1,12 @@
 //! What became of a group. A split continues its history in two new groups, and a full restore ends it.
 
-use evershard_checkpoint::manifest::{Content, Descent, ShardEntry, log_name};
+use evershard_checkpoint::manifest::{Ancestor, Content, JobEntry, ShardEntry, log_name};
 use evershard_meta::identity::origin;
 use evershard_meta::state::{is_gone, serving};
 use evershard_proto::v1::{FinishedSplit, GroupPlacement, GroupStanding, MetaJob, MetaState};
+use evershard_storage::mutants::Mutant;
+
+pub(super) use crate::job::descent_of;
 
 /// Names the cluster at its targets. Unlike its id, this differs between two clusters with the same settings.
 pub(super) fn origin_of(state: &MetaState) -> String {
@@ -15,12 +18,18 @@ pub(super) fn maker_of(content: &Content) -> String {
     origin(&content.cluster, content.shards.iter().map(|shard| shard.group))
 }
 
-pub(super) fn descent_of(job: &MetaJob) -> Descent {
-    let ancestors = job.lineage.iter().flat_map(|lineage| &lineage.ancestors);
-    Descent {
-        restore: evershard_meta::progress::restore(job),
-        ancestors: ancestors.map(|it| (*it).into()).collect(),
-    }
+/// Whether a restore has discarded the steps that a job has in a checkpoint, where it is `then`.
+pub(super) fn has_abandoned(job: &MetaJob, then: &JobEntry, content: &Content) -> bool {
+    let Some(back) = job.rollback else { return false };
+    let state_ms = content.rank().state_ms;
+    // Below cluster version 12, only the latest restore is recorded.
+    let descends = descent_of(job).contains(Ancestor::of(then, state_ms)).unwrap_or_else(|| {
+        // Without an id, only the clock tells.
+        let is_later =
+            if job.id == 0 { content.created_ms > back.at_unix_ms } else { then.restore == back.at_unix_ms };
+        is_later || (then.step <= back.step && job.lineage.as_ref().is_none_or(|it| state_ms <= it.state_ms))
+    });
+    !descends && !Mutant::AbandonedIsAncestor.is_on()
 }
 
 /// The name of the archived log that the cluster writes.

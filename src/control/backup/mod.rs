@@ -94,13 +94,14 @@ impl Backups {
             checkpointer,
             markers,
             leases,
-            trimmer
+            trimmer,
+            jobs.histories
         ));
         let backups = Backups {
-            schedules: shared!(ScheduleRequests(config, view, proposer, versions, scheduler)),
+            schedules: shared!(ScheduleRequests(config, view, proposer, versions, scheduler, jobs.histories)),
             scheduler,
             trimmer,
-            restorer: shared!(Restorer(config, liveness, view, versions, context)),
+            restorer: shared!(Restorer(config, liveness, view, versions, context, jobs.histories)),
             replayer: shared!(Replayer(config, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),

@@ -33,8 +33,10 @@ use tokio_util::sync::CancellationToken;
 use wanted::Wanted;
 
 use super::target::open_target;
+use crate::job::{Histories, Initiator};
 
 mod ages;
+mod branches;
 mod cluster;
 pub(super) mod context;
 mod copying;
@@ -81,6 +83,7 @@ pub struct Restorer {
     view: Arc<MetaView>,
     versions: Arc<VersionGate>,
     context: Arc<Context>,
+    histories: Arc<Histories>,
     /// Held while this node drives a restore.
     #[new(default)]
     driving: Mutex<()>,
@@ -179,21 +182,26 @@ impl Restorer {
             namespace::check_newer(&state, scope, &plan.content)?;
         }
         let order = Order { request: &request, target: &target, plan: &plan, events };
+        let is_own = branches::is_own(&state, &plan.content, source, scope);
         let done = if request.tables.is_empty() && is_cluster {
             self.restore_cluster(order).await?
         } else {
             self.restore_tables(scope, order, 0).await?
         };
-        match done {
-            Some(done) => order.tell(Event::Done(done)).await,
-            None => Ok(()),
+        let Some(done) = done else { return Ok(()) };
+        if is_own && request.tables.is_empty() {
+            branches::note(&self.view.meta_state(), &target, &plan.content, source, scope).await;
         }
+        order.tell(Event::Done(done)).await
     }
 
-    /// Restores one job with its local state and `request.tables`. `request.url` is the location of its namespace.
+    /// Restores one job with its local state and `request.tables`. `request.url` is the location of `source`, which is the
+    /// job's namespace or the whole cluster.
     pub async fn restore_job(
         &self,
         job: &MetaJob,
+        source: &Scope,
+        initiator: Initiator,
         mut request: RestoreCheckpointRequest,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
@@ -207,16 +215,21 @@ impl Restorer {
         self.require_version(CLUSTER_VERSION_IDENTITY, &request).await?;
         let target = open_target(&self.config, &request.url).await?;
         let mut plan = Plan::of(&target, &request).await?;
-        plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == scope.local(jobs::name_of(job)));
-        namespace::adopt(&mut plan.content, &scope, &scope)?;
+        plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == source.local(jobs::name_of(job)));
+        namespace::adopt(&mut plan.content, source, &scope)?;
         let mut wanted = plan.reports();
         wanted.retain(|table| request.tables.contains(&table.name));
         namespace::check_quota(&self.view.meta_state(), &scope, &wanted, 1)?;
         if !request.dry_run {
             tracing::warn!(job = jobs::name_of(job), checkpoint = request.name, "restoring a job");
+            self.histories.expect_restore(job.number, initiator, &request.url);
         }
         let order = Order { request: &request, target: &target, plan: &plan, events };
         let Some(done) = self.restore_tables(&scope, order, job.number).await? else { return Ok(()) };
+        let state = self.view.meta_state();
+        if branches::is_own(&state, &plan.content, source, &scope) {
+            branches::note(&state, &target, &plan.content, source, &scope).await;
+        }
         order.tell(Event::Done(done)).await
     }
 

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::prune::{self, Keep};
+use evershard_checkpoint::prune;
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_config::ServerConfig;
 use evershard_meta::{cluster_schedule, jobs, local_state, schedule_progress};
@@ -43,7 +43,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use names::{numbered, slug};
 use outcomes::Outcomes;
 pub(super) use retention::SCHEDULED_BY;
-use retention::{Owner, keep_of};
+use retention::{Owner, Removal, keep_of};
 use retry::{Retry, with_time_held};
 use tokio::sync::mpsc;
 use tokio::time::timeout_at;
@@ -53,7 +53,7 @@ use self::due::{Last, is_recorded, need_of, steps_of};
 use self::leases::{Leases, Obstacle};
 use super::create::Checkpointer;
 use super::target::{Markers, create_target, target_error};
-use crate::job::Holds;
+use crate::job::{Histories, Holds};
 
 mod due;
 pub(super) mod leases;
@@ -62,6 +62,7 @@ pub(super) mod outcomes;
 pub(super) mod requests;
 mod retention;
 mod retry;
+mod rewind;
 pub(super) mod trimmer;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -146,6 +147,7 @@ pub struct CheckpointScheduler {
     markers: Arc<Markers>,
     leases: Arc<Leases>,
     trimmer: Arc<trimmer::ArchiveTrimmer>,
+    histories: Arc<Histories>,
     #[new(default)]
     outcomes: Arc<Outcomes>,
 }
@@ -388,11 +390,11 @@ impl CheckpointScheduler {
         let mut newest = Last::of(&content, name, true);
         self.outcomes.made(job.number, &schedule.url, &content, newest.step);
         (newest.at, newest.step, newest.number) = (Some(began), newest.step.max(last.step), Some(number));
-        // Until the job trains again, its owner may still choose another checkpoint.
-        let keep = keep_of(job).filter(|_| !last.is_rolled_back(job));
-        if let Some((spared, keep)) = self.leases.check(job, schedule).ok().zip(keep) {
+        let is_diverged = self.histories.describe(job.number).is_some_and(|it| it.skipped_batches > 0);
+        let removal = keep_of(job).map(|keep| Removal::after(keep, last.is_rolled_back(job), is_diverged));
+        if let Some((spared, removal)) = self.leases.check(job, schedule).ok().zip(removal) {
             let made = made.into_iter().map(|(_, name)| name).chain([created]).collect();
-            self.prune(job, schedule, target, Some((owner.sparing(spared), made, keep))).await;
+            self.prune(job, schedule, target, Some((owner.sparing(spared), made, removal))).await;
             self.trimmer.request(content);
         }
         Ok(newest)
@@ -430,7 +432,7 @@ impl CheckpointScheduler {
         job: &MetaJob,
         schedule: &CheckpointSchedule,
         target: Target,
-        made: Option<(Owner, Vec<CheckpointName>, Keep)>,
+        made: Option<(Owner, Vec<CheckpointName>, Removal)>,
     ) {
         let (name, job) = (name_of(job), job.number);
         let is_retention = made.is_some();
@@ -441,7 +443,7 @@ impl CheckpointScheduler {
                 if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             let pruned = match made {
-                Some((owner, made, keep)) => owner.remove_older(&target, made, keep, watch).await,
+                Some((owner, made, removal)) => owner.remove_older(&target, made, removal, watch).await,
                 None => prune::remove(&target, &[], |_| watch()).await.map(|report| report.files_left),
             };
             pruned.map_err(|error| error.to_string())

@@ -24,7 +24,9 @@ use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_LEASE_CHANGES, CLUSTER_VERSION_PLACEMENT};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_LEASE_CHANGES, CLUSTER_VERSION_PLACEMENT,
+};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, EndWorker, ErrorKind, JobDefinition, JobDescription, JoinJobReply, JoinJobRequest, JoinMetaJob,

@@ -77,6 +77,16 @@ impl MirrorFinder {
         }
     }
 
+    /// Whether this node says that it holds a copy.
+    pub(crate) async fn has_any(&self, state: &MetaState, node: u64) -> bool {
+        let jobs =
+            Vec::from_iter(state.jobs.iter().filter(|it| !it.local_states.is_empty()).map(|it| it.number));
+        let may_have =
+            !jobs.is_empty() && state.cluster_version >= CLUSTER_VERSION_RUNS && self.liveness.hears_of(node);
+        let Some(known) = state.nodes.iter().find(|it| it.id == node && may_have) else { return false };
+        self.ask(&known.address, jobs).await.is_some_and(|copies| !copies.is_empty())
+    }
+
     /// Whether nodes hold every state of the job that its table lacks.
     pub async fn covers(&self, job: u64) -> bool {
         let state = self.view.meta_state();

@@ -3,6 +3,7 @@
 mod coordinator;
 mod decider;
 mod delays;
+mod descent;
 mod history;
 mod holds;
 mod local_state;
@@ -21,11 +22,11 @@ use std::sync::Arc;
 
 pub use coordinator::JobChange;
 use coordinator::JobCoordinator;
-use worker_leases::WorkerLeases;
 use decider::StepDecider;
+pub(crate) use descent::descent_of;
 use evershard_node::NodeParts;
 use evershard_process::wiring::{Tasks, shared};
-pub use history::Histories;
+pub use history::{Histories, Initiator};
 pub use holds::Holds;
 pub(crate) use holds::{Held, places};
 use local_state::LocalStates;
@@ -37,6 +38,7 @@ pub use step_driver::StepDriver;
 use step_round::Rounds;
 use steps::StepCoordinator;
 pub use streams::Streams;
+use worker_leases::WorkerLeases;
 
 pub struct Jobs {
     pub sessions: Arc<Sessions>,

@@ -22,9 +22,9 @@ use evershard_proto::v1::{
 };
 
 use super::StepDriver;
-use super::worker_leases::WorkerLeases;
 use super::coordinator::{JobCoordinator, LOOK_EVERY, RECORD_WITHIN, WAIT_MAX, live};
 use super::holds::{Holds, Recording};
+use super::worker_leases::WorkerLeases;
 
 /// Whether the call of a worker that comes to the end of `step` is recorded, given whether one before was.
 fn is_to_record(job: &MetaJob, step: u64, has_arrived: bool, is_stuck: bool) -> bool {

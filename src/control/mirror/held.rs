@@ -88,7 +88,7 @@ impl Mirror {
     }
 
     /// Returns the copy to store now. `None` also if there is no such job or record.
-    fn sweep(&mut self, job: Option<&MetaJob>, rank: u32, is_closed: bool) -> Option<Arc<StateCopy>> {
+    fn sweep(&mut self, job: Option<&MetaJob>, rank: u32, is_ending: bool) -> Option<Arc<StateCopy>> {
         let (mut copies, reserved) = (std::mem::take(&mut self.copies), std::mem::take(&mut self.reserved));
         let (job, local) = (job?, local_state::find(job?, rank)?);
         let (record, clock) = (Record::parse(&local.record).ok()?, local_state::clock_of(job, rank));
@@ -105,7 +105,7 @@ impl Mirror {
         let rests =
             self.is_storing || self.failure.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_AFTER);
         let due =
-            self.copies.iter().find(|copy| copy.clock == clock && !rests && (is_closed || !has_worker))?;
+            self.copies.iter().find(|copy| copy.clock == clock && !rests && (is_ending || !has_worker))?;
         self.is_storing = true;
         Some(due.clone())
     }
@@ -183,10 +183,11 @@ impl Held {
     }
 
     /// Drops what no restart can need. Returns the copies to store, each of which needs a call of [`Self::end_attempt`].
-    pub(super) fn sweep(&mut self, state: &MetaState) -> Vec<Arc<StateCopy>> {
+    /// A node that `is_leaving` the meta group stores its copies as one that stops does.
+    pub(super) fn sweep(&mut self, state: &MetaState, is_leaving: bool) -> Vec<Arc<StateCopy>> {
         let mut due = Vec::new();
         self.mirrors.retain(|(job, rank), mirror| {
-            due.extend(mirror.sweep(state.jobs.numbered(*job), *rank, self.is_closed));
+            due.extend(mirror.sweep(state.jobs.numbered(*job), *rank, self.is_closed || is_leaving));
             mirror.charged() > 0
         });
         due
@@ -232,7 +233,7 @@ mod tests {
             assert_eq!(held.reserve(2, &head(1, 0)).err().map(|it| it.kind()), Some(ErrorKind::TooLarge));
         }
         assert_eq!(Vec::from_iter(held.list(&[1]).iter().map(|copy| copy.clock)), [3, 4, 5]);
-        assert!(held.sweep(&MetaState::default()).is_empty());
+        assert!(held.sweep(&MetaState::default(), false).is_empty());
         assert_eq!(held.charged(), 0);
     }
 

@@ -19,13 +19,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_meta::state::{META_GROUP, find_group};
-use evershard_meta::{jobs, local_state};
+use evershard_meta::{jobs, local_state, moves};
 use evershard_node::NodeParts;
 use evershard_node::error::RequestError;
 use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::wiring::wire;
 use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
-use evershard_proto::v1::{ErrorKind, MetaState, MirrorHead, MirroredCopy, WorkerIdentity};
+use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaState, MirrorHead, MirroredCopy, WorkerIdentity};
 use evershard_telemetry::metric_definitions as metric;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use held::Held;
@@ -87,7 +87,8 @@ impl Mirrors {
     fn sweep(&self) -> Vec<Arc<StateCopy>> {
         let mut held = self.held.lock();
         // Read under the lock, so that it is no older than the state that admitted a copy.
-        let due = held.sweep(&meta_of(&self.replicas));
+        let state = meta_of(&self.replicas);
+        let due = held.sweep(&state, is_leaving(&state, self.node));
         metrics::gauge!(metric::MIRROR_BYTES).set(held.charged() as f64);
         due
     }
@@ -130,6 +131,9 @@ impl Mirrors {
                 "only nodes of the meta group hold mirrors",
             ));
         }
+        if head.slots > 0 && self.leaves_mirrors_to_others(&state) {
+            return Err(unavailable("this node is leaving the meta group, and takes no mirrors"));
+        }
         let deadline = Instant::now() + CATCH_UP_WITHIN;
         while !is_admissible(&meta_of(&self.replicas), worker, head)? {
             if Instant::now() > deadline {
@@ -140,6 +144,13 @@ impl Mirrors {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         Ok(())
+    }
+
+    /// The last node that can hold mirrors takes them even while it leaves, because steps would wait otherwise.
+    fn leaves_mirrors_to_others(&self, state: &MetaState) -> bool {
+        let stays = |node| !is_leaving(state, node) && self.view.reaches(node);
+        let mut members = find_group(state, META_GROUP).into_iter().flat_map(|meta| &meta.replicas);
+        is_leaving(state, self.node) && members.any(|it| it.replaces == 0 && stays(it.node))
     }
 
     /// Returns an empty copy, whose memory is accounted for.
@@ -162,6 +173,15 @@ impl Mirrors {
     pub fn list(&self, jobs: &[u64]) -> Vec<MirroredCopy> {
         self.held.lock().list(jobs)
     }
+}
+
+/// Whether a node is about to lose its meta replica, without which it cannot store a copy.
+fn is_leaving(state: &MetaState, node: u64) -> bool {
+    let moves_away = |meta: &GroupPlacement| {
+        let mut running = meta.replicas.iter().filter_map(|placed| moves::move_of(meta, placed));
+        running.any(|it| it.from_node == node && it.to_node != node)
+    };
+    moves::is_draining(state, node) || find_group(state, META_GROUP).is_some_and(moves_away)
 }
 
 /// False if `state` may be too old to tell.

@@ -111,9 +111,7 @@ impl Storer {
             // It comes first, because a checkpoint may follow the record at once. After a conflict it must be corrected.
             if copy.has_index && (replaced.is_some() || has_indexed) {
                 let id = Note::Index.ids().start;
-                self.rows
-                    .write(session, id..id + 1, &[place.record.index(place.clock).into()])
-                    .await?;
+                self.rows.write(session, id..id + 1, &[place.record.index(place.clock).into()]).await?;
                 has_indexed = true;
             }
             // The next start of the workers removes any rows that the record does not list.

@@ -29,6 +29,7 @@ pub use transfer::{FORWARDED_METADATA, Origin};
 use voters::VoterReconciler;
 
 use crate::backup::ArchiveRetention;
+use crate::job::MirrorFinder;
 use crate::membership::Joiner;
 
 pub struct Placement {
@@ -44,6 +45,7 @@ impl Placement {
         node: &NodeParts,
         joiner: &Arc<Joiner>,
         retention: &Arc<ArchiveRetention>,
+        mirrors: &Arc<MirrorFinder>,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
         let NodeParts { config, peers, liveness, identity, replicas, view, proposer, versions, disk, .. } =
@@ -68,7 +70,8 @@ impl Placement {
             retention,
             identity,
             node.incarnations,
-            versions
+            versions,
+            mirrors
         ));
         let stalls = Arc::new(Stalls::new(retention.patience()));
         let surveyor = shared!(Surveyor(config, peers, liveness));

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_meta::moves::is_changing;
+use evershard_meta::state::META_GROUP;
 use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, VersionGate};
 use evershard_node::incarnation::Incarnations;
@@ -31,6 +32,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::ArchiveRetention;
+use crate::job::MirrorFinder;
 
 const CLUSTER_PAUSE: Duration = Duration::from_millis(200);
 /// Between checks once the placement has been unchanged for as long.
@@ -42,6 +44,8 @@ const OTHERS_INITIALIZE_AFTER: Duration = Duration::from_secs(5);
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
 const RECORD_WITHIN: Duration = Duration::from_secs(5);
 const TRANSFER_WITHIN: Duration = Duration::from_secs(2);
+/// For a node to store its mirrors before it loses its meta replica.
+const MIRRORS_STORED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Keeps the members of led groups in line with the placement.
 #[derive(new)]
@@ -56,6 +60,7 @@ pub struct VoterReconciler {
     identity: Arc<IdentityStore>,
     incarnations: Arc<Incarnations>,
     versions: Arc<VersionGate>,
+    mirrors: Arc<MirrorFinder>,
     /// By successor that is not created yet, from when on a greeting of its node counts. An earlier one may be from
     /// before the loss.
     #[new(default)]
@@ -63,6 +68,9 @@ pub struct VoterReconciler {
     /// By replica, since when its deletion has waited.
     #[new(default)]
     finishing: Mutex<HashMap<u64, Instant>>,
+    /// The meta replica whose node last had mirrors to store, and since when.
+    #[new(default)]
+    storing: Mutex<Option<(u64, Instant)>>,
 }
 
 impl VoterReconciler {
@@ -157,7 +165,10 @@ impl VoterReconciler {
                 return self
                     .set_voters(raft, stay.filter(|r| members.voters.contains_key(r)).collect())
                     .await;
-            } else if has_left(&raft.committed_members()) && self.may_delete(placement, old, None, raft) {
+            } else if has_left(&raft.committed_members())
+                && !self.is_storing_mirrors(state, placement, old).await
+                && self.may_delete(placement, old, None, raft)
+            {
                 self.finish_replacement(placement.group, old, 0).await;
             }
         }
@@ -182,6 +193,8 @@ impl VoterReconciler {
             if is_done(replacement, &members) {
                 // The old one's files go then. While another leader may still undo the change, they may be all that is left.
                 if is_done(replacement, &raft.committed_members())
+                    && (replacement.moving.is_none()
+                        || !self.is_storing_mirrors(state, placement, replacement.replaces).await)
                     && self.may_delete(placement, replacement.replaces, Some(replacement), raft)
                 {
                     fail::fail_point!("move::before_finish");
@@ -243,6 +256,18 @@ impl VoterReconciler {
             Ok(()) => tracing::info!(group, replica, votes, "a replica that was reported lost has returned"),
             Err(error) => tracing::warn!(group, replica, %error, "cannot record a replica's return yet"),
         }
+    }
+
+    /// Whether a replica that has left is needed to store its node's mirrors. The wait is bounded.
+    async fn is_storing_mirrors(&self, state: &MetaState, placement: &GroupPlacement, old: u64) -> bool {
+        let placed = placement.replicas.iter().find(|it| it.replica == old && placement.group == META_GROUP);
+        let Some(placed) = placed else { return false };
+        if !self.mirrors.has_any(state, placed.node).await {
+            return false;
+        }
+        let mut storing = self.storing.lock();
+        storing.take_if(|(replica, _)| *replica != old);
+        storing.get_or_insert((old, Instant::now())).1.elapsed() < MIRRORS_STORED_WITHIN
     }
 
     /// Whether a replica that has left has nothing that the archive or its successor lacks. The wait is bounded, because the

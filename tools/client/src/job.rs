@@ -125,7 +125,11 @@ pub(crate) fn create<'a>(
     })
 }
 
-async fn ask_to_create(inner: &Inner, definition: &JobDefinition, flags: CreateJobRequest) -> Result<(), Error> {
+async fn ask_to_create(
+    inner: &Inner,
+    definition: &JobDefinition,
+    flags: CreateJobRequest,
+) -> Result<(), Error> {
     let request = CreateJobRequest { definition: Some(definition.clone()), ..flags };
     let created = call(inner, "create a job", |mut client| {
         let request = request.clone();

@@ -1,6 +1,6 @@
 //! Sends a job's local state to a node's memory. For the Python package; not a stable interface.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_proto::limits::MIRROR_PART_BYTES;
@@ -8,6 +8,7 @@ use evershard_proto::v1::mirror_service_client::MirrorServiceClient;
 use evershard_proto::v1::{ErrorDetail, ErrorKind, ListMirrorsRequest, MirrorHead, MirrorPart};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use holder::{Holder, SILENCE_MAX};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -21,19 +22,18 @@ use crate::retry::{Retries, Round};
 use crate::unary::unavailable;
 use crate::{Client, Error};
 
-/// A working node sends several events per second, however slow the transfer is.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+mod holder;
+
 const UPLOADS_LISTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// The mirror of one record. It stays on one node until that fails.
+/// The mirror of one record. It stays on one node until that fails or is slow.
 #[derive(Debug)]
 pub struct Mirror {
     client: Client,
     states: LocalStates,
     rank: u32,
     has_index: bool,
-    /// The node that took the last copy.
-    holder: Mutex<Option<String>>,
+    holder: Mutex<Holder>,
 }
 
 impl Mirror {
@@ -51,15 +51,16 @@ impl Mirror {
 
     /// Returns when a node holds the copy. That node keeps the last `slots` clocks.
     pub async fn put(&self, run: &str, clock: u64, data: &[u8], slots: u32) -> Result<(), Error> {
+        let began = Instant::now();
         let holder = self.send(MirrorHead { slots, ..self.head(run, clock, data) }, data).await?;
-        *self.holder.lock() = Some(holder);
+        self.holder.lock().took(holder, data.len(), began.elapsed());
         Ok(())
     }
 
     /// Has a node write a copy to the state table, unless it is stale. Without `data` it uses the node's own copy, and returns
     /// whether that worked.
     pub async fn store(&self, run: &str, clock: u64, data: Option<&[u8]>) -> Result<bool, Error> {
-        let holder = self.holder.lock().clone();
+        let holder = self.holder.lock().address.clone();
         let seen = self.states.watch(self.rank, Duration::ZERO).await?;
         let Some(record) = seen.state else { return Ok(true) };
         let head = self.head(run, clock, data.unwrap_or_default());
@@ -67,14 +68,14 @@ impl Mirror {
         match (data, holder) {
             (Some([]), _) => Err(Error::invalid("a local state cannot be empty")),
             (Some(data), _) => self.send(head, data).await.map(|_| true),
-            (None, Some(holder)) => Ok(self.attempt(&holder, head, &[]).await.unwrap_or(false)),
+            (None, Some(holder)) => Ok(self.attempt(&holder, head, &[], SILENCE_MAX).await.unwrap_or(false)),
             (None, None) => Ok(false),
         }
     }
 
     /// Whether the node that took the last copy still has this clock.
     pub async fn holds(&self, clock: u64) -> bool {
-        let holder = self.holder.lock().clone();
+        let holder = self.holder.lock().address.clone();
         let Some(Ok(mut node)) = holder.map(|holder| node(&self.client, &holder)) else { return false };
         let request = ListMirrorsRequest { jobs: vec![self.states.worker.job] };
         let Ok(Ok(reply)) = timeout(SILENCE_MAX, node.list_mirrors(request)).await else { return false };
@@ -85,8 +86,8 @@ impl Mirror {
             .any(|copy| copy.rank == self.rank && copy.clock == clock && !copy.is_upload)
     }
 
-    /// The holder comes first. Mirrors begin on different nodes.
-    fn candidates(&self) -> Vec<String> {
+    /// The nodes to try, and how many of them are live. Mirrors begin on different nodes.
+    fn candidates(&self) -> (Vec<String>, usize) {
         let routing = &self.client.inner.routing;
         let live = routing
             .known()
@@ -95,16 +96,20 @@ impl Mirror {
         if let Some(live) = addresses.get_mut(..live).filter(|live| !live.is_empty()) {
             live.rotate_left((self.states.worker.job as usize + self.rank as usize) % live.len());
         }
-        self.holder.lock().clone().into_iter().chain(addresses).collect()
+        // Other addresses may be those of nodes that are down, or other names of the live ones.
+        let others = addresses.split_off(live.min(addresses.len()));
+        let mut ordered = self.holder.lock().order(addresses);
+        ordered.extend(others);
+        (ordered, live)
     }
 
     /// Returns the address of the node that took the request.
     fn send<'a>(&'a self, head: MirrorHead, data: &'a [u8]) -> BoxFuture<'a, Result<String, Error>> {
         Box::pin(async move {
-            let (inner, since, head) = (&self.client.inner, std::time::Instant::now(), &head);
+            let (inner, since, head) = (&self.client.inner, Instant::now(), &head);
             let (mut retries, full) = (Retries::until(inner.deadline()), &Mutex::new(None));
-            let attempt = |address: String, _, _| async move {
-                match self.attempt(&address, head.clone(), data).await {
+            let attempt = |address: String, silence: Duration| async move {
+                match self.attempt(&address, head.clone(), data, silence).await {
                     // Another node may have room.
                     Err(detail) if detail.kind() == ErrorKind::TooLarge => {
                         Err(passing(full.lock().insert(detail.message).clone()))
@@ -114,7 +119,12 @@ impl Mirror {
             };
             inner.routing.table(inner.deadline()).await?;
             loop {
-                match inner.stop.run_until_cancelled(retries.round(self.candidates(), attempt)).await {
+                let (candidates, live) = self.candidates();
+                // Only a step waits for its copy, and after a round of failures a quick answer is unlikely.
+                let is_hurried = head.slots > 0 && live > 1 && retries.failures().is_empty();
+                let silence = if is_hurried { self.holder.lock().silence() } else { SILENCE_MAX };
+                let round = retries.round(candidates, |address, _, _| attempt(address, silence));
+                match inner.stop.run_until_cancelled(round).await {
                     None => return Err(Error::Closed),
                     Some(Round::Answered(_, address)) => return Ok(address),
                     Some(Round::Refused(detail, _)) => {
@@ -123,20 +133,28 @@ impl Mirror {
                     Some(Round::Failed) => {}
                 }
                 let is_busy = retries.failures().iter().any(|(_, it)| it.kind() == ErrorKind::Exhausted);
-                if let Some(message) = full.lock().take().filter(|_| !is_busy) {
+                // The node that has room may have been left too early.
+                let was_hurried = is_hurried && since.elapsed() >= silence;
+                if let Some(message) = full.lock().take().filter(|_| !is_busy && !was_hurried) {
                     return Err(Error::refused(ErrorKind::TooLarge, message));
                 }
                 let pause =
                     retries.pause().ok_or_else(|| unavailable("mirror the local state", since, &retries))?;
                 tokio::time::sleep(pause).await;
                 // The meta group may have moved to new nodes.
-                let _ = inner.routing.refresh_until(std::time::Instant::now() + SILENCE_MAX).await;
+                let _ = inner.routing.refresh_until(Instant::now() + SILENCE_MAX).await;
             }
         })
     }
 
     /// False if the node lacks the copy that `head` refers to.
-    async fn attempt(&self, address: &str, head: MirrorHead, data: &[u8]) -> Result<bool, ErrorDetail> {
+    async fn attempt(
+        &self,
+        address: &str,
+        head: MirrorHead,
+        data: &[u8],
+        silence: Duration,
+    ) -> Result<bool, ErrorDetail> {
         let (mut node, (parts, queued)) = (node(&self.client, address)?, mpsc::channel(2));
         let feed = async move {
             let (mut next, mut rest) =
@@ -153,8 +171,8 @@ impl Mirror {
         };
         let hear = async {
             let (mut events, mut last) =
-                (in_time(node.mirror(ReceiverStream::new(queued))).await?.into_inner(), None);
-            while let Some(event) = in_time(events.message()).await? {
+                (in_time(silence, node.mirror(ReceiverStream::new(queued))).await?.into_inner(), None);
+            while let Some(event) = in_time(silence, events.message()).await? {
                 last = Some(event);
             }
             last.filter(|it| it.done)
@@ -187,7 +205,10 @@ fn node(client: &Client, address: &str) -> Result<MirrorServiceClient<Asked>, Er
     Ok(MirrorServiceClient::with_interceptor(routing.unary_channel(address)?, under))
 }
 
-async fn in_time<T>(call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, ErrorDetail> {
-    let reply = timeout(SILENCE_MAX, call).await.map_err(|_| passing("no answer in time".into()))?;
+async fn in_time<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, tonic::Status>>,
+) -> Result<T, ErrorDetail> {
+    let reply = timeout(limit, call).await.map_err(|_| passing("no answer in time".into()))?;
     reply.map_err(|status| detail_of(&status))
 }

@@ -7,10 +7,9 @@ import time
 
 from torch import nn
 
-from evershard._resume.table import Note, StateTable
 from evershard._resume.team import Team
 from evershard._run.position.cursor import decode
-from evershard._run.stored import description, saved
+from evershard._run.stored import description, ownership, saved
 from evershard._run.stored.membership import Membership
 from evershard._torch.optim import Optimizer
 from evershard._torch.tables import rules
@@ -37,8 +36,8 @@ def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team)
     with team.patiently():
         try:
             if not team.rank:
-                names = sorted({*description.describe(job.name, model)["tables"], *(one.name for one in tables)})
-                _require_own_tables(job, names)
+                names = [*description.describe(job.name, model)["tables"], *(one.name for one in tables)]
+                names = ownership.own_tables(job.cluster, job.name, names)
                 if team.size < job.size:
                     _require_stopped_workers(job)
                 name = _request(job, names)
@@ -77,21 +76,6 @@ def _request(job: Membership, tables: list[str]) -> str:
         time.sleep(_RETRY_SECONDS)
 
 
-def _require_own_tables(job: Membership, tables: list[str]) -> None:
-    """Only a run records its tables. For another job, the names must decide."""
-    for other in (one["name"] for one in job.cluster.jobs()):
-        if other == job.name or other.startswith("evershard."):
-            continue
-        used = StateTable(job.cluster, other).read(Note.DESCRIPTION).get("tables")
-        if used is None:
-            used = [one for one in tables if _is_named_for(one, other) or not _is_named_for(one, job.name)]
-        if shared := sorted({*tables} & {*used}):
-            raise InvalidArgument(
-                f"job {other!r} may also train its tables {shared}. Remove that job, or restore both with "
-                "cluster.restore()"
-            )
-
-
 def _require_stopped_workers(job: Membership) -> None:
     """A restore also takes back the steps of the other independent workers, and nothing restarts a finished one."""
     workers = saved.workers_of(job.cluster, job.name)
@@ -100,7 +84,3 @@ def _require_stopped_workers(job: Membership) -> None:
             f"the independent workers {ranks} are running or have finished, and would lose their steps. Pass "
             "if_lost='continue', or use cluster.restore() and start all workers again"
         )
-
-
-def _is_named_for(table: str, job: str) -> bool:
-    return f"{table}.".startswith(f"{job}.")

@@ -29,7 +29,7 @@ from evershard._run.position.progress import Progress
 from evershard._run.position.replays import Replays
 from evershard._run.position.script_changes import ScriptChanges, can_keep
 from evershard._run.position.stalls import Stalls
-from evershard._run.stored import description
+from evershard._run.stored import description, ownership
 from evershard._run.stored.saved import is_live
 from evershard._torch.optim import mistakes, schedulers
 from evershard._torch.ranks import pace
@@ -153,6 +153,10 @@ class Start:
         loaders = Loaders(progress.generators, at.carried, member, self.replays)
         progress.after_commit.append(others.after_commit)
         progress.on_finish.append(others.finish)
+        tables = description.describe(member.name, parts.module)["tables"]
+        writes = ownership.Writes(member.cluster, member.name, tables)
+        progress.before_commit.append(lambda _: writes.record())
+        progress.on_finish.append(writes.record)
         progress.has_other_step = others.has_stepped
         stalls = Stalls(member.name, progress, parts.module, parts.optimizer, lambda: others.steps)
         stalls.on_divergence = parts.watchdog.reports.skipping

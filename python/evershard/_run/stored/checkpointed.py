@@ -5,31 +5,85 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from evershard import ctl
 from evershard._resume.table import Note, StateTable
-from evershard.cluster import Cluster
-from evershard.errors import InvalidArgument, LocalStateLost, UnknownJob
+from evershard.cluster import Cluster, connect
+from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, UnknownJob
 from evershard.local import local
+
+_WHOLE_CLUSTER = "*"
+
+
+class _Found(NamedTuple):
+    """What a checkpoint has of one namespace, by the names in that namespace."""
+
+    #: The namespace that the checkpoint belongs to.
+    source: str
+    tables: list[str]
+    #: The step and the first worker's clock, by job.
+    clocks: dict[str, list[int]]
+    incomplete: list[str]
 
 
 @contextlib.contextmanager
 def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Cluster]:
     """It restores only tables, because a restored job would run its schedule, and so prune the checkpoints."""
-    # Under check_resume, the connection goes to the cluster that the script trains on.
-    with local(nodes=1, shards=1, durability="memory", namespace=f"load-{secrets.token_hex(8)}") as scratch:
-        found = ctl.run(scratch, "checkpoint", "show", f"--from={url}", "--", checkpoint, namespace=namespace)
-        state, where = StateTable(scratch, name), f"checkpoint {checkpoint!r} at {url}"
-        if state.name not in (table["name"] for table in found["tables"]):
+    with contextlib.ExitStack() as stack:
+        # Under check_resume, the connection goes to the cluster that the script trains on.
+        own = f"load-{secrets.token_hex(8)}"
+        scratch = stack.enter_context(local(nodes=1, shards=1, durability="memory", namespace=own))
+        found = _find(scratch, url, checkpoint, namespace)
+        where = f"checkpoint {checkpoint!r} at {url}"
+        if found.source != namespace:
+            # A checkpoint of the whole cluster gives each namespace its own tables.
+            scratch = stack.enter_context(connect(scratch.endpoints, namespace=namespace))
+            if scratch.tables():
+                raise InvalidArgument(f"{where} is of the whole cluster, which cannot be loaded under check_resume")
+        state = StateTable(scratch, name)
+        if state.name not in found.tables:
             raise UnknownJob(f"{where} has no run {name!r} in namespace {namespace!r}: check the name and namespace=")
-        scratch.restore(url, checkpoint, tables=[state.name], from_namespace=namespace)
+        scratch.restore(url, checkpoint, tables=[state.name], from_namespace=found.source)
         if not (tables := state.read(Note.DESCRIPTION).get("tables")):
             raise InvalidArgument(
                 f"job {name!r} in {where} was not trained by Run of release 0.5.0 or later: restore the checkpoint "
                 "into es.local(), and read it there"
             )
-        clocks = [one for job in found["jobs"] if job["name"] == name for one in (job["step"], *job["clocks"][:1])]
-        if name in found.get("incomplete", ()) or (clocks and state.read(Note.INDEX).get("clock") not in clocks):
+        clocks = found.clocks.get(name)
+        if name in found.incomplete or (clocks and state.read(Note.INDEX).get("clock") not in clocks):
             raise LocalStateLost(f"run {name!r} is incomplete in {where}, which lacks its layers: load another one")
-        scratch.restore(url, checkpoint, tables=tables, from_namespace=namespace)
+        scratch.restore(url, checkpoint, tables=tables, from_namespace=found.source)
         yield scratch
+
+
+def _find(scratch: Cluster, url: str, checkpoint: str, namespace: str) -> _Found:
+    """The namespace's checkpoint of this name. Only if there is none, that of the whole cluster."""
+    try:
+        return _read(scratch, url, checkpoint, namespace, "")
+    except EvershardError:
+        if _is_listed(scratch, url, checkpoint, namespace) or not _is_listed(scratch, url, checkpoint, _WHOLE_CLUSTER):
+            raise
+    return _read(scratch, url, checkpoint, _WHOLE_CLUSTER, "" if namespace == "default" else f"{namespace}/")
+
+
+def _is_listed(scratch: Cluster, url: str, checkpoint: str, namespace: str) -> bool:
+    try:
+        listed = ctl.run(scratch, "checkpoint", "list", f"--from={url}", namespace=namespace)["checkpoints"]
+    except EvershardError:
+        return False
+    return any(one["name"] == checkpoint for one in listed)
+
+
+def _read(scratch: Cluster, url: str, checkpoint: str, source: str, prefix: str) -> _Found:
+    def within(stored: str) -> str:
+        shown = stored.removeprefix(" ")
+        return shown.removeprefix(prefix) if shown.startswith(prefix) else ""
+
+    shown = ctl.run(scratch, "checkpoint", "show", f"--from={url}", "--", checkpoint, namespace=source)
+    return _Found(
+        source=source,
+        tables=[within(table["name"]) for table in shown["tables"]],
+        clocks={within(job["name"]): [job["step"], *job["clocks"][:1]] for job in shown["jobs"]},
+        incomplete=[within(job) for job in shown.get("incomplete", ())],
+    )

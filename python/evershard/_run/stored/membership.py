@@ -11,7 +11,7 @@ from typing import Any
 
 from evershard._resume.call import set_extended
 from evershard._resume.table import Note, StateTable
-from evershard._run.stored import attempt, saved, slurm_tasks
+from evershard._run.stored import attempt, ownership, saved, slurm_tasks
 from evershard.errors import Conflict, EvershardError, Fenced, JobAborted, PartialPush, SessionExpired, UnknownTable
 from evershard.job import Job, Worker, lease_of, set_lease_rule, silence_seconds, step_of
 from evershard.launch import from_environment
@@ -153,5 +153,10 @@ class Membership:
     def describe(self, fields: dict[str, Any]) -> None:
         if not self.rank:
             known = self.table.read(Note.DESCRIPTION)
+            if "tables" in fields:
+                # Release 0.4.0 stored no description, so its runs may have trained any table.
+                earlier = known.get("tables", fields["tables"] if self.has_trained else ())
+                listed = ownership.read_only(self.name, fields["tables"], earlier, known.get("read_only", ()))
+                fields = {**fields, "read_only": listed}
             if {**known, **fields} != known:
                 self.table.write(Note.DESCRIPTION, {**known, **fields})

@@ -38,6 +38,8 @@ def send(cluster: Any, worker: Any, items: List[_Item]) -> None:
     if not items:
         return
     engine = ahead.engine_of(cluster)
+    # An overlapped push leaves only after the step has ended.
+    cluster._catalog.written.update(item[0].name for item in items)
     with Span("push"):
         if worker is not None and step_of(worker).queue.overlaps and ahead.has_non_finite(items):
             worker.push_many(ahead.summed(items))

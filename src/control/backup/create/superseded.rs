@@ -1,15 +1,16 @@
-//! Frees the name of a checkpoint whose steps a job has trained again.
+//! Frees the name of a checkpoint that a restore has abandoned.
 //!
-//! A job that saves `step-6`, dies, and is restored to `step-3` comes to the name `step-6` again, at every restart. The earlier
-//! checkpoint is kept under another name. Any other reuse of a name is a conflict.
+//! A job that saves `epoch-6` and is rewound to `epoch-3` comes to the name `epoch-6` again. The earlier checkpoint is kept
+//! under another name. Any other reuse of a name is a conflict, and so is this one until the job has taken a step.
 
-use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::manifest::{Content, JobEntry};
 use evershard_checkpoint::name::{CheckpointName, NAME_CHARACTERS_MAX};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_meta::jobs::find_job;
 use evershard_proto::v1::{MetaJob, MetaState};
 
 use super::content::job_entry;
-use crate::backup::lineage::{maker_of, origin_of};
+use crate::backup::lineage::{has_abandoned, maker_of, origin_of};
 
 /// Renames the checkpoint of this name if it is superseded. `state` is the view of its scope.
 pub(super) async fn set_aside(
@@ -26,27 +27,23 @@ pub(super) async fn set_aside(
     let kept = &name.as_str()[..name.as_str().len().min(NAME_CHARACTERS_MAX - suffix.len())];
     match format!("{kept}{suffix}").parse() {
         Ok(renamed) if is_superseded(&earlier, state) => {
-            tracing::warn!(%name, %renamed, "renaming a checkpoint whose steps were trained again after a restore");
+            tracing::warn!(%name, %renamed, "renaming a checkpoint that a restore has abandoned");
             target.rename(&earlier, renamed).await
         }
         _ => Ok(()),
     }
 }
 
-/// Whether a job of this cluster was restored to before the checkpoint since it was made, and is at its step again.
+/// Whether this cluster made it, and one of its jobs has abandoned it and trained since.
 fn is_superseded(earlier: &Content, state: &MetaState) -> bool {
-    let has_returned = |job: &MetaJob| {
-        let mut now = job_entry(job);
+    let has_trained = |job: &MetaJob| {
         // Workers are answered before the end of a decided step is logged, and the cut comes after it.
-        now.step +=
-            u64::from(state.decisions.iter().any(|one| (one.job, one.step) == (job.number, now.step)));
-        let Some(back) = job.rollback.filter(|back| back.step < now.step) else { return false };
-        earlier.jobs.iter().any(|then| {
-            // Without an id, only the clock tells.
-            let is_earlier =
-                if now.id == 0 { earlier.created_ms < back.at_unix_ms } else { then.restore != now.restore };
-            is_earlier && (&then.name, then.id, then.step) == (&now.name, now.id, now.step)
-        })
+        let is_decided = state.decisions.iter().any(|one| (one.job, one.step) == (job.number, job.step));
+        job.rollback.is_some_and(|back| back.step < job_entry(job).step + u64::from(is_decided))
     };
-    maker_of(earlier) == origin_of(state) && state.jobs.iter().any(has_returned)
+    let is_abandoned = |then: &JobEntry| {
+        let job = find_job(state, &then.name).filter(|job| job.id == then.id);
+        job.is_some_and(|job| has_trained(job) && has_abandoned(job, then, earlier))
+    };
+    maker_of(earlier) == origin_of(state) && earlier.jobs.iter().any(is_abandoned)
 }

@@ -1,31 +1,34 @@
 //! Requests that use schedules, on the meta leader: the whole cluster's schedule, and the checkpoint that a job returns to.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_checkpoint::manifest::{Content, JobEntry};
+use evershard_checkpoint::manifest::Content;
 use evershard_config::ServerConfig;
-use evershard_meta::{jobs, progress};
+use evershard_meta::jobs;
 use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, VersionGate};
 use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RUNS};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_BRANCH_NOTES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RUNS,
+};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ClusterScheduleRequest, ErrorKind, JobDefinition, JobDescription, MetaJob, RestoreCheckpointRequest,
     RewindJobRequest, RewindPoint,
 };
-use futures_util::stream::{self, StreamExt};
 
 use super::retention::Owner;
+use super::rewind::{self, resumable};
 use super::{
     CheckpointScheduler, RECORD_WITHIN, lane_of, name_of, newest_scheduled, numbered, slug, with_schedule,
 };
-use crate::backup::target::{open_target, target_error};
+use crate::backup::target::open_target;
+use crate::job::Histories;
 
-const MANIFESTS_AT_ONCE: usize = 8;
+const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(new)]
 pub struct ScheduleRequests {
@@ -34,6 +37,7 @@ pub struct ScheduleRequests {
     proposer: Arc<Proposer>,
     versions: Arc<VersionGate>,
     scheduler: Arc<CheckpointScheduler>,
+    histories: Arc<Histories>,
 }
 
 impl ScheduleRequests {
@@ -60,14 +64,25 @@ impl ScheduleRequests {
             self.versions.require_cluster_version(version, deadline).await?;
             self.proposer.propose_meta(command, deadline).await?;
         }
-        let mut described =
-            jobs::describe(&self.view.meta_state().cluster_schedule.clone().unwrap_or_default(), false);
+        if let Some(is_on) = request.archive_for_schedules {
+            let deadline = Instant::now() + RECORD_WITHIN;
+            self.versions.require_cluster_version(CLUSTER_VERSION_BRANCH_NOTES, deadline).await?;
+            self.proposer.propose_meta(Command::SetArchiveForSchedules(is_on), deadline).await?;
+        }
+        let state = self.view.meta_state();
+        let mut described = jobs::describe(&state.cluster_schedule.clone().unwrap_or_default(), false);
+        described.is_archive_for_schedules = state.is_archive_for_schedules;
         self.scheduler.annotate(&mut described);
         Ok(described)
     }
 
     /// The location and name of the newest checkpoint of the job's schedule from which it can resume.
     pub async fn last_complete(&self, job: &MetaJob) -> Result<RestoreCheckpointRequest, RequestError> {
+        let (url, found) = self.last_scheduled(job).await?;
+        Ok(RestoreCheckpointRequest { url, name: found.name.to_string(), ..Default::default() })
+    }
+
+    async fn last_scheduled(&self, job: &MetaJob) -> Result<(String, Content), RequestError> {
         let name = name_of(job);
         let refused =
             |why: &str| RequestError::new(ErrorKind::Invalid, format!("cannot restore job {name:?}: {why}"));
@@ -78,67 +93,34 @@ impl ScheduleRequests {
         let fits = |content: &Content| owner.owns(content) && resumable(job, &owner, content).is_some();
         let made = numbered(&target, &slug(name)).await?;
         let found = newest_scheduled(&target, &fits, &made).await?;
-        let found = found.ok_or_else(|| refused("its schedule has made no complete checkpoint"))?;
-        Ok(RestoreCheckpointRequest { url, name: found.name.to_string(), ..Default::default() })
+        Ok((url, found.ok_or_else(|| refused("its schedule has made no complete checkpoint"))?))
     }
 
-    /// Finds the newest resumable checkpoint, scheduled or manual, before a step of the run's current stage.
+    /// If the last checkpoint in a job's history was deleted, replaces it with the last one of its schedule. A target that
+    /// fails or is slow changes nothing.
+    pub async fn confirm_last_checkpoint(&self, number: u64) {
+        let confirming = async {
+            let (url, name) = self.histories.last_checkpoint(number)?;
+            let target = open_target(&self.config, &url).await.ok()?;
+            if !target.has(&name.parse().ok()?).await.ok()? {
+                let job = self.view.meta_state().jobs.numbered(number)?.clone();
+                let instead = self.last_scheduled(&job).await;
+                if !instead.as_ref().is_err_and(|error| error.kind().is_transient()) {
+                    self.histories.replace_checkpoint(number, &name, instead.ok());
+                }
+            }
+            Some(())
+        };
+        let _ = tokio::time::timeout(CONFIRM_WITHIN, confirming).await;
+    }
+
+    /// Finds the checkpoint of a rewind. Those of the whole cluster count if the caller `may_read_all` namespaces.
     pub async fn rewind_point(
         &self,
         job: &MetaJob,
         request: &RewindJobRequest,
+        may_read_all: bool,
     ) -> Result<RewindPoint, RequestError> {
-        let refused = |why: &str| {
-            RequestError::new(ErrorKind::Invalid, format!("run {:?} is unchanged: {why}", name_of(job)))
-        };
-        let url =
-            Some(&request.url).filter(|url| !url.is_empty()).or(with_schedule(job).map(|(_, it)| &it.url));
-        let url =
-            url.ok_or_else(|| refused("it has no checkpoint schedule, so give the URL of its checkpoints"))?;
-        let target = open_target(&self.config, &Scope::of(jobs::name_of(job)).location(url)).await?;
-        let (owner, stage) =
-            (Owner::of(&self.view.meta_state(), job), progress::position(job).map(|it| it.stage));
-        let mut listed = target.list().await.map_err(|error| target_error(&error))?;
-        listed.retain(|one| request.checkpoint.is_empty() || one.name.as_str() == request.checkpoint);
-        let reads = Vec::from_iter(listed.iter().map(|one| target.get_manifest(&one.name)));
-        let (mut reads, mut points) = (stream::iter(reads).buffer_unordered(MANIFESTS_AT_ONCE), Vec::new());
-        while let Some(read) = reads.next().await {
-            let content = match read {
-                Ok(content) if owner.is_saved_in(&content) && !content.is_replayed() => content,
-                Err(error) if error.is_of_the_store() => return Err(target_error(&error)),
-                Ok(_) | Err(_) => continue,
-            };
-            let Some(then) = resumable(job, &owner, &content) else { continue };
-            let (name, clock, position) = (content.name.to_string(), then.clock(), then.position());
-            if position.is_none_or(|position| Some(position.stage) == stage) {
-                let point =
-                    RewindPoint { url: url.clone(), name, created_ms: content.created_ms, clock, position };
-                // Older checkpoints have only the clock, which also counts the ends of epochs.
-                points.push((position.map_or(clock, |position| position.step), content.rank(), point));
-            }
-        }
-        points.sort_by_key(|(step, rank, _)| (*step, *rank));
-        match (points.iter().rfind(|(step, ..)| *step < request.before_step), points.first()) {
-            (Some((.., point)), _) => Ok(point.clone()),
-            (None, Some((step, _, oldest))) => Err(refused(&format!(
-                "no complete checkpoint is from before step {}. The oldest is {}, at {} {step}",
-                request.before_step,
-                oldest.name,
-                if oldest.position.is_some() { "step" } else { "clock" }
-            ))),
-            (None, None) if !request.checkpoint.is_empty() => {
-                Err(refused("the checkpoint was deleted meanwhile"))
-            }
-            (None, None) => {
-                Err(refused(&format!("{} has no complete checkpoint of its current stage", target.url())))
-            }
-        }
+        rewind::find_point(&self.config, &self.view.meta_state(), job, request, may_read_all).await
     }
-}
-
-/// The job in a checkpoint, if it is complete there and no restore has discarded those steps.
-fn resumable<'a>(job: &MetaJob, owner: &Owner, content: &'a Content) -> Option<&'a JobEntry> {
-    let then = owner.entry_in(content)?;
-    (!then.incomplete && then.clock() <= progress::clock(job) && !owner.has_abandoned(content))
-        .then_some(then)
 }

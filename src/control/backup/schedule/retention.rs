@@ -1,21 +1,18 @@
 //! Which checkpoints are a schedule's own, and removing those that its rules do not keep.
 
-use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::time::UNIX_EPOCH;
 
-use evershard_checkpoint::manifest::{Ancestor, Content, Descent, JobEntry, Rank};
+use evershard_checkpoint::manifest::{Content, JobEntry};
 use evershard_checkpoint::name::CheckpointName;
-use evershard_checkpoint::prune::{self, Completeness, FilesLeft, Keep};
+pub(crate) use evershard_checkpoint::prune::SCHEDULED_BY;
+use evershard_checkpoint::prune::{self, FilesLeft, Keep, Summary};
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_meta::{cluster_schedule, schedule_progress};
-use evershard_proto::v1::{JobLineage, MetaJob, MetaState, Rollback, RunPosition};
+use evershard_proto::v1::{JobLineage, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
 
-use crate::backup::lineage::{descent_of, maker_of, origin_of};
-
-/// In a manifest's metadata: the job whose schedule made it.
-pub(crate) const SCHEDULED_BY: &str = "scheduled-by";
+use crate::backup::lineage::{has_abandoned, maker_of, origin_of};
 
 /// `None` if the job's schedule keeps everything.
 pub(super) fn keep_of(job: &MetaJob) -> Option<Keep> {
@@ -26,36 +23,24 @@ pub(super) fn keep_of(job: &MetaJob) -> Option<Keep> {
     Keep::new(last as usize, rules.keep_hourly as usize, rules.keep_daily as usize).ok()
 }
 
-/// One of a schedule's own checkpoints.
-struct Own {
-    name: CheckpointName,
-    rank: Rank,
-    date_ms: u64,
-    is_abandoned: bool,
-    /// Of a run: its latest restore, and its workers' steps.
-    steps: Option<(u64, Vec<u64>)>,
+/// What a schedule removes after a checkpoint.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Removal {
+    /// What the rules do not keep.
+    Older(Keep),
+    /// Only surplus copies of a restored state. Until the job trains again, its owner may still choose any other checkpoint.
+    Copies,
 }
 
-/// Sorts the checkpoints by their worth, and returns them with those to remove. `own` has the newest first, which stays.
-///
-/// The rules count neither an abandoned checkpoint nor one with the same steps as a newer one. Those only fill what is left
-/// of `keep_last`.
-fn choose(own: Vec<Own>, keep: Keep, now_ms: u64) -> (Vec<CheckpointName>, Vec<CheckpointName>) {
-    let (mut seen, mut counted, mut repeated, mut abandoned) =
-        (HashSet::new(), Vec::new(), Vec::new(), Vec::new());
-    for one in own {
-        if one.is_abandoned && !counted.is_empty() {
-            abandoned.push(one.name);
-        } else if one.steps.is_some_and(|steps| !seen.insert(steps)) {
-            repeated.push(one.name);
-        } else {
-            counted.push((Rank::at_most(u64::MAX - counted.len() as u64), one.name, one.date_ms));
+impl Removal {
+    pub(super) fn after(keep: Keep, is_restored: bool, is_diverged: bool) -> Self {
+        match (is_restored, is_diverged) {
+            (true, _) => Removal::Copies,
+            // The newest checkpoint is then of no use, and must not take the place of a good one.
+            (false, true) => Removal::Older(keep.and_one_more()),
+            (false, false) => Removal::Older(keep),
         }
     }
-    let all = Vec::from_iter(counted.iter().map(|one| one.1.clone()).chain(repeated).chain(abandoned));
-    let fillers = all.iter().skip(counted.len().max(keep.last())).cloned();
-    let removed = keep.part(counted, now_ms).removed.into_iter().chain(fillers).collect();
-    (all, removed)
 }
 
 /// A job with a schedule.
@@ -68,8 +53,8 @@ pub(super) struct Owner {
     /// 0 if it was created below cluster version 10. Its name must do then.
     pub(super) id: u64,
     pub(super) lineage: Option<JobLineage>,
-    rollback: Option<Rollback>,
-    descent: Descent,
+    /// The job's id, latest restore and lineage.
+    history: MetaJob,
     is_cluster: bool,
     /// Other clusters that still have the job. Their checkpoints stay.
     spared: Vec<String>,
@@ -83,8 +68,12 @@ impl Owner {
             job: super::name_of(job).to_owned(),
             id: job.id,
             lineage: job.lineage.clone(),
-            rollback: job.rollback,
-            descent: descent_of(job),
+            history: MetaJob {
+                id: job.id,
+                rollback: job.rollback,
+                lineage: job.lineage.clone(),
+                ..MetaJob::default()
+            },
             is_cluster,
             spared: Vec::new(),
         }
@@ -123,29 +112,20 @@ impl Owner {
 
     /// Whether a restore has discarded the job's steps in this checkpoint.
     pub(super) fn has_abandoned(&self, content: &Content) -> bool {
-        let Some((then, back)) = self.entry_in(content).zip(self.rollback) else { return false };
-        let state_ms = content.rank().state_ms;
-        // Below cluster version 12, only the latest restore is recorded.
-        let descends = self.descent.contains(Ancestor::of(then, state_ms)).unwrap_or_else(|| {
-            // Without an id, only the clock tells.
-            let is_later = if self.id == 0 {
-                content.created_ms > back.at_unix_ms
-            } else {
-                then.restore == back.at_unix_ms
-            };
-            is_later
-                || (then.step <= back.step && self.lineage.as_ref().is_none_or(|it| state_ms <= it.state_ms))
-        });
-        !descends && !Mutant::AbandonedIsAncestor.is_on()
+        self.entry_in(content).is_some_and(|then| has_abandoned(&self.history, then, content))
     }
 
-    fn describe(&self, name: CheckpointName, content: &Content) -> Own {
-        let steps = self.entry_in(content).filter(|job| !job.incomplete).map(|job| {
-            let positions = job.workers.iter().filter_map(|worker| RunPosition::of_cursor(&worker.cursor));
-            (job.restore, Vec::from_iter(positions.map(|position| position.step)))
-        });
-        let (steps, is_abandoned) = (steps.filter(|steps| !steps.1.is_empty()), self.has_abandoned(content));
-        Own { name, rank: content.rank(), date_ms: content.date_ms(), is_abandoned, steps }
+    /// The job's own record says what it has abandoned, because it is never older than a checkpoint's.
+    fn summarize(&self, content: &Content) -> Summary {
+        let mut summary = Summary::of(content);
+        // The cluster's schedule may have the name of a job.
+        summary.scheduled_by.iter_mut().filter(|_| self.is_cluster).for_each(String::clear);
+        for job in summary.jobs.iter_mut().filter(|job| job.key.name == self.job) {
+            job.is_abandoned = self.has_abandoned(content);
+            // A restored job continues the checkpoints that another cluster made of it.
+            job.key.cluster.clone_from(&self.cluster);
+        }
+        summary
     }
 
     /// Of its own among `names`, leaves what the rules keep, the last of `names`, and each job's last complete one.
@@ -154,18 +134,18 @@ impl Owner {
         &self,
         target: &Target,
         names: Vec<CheckpointName>,
-        keep: Keep,
+        removal: Removal,
         mut watch: impl FnMut() -> ControlFlow<()>,
     ) -> Result<Option<FilesLeft>, TargetError> {
-        let (mut own, mut jobs, latest) = (Vec::new(), Completeness::default(), names.last().cloned());
+        let mut own = Vec::new();
+        let latest = names.last().cloned();
         for name in names {
             if watch().is_break() {
                 return Ok(Some(FilesLeft::Stopped));
             }
             match target.get_manifest(&name).await {
                 Ok(content) if self.owns(&content) && !self.spared.contains(&maker_of(&content)) => {
-                    jobs.add(&name, &content);
-                    own.push(self.describe(name, &content));
+                    own.push(self.summarize(&content));
                 }
                 Err(error) if error.is_of_the_store() => return Err(error),
                 // The prune reports a damaged one.
@@ -174,43 +154,14 @@ impl Owner {
         }
         own.sort_by_key(|one| (Some(&one.name) == latest.as_ref(), one.rank));
         own.reverse();
-        let (own, mut older) = choose(own, keep, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
-        jobs.spare(&own, &mut older);
+        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let older = match removal {
+            Removal::Older(keep) => prune::choose(&own, keep, now_ms).removed,
+            Removal::Copies => prune::surplus_copies(&own),
+        };
         if older.is_empty() {
             return Ok(None);
         }
         Ok(prune::remove(target, &older, |_| watch()).await?.files_left)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// One checkpoint for each half hour, the newest first. A digit is the run's step, and `x` is abandoned.
-    fn kept(steps: &str, (last, hourly): (usize, usize)) -> String {
-        let name = |at: u64| format!("c{at}").parse().unwrap();
-        let own = (0..).zip(steps.bytes()).map(|(at, step)| Own {
-            name: name(at),
-            rank: Rank::at_most(0),
-            date_ms: (99 - at) * 1_800_000,
-            is_abandoned: step == b'x',
-            steps: Some((0, vec![step.into()])),
-        });
-        let (_, removed) = choose(own.collect(), Keep::new(last, hourly, 0).unwrap(), u64::MAX);
-        (0..)
-            .zip(steps.chars())
-            .map(|(at, step)| if removed.contains(&name(at)) { '-' } else { step })
-            .collect()
-    }
-
-    #[test]
-    fn abandoned_and_repeated_checkpoints_push_out_no_others() {
-        assert_eq!(kept("54321", (2, 0)), "54---");
-        assert_eq!(kept("3xx21", (3, 0)), "3--21");
-        assert_eq!(kept("3xx21", (4, 0)), "3x-21");
-        assert_eq!(kept("33321", (2, 0)), "3--2-");
-        assert_eq!(kept("3x32", (3, 0)), "3-32");
-        assert_eq!(kept("76xxx54321", (0, 3)), "7----54---");
     }
 }

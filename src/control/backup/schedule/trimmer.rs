@@ -1,4 +1,7 @@
 //! After a schedule's prune, removes the archived log that no checkpoint needs, or reports how much there is.
+//!
+//! All namespaces share the log, so the oldest checkpoint anywhere keeps it. With `is_archive_for_schedules`, only the
+//! checkpoints of *running* schedules do: the cluster's, and those of jobs that have not finished.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,13 +10,16 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_checkpoint::archive::trim_for;
 use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::target::Target;
 use evershard_config::ServerConfig;
 use evershard_meta::targets::{self, TARGETS_MAX};
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
+use evershard_proto::v1::{MetaJob, MetaState, WorkerState};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::retention::Owner;
 use super::scheduled;
 use crate::backup::create::Checkpointer;
 use crate::backup::target::{create_target, open_archive, open_target};
@@ -50,6 +56,7 @@ impl ArchiveTrimmer {
 
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let (mut rest, mut checked, mut last) = (Duration::ZERO, Instant::now(), None);
+        let mut was_for_schedules = false;
         while !self.config.archive.is_empty()
             && sleep_unless(&stop, POLL_INTERVAL + std::mem::take(&mut rest)).await
         {
@@ -58,7 +65,13 @@ impl ArchiveTrimmer {
                 continue;
             }
             let due = self.due.lock().take();
-            if due.is_none() && (self.problem().is_empty() || checked.elapsed() < RECHECK_AFTER) {
+            let is_for_schedules = self.view.meta_state().is_archive_for_schedules;
+            let has_new_rule =
+                std::mem::replace(&mut was_for_schedules, is_for_schedules) != is_for_schedules;
+            if due.is_none()
+                && !has_new_rule
+                && (self.problem().is_empty() || checked.elapsed() < RECHECK_AFTER)
+            {
                 continue;
             }
             last = due.or(last);
@@ -71,33 +84,74 @@ impl ArchiveTrimmer {
         }
     }
 
+    /// Returns the problem, if there is one.
     async fn pass(&self, last: &Content) -> String {
-        let is_told = scheduled(&self.view.meta_state()).any(|(job, _)| {
+        let state = self.view.meta_state();
+        let has_rule = |job: &MetaJob| {
             job.definition.as_ref().and_then(|it| it.retention).is_some_and(|it| it.prune_archive)
-        });
-        match self.trim(last, is_told).await {
-            Ok(bytes) if !is_told && bytes > last.bytes_total.max(EXCESS_BYTES_MIN) => {
-                format!("the archive has {} MiB of log that no checkpoint needs", bytes >> 20)
-            }
+        };
+        let is_told = state.is_archive_for_schedules || scheduled(&state).any(|(job, _)| has_rule(job));
+        match self.trim(&state, last, is_told).await {
+            Ok(problem) => problem,
             Err(why) if is_told => format!("the archive is not pruned: {why}"),
             Err(why) => {
                 format!("the archive is never pruned, and its unneeded log cannot be measured: {why}")
             }
-            Ok(_) => String::new(),
         }
     }
 
-    /// Returns the unneeded bytes.
-    async fn trim(&self, last: &Content, removes: bool) -> Result<u64, String> {
-        let state = self.view.meta_state();
-        if !targets::is_complete(&state) {
-            return Err(format!("the cluster has written checkpoints to more than {TARGETS_MAX} URLs"));
-        }
+    async fn trim(&self, state: &MetaState, last: &Content, removes: bool) -> Result<String, String> {
+        let running = running_schedules(state, last);
+        let is_of_running = |content: &Content| running.iter().any(|(owner, _)| owner.owns(content));
         let archive =
             open_archive(&self.config, &self.config.archive).await.map_err(|error| error.to_string())?;
+        if state.is_archive_for_schedules {
+            let roots = self.open(state, running.iter().map(|(_, url)| *url).collect(), &archive).await?;
+            let mut is_served = |_: &Target, content: &Content| is_of_running(content);
+            let trimmed = trim_for(&roots, &archive, Some(last), &mut is_served, false).await;
+            return trimmed.map(|_| String::new()).map_err(|error| error.to_string());
+        }
+
+        if !targets::is_complete(state) {
+            return Err(format!("the cluster has written checkpoints to more than {TARGETS_MAX} URLs"));
+        }
+        let urls = scheduled(state).map(|(_, schedule)| &schedule.url).chain(&state.targets).collect();
+        let roots = self.open(state, urls, &archive).await?;
+        // The date and the place of the oldest checkpoint of this log that is of no running schedule.
+        let mut oldest: Option<(u64, String)> = None;
+        let mut note_oldest = |target: &Target, content: &Content| {
+            let is_older = oldest.as_ref().is_none_or(|(date_ms, _)| content.date_ms() < *date_ms);
+            if is_older && content.log_name() == last.log_name() && !is_of_running(content) {
+                oldest = Some((content.date_ms(), format!("{} at {}", content.name, target.url())));
+            }
+            true
+        };
+        let unneeded = trim_for(&roots, &archive, Some(last), &mut note_oldest, !removes).await;
+        let unneeded = unneeded.map_err(|error| error.to_string())?.bytes;
+        let limit = last.bytes_total.max(EXCESS_BYTES_MIN);
+        if !removes && unneeded > limit {
+            return Ok(format!("the archive has {} MiB of log that no checkpoint needs", unneeded >> 20));
+        }
+        let Some((_, oldest)) = oldest else { return Ok(String::new()) };
+        let mut is_served = |_: &Target, content: &Content| is_of_running(content);
+        let pinned = trim_for(&roots, &archive, Some(last), &mut is_served, true).await;
+        Ok(match pinned.map_err(|error| error.to_string())?.bytes {
+            bytes if bytes > limit => format!(
+                "the archive has {} MiB of log that no running schedule needs: checkpoint {oldest} keeps it",
+                bytes >> 20
+            ),
+            _ => String::new(),
+        })
+    }
+
+    /// The archive, and the targets at these URLs.
+    async fn open(
+        &self,
+        state: &MetaState,
+        mut urls: BTreeSet<&String>,
+        archive: &Target,
+    ) -> Result<Vec<Target>, String> {
         let mut roots = vec![archive.clone()];
-        let mut urls =
-            BTreeSet::from_iter(scheduled(&state).map(|(_, schedule)| &schedule.url).chain(&state.targets));
         urls.remove(&self.config.archive);
         for url in urls {
             // A directory that has had checkpoints may only be unmounted.
@@ -108,7 +162,20 @@ impl ArchiveTrimmer {
             };
             roots.push(target.map_err(|error| error.to_string())?);
         }
-        let trimmed = trim_for(&roots, &archive, Some(last), !removes).await;
-        trimmed.map(|trimmed| trimmed.bytes).map_err(|error| error.to_string())
+        Ok(roots)
     }
+}
+
+/// With their URLs. The schedule that made `last` counts even if its job has just finished.
+fn running_schedules<'a>(state: &'a MetaState, last: &Content) -> Vec<(Owner, &'a String)> {
+    let mut running = Vec::new();
+    for (job, schedule) in scheduled(state) {
+        let owner = Owner::of(state, job);
+        let is_finished =
+            !job.workers.is_empty() && job.workers.iter().all(|worker| worker.state() == WorkerState::Done);
+        if !is_finished || owner.owns(last) {
+            running.push((owner, &schedule.url));
+        }
+    }
+    running
 }

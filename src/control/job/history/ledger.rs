@@ -5,7 +5,11 @@
 
 use evershard_meta::progress;
 use evershard_proto::v1::job_mark::Kind;
-use evershard_proto::v1::{HistoryTracking, JobHistory, JobMark, JobStart, MetaJob, MetaWorker, WorkerState};
+use evershard_proto::v1::{
+    HistoryTracking, JobAncestor, JobHistory, JobMark, JobStart, MetaJob, MetaWorker, WorkerState,
+};
+
+use crate::job::descent_of;
 
 const STARTS_MAX: usize = 50;
 const MARKS_PER_KIND_MAX: usize = 48;
@@ -18,12 +22,24 @@ const STALLED_GAPS: u64 = 5;
 /// The weight of earlier gaps in the usual duration of a step.
 const DECAY: f64 = 0.9;
 
+/// Who asks for a job's restore.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Initiator {
+    /// The steps that follow are progress.
+    #[default]
+    Operator,
+    /// It has lost its local state. Repeating its steps is no progress.
+    Job,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct Ledger {
     history: JobHistory,
     seen: HistoryTracking,
     /// Since a rank has reported the end of a start under DDP: the ranks that have not, with their labels.
     silent: Vec<(usize, String)>,
+    /// The restore that this leader has begun, and the location of its checkpoint.
+    restoring: (Initiator, String),
     /// Something other than a step has happened since this was last reset.
     pub(super) has_news: bool,
 }
@@ -89,6 +105,12 @@ impl Ledger {
             self.restored(job, if is_first { step } else { self.seen.step }, (step, work));
         } else if work != self.seen.work && !is_first {
             self.stepped(step, work.saturating_sub(self.seen.work).max(1), progress::width(job));
+            // Without a restore, less work means that the job has fewer workers.
+            if work < self.seen.work || work > self.seen.highest_work {
+                self.seen.highest_work = work;
+                self.seen.is_repeating = false;
+                self.history.failed_starts = 0;
+            }
         }
         (self.seen.step, self.seen.work, self.seen.restore) = (step, work, restore);
         self.note_joins(job);
@@ -140,7 +162,7 @@ impl Ledger {
             seen.productive_work = seen.productive_work.saturating_add(work);
         }
         (history.last_step_ms, history.waiting_since_ms, seen.booked_ms) = (now, now, now);
-        (history.failed_starts, history.skipped_batches) = (0, 0);
+        history.skipped_batches = 0;
         (seen.has_stepped, seen.last_gap_ms) = (true, (gap as f64 / steps.max(1.0)) as u64);
         let start = history.starts.last_mut().filter(|start| !start.is_restore);
         // A step in flight may end after its workers have. Independent workers continue without a failed one.
@@ -151,6 +173,8 @@ impl Ledger {
 
     fn restored(&mut self, job: &MetaJob, from: u64, (step, work): (u64, u64)) {
         self.end("the job was restored", false);
+        let (initiator, url) = std::mem::take(&mut self.restoring);
+        let descent = descent_of(job);
         let (now, Ledger { history, seen, .. }) = (self.now(), &mut *self);
         let discarded = seen.work.saturating_sub(work).min(seen.productive_work);
         let share = discarded as f64 / seen.productive_work.max(1) as f64;
@@ -158,11 +182,23 @@ impl Ledger {
         history.productive_ms -= lost_ms;
         history.discarded_ms += lost_ms;
         seen.productive_work -= discarded;
-        (history.failed_starts, history.skipped_batches, seen.first_epoch) = (0, 0, 0);
+        history.skipped_batches = 0;
+        seen.first_epoch = 0;
+        seen.checkpoint_url = url;
+        seen.is_repeating = initiator == Initiator::Job;
+        if seen.is_repeating {
+            seen.highest_work = seen.highest_work.max(seen.work);
+        } else {
+            seen.highest_work = work;
+            history.failed_starts = 0;
+        }
         let time_ms = job.lineage.as_ref().map_or(now, |lineage| lineage.state_ms);
         let mut restored = JobMark { step, time_ms, ..Default::default() };
         for mark in history.marks.iter_mut().filter(|mark| mark.kind() == Kind::Checkpoint) {
-            mark.abandoned |= mark.step > step;
+            let place = JobAncestor { restore: mark.restore, clock: mark.clock, state_ms: mark.time_ms };
+            // Without the descent or the checkpoint's place in it, only the step tells.
+            let descends = descent.contains(place.into()).filter(|_| mark.clock > 0);
+            mark.abandoned = descends.map_or(mark.abandoned || mark.step > step, |descends| !descends);
             if (mark.step, mark.time_ms) == (step, time_ms) {
                 mark.abandoned = false;
                 restored.name.clone_from(&mark.name);
@@ -236,8 +272,10 @@ impl Ledger {
         let Some(start) = self.history.starts.last_mut().filter(|start| start.end_ms == 0) else { return };
         (start.end_ms, start.cause, self.seen.is_interrupted, self.has_news) =
             (now, cause.to_owned(), true, true);
-        if has_failed && !self.seen.has_stepped {
+        if has_failed && (!self.seen.has_stepped || self.seen.is_repeating) {
             self.history.failed_starts += 1;
+        }
+        if has_failed && !self.seen.has_stepped {
             self.book(0.0);
         }
     }
@@ -289,14 +327,34 @@ impl Ledger {
     }
 
     /// A complete one.
-    pub(super) fn add_checkpoint(&mut self, name: String, step: u64, time_ms: u64) {
+    pub(super) fn add_checkpoint(&mut self, mark: JobMark, url: &str) {
         let last = self.history.last_checkpoint.as_ref();
         // A stopped job is in every checkpoint of its namespace.
-        if last.is_none_or(|last| last.step < step || (last.step == step && self.is_running())) {
-            let mark = JobMark { name, step, time_ms, ..self.mark(Kind::Checkpoint) };
+        if last.is_none_or(|last| last.step < mark.step || (last.step == mark.step && self.is_running())) {
             self.history.last_checkpoint = Some(mark.clone());
+            url.clone_into(&mut self.seen.checkpoint_url);
             self.add_mark(mark);
         }
+    }
+
+    /// Its location and name.
+    pub(super) fn last_checkpoint(&self) -> Option<(String, String)> {
+        let name = &self.history.last_checkpoint.as_ref()?.name;
+        let url = &self.seen.checkpoint_url;
+        (!name.is_empty() && !url.is_empty()).then(|| (url.clone(), name.clone()))
+    }
+
+    pub(super) fn replace_checkpoint(&mut self, deleted: &str, instead: Option<(String, JobMark)>) {
+        if self.history.last_checkpoint.as_ref().is_some_and(|last| last.name == deleted) {
+            let (url, mark) = instead.unzip();
+            self.history.last_checkpoint = mark;
+            self.seen.checkpoint_url = url.unwrap_or_default();
+            self.has_news = true;
+        }
+    }
+
+    pub(super) fn expect_restore(&mut self, initiator: Initiator, url: &str) {
+        self.restoring = (initiator, url.to_owned());
     }
 
     fn mark(&self, kind: Kind) -> JobMark {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use derive_new::new;
-use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::manifest::{Content, JobEntry};
 use evershard_meta::{jobs, progress};
 use evershard_node::group::{Proposer, expect_job_room};
 use evershard_node::replica::MetaView;
@@ -21,8 +21,11 @@ use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::{END_CAUSE_BYTES_MAX, JOB_STATE_BYTES_MAX};
 use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{JobHistory, MetaJob, MetaState, RecordHistory, WorkerIdentity, WorkerReport};
+use evershard_proto::v1::{
+    JobHistory, JobMark, MetaJob, MetaState, RecordHistory, WorkerIdentity, WorkerReport,
+};
 use futures_util::future::join_all;
+pub use ledger::Initiator;
 use ledger::Ledger;
 use parking_lot::Mutex;
 use prost::Message;
@@ -66,6 +69,17 @@ impl Term {
         });
         entry.ledger.observe(job, now);
         entry
+    }
+}
+
+fn mark_of(content: &Content, then: &JobEntry) -> JobMark {
+    JobMark {
+        name: content.name.to_string(),
+        step: then.position().map_or(then.clock(), |position| position.step),
+        time_ms: content.rank().state_ms,
+        restore: then.restore,
+        clock: then.clock(),
+        ..JobMark::default()
     }
 }
 
@@ -173,15 +187,36 @@ impl Histories {
         });
     }
 
-    pub(crate) fn add_checkpoint(&self, content: &Content) {
+    /// `url` is the checkpoint's location.
+    pub(crate) fn add_checkpoint(&self, content: &Content, url: &str) {
         for then in content.jobs.iter().filter(|then| !then.incomplete) {
-            let step = then.position().map_or(then.clock(), |position| position.step);
             self.with_ledger(then.number, |ledger, job| {
                 if job.id == 0 || then.restore == progress::restore(job) {
-                    ledger.add_checkpoint(content.name.to_string(), step, content.rank().state_ms);
+                    ledger.add_checkpoint(mark_of(content, then), url);
                 }
             });
         }
+    }
+
+    /// The location and name of the job's last complete checkpoint, if both are known.
+    pub(crate) fn last_checkpoint(&self, job: u64) -> Option<(String, String)> {
+        self.with_ledger(job, |ledger, _| ledger.last_checkpoint())?
+    }
+
+    /// The job's last checkpoint was `deleted`. `instead` is an older one, with its location.
+    pub(crate) fn replace_checkpoint(&self, job: u64, deleted: &str, instead: Option<(String, Content)>) {
+        self.with_ledger(job, |ledger, job| {
+            let name = evershard_proto::namespace::split(jobs::name_of(job)).1;
+            let instead = instead.and_then(|(url, content)| {
+                Some((url, mark_of(&content, content.jobs.iter().find(|then| then.name == name)?)))
+            });
+            ledger.replace_checkpoint(deleted, instead);
+        });
+    }
+
+    /// Precedes the restore of one job, from a checkpoint at `url`.
+    pub(crate) fn expect_restore(&self, job: u64, initiator: Initiator, url: &str) {
+        self.with_ledger(job, |ledger, _| ledger.expect_restore(initiator, url));
     }
 
     pub fn describe(&self, job: u64) -> Option<JobHistory> {

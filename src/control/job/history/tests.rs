@@ -2,10 +2,10 @@
 
 use evershard_proto::v1::run_problem::Kind;
 use evershard_proto::v1::{
-    Aggregation, JobDefinition, JobHistory, LocalState, MetaJob, Rollback, WorkerState,
+    Aggregation, JobDefinition, JobHistory, JobMark, LocalState, MetaJob, Rollback, WorkerState,
 };
 
-use super::ledger::Ledger;
+use super::ledger::{Initiator, Ledger};
 
 /// Two ranks that take a step each second.
 struct Run {
@@ -70,6 +70,18 @@ impl Run {
         self.wait(0)
     }
 
+    /// As with `if_lost="restore"`, under one leader.
+    fn restore_itself(&mut self, step: u64) -> &mut Self {
+        self.now += 1;
+        self.step = step;
+        self.job.rollback = Some(Rollback { step, at_unix_ms: self.now });
+        self.job.workers.fill(Default::default());
+        self.job.workers[0].cursor = format!("evershard.run step={step}").into();
+        self.ledger.expect_restore(Initiator::Job, "");
+        self.ledger.observe(&self.job, self.now);
+        self
+    }
+
     /// Productive, restarts, stalls and discarded.
     fn seconds(&self) -> [u64; 4] {
         let JobHistory { productive_ms, restart_ms, stall_ms, discarded_ms, .. } = self.ledger.describe();
@@ -124,7 +136,7 @@ fn a_week_of_checkpoints_leaves_marks_in_the_last_night() {
     let mut run = Run::new();
     for step in 0..7 * 24 * 6 {
         run.wait(600);
-        run.ledger.add_checkpoint(String::new(), step, run.now);
+        run.ledger.add_checkpoint(JobMark { step, time_ms: run.now, ..Default::default() }, "");
     }
     let marks = run.ledger.describe().marks;
     assert_eq!(marks.len(), 48);
@@ -141,4 +153,22 @@ fn a_rank_that_ends_without_a_report_is_named() {
     job.workers.iter_mut().for_each(|worker| worker.set_state(WorkerState::Dead));
     ledger.observe(job, *now);
     assert!(ledger.describe().starts[0].cause.starts_with("connection reset; no report from rank 1 "));
+}
+
+#[test]
+fn a_loop_of_restores_is_a_crash_loop_until_a_new_step_or_a_rewind() {
+    for is_rewound in [false, true] {
+        let mut run = Run::new();
+        run.start().train(16).raise();
+        for round in 1..=4 {
+            run.start().restore_itself(10).start().train(6).raise();
+            assert_eq!(run.ledger.booked().problem(), (round >= 3).then_some(Kind::CrashLoop));
+        }
+        if is_rewound {
+            run.wait(1).rewind(5).start().train(1).raise();
+        } else {
+            run.start().restore_itself(10).start().train(7).raise();
+        }
+        assert_eq!(run.ledger.booked().failed_starts, 0);
+    }
 }

@@ -225,6 +225,7 @@ fn meta_command(payload: &[u8]) -> Words {
             words("job", format!("{} has arrived at step {}", worker(arrival.worker.as_ref()), arrival.step))
         }
         Command::ArriveAll(all) => words("job", format!("{} workers have arrived", all.arrivals.len())),
+        Command::SetArchiveForSchedules(_) => words("archive", "what it keeps changes"),
         Command::ReplaceLease(_) => words("job", "the lease changes"),
         Command::ResizeJob(_) => words("job", "the number of workers changes"),
         Command::LeasePartition(_) => words("job", "a worker asks for a partition"),

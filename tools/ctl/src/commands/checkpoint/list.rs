@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use evershard_checkpoint::manifest::{Ancestor, Descent, Rank};
-use evershard_checkpoint::target::Target;
+use evershard_checkpoint::manifest::Rank;
+use evershard_checkpoint::prune::{self, Summary};
+use evershard_checkpoint::target::{Branch, Target, branches};
 use evershard_health::PositionView;
 use serde::Serialize;
 
@@ -36,9 +37,6 @@ struct CheckpointView {
     runs: BTreeMap<String, PositionView>,
     /// The jobs whose steps in it a restore has discarded.
     abandoned: Vec<String>,
-    /// Those that have an id.
-    #[serde(skip)]
-    jobs: Vec<(JobKey, Ancestor, Descent)>,
     /// The jobs whose local state it lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     incomplete: Vec<String>,
@@ -47,18 +45,13 @@ struct CheckpointView {
     problem: String,
 }
 
-/// A job's name, id and cluster.
-type JobKey = (String, u64, String);
-
-/// Judges by each job's newest checkpoint, which is the last.
-fn mark_abandoned(checkpoints: &mut [CheckpointView]) {
-    let mut newest = BTreeMap::new();
-    for view in checkpoints.iter_mut().rev() {
-        for (key, place, descent) in std::mem::take(&mut view.jobs) {
-            if newest.entry(key.clone()).or_insert(descent).contains(place) == Some(false) {
-                view.abandoned.push(key.0);
-            }
-        }
+fn mark_abandoned(checkpoints: &mut [CheckpointView], mut summaries: Vec<Summary>, branches: &[Branch]) {
+    summaries.sort_by(|a, b| (b.rank, &b.name).cmp(&(a.rank, &a.name)));
+    prune::mark_abandoned(&mut summaries, branches);
+    let by_name = BTreeMap::from_iter(summaries.iter().map(|one| (one.name.as_str(), &one.jobs)));
+    for view in checkpoints {
+        let jobs = by_name.get(view.name.as_str()).copied().into_iter().flatten();
+        view.abandoned = jobs.filter(|job| job.is_abandoned).map(|job| job.key.name.clone()).collect();
     }
 }
 
@@ -74,6 +67,7 @@ impl CheckpointView {
 
 pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, CtlError> {
     let mut checkpoints = Vec::new();
+    let mut summaries = Vec::new();
     for listed in patience::within(global, target, "manifests", target.list()).await? {
         let mut view = CheckpointView {
             rank: Rank::at_most(listed.created_ms),
@@ -86,7 +80,6 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
             steps: BTreeMap::new(),
             runs: BTreeMap::new(),
             abandoned: Vec::new(),
-            jobs: Vec::new(),
             incomplete: Vec::new(),
             hold_ms: 0.0,
             problem: String::new(),
@@ -101,11 +94,8 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
                 view.incomplete = content.incomplete_jobs();
                 for job in &content.jobs {
                     view.runs.extend(job.position().map(|position| (job.name.clone(), position.into())));
-                    let key = (job.name.clone(), job.id, content.cluster.clone());
-                    view.jobs.extend(
-                        (job.id != 0).then(|| (key, Ancestor::of(job, view.rank.state_ms), Descent::of(job))),
-                    );
                 }
+                summaries.push(Summary::of(&content));
             }
             Err(error) if error.is_no_checkpoint() => continue,
             Err(error) if error.is_of_the_store() => return Err(error.into()),
@@ -114,7 +104,8 @@ pub(crate) async fn run(global: &Global, target: &Target) -> Result<ExitCode, Ct
         checkpoints.push(view);
     }
     checkpoints.sort_by(|a, b| (a.rank, &a.name).cmp(&(b.rank, &b.name)));
-    mark_abandoned(&mut checkpoints);
+    let branches = patience::within(global, target, "branches", branches(target)).await?;
+    mark_abandoned(&mut checkpoints, summaries, &branches);
     let is_bad = checkpoints.iter().any(|view| !view.problem.is_empty());
     let view = ListView { checkpoints };
     match global.output {

@@ -33,6 +33,9 @@ Keeps the newest checkpoint and any that match a retention rule. Deletes files t
 references, including those of aborted checkpoints. No files are deleted while a checkpoint is being written,
 and checkpoints started during a prune wait for it. Safe to interrupt: the next prune resumes the work.
 
+The rules count neither abandoned checkpoints nor a schedule's repetitions of one step. Those only fill what is
+left of --keep-last. The newest abandoned one of each hour and day that the other rules cover stays too.
+
 It also keeps a dead job's last complete checkpoint, and with --keep-hourly or --keep-daily any that is dated
 over an hour ahead. No data file is deleted while a manifest is unreadable. A checkpoint waits up to two
 minutes for a prune, and a killed prune blocks checkpoints for 40 s. A killed checkpoint blocks the deletion

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use evershard_proto::v1::{CheckpointSchedule, ClusterScheduleRequest};
 use serde_json::json;
 
@@ -19,6 +19,7 @@ cluster-000002 and so on. They do not contain the schedule, so set it again in a
 
 Examples:
   evershardctl cluster schedule --to s3://bucket/backups --every-minutes 60 --keep-last 24
+  evershardctl cluster schedule --archive-for schedules
   evershardctl cluster schedule --off")]
 pub(crate) struct ScheduleArgs {
     /// Directory or bucket, accessible from every node: file:///path, s3://bucket/path, gs://, az://.
@@ -32,6 +33,18 @@ pub(crate) struct ScheduleArgs {
     /// Disable the schedule. Existing checkpoints are kept.
     #[arg(long, conflicts_with_all = ["to", "every_minutes"])]
     off: bool,
+    /// Whose log the archive keeps. It does not change the schedule.
+    #[arg(long, value_enum, value_name = "WHOM")]
+    archive_for: Option<ArchiveFor>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ArchiveFor {
+    /// Every checkpoint that the cluster has written. This is the default.
+    All,
+    /// Only checkpoints of the cluster's schedule and of the schedules of unfinished jobs. The rest of the log is deleted,
+    /// so other checkpoints can be restored but not replayed.
+    Schedules,
 }
 
 pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode, CtlError> {
@@ -47,17 +60,27 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
     });
     let connection = Connection::open(global).await?;
     let retention = args.retention.rules(&connection.routing)?;
+    let archive_for_schedules = args.archive_for.map(|whom| whom == ArchiveFor::Schedules);
     let (described, _) = connection
         .call("schedule checkpoints of the cluster", |node| {
-            let request = ClusterScheduleRequest { schedule: schedule.clone(), retention };
+            let request =
+                ClusterScheduleRequest { schedule: schedule.clone(), retention, archive_for_schedules };
             async move { node.checkpoints().cluster_schedule(request).await }
         })
         .await?;
+    if archive_for_schedules == Some(true) && !described.is_archive_for_schedules {
+        let what = "the servers do not know --archive-for: upgrade them".to_owned();
+        return Err(CtlError::Usage { what });
+    }
     let view = JobView::of(&described).checkpoints;
+    let archive_for = if described.is_archive_for_schedules { "schedules" } else { "all" };
     match global.output {
-        Output::Json => output::json(&json!({ "checkpoints": view }))?,
+        Output::Json => output::json(&json!({ "checkpoints": view, "archive_for": archive_for }))?,
         Output::Table => {
-            output::text_line(&view.map_or("no scheduled checkpoints".to_owned(), |it| it.to_text(false)))?
+            output::text_line(&view.map_or("no scheduled checkpoints".to_owned(), |it| it.to_text(false)))?;
+            if described.is_archive_for_schedules {
+                output::text_line("the archive keeps only the log of running schedules")?;
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use evershard_checkpoint::target::Target;
 use evershard_checkpoint::when::when;
+use evershard_proto::run::shared_table;
 use evershard_proto::v1::{RestorePlan, RewindJobRequest, RewindPoint, RunPosition};
 use serde_json::{Value, json};
 
@@ -24,16 +25,23 @@ Restores the run's tables, dense layers and position in its data. Other runs do 
 fenced, and continue from the checkpoint when they are started again. Only checkpoints of the run's current
 stage count, and none that an earlier restore has abandoned. Nodes need room for a second copy of the tables.
 
+Tables that the run has only read stay as they are. Checkpoints of the whole cluster count too, if the token may
+read --namespace '*'. To undo a rewind that went too far, name an abandoned checkpoint with --checkpoint.
+
 Examples:
   evershardctl run rewind ranker --before-step 1234 --dry-run
-  evershardctl run rewind ranker --before-step 1234 --yes")]
+  evershardctl run rewind ranker --before-step 1234 --yes
+  evershardctl run rewind ranker --checkpoint ranker-000042")]
 pub(crate) struct RewindArgs {
     /// The run's name.
     name: String,
     /// The checkpoint's run.step must be lower than this.
-    #[arg(long, value_name = "N")]
-    before_step: u64,
-    /// The directory or bucket with its checkpoints [default: that of its schedule].
+    #[arg(long, value_name = "N", required_unless_present = "checkpoint")]
+    before_step: Option<u64>,
+    /// Go to this checkpoint instead, even if it is abandoned.
+    #[arg(long, value_name = "NAME", conflicts_with = "before_step")]
+    checkpoint: Option<String>,
+    /// The directory or bucket with its checkpoints [default: those of its schedule and the cluster's].
     #[arg(long, visible_alias = "from", value_name = "URL")]
     url: Option<String>,
     /// Show what would be discarded, and change nothing.
@@ -52,10 +60,11 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
     let no_job = || CtlError::Usage { what: format!("run {} has not trained in this cluster", run.name) };
     let mut request = RewindJobRequest {
         job: run.job.ok_or_else(no_job)?,
-        before_step: args.before_step,
-        tables: run.tables.iter().chain([&run.state_table]).cloned().collect(),
+        before_step: args.before_step.unwrap_or(u64::MAX),
+        tables: run.own_tables().into_iter().chain([run.state_table.clone()]).collect(),
         url: args.url.clone().unwrap_or_default(),
-        checkpoint: String::new(),
+        checkpoint: args.checkpoint.clone().unwrap_or_default(),
+        may_be_abandoned: args.checkpoint.is_some(),
         dry_run: true,
     };
     require_own_tables(&connection, run, &runs).await?;
@@ -105,33 +114,30 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
             "from": place_json(run.position(), run.clock),
             "to": place_json(point.position, point.clock),
             "discarded_steps": discarded,
-            "tables": run.tables,
+            "tables": run.own_tables(),
+            "read_only": run.read_only,
             "fenced_workers": plan.fenced_workers,
         }))?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Only a run records its tables. For another job, the names must decide.
 async fn require_own_tables(
     connection: &Connection,
     run: &RunView,
     runs: &[RunView],
 ) -> Result<(), CtlError> {
-    let is_named_for = |table: &str, job: &str| format!("{table}.").starts_with(&format!("{job}."));
-    for job in job::gather(connection).await?.into_iter().filter_map(|job| Some(job.definition?.name)) {
-        let is_shared = |table: &&String| match find(runs, &job) {
-            Ok(other) => other.tables.contains(table),
-            Err(_) => is_named_for(table, &job) || !is_named_for(table, &run.name),
-        };
-        if job != run.name
-            && !job.starts_with("evershard.")
-            && let Some(table) = run.tables.iter().find(is_shared)
-        {
-            return Err(CtlError::SharedTable { job, table: table.clone() });
-        }
+    let names = job::gather(connection).await?.into_iter().filter_map(|job| Some(job.definition?.name));
+    let jobs = Vec::from_iter(names.map(|job| {
+        // Before its first commit, a run may train any of its tables.
+        let trained_by = |run: &RunView| if run.clock == 0 { run.tables.clone() } else { run.own_tables() };
+        let trained = runs.iter().find(|run| run.name == job).map(trained_by);
+        (job, trained)
+    }));
+    match shared_table(&run.name, &run.own_tables(), &jobs) {
+        Some((table, job)) => Err(CtlError::SharedTable { job: job.to_owned(), table: table.to_owned() }),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 pub(super) fn place(position: Option<RunPosition>, clock: u64) -> String {
@@ -156,8 +162,12 @@ fn describe(run: &RunView, point: &RewindPoint, plan: &RestorePlan, discarded: O
         point.name,
         place(point.position, point.clock),
         when(point.created_ms),
-        output::printable(&run.tables.join(", ")),
+        output::printable(&run.own_tables().join(", ")),
     );
+    if !run.read_only.is_empty() {
+        let tables = output::printable(&run.read_only.join(", "));
+        text += &format!("\nit leaves alone, because the run has only read them: {tables}");
+    }
     if plan.fenced_workers > 0 {
         text += &format!("\nlive workers that it stops: {}", plan.fenced_workers);
     }

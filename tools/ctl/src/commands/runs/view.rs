@@ -19,6 +19,8 @@ struct Description {
     name: String,
     stage: Option<String>,
     tables: Vec<String>,
+    #[serde(default)]
+    read_only: Vec<String>,
 }
 
 /// The JSON of `run list`.
@@ -36,6 +38,9 @@ pub(super) struct RunView {
     pub(super) epoch: Option<u64>,
     pub(super) batch: Option<u64>,
     pub(super) tables: Vec<String>,
+    /// Those of `tables` that the run has only read.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) read_only: Vec<String>,
     #[serde(skip)]
     pub(super) job: Option<u64>,
     #[serde(skip)]
@@ -43,6 +48,11 @@ pub(super) struct RunView {
 }
 
 impl RunView {
+    /// The tables that go back with the run.
+    pub(super) fn own_tables(&self) -> Vec<String> {
+        self.tables.iter().filter(|table| !self.read_only.contains(table)).cloned().collect()
+    }
+
     pub(super) fn position(&self) -> Option<RunPosition> {
         Some(RunPosition { stage: 0, step: self.step?, epoch: self.epoch, batch: self.batch })
     }
@@ -104,7 +114,11 @@ async fn describe(client: &Client, table: &str) -> Result<Option<Description>, e
     Ok(serde_json::from_slice(&text).ok())
 }
 
-fn view(Description { name, stage, tables }: Description, state_table: &str, jobs: &[JobView]) -> RunView {
+fn view(
+    Description { name, stage, tables, read_only }: Description,
+    state_table: &str,
+    jobs: &[JobView],
+) -> RunView {
     let job = jobs.iter().find(|job| job.name == name);
     let workers = job.map(|job| job.workers.as_slice()).unwrap_or_default();
     let state = match job {
@@ -124,6 +138,7 @@ fn view(Description { name, stage, tables }: Description, state_table: &str, job
         epoch: position.and_then(|it| it.epoch),
         batch: position.and_then(|it| it.batch),
         tables,
+        read_only,
         job: job.map(|job| job.number),
         state_table: state_table.to_owned(),
     }

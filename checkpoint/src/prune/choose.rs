@@ -1,0 +1,132 @@
+//! Which checkpoints stay, for schedules and for `checkpoint prune`.
+//!
+//! The rules count only a job's good checkpoints, and each of its steps once. With `keep_last=3`:
+//!
+//! ```text
+//! newest first:  30   50 (abandoned)   40 (abandoned)   30   20   10
+//! stays:         yes                                         yes  yes
+//! ```
+//!
+//! Repeated and abandoned checkpoints fill what is left of `keep_last`. The hourly and daily rules also keep the newest
+//! abandoned checkpoint of each of their periods, so that a rewind can be undone.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use super::spare::Completeness;
+use super::summary::Summary;
+use super::{Keep, PruneReport};
+use crate::manifest::Rank;
+use crate::name::CheckpointName;
+
+/// Decides which checkpoints stay. `all` has the newest first, which always stays.
+#[must_use]
+pub fn choose(all: &[Summary], keep: Keep, now_ms: u64) -> PruneReport {
+    let mut counted = Vec::new();
+    let mut repeated = Vec::new();
+    let mut abandoned = Vec::new();
+    let mut seen = HashSet::new();
+    for (one, is_abandoned) in all.iter().zip(are_abandoned(all)) {
+        // A manual checkpoint may have been made for a table that no job trains, so it is never a repetition.
+        let subject = one.subject().filter(|job| !job.is_incomplete && !job.steps.is_empty());
+        if is_abandoned {
+            abandoned.push((one.name.clone(), one.date_ms));
+        } else if subject.is_some_and(|job| !seen.insert((&job.key, &job.steps))) {
+            repeated.push(one.name.clone());
+        } else {
+            counted.push((Rank::at_most(u64::MAX - counted.len() as u64), one.name.clone(), one.date_ms));
+        }
+    }
+
+    let dates = counted.iter().map(|(.., date_ms)| *date_ms).collect();
+    let mut staying = keep.of_abandoned(&abandoned, dates, now_ms);
+    let fillers = repeated.into_iter().chain(abandoned.into_iter().map(|(name, _)| name));
+    staying.extend(fillers.take(keep.last().saturating_sub(counted.len())));
+    staying.extend(all.first().map(|newest| newest.name.clone()));
+    let report = keep.part(counted, now_ms);
+    staying.extend(report.kept);
+
+    let mut kept = Vec::from_iter(all.iter().map(|one| one.name.clone()));
+    let mut removed = Vec::from_iter(kept.iter().filter(|name| !staying.contains(*name)).cloned());
+    Completeness::of(all).spare(&kept, &mut removed);
+    let going = BTreeSet::from_iter(&removed);
+    kept.retain(|name| !going.contains(name));
+    PruneReport { kept, removed, misdated: report.misdated, ..PruneReport::default() }
+}
+
+/// A scheduled checkpoint is abandoned if its job is. A manual one is if every job that has advanced in it is.
+fn are_abandoned(all: &[Summary]) -> Vec<bool> {
+    let mut states = HashMap::new();
+    let mut verdicts = Vec::from_iter(all.iter().rev().map(|one| {
+        let mut has_other_progress = false;
+        for job in &one.jobs {
+            let state = (job.clock, job.descent.branch_of(job.clock));
+            has_other_progress |= states.insert(&job.key, state) != Some(state) && !job.is_abandoned;
+        }
+        match one.scheduled_by {
+            Some(_) => one.subject().is_some_and(|job| job.is_abandoned),
+            None => one.jobs.iter().any(|job| job.is_abandoned) && !has_other_progress,
+        }
+    }));
+    verdicts.reverse();
+    verdicts
+}
+
+/// The checkpoints that a schedule made right after a restore, and whose state a newer one has too. Only those may go
+/// while the job's owner can still choose any other. `all` has the newest first.
+#[must_use]
+pub fn surplus_copies(all: &[Summary]) -> Vec<CheckpointName> {
+    let mut seen = HashSet::new();
+    let is_surplus = |one: &&Summary| {
+        let Some(job) = one.subject().filter(|job| !job.is_incomplete) else { return false };
+        let branch = job.descent.branch_of(job.clock);
+        let is_repeated = !seen.insert((job.key.clone(), branch, job.clock, job.steps.clone()));
+        is_repeated && branch != job.descent.restore
+    };
+    all.iter().filter(is_surplus).map(|one| one.name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::sample;
+
+    /// One checkpoint for each half hour, the newest first. A digit is the run's step, and `x` is abandoned.
+    fn kept(steps: &str, (last, hourly): (usize, usize), is_scheduled: bool) -> String {
+        let all = Vec::from_iter((0..).zip(steps.bytes()).map(|(at, step)| {
+            let mut one = Summary::of(&sample());
+            one.name = format!("c{at}").parse().unwrap();
+            one.date_ms = (99 - at) * 1_800_000;
+            one.scheduled_by = is_scheduled.then(|| one.jobs[0].key.name.clone());
+            one.jobs[0].is_abandoned = step == b'x';
+            one.jobs[0].steps = vec![step.into()];
+            one
+        }));
+        let removed = choose(&all, Keep::new(last, hourly, 0).unwrap(), u64::MAX).removed;
+        all.iter()
+            .zip(steps.chars())
+            .map(|(one, step)| if removed.contains(&one.name) { '-' } else { step })
+            .collect()
+    }
+
+    #[test]
+    fn abandoned_and_repeated_checkpoints_push_out_no_others() {
+        assert_eq!(kept("54321", (2, 0), true), "54---");
+        assert_eq!(kept("3xx21", (3, 0), true), "3--21");
+        assert_eq!(kept("3xx21", (4, 0), true), "3x-21");
+        assert_eq!(kept("33321", (2, 0), true), "3--2-");
+        assert_eq!(kept("3x32", (3, 0), true), "3-32");
+        assert_eq!(kept("xx321", (2, 0), true), "x-32-");
+    }
+
+    #[test]
+    fn calendar_rules_keep_abandoned_checkpoints_for_their_periods() {
+        assert_eq!(kept("76xxx54321", (0, 3), true), "7-x-x54---");
+        assert_eq!(kept("765432xx1", (0, 3), true), "7-5-3----");
+    }
+
+    #[test]
+    fn manual_checkpoints_are_abandoned_but_never_repeated() {
+        assert_eq!(kept("3xx21", (3, 0), false), "3--21");
+        assert_eq!(kept("33321", (2, 0), false), "33---");
+    }
+}
