@@ -23,8 +23,12 @@ macro_rules! startup {
     };
 }
 
-const MODULES: [(&str, &str); 3] =
-    [startup!("sitecustomize.py"), startup!("evershard_test_guard.py"), startup!("evershard_test_files.py")];
+const MODULES: [(&str, &str); 4] = [
+    startup!("sitecustomize.py"),
+    startup!("evershard_test_guard.py"),
+    startup!("evershard_test_files.py"),
+    startup!("evershard_test_launchers.py"),
+];
 const VARIABLE: &str = "EVERSHARD_TEST_RESUME";
 /// An invalid namespace, which stops releases that ignore [`VARIABLE`].
 const TRIPWIRE: &str = "this-Evershard-is-older-than-the-test!";
