@@ -96,12 +96,14 @@ def test_a_script_joins_no_running_ray(guarded, tmp_path_factory):
         assert not done.stdout and "the test does not run ray" in done.stderr
 
 
-@pytest.mark.parametrize("way", ["path", "hidden", "cleared"])
+@pytest.mark.parametrize("way", ["path", "hidden", "cleared", "cleared ctl"])
 def test_the_check_says_why_it_refuses(binary, ran, tmp_path, way):
     with socket.create_server(("127.0.0.1", 0)) as real:
         code = f"import evershard as es; es.connect('http://127.0.0.1:{real.getsockname()[1]}', connect_timeout=1)"
         cleared = ["env", "-i", f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}", sys.executable, "-c", code]
+        ctl = ["env", "-i", f"{binary}ctl", f"--endpoints=http://127.0.0.1:{real.getsockname()[1]}", "job", "list"]
         command, words = {
+            "cleared ctl": (["sh", "-c", '"$@" || exit 1', "-", *ctl], "would use the real cluster: pass the env"),
             "path": ([tmp_path / "ssh", "host", "train"], "the test does not run ssh"),
             "hidden": (["sh", "-c", "sbatch job.sh 2> /dev/null; true"], "the test does not run sbatch"),
             "cleared": (["sh", "-c", '"$@" || exit 1', "-", *cleared], "would use the real cluster: pass the env"),

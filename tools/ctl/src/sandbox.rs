@@ -17,6 +17,23 @@ pub(crate) const VARIABLE: &str = "EVERSHARD_TEST_RESUME";
 /// The invalid `EVERSHARD_NAMESPACE` with which a test stops older releases.
 pub(crate) const TRIPWIRE: &str = "this-Evershard-is-older-than-the-test!";
 
+/// The name that `check_resume` gives its process. No program's file can have it.
+const CHECK_PROCESS_NAME: &str = "evershard/check";
+
+/// A process's name and parent.
+fn name_and_parent(pid: u32) -> Option<(String, u32)> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
+    Some((name.to_owned(), fields.split(' ').nth(1)?.parse().ok()?))
+}
+
+/// It also finds a check whose command has cleared its environment.
+fn is_below_a_check() -> bool {
+    let parent = name_and_parent(std::os::unix::process::parent_id());
+    std::iter::successors(parent, |(_, pid)| name_and_parent(*pid))
+        .any(|(name, _)| name == CHECK_PROCESS_NAME)
+}
+
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Sandbox {
     #[serde(skip)]
@@ -37,6 +54,14 @@ impl Sandbox {
     /// `None` outside a test.
     pub(crate) fn find() -> Result<Option<Self>, CtlError> {
         let Some(dir) = std::env::var_os(VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from) else {
+            // The check sets an empty value for its own commands.
+            if std::env::var_os(VARIABLE).is_none() && is_below_a_check() {
+                let what = format!(
+                    "this command runs under check_resume, but has lost {VARIABLE}, and would use the real cluster: \
+                     pass the environment on to it"
+                );
+                return Err(CtlError::Usage { what });
+            }
             return Ok(None);
         };
         match fs::read(dir.join("cluster.json")).and_then(|text| Ok(serde_json::from_slice::<Self>(&text)?)) {
