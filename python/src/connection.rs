@@ -352,7 +352,7 @@ impl Connection {
     fn size(
         &self,
         py: Python<'_>,
-        table: &TableHandle,
+        table: Weights,
         consistency: &str,
         max_staleness_ms: u32,
         node: Option<u64>,
