@@ -73,3 +73,16 @@ def test_assigned_zeros_count_in_a_step_with_other_gradients(small, name):
         parameter.grad = torch.zeros_like(parameter)
     optimizer.step()
     assert_same(ours, plain)
+
+
+def test_a_restart_keeps_dense_weights_that_were_trained_to_zero(small, name):
+    def start():
+        torch.manual_seed(0)
+        model = nn.Linear(2, 1)
+        est.DenseParameters(model, small, name, optimizer=es.FTRL(l1=100.0))
+        return model
+
+    model = start()
+    model(torch.ones(2)).sum().backward()
+    assert not model(torch.ones(2)).any()
+    assert not start()(torch.ones(2)).any()

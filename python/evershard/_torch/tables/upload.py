@@ -97,8 +97,15 @@ def upload_rows(table: Any, weight: torch.Tensor, first: int = 0, finish: Callab
 
 
 def are_initialized(tensors: Sequence[Any], values: Sequence[torch.Tensor]) -> bool:
-    """False if all tensors are still zero although their initial values are not."""
-    return any(tensor.pull().any() for tensor in tensors) or not any(v.is_meta or v.any() for v in values)
+    """False if all tensors are still zero and were never written, although their initial values are not zero."""
+    if any(tensor.pull().any() for tensor in tensors) or not any(v.is_meta or v.any() for v in values):
+        return True
+    return any(map(_is_written, tensors))
+
+
+def _is_written(tensor: Any) -> bool:
+    native = tensor.cluster._settled()
+    return bool(native.size(tensor._in(tensor.cluster, native), "leader", 0, None))
 
 
 def upload_tensors(tensors: Sequence[Any], values: Sequence[torch.Tensor], overwrite: bool) -> None:
