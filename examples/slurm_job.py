@@ -50,7 +50,7 @@ def main() -> None:
     settings: dict[str, Any] = {"local": lambda parameters: torch.optim.Adam(parameters, 0.01), "overlap": True}
     if options.checkpoints:
         # A real model would take one every few minutes.
-        settings["checkpoints"] = es.CheckpointEvery(options.checkpoints.absolute().as_uri(), steps=200, keep_last=3)
+        settings["checkpoints"] = es.CheckpointEvery(options.checkpoints.absolute().as_uri(), seconds=5, keep_last=3)
         settings["if_lost"] = "restore"
     with (
         es.connect(options.endpoints, timeout=120) as cluster,
