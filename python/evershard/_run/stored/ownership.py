@@ -1,8 +1,8 @@
 """Which tables go back with a run, in a rewind and with ``if_lost="restore"``.
 
-A table is the run's if its name has the run's prefix, or once the run has written to it. The run's description lists the
-others as ``read_only``, and ``evershardctl run rewind`` reads the same list. Before release 0.8.0 there was no such list,
-so the tables that a run had then stay its own.
+A table is the run's if its name has the run's prefix, or once the run has written to it. The run's description lists
+the others as ``read_only``, and ``evershardctl run rewind`` reads the same list. Release 0.7.0 stored no such list, so
+the tables that a run had then stay its own.
 """
 
 from __future__ import annotations
