@@ -54,9 +54,9 @@ def own_tables(cluster: Cluster, run: str, tables: Iterable[str]) -> list[str]:
         has_committed = any(worker["clock"] for worker in job["workers"])
         jobs.append((job["name"], _trained_by(cluster, job["name"], has_committed)))
     if shared := _evershard._shared_table(run, own, jobs):
-        table, job = shared
+        table, other = shared
         raise InvalidArgument(
-            f"job {job!r} may also train its table {table!r}. Remove that job, or restore both with cluster.restore()"
+            f"job {other!r} may also train its table {table!r}. Remove that job, or restore both with cluster.restore()"
         )
     return own
 
