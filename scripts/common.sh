@@ -83,7 +83,10 @@ conda_rocksdb() {
 use_rocksdb() {
     local directory
     if [ -z "${ROCKSDB_STATIC:-}" ] && directory="$(conda_rocksdb)"; then
-        export ROCKSDB_LIB_DIR="$directory" RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,$directory"
+        local flag="-Clink-arg=-Wl,-rpath,$directory"
+        export ROCKSDB_LIB_DIR="$directory"
+        # One script may call another. A second copy of the flag would make Cargo compile everything again.
+        [[ " ${RUSTFLAGS:-} " = *" $flag "* ]] || export RUSTFLAGS="${RUSTFLAGS:-} $flag"
     else
         use_static_rocksdb
     fi
