@@ -43,3 +43,22 @@ fn runs_are_rewound_and_lose_their_hosts_beside_a_split() {
     let mut run = Run::of(&history(1, 3, 1, &steps));
     assert_eq!(run.expect_valid()["operations"], json!({"unattended": 3, "split": 1}));
 }
+
+#[test]
+fn runs_lose_their_hosts_beside_slow_frozen_and_draining_holders() {
+    let lose_host = || step(1, json!({"unattended": {"recovery": "lose-host", "expires": false}}));
+    let mut steps = Vec::new();
+    for fault in ["slow", "pause"] {
+        for target in ["leader", "follower"] {
+            let fault = json!({"fault": fault, "target": target, "shard": 0, "millis": 2_000});
+            steps.extend([lose_host(), step(0, json!({"fault": fault}))]);
+        }
+    }
+    for node in 0..2 {
+        steps.extend([lose_host(), step(0, json!({"drain": {"node": node}}))]);
+    }
+    let mut run = Run::of(&history(1, 5, 1, &steps));
+    assert_eq!(run.expect_valid()["operations"], json!({"unattended": 6, "fault": 4, "drain": 2}));
+    let events = run.events(1);
+    assert!(!events.contains("not judged"), "{events}");
+}
