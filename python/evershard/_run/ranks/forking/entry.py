@@ -17,7 +17,7 @@ from evershard.errors import EvershardError, InvalidArgument
 from evershard.launch import from_environment
 
 #: Set in a child and in all that it starts, such as Lightning's other ranks. A server refuses the usual prefix.
-_VARIABLE = "_EVERSHARD_RESTART_HERE"
+_VARIABLE = "_EST_RESTART_HERE"
 
 
 def restart_here(cluster: Cluster, name: str) -> None:
