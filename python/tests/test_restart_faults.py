@@ -236,7 +236,7 @@ def test_a_surviving_host_keeps_its_head(small, tmp_path, index):
 @pytest.mark.parametrize("style", ["plain", "line", "group", "line group"])
 @pytest.mark.parametrize("seed", range(int(os.environ.get("EVERSHARD_TEST_SEEDS", 2))))
 def test_seeded_faults(servers, tmp_path, style, seed):
-    # Whoever makes the process group, the two styles together meet all pairs of kind and point.
+    # Styles with and without their own process group get different seeds, to cover each fault at each point.
     seed = 2 * seed + ("group" in style)
     faults = draw(seed, style, ranks=4)
     print(*faults, sep="\n")

@@ -16,7 +16,7 @@ from evershard.local import free_ports
 
 _POLL_SECONDS = 0.2
 _RETRY_SECONDS = 2.0
-#: Runs in each task. torchrun reads its options from the PET_ variables, and sets the others anew for its ranks.
+#: Each Slurm task runs this script. torchrun reads the PET_ variables as options, and resets the others for its ranks.
 _TASK = """export RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID WORLD_SIZE=$SLURM_STEP_NUM_TASKS
 export PET_NODE_RANK=$RANK PET_NNODES=$WORLD_SIZE PET_MASTER_ADDR=$MASTER_ADDR PET_MASTER_PORT=$MASTER_PORT
 exec "$@"
