@@ -11,8 +11,9 @@ if [ "$(id -u)" != 0 ]; then
 fi
 
 if [ -z "${EVERSHARD_BIN:-}" ]; then
+    scripts/setup.sh build
     use_rocksdb
-    cargo build "${WORKSPACE[@]}"
+    build_programs
     scratch="$(mktemp -d)"
     trap 'rm -rf "$scratch"' EXIT
     use_development_package "$scratch"
