@@ -5,14 +5,22 @@ const LANES: usize = 8;
 
 /// The sum of the squares of `value / scale`: value `i` goes to lane `i % 8`, in order; the lanes are added in pairs at
 /// distance 4, then 2, then 1.
+#[inline(always)]
 pub(super) fn sum_of_squares(values: &[f32], scale: f32) -> f32 {
     let mut lanes = [0.0f32; LANES];
-    for chunk in values.chunks(LANES) {
+    let (chunks, rest) = values.as_chunks::<LANES>();
+    let add = |lanes: &mut [f32; LANES], chunk: &[f32]| {
         for (lane, value) in lanes.iter_mut().zip(chunk) {
             let scaled = *value / scale;
             *lane += scaled * scaled;
         }
+    };
+    for chunk in chunks {
+        add(&mut lanes, chunk);
     }
+    // Otherwise the compiler groups the lanes for the tree below, and the loop above is not one vector.
+    let mut lanes = std::hint::black_box(lanes);
+    add(&mut lanes, rest);
     let [a, b, c, d, e, f, g, h] = lanes;
     ((a + e) + (c + g)) + ((b + f) + (d + h))
 }

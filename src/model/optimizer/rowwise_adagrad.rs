@@ -14,13 +14,14 @@ pub struct RowwiseAdagrad {
 }
 
 /// Updates one row; `sums` holds its one sum. Squares that overflow make the sum infinite and the row rest, as in Adagrad.
-pub(super) fn step(
+#[multiversion::multiversion(targets("x86_64+avx2"))]
+pub(super) fn step<A: Fn(f32, f32) -> f32>(
     weights: &mut [f32],
     sums: &mut [f32],
     gradient: &[f32],
     lr: f32,
     eps: f32,
-    add: impl Fn(f32, f32) -> f32,
+    add: A,
 ) {
     let Some(sum) = sums.first_mut() else { return };
     *sum = add(*sum, sum_of_squares(gradient, 1.0) / gradient.len() as f32);
