@@ -217,6 +217,7 @@ impl<RT: Runtime> Applier<RT> {
                 responder.send(answer);
             }
         }
+        self.log.release_applied(last.index);
         Ok(())
     }
 

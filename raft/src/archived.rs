@@ -2,7 +2,7 @@
 //!
 //! Not here: archiving (`src`), entries on their way to apply (`applier`).
 
-use evershard_storage::log::Entry;
+use evershard_storage::log::{Entry, PayloadFacts};
 
 use crate::applier::committed;
 use crate::cursor::DecodeError;
@@ -17,6 +17,6 @@ use crate::type_config::RaftEntry;
 /// [`DecodeError`]: what it carries is of another build.
 pub fn committed_entry(entry: Entry) -> Result<CommittedEntry, DecodeError> {
     let log_id = log_id(&entry.id());
-    let payload = payload_of(entry.kind, entry.time_ms, entry.payload)?;
+    let payload = payload_of(entry.kind, entry.time_ms, entry.payload, PayloadFacts::default())?;
     Ok(committed(RaftEntry { log_id, payload }))
 }

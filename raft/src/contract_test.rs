@@ -123,6 +123,33 @@ async fn a_long_range_is_applied_without_holding_its_payloads() {
     assert!(refused.is_err() && guard.machine.state() == state, "another entry was applied in its place");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_entry_leaves_the_cache_once_it_is_applied_and_every_follower_is_past_it() {
+    let (guard, mut store, mut applier) = Builder.build().await.expect("builds");
+    let entry = |index: u64| {
+        let command = Command::new(1, vec![0; 1 << 20].into(), None);
+        RaftEntry { log_id: id(1, index), payload: Payload::Normal(command) }
+    };
+    store.blocking_append((1..=6).map(entry)).await.expect("appended");
+    let log = guard.log.group(1, 1).expect("it is there");
+    let first_cached = || (1..=6).find(|index| log.read_cached(*index..7, 1).is_some());
+    let applied = |index| futures_util::stream::iter([Ok((entry(index), None))]);
+
+    let mut follower = store.clone();
+    follower.limited_get_log_entries(1, 2).await.expect("readable");
+    applier.apply(applied(1)).await.expect("applied");
+    assert_eq!(first_cached(), Some(1));
+
+    follower.limited_get_log_entries(5, 6).await.expect("readable");
+    applier.apply(applied(2)).await.expect("applied");
+    assert_eq!(first_cached(), Some(3));
+
+    follower.limited_get_log_entries(1, 2).await.expect("readable from the disk");
+    drop(follower);
+    applier.apply(applied(3)).await.expect("applied");
+    assert_eq!(first_cached(), Some(4));
+}
+
 /// Followers and the applier have recent entries from memory, and a bit may flip there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_memory_damaged_is_sent_and_applied_as_it_was_appended() {

@@ -36,17 +36,30 @@ pub enum DecodeError {
 }
 
 /// Reads fields from the front of a buffer; payloads are slices of it.
-pub(crate) struct Reader {
-    bytes: Bytes,
+pub(crate) struct Reader<B = Bytes> {
+    bytes: B,
 }
 
 impl Reader {
     pub(crate) fn new(bytes: Bytes) -> Self {
         Self { bytes }
     }
+}
+
+impl<B: Buf> Reader<B> {
+    /// Reads from a buffer that need not be contiguous.
+    pub(crate) fn over(bytes: B) -> Self {
+        Self { bytes }
+    }
+
+    /// The buffer, if it has at least `n` bytes.
+    pub(crate) fn at_least(&mut self, n: usize, what: &'static str) -> Result<&mut B, DecodeError> {
+        self.need(n, what)?;
+        Ok(&mut self.bytes)
+    }
 
     fn need(&self, n: usize, what: &'static str) -> Result<(), DecodeError> {
-        if self.bytes.len() < n { Err(DecodeError::Truncated { what }) } else { Ok(()) }
+        if self.bytes.remaining() < n { Err(DecodeError::Truncated { what }) } else { Ok(()) }
     }
 
     pub(crate) fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
@@ -88,7 +101,7 @@ impl Reader {
     /// The next `n` bytes, not copied.
     pub(crate) fn bytes(&mut self, n: usize, what: &'static str) -> Result<Bytes, DecodeError> {
         self.need(n, what)?;
-        Ok(self.bytes.split_to(n))
+        Ok(self.bytes.copy_to_bytes(n))
     }
 
     /// A string with a u16 length.
@@ -104,7 +117,8 @@ impl Reader {
     /// A count of items of at least `item_bytes` each: never more than the bytes left can hold.
     pub(crate) fn count(&mut self, item_bytes: usize, what: &'static str) -> Result<usize, DecodeError> {
         let count = self.u32(what)?;
-        let fits = (count as usize).checked_mul(item_bytes.max(1)).is_some_and(|n| n <= self.bytes.len());
+        let fits =
+            (count as usize).checked_mul(item_bytes.max(1)).is_some_and(|n| n <= self.bytes.remaining());
         if fits { Ok(count as usize) } else { Err(DecodeError::Truncated { what }) }
     }
 
@@ -124,7 +138,7 @@ impl Reader {
 
     /// Nothing may be left.
     pub(crate) fn end(self, what: &'static str) -> Result<(), DecodeError> {
-        match self.bytes.len() {
+        match self.bytes.remaining() {
             0 => Ok(()),
             left => Err(DecodeError::Trailing { what, left }),
         }

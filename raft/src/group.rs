@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evershard_storage::log::GroupLog;
+use evershard_storage::log::{GroupLog, PayloadFacts};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Raft, ReadPolicy};
 use parking_lot::Mutex;
@@ -145,7 +145,17 @@ impl<RT: Runtime> Group<RT> {
     /// At once: [`ProposeError::Exhausted`], [`ProposeError::TooLarge`], [`ProposeError::Stopped`],
     /// [`ProposeError::Halted`]. The others come with the answer.
     pub fn propose(&self, command: Bytes) -> Result<Answer<RT>, ProposeError> {
-        self.submit(command, None, None)
+        self.submit(command, PayloadFacts::default(), None)
+    }
+
+    /// The same for a command that fills its own buffer, which the log then shares. Its CRC-32 protects it up to apply on
+    /// every replica.
+    ///
+    /// # Errors
+    /// As [`Group::propose`].
+    pub fn propose_owned(&self, command: Bytes, crc: u32) -> Result<Answer<RT>, ProposeError> {
+        let facts = PayloadFacts { crc: Some(crc), pinned_bytes: Some(command.len()) };
+        self.submit(command, facts, None)
     }
 
     /// The same for one of many concurrent senders, with a CRC-32 that the caller has verified. That checksum protects the
@@ -154,13 +164,13 @@ impl<RT: Runtime> Group<RT> {
     /// # Errors
     /// As [`Group::propose`].
     pub fn propose_from(&self, sender: u64, command: Bytes, crc: u32) -> Result<Answer<RT>, ProposeError> {
-        self.submit(command, Some(crc), Some(sender))
+        self.submit(command, PayloadFacts { crc: Some(crc), pinned_bytes: None }, Some(sender))
     }
 
     fn submit(
         &self,
         payload: Bytes,
-        crc: Option<u32>,
+        facts: PayloadFacts,
         sender: Option<u64>,
     ) -> Result<Answer<RT>, ProposeError> {
         let inner = &*self.inner;
@@ -173,7 +183,7 @@ impl<RT: Runtime> Group<RT> {
         }
         let exhausted = || ProposeError::Exhausted { in_flight_bytes: inner.budget.bytes() };
         let held = inner.budget.take(payload.len() as u64).ok_or_else(exhausted)?;
-        let (proposal, answer) = Proposal::pair(payload, crc, sender, held, &inner.state);
+        let (proposal, answer) = Proposal::pair(payload, facts, sender, held, &inner.state);
         match inner.proposals.try_send(proposal) {
             Ok(()) => Ok(answer),
             Err(mpsc::error::TrySendError::Full(_)) => Err(exhausted()),

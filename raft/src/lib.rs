@@ -39,6 +39,7 @@ mod membership_codec;
 mod options;
 mod proposer;
 mod purge;
+mod read_positions;
 mod reply;
 mod role_changes;
 mod snapshot;

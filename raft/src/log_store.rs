@@ -1,7 +1,7 @@
 //! openraft's log, over a group's part of the node's log.
 //!
 //! An append hands entries to the node's writer, which makes them readable at once and calls back when one sync for all
-//! groups has made them durable. The node's log copies each payload once.
+//! groups has made them durable.
 //!
 //! Invariants:
 //! - openraft hears of durability only after the bytes are durable, and in order;
@@ -23,7 +23,7 @@ use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::{Arc, Weak};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use evershard_storage::log::{Entry, EntryId, GroupLog};
+use evershard_storage::log::{Entry, EntryId, GroupLog, PayloadFacts};
 use evershard_storage::mutants::Mutant;
 use futures_util::{Stream, StreamExt};
 use openraft::OptionalSend;
@@ -33,8 +33,9 @@ use tokio::sync::oneshot;
 use crate::cursor::{DecodeError, Reader, put_log_id, put_vote};
 use crate::executor::{self, ApplyExecutor};
 use crate::options::RaftLimits;
+use crate::read_positions::{ReadPosition, ReadPositions};
 use crate::state_machine::StateMachine;
-use crate::transport::codec::{ENTRY_COMMAND, payload_crc, payload_of, payload_parts};
+use crate::transport::codec::{ENTRY_COMMAND, payload_facts, payload_of, payload_parts};
 use crate::type_config::{Command, LeaderId, LogId, Payload, RaftEntry, Runtime, TypeConfig, Vote};
 
 const VERSION: u8 = 1;
@@ -49,6 +50,9 @@ pub(crate) struct LogStore<RT> {
     apply_bytes: u64,
     /// Where this reader's last read for a follower ended.
     sent_to: Option<u64>,
+    /// Where that read began. The follower may not have acknowledged those entries yet.
+    position: Option<ReadPosition>,
+    positions: Arc<ReadPositions>,
     _runtime: PhantomData<fn() -> RT>,
 }
 
@@ -61,6 +65,8 @@ impl<RT> Clone for LogStore<RT> {
             append_bytes: self.append_bytes,
             apply_bytes: self.apply_bytes,
             sent_to: None,
+            position: None,
+            positions: Arc::clone(&self.positions),
             _runtime: PhantomData,
         }
     }
@@ -80,6 +86,8 @@ impl<RT: Runtime> LogStore<RT> {
             append_bytes: limits.append_bytes as u64,
             apply_bytes: limits.apply_bytes as u64,
             sent_to: None,
+            position: None,
+            positions: Arc::default(),
             _runtime: PhantomData,
         }
     }
@@ -87,6 +95,12 @@ impl<RT: Runtime> LogStore<RT> {
     /// The next entries to apply, bounded by bytes.
     pub(crate) async fn read_to_apply(&self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
         self.read_or_replay(start, end, self.apply_bytes, true).await
+    }
+
+    /// Lets the applied entries leave the cache, except those that a follower still needs.
+    pub(crate) fn release_applied(&self, applied: u64) {
+        let replicated = self.positions.lowest().map_or(u64::MAX, |next| next.saturating_sub(1));
+        self.log.release_through(applied.min(replicated));
     }
 
     /// An entry, with [`Command::UNREAD`] in the place of a command.
@@ -191,6 +205,7 @@ impl<RT: Runtime> RaftLogReader<TypeConfig<RT>> for LogStore<RT> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
+        self.position.get_or_insert_with(|| self.positions.add(start)).set(start);
         let is_next = self.sent_to == Some(start);
         let entries = if is_next && let Some(cached) = self.log.read_cached_unverified(start..end, self.append_bytes)
             // Other kinds are encoded again, so their checksums do not travel.
@@ -283,8 +298,8 @@ impl<RT: Runtime> RaftLogStorage<TypeConfig<RT>> for LogStore<RT> {
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
         self.log.admitted().await;
         self.announce(&entries);
-        let entries = entries.iter().map(|entry| (log_entry(entry), payload_crc(&entry.payload))).collect();
-        self.log.append_with_checksums(entries, Box::new(move |result| callback.io_completed(result)));
+        let entries = entries.iter().map(|entry| (log_entry(entry), payload_facts(&entry.payload))).collect();
+        self.log.append_with_facts(entries, Box::new(move |result| callback.io_completed(result)));
         Ok(())
     }
 
@@ -321,10 +336,8 @@ fn log_entry(entry: &RaftEntry) -> Entry {
 
 fn raft_entry(entry: Entry, crc: Option<u32>) -> io::Result<RaftEntry> {
     let log_id = log_id(&entry.id());
-    let mut payload = payload_of(entry.kind, entry.time_ms, entry.payload).map_err(unreadable)?;
-    if let Payload::Normal(command) = &mut payload {
-        command.crc = crc;
-    }
+    let facts = PayloadFacts { crc, pinned_bytes: None };
+    let payload = payload_of(entry.kind, entry.time_ms, entry.payload, facts).map_err(unreadable)?;
     Ok(RaftEntry { log_id, payload })
 }
 

@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use evershard_storage::log::PayloadFacts;
 use futures_util::future::{Either, select};
 use openraft::Instant as _;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
@@ -64,7 +65,7 @@ impl<RT: Runtime> Future for Answer<RT> {
 /// A command on its way to openraft.
 pub(crate) struct Proposal<RT: Runtime> {
     payload: Bytes,
-    crc: Option<u32>,
+    facts: PayloadFacts,
     /// Set if it may wait for a round.
     sender: Option<u64>,
     queued_at: RT::Instant,
@@ -75,14 +76,14 @@ impl<RT: Runtime> Proposal<RT> {
     /// A proposal that holds `held` until its outcome is known, and the answer to it.
     pub(crate) fn pair(
         payload: Bytes,
-        crc: Option<u32>,
+        facts: PayloadFacts,
         sender: Option<u64>,
         held: InFlight,
         state: &Arc<ApplierState>,
     ) -> (Self, Answer<RT>) {
         let (reply, receiver) = Reply::pair(Some(held));
         let queued_at = RT::Instant::now();
-        (Self { payload, crc, sender, queued_at, reply }, Answer { receiver, state: Arc::clone(state) })
+        (Self { payload, facts, sender, queued_at, reply }, Answer { receiver, state: Arc::clone(state) })
     }
 }
 
@@ -200,7 +201,7 @@ pub(crate) async fn run_proposer<RT: Runtime>(
             if let Some(term) = replicated.and_then(|_| leader.term_led_now()) {
                 lags.note_proposed(term, time_ms);
             }
-            let command = Command::new(time_ms, proposal.payload, proposal.crc);
+            let command = Command::with_facts(time_ms, proposal.payload, proposal.facts);
             if raft.client_write_ff(command, Some(proposal.reply)).await.is_err() {
                 // openraft is gone; dropping the queue tells everyone who waits.
                 return;

@@ -14,6 +14,7 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
+use evershard_storage::log::PayloadFacts;
 use openraft::alias::{CommittedLeaderIdOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use openraft::impls::leader_id_adv;
 
@@ -35,18 +36,28 @@ pub(crate) struct Command {
     pub time_ms: u64,
     /// Opaque here.
     pub payload: Bytes,
-    /// The CRC-32 that `payload` must have, if known: saves the log and the transport a pass over it.
-    pub crc: Option<u32>,
+    /// What is known of `payload`: saves the log and the transport passes over it.
+    pub facts: PayloadFacts,
     /// False in [`Command::UNREAD`].
     is_read: bool,
 }
 
 impl Command {
     /// Stands for a command that is still in the log. The applier reads it when its turn comes.
-    pub(crate) const UNREAD: Self = Self { time_ms: 0, payload: Bytes::new(), crc: None, is_read: false };
+    pub(crate) const UNREAD: Self = Self {
+        time_ms: 0,
+        payload: Bytes::new(),
+        facts: PayloadFacts { crc: None, pinned_bytes: None },
+        is_read: false,
+    };
 
+    #[cfg(test)]
     pub(crate) fn new(time_ms: u64, payload: Bytes, crc: Option<u32>) -> Self {
-        Self { time_ms, payload, crc, is_read: true }
+        Self::with_facts(time_ms, payload, PayloadFacts { crc, pinned_bytes: None })
+    }
+
+    pub(crate) fn with_facts(time_ms: u64, payload: Bytes, facts: PayloadFacts) -> Self {
+        Self { time_ms, payload, facts, is_read: true }
     }
 
     pub(crate) fn is_read(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Byte queues through which large payloads pass by reference, from a message to its frames and back.
+//! Encodes messages into frames. A large payload becomes a frame of its own, and is not copied.
 
 use std::collections::VecDeque;
 
@@ -48,59 +48,5 @@ unsafe impl BufMut for FrameWriter<'_> {
         }
         self.end_frame();
         self.frames.push_back(source.copy_to_bytes(source.remaining()));
-    }
-}
-
-/// Received frames, read as one sequence of bytes.
-#[derive(Debug, Default)]
-pub(super) struct FrameReader {
-    /// None is empty.
-    frames: VecDeque<Bytes>,
-    remaining: usize,
-}
-
-impl FrameReader {
-    pub(super) fn push(&mut self, frame: Bytes) {
-        const TINY: usize = 1024;
-        self.remaining += frame.len();
-        match self.frames.back_mut() {
-            _ if frame.is_empty() => {}
-            // Bounds the overhead of a peer that sends a byte per frame.
-            Some(last) if last.len() + frame.len() <= TINY => *last = [&last[..], &frame].concat().into(),
-            _ => self.frames.push_back(frame),
-        }
-    }
-}
-
-impl Buf for FrameReader {
-    fn remaining(&self) -> usize {
-        self.remaining
-    }
-
-    fn chunk(&self) -> &[u8] {
-        self.frames.front().map_or(&[], |frame| frame)
-    }
-
-    fn advance(&mut self, mut count: usize) {
-        self.remaining -= count;
-        while let Some(front) = self.frames.front_mut() {
-            if count < front.len() {
-                return front.advance(count);
-            }
-            count -= front.len();
-            self.frames.pop_front();
-        }
-    }
-
-    fn copy_to_bytes(&mut self, count: usize) -> Bytes {
-        if let Some(bytes) =
-            self.frames.front().filter(|frame| frame.len() >= count).map(|frame| frame.slice(..count))
-        {
-            self.advance(count);
-            return bytes;
-        }
-        let mut joined = BytesMut::with_capacity(count);
-        joined.put(self.take(count));
-        joined.freeze()
     }
 }

@@ -13,14 +13,28 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::tokio_stream::{Stream, StreamExt};
 
-use super::chunks::FrameReader;
-use super::{PREFIX_BYTES, check_length, check_status};
+use super::{PREFIX_BYTES, Pieces, check_length, check_status};
+
+/// A message that can be read from its protobuf encoding.
+pub trait Decode: Sized {
+    /// Reads the next `length` bytes of `received`, which has at least that many.
+    ///
+    /// # Errors
+    /// They are not such a message.
+    fn read_from(received: &mut Pieces, length: usize) -> Result<Self, Status>;
+}
+
+impl<M: prost::Message + Default> Decode for M {
+    fn read_from(received: &mut Pieces, length: usize) -> Result<Self, Status> {
+        M::decode(received.take(length)).map_err(|error| Status::internal(error.to_string()))
+    }
+}
 
 /// The messages of one direction of a stream. Ends after its first error.
 #[derive(Debug)]
 pub struct Incoming<M> {
     body: Body,
-    unread: FrameReader,
+    unread: Pieces,
     /// The length of the next message, once its prefix is read.
     length: Option<usize>,
     _message: PhantomData<fn() -> M>,
@@ -30,11 +44,11 @@ impl<M> Incoming<M> {
     /// Reads messages from the body of a gRPC request or response.
     #[must_use]
     pub fn new(body: Body) -> Self {
-        Incoming { body, unread: FrameReader::default(), length: None, _message: PhantomData }
+        Incoming { body, unread: Pieces::default(), length: None, _message: PhantomData }
     }
 }
 
-impl<M: prost::Message + Default> Incoming<M> {
+impl<M: Decode> Incoming<M> {
     /// The next message, or `None` at the end of the stream. Cancel-safe.
     ///
     /// # Errors
@@ -47,11 +61,7 @@ impl<M: prost::Message + Default> Incoming<M> {
         loop {
             while self.unread.remaining() >= self.length.unwrap_or(PREFIX_BYTES) {
                 if let Some(length) = self.length.take() {
-                    return Poll::Ready(
-                        M::decode((&mut self.unread).take(length))
-                            .map(Some)
-                            .map_err(|e| Status::internal(e.to_string())),
-                    );
+                    return Poll::Ready(M::read_from(&mut self.unread, length).map(Some));
                 }
                 if self.unread.get_u8() != 0 {
                     return Poll::Ready(Err(Status::unimplemented("compressed messages are not supported")));
@@ -70,7 +80,7 @@ impl<M: prost::Message + Default> Incoming<M> {
     }
 }
 
-impl<M: prost::Message + Default> Stream for Incoming<M> {
+impl<M: Decode> Stream for Incoming<M> {
     type Item = Result<M, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

@@ -7,6 +7,7 @@
 mod chunks;
 mod incoming;
 mod outgoing;
+mod pieces;
 #[cfg(test)]
 mod tests;
 
@@ -16,9 +17,10 @@ use tonic::codegen::tokio_stream::{Stream, StreamExt};
 use tonic::codegen::{Service, StdError, http};
 use tonic::metadata::MetadataMap;
 
-pub use incoming::Incoming;
+pub use incoming::{Decode, Incoming};
 pub use outgoing::{BATCH_BYTES, Encode};
 use outgoing::{Outgoing, Side};
+pub use pieces::{Piece, Pieces};
 
 /// The method path of `ParameterService.Exchange`.
 pub const EXCHANGE_PATH: &str = "/evershard.v1.ParameterService/Exchange";

@@ -7,7 +7,7 @@ use evershard_proto::v1::LaneFrame;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
 
 /// The field number of `LaneFrame.body`.
-const BODY_FIELD: u32 = 5;
+pub(super) const BODY_FIELD: u32 = 5;
 
 /// A frame's body and the checksum that it must have.
 #[derive(Debug, Default)]

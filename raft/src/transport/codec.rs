@@ -11,11 +11,14 @@
 //! (`snapshot::message`).
 
 use bytes::{BufMut, Bytes, BytesMut};
+use evershard_proto::stream::Pieces;
+use evershard_storage::log::PayloadFacts;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
 use super::Body;
+use super::received::Checksummed;
 use crate::cursor::{
     DecodeError, LOG_ID_BYTES, Reader, VOTE_BYTES, put_log_id, put_option_log_id, put_string, put_vote,
 };
@@ -174,16 +177,21 @@ pub(crate) fn payload_parts(payload: &Payload) -> (u8, u64, Bytes) {
     }
 }
 
-/// The checksum that a payload is known to have.
-pub(crate) fn payload_crc(payload: &Payload) -> Option<u32> {
-    if let Payload::Normal(command) = payload { command.crc } else { None }
+/// What is known of a payload.
+pub(crate) fn payload_facts(payload: &Payload) -> PayloadFacts {
+    if let Payload::Normal(command) = payload { command.facts } else { PayloadFacts::default() }
 }
 
 /// The reverse of [`payload_parts`].
-pub(crate) fn payload_of(kind: u8, time_ms: u64, payload: Bytes) -> Result<Payload, DecodeError> {
+pub(crate) fn payload_of(
+    kind: u8,
+    time_ms: u64,
+    payload: Bytes,
+    facts: PayloadFacts,
+) -> Result<Payload, DecodeError> {
     match kind {
         ENTRY_BLANK => Ok(Payload::Blank),
-        ENTRY_COMMAND => Ok(Payload::Normal(Command::new(time_ms, payload, None))),
+        ENTRY_COMMAND => Ok(Payload::Normal(Command::with_facts(time_ms, payload, facts))),
         ENTRY_MEMBERSHIP => {
             let membership: Membership = membership_codec::decode(payload)?.membership().clone();
             Ok(Payload::Membership(membership))
@@ -227,28 +235,38 @@ pub(crate) fn append_body<RT: Runtime>(request: &AppendEntriesRequest<TypeConfig
         out.put_u64_le(time_ms);
         out.put_u32_le(payload.len() as u32);
         body.push(out.split().freeze(), None);
-        body.push(payload, payload_crc(&entry.payload));
+        body.push(payload, payload_facts(&entry.payload).crc);
     }
     body.push(out.freeze(), None);
     body
 }
 
-/// Decodes a body whose verified checksum is `crc`. The payload of a single entry inherits its checksum from it.
-pub(crate) fn decode_verified_append<RT: Runtime>(
-    body: &Bytes,
+/// Decodes a body that must have the checksum `crc`. Each payload is read once, and keeps its own checksum.
+pub(crate) fn decode_received_append<RT: Runtime>(
+    body: Pieces,
     crc: u32,
 ) -> Result<AppendEntriesRequest<TypeConfig<RT>>, DecodeError> {
-    let mut request = decode_append::<RT>(body.clone())?;
-    if let [RaftEntry { payload: Payload::Normal(command), .. }] = &mut request.entries[..] {
-        command.crc = Some(evershard_proto::checksum::suffix(body, crc, body.len() - command.payload.len()));
+    let mut body = Checksummed::new(body);
+    let request = read_append(Reader::over(&mut body))?;
+    if body.crc() != crc {
+        return Err(DecodeError::Invalid {
+            what: "the unexpected crc32 of an append",
+            value: body.crc().into(),
+        });
     }
     Ok(request)
 }
 
+/// Decodes a body whose checksum was compared.
 pub(crate) fn decode_append<RT: Runtime>(
     body: Bytes,
 ) -> Result<AppendEntriesRequest<TypeConfig<RT>>, DecodeError> {
-    let mut reader = Reader::new(body);
+    read_append(Reader::over(&mut Checksummed::new(body.into())))
+}
+
+fn read_append<RT: Runtime>(
+    mut reader: Reader<&mut Checksummed>,
+) -> Result<AppendEntriesRequest<TypeConfig<RT>>, DecodeError> {
     reader.version(VERSION, "append version")?;
     let vote = reader.vote("append vote")?;
     let prev_log_id = reader.option_log_id("append previous")?;
@@ -262,7 +280,8 @@ pub(crate) fn decode_append<RT: Runtime>(
         let kind = reader.u8("entry kind")?;
         let time_ms = reader.u64("entry time")?;
         let length = reader.u32("entry length")? as usize;
-        let payload = payload_of(kind, time_ms, reader.bytes(length, "entry payload")?)?;
+        let (bytes, facts) = reader.at_least(length, "entry payload")?.payload(length);
+        let payload = payload_of(kind, time_ms, bytes, facts)?;
         if log_id.index() != expected {
             return Err(DecodeError::Invalid { what: "entry index", value: log_id.index() });
         }

@@ -1,6 +1,7 @@
 //! Round trips and noise for everything that travels on a lane.
 
 use bytes::Bytes;
+use evershard_proto::stream::Pieces;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
@@ -53,6 +54,12 @@ fn append() -> impl Strategy<Value = AppendEntriesRequest<C>> {
     )
 }
 
+fn in_frames(body: &[u8], frame_bytes: usize) -> Pieces {
+    let mut pieces = Pieces::default();
+    body.chunks(frame_bytes).for_each(|frame| pieces.push(Bytes::copy_from_slice(frame)));
+    pieces
+}
+
 proptest! {
     #[test]
     fn append_round_trips(request in append()) {
@@ -62,6 +69,26 @@ proptest! {
         prop_assert_eq!(back.prev_log_id, request.prev_log_id);
         prop_assert_eq!(back.leader_commit, request.leader_commit);
         prop_assert_eq!(back.entries, request.entries);
+    }
+
+    #[test]
+    fn a_received_append_has_the_checksum_of_each_command_and_no_flipped_bit(
+        request in append(),
+        frame_bytes in 1..3000usize,
+        bit in any::<proptest::sample::Index>(),
+    ) {
+        let mut body = encode_append(&request).to_vec();
+        let crc = crc32fast::hash(&body);
+        let back = decode_received_append::<Tokio>(in_frames(&body, frame_bytes), crc).expect("decodes");
+        prop_assert_eq!(&back.entries, &request.entries);
+        for entry in &back.entries {
+            if let Payload::Normal(command) = &entry.payload {
+                prop_assert_eq!(command.facts.crc, Some(crc32fast::hash(&command.payload)));
+            }
+        }
+        let bit = bit.index(body.len() * 8);
+        body[bit / 8] ^= 1 << (bit % 8);
+        prop_assert!(decode_received_append::<Tokio>(in_frames(&body, frame_bytes), crc).is_err());
     }
 
     #[test]
@@ -135,6 +162,7 @@ fn payloads_are_slices_of_the_frame() {
     let back = decode_append::<Tokio>(body.clone()).expect("decodes");
     let Payload::Normal(command) = &back.entries[0].payload else { panic!("a command") };
     assert!(frame.contains(&command.payload.as_ptr()), "not copied");
+    assert_eq!(command.facts.pinned_bytes, Some(body.len()));
 }
 
 #[test]

@@ -22,6 +22,7 @@ pub(crate) mod network;
 pub(crate) mod peer_client;
 pub(crate) mod peer_service;
 pub(crate) mod pipeline;
+mod received;
 pub mod router;
 
 use bytes::Bytes;

@@ -3,10 +3,10 @@
 //! Invariants:
 //! - a stream of another cluster or recovery epoch, for another node, or of an unknown lane is refused before its first frame;
 //! - no frame of a stream is taken once this node's recovery epoch is another than the one it was opened under;
-//! - a damaged frame is refused, not guessed at;
+//! - a frame of an unknown kind is refused, not guessed at;
 //! - a stream's tasks end with it.
 //!
-//! Not here: what frames mean (`router`, `endpoint`), TLS (the server).
+//! Not here: what frames mean, and their checksums (`router`, `endpoint`), TLS (the server).
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -25,6 +25,7 @@ use tonic::codegen::{Service, http};
 use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
 
+use super::received::ReceivedFrame;
 use super::{Connection, FrameKind, IncomingFrame, Lane, Refusal, ReplyFrame, Router};
 use crate::options::RaftOptions;
 use crate::type_config::Tokio;
@@ -136,7 +137,7 @@ impl Service<http::Request<Body>> for PeerService {
 /// Reads one stream until it ends; the connection's sessions end with it.
 async fn receive(
     mut connection: Connection<Tokio>,
-    mut frames: Incoming<LaneFrame>,
+    mut frames: Incoming<ReceivedFrame>,
     replies: mpsc::Sender<ReplyFrame>,
     router: Arc<Router<Tokio>>,
     recovery_epoch: u64,
@@ -160,27 +161,21 @@ async fn receive(
             tracing::info!("closing a peer's stream that was opened before an unsafe recovery");
             return;
         }
-        let (id, group, replica) = (frame.id, frame.group, frame.replica);
-        match checked(frame) {
-            Ok(frame) => connection.accept(frame).await,
-            Err(reason) => {
-                let result = Err(Refusal::Unreadable(reason));
+        let LaneFrame { id, group, replica, kind, body_crc32, .. } = frame.head;
+        match FrameKind::of(kind) {
+            Some(kind) => {
+                connection
+                    .accept(IncomingFrame { id, group, replica, kind, body: frame.body, body_crc32 })
+                    .await;
+            }
+            None => {
+                let result = Err(Refusal::Unreadable(format!("kind {kind}")));
                 if replies.send(ReplyFrame { id, group, replica, result }).await.is_err() {
                     return;
                 }
             }
         }
     }
-}
-
-fn checked(frame: LaneFrame) -> Result<IncomingFrame, String> {
-    let found = crc32fast::hash(&frame.body);
-    if found != frame.body_crc32 {
-        return Err(format!("crc32 {found:08x}, expected {:08x}", frame.body_crc32));
-    }
-    let kind = FrameKind::of(frame.kind).ok_or_else(|| format!("kind {}", frame.kind))?;
-    let LaneFrame { id, group, replica, body, body_crc32, .. } = frame;
-    Ok(IncomingFrame { id, group, replica, kind, body, body_crc32 })
 }
 
 fn lay_out(reply: ReplyFrame) -> LaneFrame {

@@ -6,6 +6,7 @@
 //!
 //! Invariants:
 //! - a frame reaches only the replica that it names, and only in the group that it names;
+//! - a body that does not have its checksum is refused;
 //! - what is under way on a connection is bounded; when it is full the connection is not read. What has no session is under way for only as
 //!   long as its sender may wait;
 //! - a session answers every frame it took, also those that openraft dropped after a conflict.
@@ -16,7 +17,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
+use evershard_proto::stream::Pieces;
 use futures_util::StreamExt;
 use openraft::async_runtime::Select2;
 use openraft::raft::AppendEntriesRequest;
@@ -50,9 +52,21 @@ pub struct IncomingFrame {
     /// What it asks.
     pub kind: FrameKind,
     /// Laid out by kind.
-    pub body: Bytes,
-    /// The verified checksum of `body`.
+    pub body: Pieces,
+    /// The checksum that `body` must have.
     pub body_crc32: u32,
+}
+
+impl IncomingFrame {
+    /// Takes the body, if it has its checksum.
+    fn take_body(&mut self) -> Result<Bytes, Refusal> {
+        let body = self.body.copy_to_bytes(self.body.remaining());
+        let found = crc32fast::hash(&body);
+        if found != self.body_crc32 {
+            return Err(Refusal::Unreadable(format!("crc32 {found:08x}, expected {:08x}", self.body_crc32)));
+        }
+        Ok(body)
+    }
 }
 
 /// An answer.
@@ -164,9 +178,10 @@ impl<RT: Runtime> Connection<RT> {
     }
 
     /// Takes the next frame of the lane. Waits when too much is under way.
-    pub async fn accept(&mut self, frame: IncomingFrame) {
+    pub async fn accept(&mut self, mut frame: IncomingFrame) {
         if frame.kind == FrameKind::Ping {
-            return reply(&self.replies, &frame, self.router.liveness.answer(frame.body.clone())).await;
+            let result = frame.take_body().and_then(|body| self.router.liveness.answer(body));
+            return reply(&self.replies, &frame, result).await;
         }
         if frame.kind == FrameKind::Call {
             return self.take_call(frame).await;
@@ -194,7 +209,7 @@ impl<RT: Runtime> Connection<RT> {
         let task = async move {
             // openraft has heard of it by then. A replica that installs a snapshot answers nothing until that is done, minutes later: what
             // is under way for it would fill the lane, and shut out those of all other groups.
-            let answer = endpoint.answer(frame.kind, frame.body.clone());
+            let answer = answer(&endpoint, &mut frame);
             let result = RT::timeout(endpoint.asked_within(), answer).await.unwrap_or(Err(Refusal::Busy));
             reply(&replies, &frame, result).await;
             drop(permit);
@@ -202,14 +217,18 @@ impl<RT: Runtime> Connection<RT> {
         drop(RT::spawn(task));
     }
 
-    async fn take_call(&self, frame: IncomingFrame) {
+    async fn take_call(&self, mut frame: IncomingFrame) {
+        let body = match frame.take_body() {
+            Ok(body) => body,
+            Err(refusal) => return refuse(&self.replies, &frame, refusal).await,
+        };
         // Waiting for room would hold up the entries behind it.
         let Ok(permit) = Arc::clone(&self.under_way).try_acquire_owned() else {
             return refuse(&self.replies, &frame, Refusal::Busy).await;
         };
         let (calls, replies) = (self.router.calls.clone(), self.replies.clone());
         drop(RT::spawn(async move {
-            reply(&replies, &frame, calls.answer::<RT>(frame.body.clone()).await).await;
+            reply(&replies, &frame, calls.answer::<RT>(body).await).await;
             drop(permit);
         }));
     }
@@ -248,6 +267,14 @@ impl<RT: Runtime> Connection<RT> {
     }
 }
 
+async fn answer<RT: Runtime>(
+    endpoint: &Arc<Endpoint<RT>>,
+    frame: &mut IncomingFrame,
+) -> Result<Bytes, Refusal> {
+    let body = frame.take_body()?;
+    endpoint.answer(frame.kind, body).await
+}
+
 async fn refuse(replies: &mpsc::Sender<ReplyFrame>, frame: &IncomingFrame, refusal: Refusal) {
     reply(replies, frame, Err(refusal)).await;
 }
@@ -264,8 +291,8 @@ async fn run_in_turn<RT: Runtime>(
     mut frames: mpsc::Receiver<IncomingFrame>,
     replies: mpsc::Sender<ReplyFrame>,
 ) {
-    while let Some(frame) = frames.recv().await {
-        let result = endpoint.answer(frame.kind, frame.body.clone()).await;
+    while let Some(mut frame) = frames.recv().await {
+        let result = answer(&endpoint, &mut frame).await;
         reply(&replies, &frame, result).await;
     }
 }
@@ -340,19 +367,18 @@ impl<RT: Runtime> AppendRun<'_, RT> {
 
     async fn take(
         &mut self,
-        frame: IncomingFrame,
+        mut frame: IncomingFrame,
         input: &mpsc::Sender<AppendEntriesRequest<TypeConfig<RT>>>,
     ) {
-        match codec::decode_verified_append::<RT>(&frame.body, frame.body_crc32) {
+        match codec::decode_received_append::<RT>(std::mem::take(&mut frame.body), frame.body_crc32) {
             Ok(request) if !self.endpoint.has_room(&request) => {
                 refuse(self.replies, &frame, Refusal::NoRoom).await;
             }
             Ok(request) => {
-                let slim = IncomingFrame { body: Bytes::new(), ..frame };
                 // As long as the queue is, and `taken` is kept below that: there is room, unless openraft is gone,
                 // which the results then say.
                 let _ = input.send(request).await;
-                self.taken.push_back(slim);
+                self.taken.push_back(frame);
             }
             Err(error) => refuse(self.replies, &frame, Refusal::Unreadable(error.to_string())).await,
         }

@@ -362,7 +362,7 @@ impl Transport for SimTransport {
             replica: target.replica,
             kind,
             body_crc32: body.crc(),
-            body: body.into_bytes(),
+            body: body.into_bytes().into(),
         };
         self.net.send(self.node, &target.peer, lane, frame)
     }

@@ -33,7 +33,7 @@ pub struct Entry {
     pub kind: u8,
     /// Leader time, milliseconds; the log does not look.
     pub time_ms: u64,
-    /// The payload; copied once, into memory of its own, when it is appended.
+    /// The payload.
     pub payload: Bytes,
 }
 
@@ -42,6 +42,15 @@ impl Entry {
     pub fn id(&self) -> EntryId {
         EntryId { index: self.index, term: self.term, leader: self.leader }
     }
+}
+
+/// What the caller of an append knows of a payload. Each fact saves the log a pass over it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PayloadFacts {
+    /// The CRC-32 that it must have.
+    pub crc: Option<u32>,
+    /// The size of the buffer that it is part of, which stays allocated while the log shares it.
+    pub pinned_bytes: Option<usize>,
 }
 
 /// An entry's identity.

@@ -295,6 +295,13 @@ impl GroupIndex {
         }
     }
 
+    /// Forgets the cached entries up to `index`, as far as they are durable.
+    pub(super) fn evict_through(&mut self, index: u64) {
+        while !self.cached.is_empty() && Some(self.cached_from()) <= self.durable.min(Some(index)) {
+            self.uncache_first();
+        }
+    }
+
     /// Of these entries, in their order, the cached ones that are not what was appended. As far as they are durable they are forgotten,
     /// with all before them: from now on they are read from their segments. Reads every byte of these, and of no others.
     pub(super) fn forget_damaged(&mut self, mut damaged: Vec<u64>) -> Vec<u64> {
@@ -494,5 +501,5 @@ impl Freed {
 }
 
 fn cached_bytes(sealed: &SealedEntry) -> u64 {
-    sealed.entry.payload.len() as u64 + CACHED_OVERHEAD
+    sealed.pinned_bytes as u64 + CACHED_OVERHEAD
 }

@@ -18,15 +18,19 @@ use super::record::BODY_BYTES_MAX;
 use super::room::LogRoom;
 use super::sealed_entry::SealedEntry;
 use super::shared::Shared;
-use super::{Entry, EntryId, GroupKey, GroupLogState};
+use super::{Entry, EntryId, GroupKey, GroupLogState, PayloadFacts};
 use crate::log::group_index::{GroupIndex, Source};
 use bytes::Bytes;
 use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
+
+/// A cache of up to this size keeps released entries. It saves a quiet node all reads of its log.
+const IDLE_CACHE_BYTES: u64 = 1 << 20;
 
 /// Called once the change is durable, or has failed.
 pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -70,16 +74,24 @@ impl GroupLog {
     /// Appends; readable on return. The first entry must follow the last one there is (or the purged one); on a blank
     /// log it may have any index.
     pub fn append(&self, entries: Vec<Entry>, durable: DurableCallback) {
-        self.append_with_checksums(entries.into_iter().map(|entry| (entry, None)).collect(), durable);
+        self.append_with_facts(
+            entries.into_iter().map(|entry| (entry, PayloadFacts::default())).collect(),
+            durable,
+        );
     }
 
-    /// As [`GroupLog::append`], with the CRC-32 of each payload where the caller has just verified it.
-    pub fn append_with_checksums(&self, entries: Vec<(Entry, Option<u32>)>, durable: DurableCallback) {
+    /// As [`GroupLog::append`], with what the caller knows of each payload.
+    pub fn append_with_facts(&self, entries: Vec<(Entry, PayloadFacts)>, durable: DurableCallback) {
         if let Some((entry, _)) = entries.iter().find(|(entry, _)| entry.payload.len() > BODY_BYTES_MAX) {
             return durable(Err(too_long(entry.payload.len())));
         }
-        let entries: Vec<SealedEntry> =
-            entries.into_iter().map(|(entry, crc)| SealedEntry::copied(entry, crc)).collect();
+        // The cache fills only when entries linger, as for a follower that is down. Copies then hold more of them.
+        let may_share = self.node_cached_bytes() < self.shared.options.cache_bytes / 4 * 3;
+        let seal = |(entry, facts): (Entry, PayloadFacts)| {
+            let pinned_bytes = facts.pinned_bytes.filter(|_| may_share);
+            SealedEntry::appended(entry, PayloadFacts { pinned_bytes, ..facts })
+        };
+        let entries: Vec<SealedEntry> = entries.into_iter().map(seal).collect();
         self.change(durable, |index| {
             let ticket = index.append(&entries).map_err(|misplaced| {
                 let (found, expected) = (misplaced.found, misplaced.expected);
@@ -87,6 +99,22 @@ impl GroupLog {
             })?;
             Ok(Some(Action::Append { ticket, entries }))
         });
+    }
+
+    /// Says that the entries up to `index` are unlikely to be read again. They may leave the cache, so that the next entries
+    /// reuse their memory while the processor still has it cached. They can still be read from the disk.
+    pub fn release_through(&self, index: u64) {
+        if self.node_cached_bytes() <= IDLE_CACHE_BYTES {
+            return;
+        }
+        let mut state = self.group.lock();
+        let cached_before = state.cached_bytes();
+        state.evict_through(index);
+        self.shared.note_cached(cached_before, state.cached_bytes());
+    }
+
+    fn node_cached_bytes(&self) -> u64 {
+        self.shared.cached_bytes.load(Ordering::Relaxed)
     }
 
     /// Replaces the vote.

@@ -43,7 +43,7 @@ mod shared;
 mod stall;
 mod writer;
 
-pub use entry::{Entry, EntryId, GroupKey, GroupLogState, QuarantineCause};
+pub use entry::{Entry, EntryId, GroupKey, GroupLogState, PayloadFacts, QuarantineCause};
 pub use error::LogError;
 pub use group_log::{DurableCallback, GroupLog};
 pub use node_log::{Log, LogStats, QuarantinedGroup, RecoveredGroup, Recovery};

@@ -7,9 +7,12 @@
 //!
 //! Not here: what is done about damage (`reader`), the record (`record`).
 
-use super::Entry;
 use super::record::Seed;
+use super::{Entry, PayloadFacts};
 use bytes::Bytes;
+
+/// A shorter payload is cheap to copy, and would pin a buffer many times its size.
+const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// An entry, and its checksum when it was appended.
 #[derive(Debug, Clone)]
@@ -17,20 +20,27 @@ pub(super) struct SealedEntry {
     pub(super) entry: Entry,
     payload_crc: u32,
     head_crc: u32,
+    /// The memory that the payload keeps allocated.
+    pub(super) pinned_bytes: usize,
 }
 
 impl SealedEntry {
-    /// The same with a payload of its own. One that came with others is a piece of the buffer in which they arrived, and would keep all of
-    /// that in memory for as long as the log's cache has the entry. What is sealed is what came, so a copy that went wrong shows.
-    pub(super) fn copied(entry: Entry, payload_crc: Option<u32>) -> Self {
-        let payload_crc = payload_crc.unwrap_or_else(|| crc32fast::hash(&entry.payload));
-        let entry = Entry { payload: Bytes::copy_from_slice(&entry.payload), ..entry };
-        SealedEntry { head_crc: head_crc(&entry), payload_crc, entry }
+    /// Shares a large payload if the size of its buffer is known, and copies any other. The seal is that of the original, so a
+    /// copy that went wrong shows.
+    pub(super) fn appended(mut entry: Entry, facts: PayloadFacts) -> Self {
+        let payload_crc = facts.crc.unwrap_or_else(|| crc32fast::hash(&entry.payload));
+        let shared = facts.pinned_bytes.filter(|_| entry.payload.len() >= SHARED_BYTES_MIN);
+        if shared.is_none() {
+            entry.payload = Bytes::copy_from_slice(&entry.payload);
+        }
+        let pinned_bytes = shared.unwrap_or(0).max(entry.payload.len());
+        SealedEntry { head_crc: head_crc(&entry), payload_crc, pinned_bytes, entry }
     }
 
     /// Reads every byte of the payload: not for under a lock.
     pub(super) fn new(entry: Entry) -> Self {
-        SealedEntry { head_crc: head_crc(&entry), payload_crc: crc32fast::hash(&entry.payload), entry }
+        let payload_crc = crc32fast::hash(&entry.payload);
+        SealedEntry { head_crc: head_crc(&entry), payload_crc, pinned_bytes: entry.payload.len(), entry }
     }
 
     /// Whether it is what was appended. Reads every byte, too.

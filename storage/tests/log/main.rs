@@ -4,6 +4,7 @@
 
 mod bad_memory;
 mod basics;
+mod cache;
 mod crash;
 mod damage;
 mod full;
