@@ -25,6 +25,7 @@ pub mod run;
 pub mod shard_command;
 pub mod slots;
 pub mod state_table;
+pub mod step_entry;
 pub mod stream;
 pub mod tensor;
 pub mod top_k;

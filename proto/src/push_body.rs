@@ -394,7 +394,14 @@ pub fn checksum_of(body: &[u8]) -> u32 {
     le_u32(body, 4)
 }
 
-/// The checksum of all of `body`, header included, derived from the one that it was sealed with.
+/// Whether `body` has a whole header, and still has the checksum that it was sealed with.
+#[must_use]
+pub fn is_intact(body: &[u8]) -> bool {
+    body.len() >= HEADER_BYTES && crc32fast::hash(&body[8..]) == checksum_of(body)
+}
+
+/// The checksum of all of `body`, header included, derived from the one that it was sealed with. A shard command has its
+/// checksum in the same place, so this holds for one too.
 ///
 /// # Panics
 /// When there is no whole header.

@@ -13,8 +13,8 @@ use prost::Message;
 
 use crate::limits::EVICTED_ROWS_MAX;
 use crate::load_body::LoadBody;
-use crate::push_body::PUSH_VERSION_COUNTED;
-use crate::v1;
+use crate::push_body::{self, PUSH_VERSION_COUNTED};
+use crate::{checksum, v1};
 
 /// A table is created, changed or dropped on this shard.
 pub const KIND_SCHEMA: u8 = 2;
@@ -309,9 +309,14 @@ impl ShardCommand {
 
     /// As [`ShardCommand::decode`], but the sums of a step and the rows of a load share the memory of `bytes`.
     ///
+    /// The body of a prepared part is not read. Whoever uses it must check it with [`push_body::is_intact`].
+    ///
     /// # Errors
     /// As [`ShardCommand::decode`].
     pub fn decode_shared(bytes: &Bytes) -> Result<Self, ShardCommandError> {
+        if let Some(entry) = prepared_part(bytes) {
+            return Ok(ShardCommand::Prepared(entry));
+        }
         Self::decode_with(bytes, |part| bytes.slice_ref(part))
     }
 
@@ -435,6 +440,30 @@ impl ShardCommand {
             }
         }
     }
+}
+
+/// The checksum of a command that consists of `head` and then a sealed push body. Only the body's header is read.
+pub(crate) fn checksum_around(head: &[u8], body: &[u8]) -> u32 {
+    checksum::concat(
+        crc32fast::hash(&head[HEADER_BYTES..]),
+        push_body::checksum_with_header(body),
+        body.len(),
+    )
+}
+
+/// The entry, if it prepares a part and its checksum agrees with that of the part's body.
+fn prepared_part(bytes: &Bytes) -> Option<v1::PreparedEntry> {
+    if bytes.len() < HEADER_BYTES || bytes[..2] != [KIND_PREPARED, SHARD_COMMAND_VERSION] {
+        return None;
+    }
+    let entry = v1::PreparedEntry::decode(bytes.slice(HEADER_BYTES..)).ok()?;
+    let Some(v1::prepared_entry::Action::Prepare(part)) = &entry.action else { return None };
+    let is_last = part.body.as_ptr_range().end == bytes.as_ptr_range().end;
+    if !is_last || part.body.len() < push_body::HEADER_BYTES || entry.step == u64::MAX {
+        return None;
+    }
+    let head = &bytes[..bytes.len() - part.body.len()];
+    (checksum_around(head, &part.body) == le_u32(bytes, 4)).then_some(entry)
 }
 
 /// The lowest version whose builds understand the entry.

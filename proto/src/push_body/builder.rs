@@ -2,7 +2,7 @@
 //!
 //! Not here: the layout itself, and reading it (`push_body.rs`).
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::ids::{code, coded_bytes};
 use super::{
@@ -37,9 +37,13 @@ pub fn under_session(body: &[u8], session: u64, seq: u64) -> Bytes {
 
 /// The body with the checksum of what is in it now.
 fn sealed(mut bytes: BytesMut) -> Bytes {
-    let crc = crc32fast::hash(&bytes[8..]);
-    bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+    set_checksum(&mut bytes);
     bytes.freeze()
+}
+
+fn set_checksum(body: &mut [u8]) {
+    let crc = crc32fast::hash(&body[8..]);
+    body[4..8].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// What a section names its rows by.
@@ -68,6 +72,8 @@ impl Names<'_> {
 /// Lays out a push body.
 #[derive(Debug)]
 pub struct PushBodyBuilder {
+    /// Room in front of `bytes`, in the same allocation.
+    headroom: BytesMut,
     bytes: BytesMut,
     /// Of its sections, ascending.
     tables: Vec<u32>,
@@ -77,11 +83,21 @@ impl PushBodyBuilder {
     /// A body with no sections yet; `capacity` is a hint for its bytes.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        let mut bytes = BytesMut::with_capacity(capacity.max(HEADER_BYTES));
+        Self::behind(BytesMut::new(), BytesMut::with_capacity(capacity.max(HEADER_BYTES)))
+    }
+
+    /// The same with `headroom` bytes in front, where [`PushBodyBuilder::finish_behind`] puts a head.
+    pub(crate) fn with_headroom(headroom: usize, capacity: usize) -> Self {
+        let mut bytes = BytesMut::with_capacity(headroom + capacity.max(HEADER_BYTES));
+        bytes.put_bytes(0, headroom);
+        Self::behind(bytes.split(), bytes)
+    }
+
+    fn behind(headroom: BytesMut, mut bytes: BytesMut) -> Self {
         bytes.put_bytes(0, HEADER_BYTES);
         bytes[0] = KIND_PUSH;
         bytes[1] = PUSH_VERSION;
-        PushBodyBuilder { bytes, tables: Vec::new() }
+        PushBodyBuilder { headroom, bytes, tables: Vec::new() }
     }
 
     /// Adds a section of `keys` and gives the place for its payload (`keys.len() x encoding.row_bytes(dim)` bytes, to
@@ -208,11 +224,33 @@ impl PushBodyBuilder {
     /// Seals the body under its exactly-once identity.
     #[must_use]
     pub fn finish(mut self, session: u64, seq: u64, clock: u64) -> Bytes {
+        self.seal(session, seq, clock);
+        self.bytes.freeze()
+    }
+
+    /// Seals the body, and puts what `head_of` makes of it in front. The body is not copied if the headroom suffices.
+    pub(crate) fn finish_behind(
+        mut self,
+        seq: u64,
+        clock: u64,
+        head_of: impl FnOnce(&[u8]) -> Vec<u8>,
+    ) -> Bytes {
+        self.seal(0, seq, clock);
+        let head = head_of(&self.bytes);
+        let mut whole = self.headroom;
+        whole.advance(whole.len().saturating_sub(head.len()));
+        whole.clear();
+        whole.extend_from_slice(&head);
+        whole.unsplit(self.bytes);
+        whole.freeze()
+    }
+
+    fn seal(&mut self, session: u64, seq: u64, clock: u64) {
         self.bytes[8..16].copy_from_slice(&session.to_le_bytes());
         self.bytes[16..24].copy_from_slice(&seq.to_le_bytes());
         self.bytes[24..32].copy_from_slice(&clock.to_le_bytes());
         let mark = if self.bytes[1] == PUSH_VERSION_IDS { SECTIONS_OF_IDS } else { 0 };
         self.bytes[32..36].copy_from_slice(&(self.tables.len() as u32 | mark).to_le_bytes());
-        sealed(self.bytes)
+        set_checksum(&mut self.bytes);
     }
 }

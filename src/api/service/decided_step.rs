@@ -12,10 +12,9 @@ use evershard_model::{KeyRange, StepAttempt};
 use evershard_node::replica::ShardReplica;
 use evershard_proto::push_body::{PushBody, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::step_entry::StepEntry;
 use evershard_proto::v1::prepared_entry::Action;
-use evershard_proto::v1::{
-    ErrorKind, PrepareStep, PreparedEntry, PreparedPart, ShardSum, StepDecision, StepPublication,
-};
+use evershard_proto::v1::{ErrorKind, PrepareStep, PreparedEntry, ShardSum, StepDecision, StepPublication};
 use evershard_shard::ingest::StepPart;
 
 use super::RequestError;
@@ -164,10 +163,7 @@ async fn prepare_parts(
         let whole = summed.whole(request.inline_bytes as usize).filter(|_| begun.is_none());
         if whole.is_none() {
             let of = begun.map_or(summed.parts, |(_, of)| of);
-            let entry = move |part, body| {
-                let action = Some(Action::Prepare(PreparedPart { part, of, body }));
-                ShardCommand::Prepared(PreparedEntry { job, step, ballot, action })
-            };
+            let entry = StepEntry { job, step, ballot: Some(ballot) };
             if !summed.propose(0..of, entry).await? {
                 return Err(RequestError::new(ErrorKind::Unavailable, "a later attempt has begun"));
             }

@@ -27,7 +27,7 @@ use evershard_node::peer::RecoveryEpoch;
 use evershard_node::replica::{Replicas, ShardReplica};
 use evershard_proto::limits::WORKERS_MAX;
 use evershard_proto::push_body::{Operation, checksum_of};
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::step_entry::StepEntry;
 use evershard_proto::v1::{
     ContributeReply, ContributeRequest, ErrorKind, GroupStanding, StepPublication, StepReply, StepRequest,
     WorkerIdentity,
@@ -303,8 +303,7 @@ impl StepHandler {
                 }
                 // Parts that an earlier leader got through stay, and fix how the others are cut.
                 let (first, of) = known.begun(step).unwrap_or((0, summed.parts));
-                let entry = move |part, body| ShardCommand::Step { job, step, part, of, body };
-                summed.propose(first..of, entry).await?;
+                summed.propose(first..of, StepEntry { job, step, ballot: None }).await?;
             }
             Err(RequestError::new(ErrorKind::Unavailable, format!("step {step} of job {job} took too long")))
         };

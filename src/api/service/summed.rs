@@ -9,7 +9,8 @@ use bytes::Bytes;
 use evershard_model::CommandOutcome;
 use evershard_node::replica::ShardReplica;
 use evershard_process::failpoints::scaled;
-use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::push_body::checksum_with_header;
+use evershard_proto::step_entry::StepEntry;
 use evershard_proto::v1::{Aggregation, ErrorKind, StepPublication};
 use evershard_raft::{Answer, ProposeError};
 use evershard_shard::apply::{Division, EqualRanges, StepParts, StepSum};
@@ -68,24 +69,20 @@ impl<'a> Summed<'a> {
 
     /// The whole sum as a single part, unless it exceeds `bytes_max`.
     pub(super) fn whole(&self, bytes_max: usize) -> Option<Bytes> {
-        let cut = || self.sum.cut(&self.sum.divide(1), 0..1, self.publication.step).pop();
-        (self.sum.bytes() <= bytes_max).then(cut).flatten()
+        (self.sum.bytes() <= bytes_max).then(|| self.sum.whole(self.publication.step))
     }
 
     /// Cuts the sum into `parts.end` parts and logs those in `parts`. Returns false if the shard refused one as out of order.
-    pub(super) async fn propose(
-        &self,
-        parts: Range<u32>,
-        entry: impl Fn(u32, Bytes) -> ShardCommand + Copy + Send + 'static,
-    ) -> Result<bool, RequestError> {
-        let (of, step, sum) = (parts.end, self.publication.step, Arc::clone(&self.sum));
+    pub(super) async fn propose(&self, parts: Range<u32>, entry: StepEntry) -> Result<bool, RequestError> {
+        let of = parts.end;
+        let sum = Arc::clone(&self.sum);
         let division: Arc<Division> = self.run(move || Arc::new(sum.divide(of))).await?;
         let mut ready = Vec::new();
         for from in parts.step_by(PARTS_AT_ONCE as usize) {
             let (sum, division) = (Arc::clone(&self.sum), Arc::clone(&division));
             let commands = move || {
-                let bodies = (from..).zip(sum.cut(&division, from..of.min(from + PARTS_AT_ONCE), step));
-                bodies.map(|(part, body)| entry(part, body).encode()).collect::<Vec<_>>()
+                let batch = from..of.min(from + PARTS_AT_ONCE);
+                batch.map(|part| sum.entry(&division, part, entry)).collect::<Vec<_>>()
             };
             // One batch is cut while the one before it is logged.
             let (next, is_in_order) = tokio::join!(self.run(commands), propose_all(self.replica, ready));
@@ -142,7 +139,7 @@ pub(super) async fn sum_of(
     for number in 0..count {
         let (contributions, schemas) = (Arc::clone(&contributions), Arc::clone(schemas));
         let add = move || {
-            StepSum::of(&contributions, StepPart::read, mean_over, &schemas, (ranges, number))
+            StepSum::of(&contributions, StepPart::body, mean_over, &schemas, (ranges, number))
                 .map(|sum| if is_indexed { sum.indexed() } else { sum })
         };
         adding.push(pool.run_unless(is_small, add));
@@ -211,8 +208,9 @@ async fn propose_one(
     command: &Bytes,
     deadline: Instant,
 ) -> Result<Answer, RequestError> {
+    let crc = checksum_with_header(command);
     loop {
-        match replica.raft.propose(command.clone()) {
+        match replica.raft.propose_owned(command.clone(), crc) {
             Ok(answer) => return Ok(answer),
             Err(ProposeError::Exhausted { .. }) if Instant::now() < deadline => {
                 tokio::time::sleep(PAUSE).await;

@@ -36,6 +36,7 @@ mod split;
 mod step;
 mod step_parts;
 mod step_sum;
+mod table_sum;
 
 use bytes::Bytes;
 use evershard_model::optimizer::Arithmetic;
@@ -52,7 +53,7 @@ pub use preview::Preview;
 pub use push_check::{validate_push, validate_push_except};
 pub use push_refusal::PushRefusal;
 pub use step_parts::{Division, StepParts};
-pub use step_sum::{EqualRanges, NonFiniteStepEvent, StepSum};
+pub use step_sum::{EqualRanges, NonFiniteStepEvent, PartBody, StepSum};
 
 pub use crate::state::ShardScope;
 use crate::state::{AppliedState, AwaitedCuts, NonFiniteJournal, Rows, ShardError};

@@ -40,9 +40,9 @@ impl Preview<'_> {
         let mut update = RowUpdate::of_step(schema, policy, self.arithmetic, self.step, lr);
         let mut scratch = RowUpdateScratch::default();
         for (at, row) in floats.chunks_exact_mut(shape.floats()).enumerate() {
-            let (position, (gradient, occurrences)) = sums[at];
-            self.sum.round_as_logged(gradient, &mut scratch.values);
-            if update.change_copy(keys[at], occurrences, (headers[at], row), &mut scratch) {
+            let (position, (sum, place)) = sums[at];
+            self.sum.read_as_logged(sum, place, &mut scratch.values);
+            if update.change_copy(keys[at], sum.occurrences_at(place), (headers[at], row), &mut scratch) {
                 take(position, &row[..shape.dim as usize]);
             }
         }

@@ -125,8 +125,7 @@ fn check<'a>(
     keys: &'a mut Vec<u64>,
 ) -> Result<PushBody<'a>, Refusal> {
     let scope = target.rows.scope();
-    // Without its checksum, which was compared when it came. An entry from the log's cache was checked by nobody since: in between memory is
-    // trusted (docs/limitations.md, "Corruption detection").
+    // The log has just verified the entry's checksum.
     let body = PushBody::parse_with_keys(bytes, keys)
         .map_err(|source| PushRefusal::Malformed { shard: scope.shard, source }.refusal())?;
     validate_push(&body, schemas, &scope).map_err(|refusal| refusal.refusal())?;

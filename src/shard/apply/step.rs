@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use evershard_model::{CommandOutcome, NonFinite, Source, StepAdmission, StepAttempt, TableSchema, Writer};
-use evershard_proto::push_body::{Operation, PushBody};
+use evershard_proto::push_body::{self, Operation, PushBody};
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
 use evershard_raft::state_machine::Halt;
@@ -35,7 +35,7 @@ pub(super) struct StepPart {
 /// Stores, applies or drops a prepared sum.
 ///
 /// # Errors
-/// As [`apply`].
+/// As [`apply`], and when a stored part was corrupted in memory.
 pub(super) fn apply_prepared(
     target: &Target<'_>,
     scratch: &mut PushScratch,
@@ -60,6 +60,10 @@ pub(super) fn apply_prepared(
             if let Some(body) = parts.get(part as usize).cloned() {
                 let stored = StepPart { job, step, part, of: parts.len() as u32, body };
                 drop(state);
+                if !push_body::is_intact(&stored.body) {
+                    let reason = format!("part {part} of step {step} of job {job} was corrupted in memory");
+                    return Err(Halt { index: target.index, reason });
+                }
                 return apply(target, scratch, &stored);
             }
             steps.progress(job).is_some_and(|known| known.has(step))

@@ -3,21 +3,23 @@
 //! Parts are key ranges of equal width. A key's part therefore depends only on the number of parts, so another leader can
 //! finish a step that is partly logged.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 use evershard_model::KeyRange;
 use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, STEP_BODY_BYTES_HARD_MAX};
 use evershard_proto::push_body::{
     Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
 };
+use evershard_proto::step_entry::StepEntry;
 use evershard_storage::mutants::Mutant;
 use half::bf16;
 
-use super::step_sum::{EqualRanges, NonFiniteStepEvent, StepSum, TableSum};
+use super::step_sum::{EqualRanges, NonFiniteStepEvent, StepSum};
+use super::table_sum::TableSum;
 
 /// Entries of a step, at the most.
 const PARTS_MAX: u32 = 1 << 20;
+/// A part's rows are scattered over the contributions, so each is prefetched this many rows before it is copied.
+const PREFETCH_ROWS: usize = 6;
 
 /// A shard's whole sum of a step.
 #[derive(Debug)]
@@ -55,11 +57,11 @@ impl StepParts {
         &self.non_finite_events
     }
 
-    /// Looks up keys of a table, as [`TableSum::find`] does.
-    pub(super) fn finder<'a>(&'a self, table: u32) -> impl Fn(u64) -> Option<(&'a [f32], u32)> {
+    /// Looks up keys of a table, after [`StepSum::indexed`]. Finds the sum that has a key, and its place there.
+    pub(super) fn finder<'a>(&'a self, table: u32) -> impl Fn(u64) -> Option<(&'a TableSum, usize)> {
         let later = &self.tables[self.tables.partition_point(|(number, _)| *number < table)..];
         let ranges = &later[..later.partition_point(|(number, _)| *number == table)];
-        move |key| ranges.iter().find_map(|(_, range)| range.find(key))
+        move |key| ranges.iter().find_map(|(_, range)| Some((range, range.place_of(key)?)))
     }
 
     /// The rate that the step brings for a table that it changes.
@@ -69,8 +71,9 @@ impl StepParts {
     }
 
     /// Sets `values` to a row's sum as apply will decode it.
-    pub(super) fn round_as_logged(&self, sum: &[f32], values: &mut Vec<f32>) {
-        sum.clone_into(values);
+    pub(super) fn read_as_logged(&self, sum: &TableSum, place: usize, values: &mut Vec<f32>) {
+        values.resize(sum.dim, 0.0);
+        sum.read(place, values);
         if self.encoding == Encoding::Bf16 {
             values.iter_mut().for_each(|value| *value = bf16::from_f32(*value).to_f32());
         }
@@ -117,31 +120,34 @@ impl StepParts {
         Division(parts)
     }
 
-    /// Lays out some parts of a division. `step` is the clock that schedules go by.
-    pub fn cut(&self, division: &Division, parts: Range<u32>, step: u64) -> Vec<Bytes> {
-        // Some parts are fuller than others.
-        let capacity =
-            HEADER_BYTES + self.tables.len() * SECTION_BYTES + self.bytes() / division.0.len() * 9 / 8;
-        let number = |(at, _): &(u32, u32)| self.tables[*at as usize].0;
-        let mut scratch = (Vec::new(), Vec::new());
-        let lay_out = |part: u32| {
-            let mut body = PushBodyBuilder::new(capacity);
-            for rows in division.0[part as usize].chunk_by(|row, next| number(row) == number(next)) {
-                self.add_section(&mut body, rows, &mut scratch);
-            }
-            body.finish(0, u64::from(part) + 1, step)
-        };
-        parts.map(lay_out).collect()
+    /// The whole sum as one body. `step` is the clock that schedules go by.
+    pub fn whole(&self, step: u64) -> Bytes {
+        self.lay_out(&self.divide(1).0[0], PushBodyBuilder::new).finish(0, 1, step)
+    }
+
+    /// The log entry for one part of a division.
+    pub fn entry(&self, division: &Division, part: u32, entry: StepEntry) -> Bytes {
+        let body = self.lay_out(&division.0[part as usize], StepEntry::builder);
+        entry.encode(part, division.0.len() as u32, body)
+    }
+
+    /// `builder` is given the exact size of the body.
+    fn lay_out(&self, rows: &[(u32, u32)], builder: fn(usize) -> PushBodyBuilder) -> PushBodyBuilder {
+        let table_of = |(at, _): &(u32, u32)| &self.tables[*at as usize];
+        let sections = rows.chunk_by(|row, next| table_of(row).0 == table_of(next).0);
+        let section_bytes =
+            |rows: &[(u32, u32)]| SECTION_BYTES + rows.len() * self.row_bytes(&table_of(&rows[0]).1);
+        let mut body = builder(HEADER_BYTES + sections.clone().map(section_bytes).sum::<usize>());
+        let mut scratch = Scratch::default();
+        for rows in sections {
+            self.add_section(&mut body, rows, &mut scratch);
+        }
+        body
     }
 
     /// `rows` are of one table, and not empty.
-    fn add_section(
-        &self,
-        body: &mut PushBodyBuilder,
-        rows: &[(u32, u32)],
-        scratch: &mut (Vec<u64>, Vec<u32>),
-    ) {
-        let (keys, occurrences) = scratch;
+    fn add_section(&self, body: &mut PushBodyBuilder, rows: &[(u32, u32)], scratch: &mut Scratch) {
+        let Scratch { keys, occurrences, values } = scratch;
         keys.clear();
         occurrences.clear();
         for (at, place) in rows {
@@ -151,38 +157,61 @@ impl StepParts {
         }
         let (number, TableSum { dim, lr, .. }) = &self.tables[rows[0].0 as usize];
         let lr = lr.filter(|_| !Mutant::StepRateNotLogged.is_on());
-        let mut payload = if occurrences.is_empty() {
+        let payload = if occurrences.is_empty() {
             body.section(*number, Operation::Gradient, self.encoding, *dim as u32, lr, keys)
         } else {
             body.counted_section(*number, self.encoding, *dim as u32, lr, keys, occurrences)
         };
-        for run in rows.chunk_by(|(at, place), next| (*at, place + 1) == *next) {
-            let (at, first) = run[0];
-            let sums = &self.tables[at as usize].1.sums[first as usize * dim..][..run.len() * dim];
-            let to;
-            (to, payload) = payload.split_at_mut(self.encoding.row_bytes(sums.len()));
-            if self.encoding == Encoding::Bf16 {
-                let to = to.as_chunks_mut().0.iter_mut();
-                to.zip(sums).for_each(|(raw, value)| *raw = bf16::from_f32(*value).to_le_bytes());
-            } else {
-                to.as_chunks_mut().0.iter_mut().zip(sums).for_each(|(raw, value)| *raw = value.to_le_bytes());
+        values.resize(*dim, 0.0);
+        for (position, to) in payload.chunks_exact_mut(self.encoding.row_bytes(*dim)).enumerate() {
+            if let Some((at, place)) = rows.get(position + PREFETCH_ROWS) {
+                self.tables[*at as usize].1.prefetch(*place as usize);
             }
+            let (at, place) = rows[position];
+            self.write_row(&self.tables[at as usize].1, place as usize, to, values);
         }
     }
+
+    #[inline]
+    fn write_row(&self, table: &TableSum, place: usize, to: &mut [u8], values: &mut [f32]) {
+        if self.encoding == Encoding::F32
+            && let Some(bytes) = table.verbatim(place)
+        {
+            return to.copy_from_slice(bytes);
+        }
+        table.read(place, values);
+        if self.encoding == Encoding::Bf16 {
+            let to = to.as_chunks_mut().0.iter_mut();
+            to.zip(values).for_each(|(raw, value)| *raw = bf16::from_f32(*value).to_le_bytes());
+        } else {
+            to.as_chunks_mut().0.iter_mut().zip(values).for_each(|(raw, value)| *raw = value.to_le_bytes());
+        }
+    }
+}
+
+/// Buffers for laying out a section.
+#[derive(Default)]
+struct Scratch {
+    keys: Vec<u64>,
+    occurrences: Vec<u32>,
+    values: Vec<f32>,
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::ops::Range;
     use std::sync::Arc;
 
     use evershard_model::{Action, TableSchema};
     use evershard_proto::encoding::decode_row;
     use evershard_proto::key::key_of;
     use evershard_proto::push_body::PushBody;
+    use evershard_proto::shard_command::ShardCommand;
     use evershard_proto::v1::{NonFinitePolicy, Optimizer, Sgd, TableDefinition, optimizer};
 
     use super::*;
+    use crate::apply::PartBody;
 
     const DIM: u32 = 2;
 
@@ -211,15 +240,21 @@ mod tests {
         mean_over: Option<u32>,
         schemas: &BTreeMap<u32, Arc<TableSchema>>,
     ) -> StepParts {
+        sum_read_as(PartBody::Resident, count, contributions, mean_over, schemas).expect("our own parts")
+    }
+
+    fn sum_read_as(
+        body_of: impl Fn(Bytes) -> PartBody,
+        count: u32,
+        contributions: &[Vec<Bytes>],
+        mean_over: Option<u32>,
+        schemas: &BTreeMap<u32, Arc<TableSchema>>,
+    ) -> std::io::Result<StepParts> {
         let ranges = EqualRanges::new(KeyRange::ALL, count);
-        let sum = |number| {
-            StepSum::of(contributions, |part| Ok(part.clone()), mean_over, schemas, (ranges, number))
-        };
-        StepParts::new(
-            (0..count).map(|number| sum(number).expect("our own parts")).collect(),
-            KeyRange::ALL,
-            false,
-        )
+        let read = |part: &Bytes| Ok(body_of(part.clone()));
+        let sums =
+            (0..count).map(|number| StepSum::of(contributions, read, mean_over, schemas, (ranges, number)));
+        Ok(StepParts::new(sums.collect::<Result<_, _>>()?, KeyRange::ALL, false))
     }
 
     fn sum(contributions: &[Vec<Bytes>], mean_over: Option<u32>) -> StepParts {
@@ -227,7 +262,16 @@ mod tests {
     }
 
     fn cut(sum: &StepParts, of: u32, parts: Range<u32>) -> Vec<Bytes> {
-        sum.cut(&sum.divide(of), parts, 9)
+        let division = sum.divide(of);
+        let body = |part| match ShardCommand::decode(&sum.entry(
+            &division,
+            part,
+            StepEntry { job: 1, step: 9, ballot: None },
+        )) {
+            Ok(ShardCommand::Step { body, .. }) => body,
+            other => panic!("not a part of a step: {other:?}"),
+        };
+        parts.map(body).collect()
     }
 
     /// Every row of the parts, by table and key.
@@ -389,6 +433,68 @@ mod tests {
         };
         for count in 2..=8 {
             assert_eq!(parts(count), parts(1), "{count} ranges");
+        }
+    }
+
+    #[test]
+    fn rows_left_in_their_parts_give_the_bits_of_a_plain_sum() {
+        let of_rank = |rank: u64| {
+            let ids = Vec::from_iter((0..300).map(|at| at * rank));
+            let encoding = Encoding::ALL[rank as usize % 4];
+            let mut builder = PushBodyBuilder::new(0);
+            let payload = builder.id_section(1, (Operation::Gradient, encoding), (DIM, None), &ids, &[]);
+            // Below 64 in each byte, a value is finite in every encoding.
+            payload.iter_mut().zip(rank..).for_each(|(byte, at)| *byte = 48 + (at * 7 % 13) as u8);
+            vec![builder.finish(0, 1, 0)]
+        };
+        let contributions = Vec::from_iter((1..6).map(of_rank));
+        let mut plain = BTreeMap::<(u32, u64), [f32; 2]>::new();
+        for section in
+            contributions.iter().flat_map(|parts| PushBody::parse(&parts[0]).expect("ours").sections())
+        {
+            for (row, key) in section.keys().enumerate() {
+                let mut values = [0.0; 2];
+                decode_row(section.encoding, section.row(row), &mut values);
+                let add = |sum: &mut [f32; 2]| *sum = [sum[0] + values[0], sum[1] + values[1]];
+                plain.entry((1, key)).and_modify(add).or_insert(values);
+            }
+        }
+        let mixed =
+            |part: Bytes| if part.len() % 3 == 0 { PartBody::Loaded(part) } else { PartBody::Resident(part) };
+        for mean_over in [None, Some(1), Some(5)] {
+            let bits =
+                |sum: &[f32; 2]| sum.map(|value| (value / mean_over.unwrap_or(1) as f32).to_bits()).to_vec();
+            let expected = BTreeMap::from_iter(plain.iter().map(|(key, sum)| (*key, bits(sum))));
+            for body_of in [PartBody::Resident, PartBody::Loaded, mixed] {
+                let sum = sum_read_as(body_of, 2, &contributions, mean_over, &schemas()).expect("ours");
+                assert_eq!(rows(&cut(&sum, 3, 0..3)), expected);
+                assert_eq!(rows(&[sum.whole(9)]), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn a_sum_keeps_the_parts_that_are_resident_and_no_spilled_one() {
+        let contributions = [vec![part(1, &[(7, [1.0, 1.0])])]];
+        for (body_of, is_kept) in [(PartBody::Resident as fn(_) -> _, true), (PartBody::Loaded, false)] {
+            let _sum = sum_read_as(body_of, 1, &contributions, None, &schemas());
+            assert_eq!(!contributions[0][0].is_unique(), is_kept);
+        }
+    }
+
+    #[test]
+    fn a_part_with_a_flipped_bit_is_not_summed() {
+        let intact = [7, 8, 9, 10].map(|id| part(1, &[(id, [1.0, 1.0])]));
+        // Bytes 2 and 3 are reserved, and the first two say how the rest is read.
+        for (at, bit) in (0..4).flat_map(|at| (32..intact[0].len() * 8).map(move |bit| (at, bit))) {
+            let mut flipped = intact[at].to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            let mut parts = intact.to_vec();
+            parts[at] = flipped.into();
+            assert!(
+                sum_read_as(PartBody::Resident, 3, &[parts], None, &schemas()).is_err(),
+                "part {at}, bit {bit}"
+            );
         }
     }
 

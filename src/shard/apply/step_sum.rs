@@ -5,25 +5,25 @@
 //!   the first value itself: the same contributions give the same bits, whoever adds them;
 //! - a sum covers one of several key ranges, so that ranges can be summed in parallel without changing a bit;
 //! - a table's learning rate is the first one that a contribution names, and otherwise that of its definition;
+//! - a part's checksum is compared again before it is summed, because it may have waited long for the other workers;
 //! - occurrences of an id are added over contributors, where its table counts them;
 //! - each table's policy for values that are not finite is applied to the gradients before they are added, as it is to a push.
 //!
 //! Not here: who contributes (`ingest::step_buffer`), cutting sums into entries (`step_parts`), what becomes of a sum
 //! that is not finite (`step`).
 
-use std::collections::{BTreeMap, HashMap};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use evershard_model::{Action, BadRows, KeyRange, NonFinite, TableSchema};
-use evershard_proto::encoding::decode_row;
-use evershard_proto::push_body::{Encoding, PushBody, Section};
+use evershard_proto::push_body::{self, PushBody};
 use evershard_storage::mutants::Mutant;
 
 use super::finite::{self, Magnitude};
 use super::non_finite_events::action_of;
+use super::table_sum::{Addend, TableSum};
 
 /// Divides a shard's keys into ranges of equal width. A step's parts are such ranges, so all builds must divide alike.
 #[derive(Debug, Clone, Copy)]
@@ -51,39 +51,13 @@ impl EqualRanges {
     }
 }
 
-/// Keys are mixed already; a multiplication spreads those of a narrow range, too, and the halves change places because the map
-/// takes the low bits first.
-#[derive(Debug, Default)]
-struct KeyHasher(u64);
-
-impl Hasher for KeyHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.0 = self.0.rotate_left(8) ^ u64::from(*byte);
-        }
-    }
-
-    fn write_u64(&mut self, key: u64) {
-        self.0 = key.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
-    }
-}
-
-#[derive(Debug, Default)]
-pub(super) struct TableSum {
-    pub(super) dim: usize,
-    /// The step's own rate, after the table's schedule.
-    pub(super) lr: Option<f32>,
-    /// Of the first keys. The others are added when a section may repeat one.
-    places: HashMap<u64, u32, BuildHasherDefault<KeyHasher>>,
-    /// In order of first appearance.
-    pub(super) keys: Vec<u64>,
-    pub(super) sums: Vec<f32>,
-    /// How often each key came; empty where that does not count.
-    pub(super) occurrences: Vec<u32>,
+/// The bytes of a part of a contribution.
+#[derive(Debug, Clone)]
+pub enum PartBody {
+    /// They are in memory anyway, so a sum may refer to them.
+    Resident(Bytes),
+    /// They were read from the disk, and a sum must not keep them.
+    Loaded(Bytes),
 }
 
 /// The sums of one key range.
@@ -112,10 +86,10 @@ impl StepSum {
     /// are divided by it. Tables that are no more are left out.
     ///
     /// # Errors
-    /// A part cannot be read, or does not parse.
+    /// A part cannot be read, is corrupt, or does not parse.
     pub fn of<P>(
         contributions: &[Vec<P>],
-        read: impl Fn(&P) -> io::Result<Bytes>,
+        read: impl Fn(&P) -> io::Result<PartBody>,
         mean_over: Option<u32>,
         schemas: &BTreeMap<u32, Arc<TableSchema>>,
         (ranges, number): (EqualRanges, u32),
@@ -125,9 +99,15 @@ impl StepSum {
         let (mut values, mut keys) = (Vec::new(), Vec::new());
         let parts =
             contributions.iter().enumerate().flat_map(|(at, parts)| parts.iter().map(move |p| (at, p)));
-        for (contributor, part) in parts {
-            let bytes = read(part)?;
-            let body = PushBody::parse_with_keys(&bytes, &mut keys).map_err(io::Error::other)?;
+        // The ranges take turns at checking a part.
+        for (checker, (contributor, part)) in (0..ranges.count).cycle().zip(parts) {
+            let read = read(part)?;
+            let (PartBody::Resident(bytes) | PartBody::Loaded(bytes)) = &read;
+            let part = matches!(read, PartBody::Resident(_)).then_some(bytes);
+            if part.is_some() && checker == number && !push_body::is_intact(bytes) {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "it was corrupted in memory"));
+            }
+            let body = PushBody::parse_with_keys(bytes, &mut keys).map_err(io::Error::other)?;
             for section in body.sections() {
                 let (table, dim) = (section.table, section.dim);
                 let Some(schema) = schemas.get(&table).filter(|schema| schema.dim() == dim) else { continue };
@@ -148,19 +128,12 @@ impl StepSum {
                 let own = sum.tables.entry(table).or_default();
                 own.dim = dim as usize;
                 own.lr = own.lr.or_else(|| Some(schema.optimizer()?.scheduled(section.lr?, body.clock)));
-                // Ids ascend strictly, so a table's first section of them is its own sum.
-                let is_plain = is_finite && section.has_ids() && section.encoding == Encoding::F32;
-                if is_whole && is_plain && own.keys.is_empty() {
-                    own.copy(&section, schema);
-                } else if section.count() > 0 {
+                // Dividing by 1 changes nothing.
+                own.divisor = mean_over.filter(|count| *count != 1).map(|count| count as f32);
+                if section.count() > 0 {
                     let is_own = |key| is_whole || ranges.number_of(key) == number;
-                    own.add(&section, (schema, is_finite), is_own, &mut values);
+                    own.add(&Addend { section: &section, schema, is_finite, part }, is_own, &mut values);
                 }
-            }
-        }
-        if let Some(count) = mean_over {
-            for table in sum.tables.values_mut() {
-                table.sums.iter_mut().for_each(|value| *value /= count as f32);
             }
         }
         Ok(sum)
@@ -170,63 +143,6 @@ impl StepSum {
     pub fn indexed(mut self) -> Self {
         self.tables.values_mut().for_each(TableSum::index);
         self
-    }
-}
-
-impl TableSum {
-    fn index(&mut self) {
-        let indexed = self.places.len();
-        self.places.extend(self.keys[indexed..].iter().copied().zip(indexed as u32..));
-    }
-
-    /// A key's sum and how often it came, after [`StepSum::indexed`].
-    pub(super) fn find(&self, key: u64) -> Option<(&[f32], u32)> {
-        let place = *self.places.get(&key)? as usize;
-        Some((&self.sums[place * self.dim..][..self.dim], self.occurrences.get(place).copied().unwrap_or(1)))
-    }
-
-    fn copy(&mut self, section: &Section<'_>, schema: &TableSchema) {
-        self.keys.extend(section.keys());
-        self.sums.extend(section.payload().as_chunks().0.iter().map(|raw| f32::from_le_bytes(*raw)));
-        if schema.rules().counts() {
-            self.occurrences.extend((0..section.count()).map(|row| section.occurrences(row)));
-        }
-    }
-
-    fn add(
-        &mut self,
-        section: &Section<'_>,
-        (schema, is_finite): (&TableSchema, bool),
-        is_own: impl Fn(u64) -> bool,
-        values: &mut Vec<f32>,
-    ) {
-        let (dim, counts) = (self.dim, schema.rules().counts());
-        self.index();
-        values.resize(dim, 0.0);
-        for (row, key) in section.keys().enumerate().filter(|(_, key)| is_own(*key)) {
-            decode_row(section.encoding, section.row(row), values);
-            if !is_finite && !finite::are_finite(values) {
-                if schema.non_finite() == NonFinite::SkipRow {
-                    continue;
-                }
-                finite::clip(values);
-            }
-            let next = self.keys.len() as u32;
-            let place = *self.places.entry(key).or_insert(next);
-            if place == next {
-                self.keys.push(key);
-                self.sums.extend_from_slice(values);
-                if counts {
-                    self.occurrences.push(0);
-                }
-            } else {
-                let sums = &mut self.sums[place as usize * dim..][..dim];
-                sums.iter_mut().zip(&*values).for_each(|(sum, value)| *sum += value);
-            }
-            if let Some(occurrences) = self.occurrences.get_mut(place as usize) {
-                *occurrences = occurrences.saturating_add(section.occurrences(row));
-            }
-        }
     }
 }
 

@@ -15,6 +15,8 @@ use evershard_proto::push_body::checksum_of;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::apply::PartBody;
+
 /// A file is freed with its last part, so a stalled step pins at most this much of others' parts per file.
 const FILE_BYTES: u64 = 64 << 20;
 
@@ -27,26 +29,44 @@ pub struct StepPart {
 
 #[derive(Debug, Clone)]
 enum Place {
-    Memory { body: Bytes, _held: Arc<OwnedSemaphorePermit> },
+    Memory(Bytes),
     Disk { file: Arc<File>, offset: u64, length: usize, crc: u32 },
+}
+
+/// A body that counts against the node's budget for as long as anything refers to it, such as a sum.
+struct Budgeted {
+    body: Bytes,
+    _held: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for Budgeted {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
+    }
 }
 
 impl StepPart {
     /// A part in memory, with its share of the node's budget.
     #[must_use]
     pub fn new(body: Bytes, held: OwnedSemaphorePermit) -> Self {
-        Self { checksum: checksum_of(&body), place: Place::Memory { body, _held: Arc::new(held) } }
+        let checksum = checksum_of(&body);
+        Self { checksum, place: Place::Memory(Bytes::from_owner(Budgeted { body, _held: held })) }
     }
 
     /// Its size, unless it was spilled.
     pub fn bytes_in_memory(&self) -> Option<usize> {
-        if let Place::Memory { body, .. } = &self.place { Some(body.len()) } else { None }
+        if let Place::Memory(body) = &self.place { Some(body.len()) } else { None }
+    }
+
+    /// As [`StepPart::read`], for a sum.
+    pub fn body(&self) -> io::Result<PartBody> {
+        self.read().map(if self.bytes_in_memory().is_some() { PartBody::Resident } else { PartBody::Loaded })
     }
 
     /// Blocks on the disk if the part was spilled.
     pub fn read(&self) -> io::Result<Bytes> {
         match &self.place {
-            Place::Memory { body, .. } => Ok(body.clone()),
+            Place::Memory(body) => Ok(body.clone()),
             Place::Disk { file, offset, length, crc } => {
                 let mut body = vec![0; *length];
                 file.read_exact_at(&mut body, *offset)?;
@@ -88,6 +108,18 @@ mod tests {
     use evershard_proto::push_body::PushBodyBuilder;
 
     use super::*;
+
+    #[test]
+    fn a_part_counts_against_the_budget_while_a_row_of_it_is_kept() {
+        let budget = Arc::new(tokio::sync::Semaphore::new(1));
+        let held = Arc::clone(&budget).try_acquire_owned().unwrap();
+        let part = StepPart::new(PushBodyBuilder::new(0).finish(0, 1, 5), held);
+        let row = part.read().unwrap().slice(8..16);
+        drop(part);
+        assert_eq!(budget.available_permits(), 0);
+        drop(row);
+        assert_eq!(budget.available_permits(), 1);
+    }
 
     #[test]
     fn spilled_parts_are_verified_and_their_file_is_freed() {

@@ -9,7 +9,7 @@ use evershard_proto::shard_command::ShardCommand;
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::schema;
 use crate::ShardMachine;
-use crate::apply::{EqualRanges, Preview, StepParts, StepSum};
+use crate::apply::{EqualRanges, PartBody, Preview, StepParts, StepSum};
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;
@@ -23,7 +23,14 @@ fn a_preview_gives_up_once_its_step_has_changed_a_row_in_memory_or_on_disk() {
         .copy_from_slice(&(-3f32).to_le_bytes());
     let (body, schemas) = (body.finish(0, 1, 0), replica.machine().rows().schemas());
     let range = (EqualRanges::new(KeyRange::ALL, 1), 0);
-    let sum = StepSum::of(&[vec![body.clone()]], |part| Ok(part.clone()), None, &schemas, range).unwrap();
+    let sum = StepSum::of(
+        &[vec![body.clone()]],
+        |part| Ok(PartBody::Resident(part.clone())),
+        None,
+        &schemas,
+        range,
+    )
+    .unwrap();
     let sum = StepParts::new(vec![sum.indexed()], KeyRange::ALL, false);
     let preview = |machine: &ShardMachine, index, may_read_disk| {
         let (rows, arithmetic, mut changed) = (machine.rows(), Arithmetic::LongRun, Vec::new());

@@ -34,6 +34,15 @@ pub(super) fn prefetch_row(start: *const u8, floats: usize) {
     prefetch(start.wrapping_add(last));
 }
 
+/// Prefetches the beginning of bytes that are about to be read. The processor fetches the rest of a long run by itself.
+#[inline]
+pub fn prefetch_bytes(bytes: &[u8]) {
+    prefetch_row(
+        bytes.as_ptr(),
+        (bytes.len() / size_of::<f32>()).saturating_sub(HEAD_BYTES / size_of::<f32>()),
+    );
+}
+
 /// Rows of one shape.
 #[derive(Debug)]
 pub(super) struct Arena {

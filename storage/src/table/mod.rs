@@ -38,6 +38,7 @@ mod slot;
 #[cfg(test)]
 mod tests;
 
+pub use arena::prefetch_bytes;
 pub use dirty::SlotSet;
 pub use flush::{DirtyRow, FlushCursor};
 pub use lookup::Probe;
