@@ -28,7 +28,7 @@ use super::peer_poller::PeerPoller;
 use super::readiness::ReadinessProbe;
 use super::stop_wait::wait_for_uploads;
 use super::upkeep::Upkeep;
-use super::{ServerError, cluster_gauges, http};
+use super::{ServerError, cluster_gauges, http, page_keeper};
 
 /// What `run` drives. None of the futures has started.
 pub(super) struct Assembly {
@@ -94,6 +94,7 @@ pub(super) fn assemble(
     tasks.add(|stop| poller.run(stop));
     tasks.add(|stop| shared!(LinkProber(config, node.peers, node.links, view)).run(stop));
     tasks.add(|stop| exporter.run(stop));
+    tasks.add(|stop| page_keeper::run(Arc::clone(&storage.budget), stop));
     let (agents, replaying) = (tasks.futures, backups.part_replayer.replaying.clone());
     let greeter = membership.greeter.clone();
     let markers = backups.markers.clone();

@@ -13,6 +13,7 @@ mod health_gauges;
 mod http;
 mod labels;
 mod link_prober;
+mod page_keeper;
 mod peer_poller;
 mod readiness;
 mod stop_wait;

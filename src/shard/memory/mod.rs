@@ -7,8 +7,10 @@
 
 mod allocator;
 mod budget;
+mod free_pages;
 
 pub use allocator::Allocated;
 pub(crate) use budget::Account;
 pub use budget::MemoryBudget;
 pub use budget::TABLE_BYTES;
+pub use free_pages::FreePages;
