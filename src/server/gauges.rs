@@ -75,6 +75,7 @@ impl Gauges {
             |part: &'static str| metrics::counter!(metric::DISK_WRITTEN_BYTES_TOTAL, "part" => part);
         let log = self.storage.log.stats();
         written("log").absolute(log.written_bytes);
+        written("meta").absolute(self.storage.rocks.record_bytes_written());
         metrics::counter!(metric::LOG_ENTRIES_DAMAGED_TOTAL).absolute(log.damaged_in_memory);
         // What grew, and not the sum of what there is: a replica that goes takes nothing away.
         let compacted = self.replicas.shards().iter().map(|replica| replica.take_compacted_bytes()).sum();

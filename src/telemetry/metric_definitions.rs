@@ -57,8 +57,8 @@ define! { describe_node:
     ALLOCATOR_RESIDENT_BYTES = gauge("evershard_allocator_resident_bytes", Bytes),
         "Resident heap, including free blocks";
     DISK_WRITTEN_BYTES_TOTAL = counter("evershard_disk_written_bytes_total", Bytes),
-        "Bytes written by part: log (without zero fill), flush, compaction. Summed over all nodes and \
-         divided by the push and step bytes, it gives the write amplification";
+        "Bytes written by part: log (without zero fill), flush, compaction, meta (the record that ends a \
+         flush). Summed over all nodes and divided by the push and step bytes, it gives the write amplification";
     SNAPSHOTS_TOTAL = counter("evershard_snapshots_total", Count),
         "Raft snapshots by outcome: sent, received, failed";
     SNAPSHOTS_RESUMED_TOTAL = counter("evershard_snapshots_resumed_total", Count),

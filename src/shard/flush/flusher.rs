@@ -19,9 +19,10 @@ use evershard_telemetry::metric_definitions as metric;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 
+use super::commit_wait::{self, CommitWait};
 use super::meter::{Counters, Meter};
 use super::pacer::{self, Dirtying, Paced};
-use super::policy::{self, Backlog, Decision, DiskShare, Limits, Node, StoreSizes};
+use super::policy::{self, Backlog, Cause, Decision, DiskShare, Limits, Node, StoreSizes};
 use super::{DurableIndex, flush_replica, spill_replica};
 use crate::{ShardMachine, status, warm_up};
 
@@ -49,6 +50,7 @@ struct Replica {
     state: Mutex<ReplicaState>,
     idle: Notify,
     meter: Mutex<Meter>,
+    commit_wait: Mutex<CommitWait>,
 }
 
 #[derive(Debug)]
@@ -150,6 +152,7 @@ impl Flusher {
             state: Mutex::new(state),
             idle: Notify::new(),
             meter: Mutex::new(Meter::new()),
+            commit_wait: Mutex::default(),
         }));
     }
 
@@ -380,6 +383,9 @@ impl Replica {
 
     /// One cycle; true when it is the last.
     fn flush(&self, shared: &Shared, decision: Decision, rate: f64) -> bool {
+        let lacks_memory = || decision.cause == Cause::Dirty || self.machine.waits_for_flush();
+        let must_begin = || lacks_memory() || shared.is_stopping() || self.state.lock().removed;
+        self.commit_wait.lock().wait(&self.machine, commit_wait::WAIT_MAX, must_begin);
         let (began, counters, rows) = (Instant::now(), Counters::of(&self.machine), self.machine.rows());
         let hurry = || decision.is_urgent || self.state.lock().removed || self.machine.waits_for_flush();
         let (wait, is_abandoned) = (|pause| shared.wait(pause), || shared.is_out_of_time());

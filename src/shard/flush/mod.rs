@@ -14,6 +14,7 @@
 //!
 //! Not here: the steps on disk and their crash points (`evershard_storage::rocks`), purging (the raft crate).
 
+pub(crate) mod commit_wait;
 mod cycle;
 mod durable_index;
 mod flusher;

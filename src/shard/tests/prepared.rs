@@ -1,5 +1,8 @@
 //! A prepared sum changes no row until it is committed, and survives flushes, crashes and snapshots.
 
+use std::cell::Cell;
+use std::time::Duration;
+
 use evershard_model::{CommandOutcome, KeyRange};
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
@@ -11,6 +14,7 @@ use evershard_raft::state_machine::{CommittedEntry, StateMachine};
 use super::harness::{Replica, apply, command, flush, flush_with, pull};
 use super::script::schema;
 use crate::ShardMachine;
+use crate::flush::commit_wait::CommitWait;
 
 /// SGD, one column, zeros.
 const TABLE: u32 = 2;
@@ -92,4 +96,53 @@ fn a_step_is_applied_once_wherever_a_flush_or_snapshot_falls() {
             assert_eq!(rows(machine), [3.0, 3.0], "flushed after {flushed} entries");
         }
     }
+}
+
+#[test]
+fn a_bit_that_flips_between_prepare_and_commit_halts_the_replica_and_changes_no_row() {
+    let replica = Replica::new(1, KeyRange::ALL);
+    let machine = replica.machine();
+    machine.apply(&[command(1, schema(TABLE, false)), prepare(2, 3, 0), prepare(3, 3, 1)]).unwrap();
+    {
+        let steps = &mut machine.lock_state().metadata.steps;
+        let mut prepared = steps.prepared().clone();
+        let part = &mut prepared.get_mut(&1).unwrap().parts[0];
+        let mut flipped = part.to_vec();
+        *flipped.last_mut().unwrap() ^= 1;
+        *part = flipped.into();
+        *steps = steps.clone().with_prepared(prepared);
+    }
+    let halt = machine.apply(&[entry(4, 3, Action::Commit(0))]).unwrap_err();
+    assert!(halt.reason.contains("corrupted in memory"), "{halt}");
+    assert_eq!(rows(machine), [0.0, 0.0]);
+}
+
+#[test]
+fn a_flush_waits_for_a_commit_but_not_when_it_must_begin_nor_twice_for_a_stalled_step() {
+    const LONG: Duration = Duration::from_secs(60);
+    let replica = Replica::new(1, KeyRange::ALL);
+    let machine = replica.machine();
+    machine.apply(&[command(1, schema(TABLE, false)), prepare(2, 3, 0), prepare(3, 3, 1)]).unwrap();
+    let mut wait = CommitWait::default();
+    let polls = Cell::new(0);
+    let poll = || {
+        polls.set(polls.get() + 1);
+        polls.get()
+    };
+
+    wait.wait(machine, LONG, || poll() == 3);
+    assert_eq!(polls.take(), 3, "it waits until the flush must begin");
+
+    wait.wait(machine, Duration::from_millis(20), || false);
+    wait.wait(machine, LONG, || poll() == 3);
+    assert_eq!(polls.take(), 0, "the step has outlasted a wait");
+
+    machine.apply(&[prepare(4, 4, 0), prepare(5, 4, 1)]).unwrap();
+    wait.wait(machine, LONG, || {
+        if poll() == 2 {
+            machine.apply(&[entry(6, 4, Action::Commit(0)), entry(7, 4, Action::Commit(1))]).unwrap();
+        }
+        polls.get() == 5
+    });
+    assert_eq!(polls.take(), 2, "it waits for a new attempt, and ends with its commit");
 }

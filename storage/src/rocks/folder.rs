@@ -65,5 +65,5 @@ pub(super) fn remove_leftovers(directory: &Path, generation: u64) -> Result<(), 
 pub fn set_cluster(disk: &dyn Disk, directory: &Path, cluster: &str) -> Result<(), StoreError> {
     let Some(mut record) = MetaRecord::read(disk, directory)? else { return Ok(()) };
     cluster.clone_into(&mut record.identity.cluster);
-    record.write(disk, directory)
+    record.write(disk, directory).map(drop)
 }

@@ -73,13 +73,14 @@ impl MetaRecord {
         self.generation == 1 && self.state == FlushedState::default()
     }
 
-    /// Replaces the record in a folder, durably.
-    pub(super) fn write(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
+    /// Replaces the record in a folder, durably. Returns its size.
+    pub(super) fn write(&self, disk: &dyn Disk, directory: &Path) -> Result<u64, StoreError> {
         let path = directory.join(ReplicaFile::Meta.to_string());
         let bytes = self.encode().ok_or_else(|| StoreError::Refused {
             what: format!("the shard metadata does not fit a meta record of {BYTES_MAX} bytes"),
         })?;
-        write_durably(disk, &path, &bytes).map_err(StoreError::from)
+        write_durably(disk, &path, &bytes)?;
+        Ok(bytes.len() as u64)
     }
 
     /// Reads the record in a folder; `None` when the file is not there.

@@ -111,6 +111,7 @@ pub struct RocksShared {
 #[derive(Default)]
 struct Usage {
     stored_bytes: AtomicU64,
+    record_bytes: AtomicU64,
     is_large: AtomicBool,
     read_time: ReadTime,
 }
@@ -201,6 +202,16 @@ impl RocksShared {
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.usage.stored_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The bytes of all meta records that the stores have written.
+    #[must_use]
+    pub fn record_bytes_written(&self) -> u64 {
+        self.usage.record_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_record_written(&self, bytes: u64) {
+        self.usage.record_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// See [`RocksOptions::direct_reads_above_bytes`].

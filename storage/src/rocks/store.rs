@@ -92,7 +92,7 @@ impl ReplicaStore {
             state: FlushedState::default(),
         };
         // The record comes first: a folder with data and no record is a mistake of somebody, never of a crash.
-        record.write(&RealDisk, directory)?;
+        shared.note_record_written(record.write(&RealDisk, directory)?);
         if let Some(parent) = directory.parent() {
             durable::sync_directory(parent)?;
         }
@@ -342,7 +342,8 @@ impl ReplicaStore {
             .link_to(&directory.join(ReplicaFile::LinkedRocks.to_string()))
             // A compaction that failed stops more than itself, and where nothing is flushed nobody else would notice.
             .inspect_err(|_| changes.reopen |= database.has_failed())
-            .and_then(|()| record.write(&RealDisk, directory));
+            .and_then(|()| record.write(&RealDisk, directory))
+            .map(|bytes| self.shared.note_record_written(bytes));
         match linked {
             Ok(()) => Ok(record.state),
             Err(error) => {
@@ -490,7 +491,8 @@ impl ReplicaStore {
     }
 
     pub(super) fn write_record(&self, changes: &mut Changes, record: &MetaRecord) -> Result<(), StoreError> {
-        record.write(&RealDisk, &self.directory).inspect_err(|error| {
+        let written = record.write(&RealDisk, &self.directory);
+        written.map(|bytes| self.shared.note_record_written(bytes)).inspect_err(|error| {
             // The old record or the new one is on disk, and only a new process can find out which.
             changes.poisoned |= matches!(error, StoreError::Sync { .. });
         })
