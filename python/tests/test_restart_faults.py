@@ -29,10 +29,11 @@ import evershard.torch as est
 from evershard._resume import call
 from evershard._run.opening import tables
 from evershard._run.ranks import meeting
+from evershard._run.ranks.roll_call import RollCall
 
 LEASE = 3
-#: In their order. Before "met", the others cannot tell a frozen rank from one that is still on its way.
-POINTS = ["head", "line", "met", "converting", "opened", "loading", "step", "end"]
+#: In their order. Before "arrived", the others cannot tell a frozen rank from one that is still on its way.
+POINTS = ["head", "line", "arrived", "met", "converting", "opened", "loading", "step", "end"]
 KINDS = ["kill", "raise", "freeze", "replace"]
 PATIENT = ["--heartbeat-ms=100", "--election-min-ms=600", "--election-max-ms=1200", "--disk-stall-ms=8000"]
 
@@ -60,8 +61,10 @@ def train(endpoints, name, shared, style, steps):
             eventually((shared / f"raise-{os.getpid()}").exists)
             raise MemoryError("the fault")
 
-    def reach_after(owner, function, point):
+    def reach_after(owner, function, point, is_once=False):
         def wrapper(*arguments):
+            if is_once:
+                setattr(owner, function, original)
             result = original(*arguments)
             reach(point)
             return result
@@ -78,6 +81,8 @@ def train(endpoints, name, shared, style, steps):
     if "line" in style:
         est.restart_here(cluster, name)
     reach("line")
+    # A waiting rank renews again and again, and would take a fault that is meant for its restart.
+    reach_after(RollCall, "renew", "arrived", is_once=True)
     reach_after(meeting, "meet", "met")
     reach_after(tables, "open_tables", "converting")
     reach_after(call, "_find", "loading")
@@ -226,6 +231,16 @@ def test_a_kill_in_a_step_and_another_in_the_restart(small, tmp_path):
 
 def test_a_host_is_lost_in_a_start_without_the_line(small, tmp_path):
     check(small, tmp_path, "group", (2, 1), [Fault("replace", "opened", 1)])
+
+
+def test_ranks_that_freeze_in_their_meeting_are_killed(small, tmp_path):
+    faults = [Fault("freeze", "arrived", 1), Fault("kill", "step", 2), Fault("freeze", "arrived", 0)]
+    check(small, tmp_path, "plain", (1, 3), faults)
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_host_that_freezes_in_its_head_is_replaced(small, tmp_path, index):
+    check(small, tmp_path, "plain", (2, 1), [Fault("replace", "head", index)])
 
 
 @pytest.mark.parametrize("index", [0, 1])

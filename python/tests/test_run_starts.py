@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import types
 from pathlib import Path
 
 import hosts
@@ -26,7 +27,7 @@ import evershard as es
 import evershard.torch as est
 from evershard._resume import keeper
 from evershard._resume.store import Store
-from evershard._run.ranks import launch, links, processes, start_watch
+from evershard._run.ranks import launch, links, meeting, processes, start_watch
 from evershard._run.stored import slurm_tasks
 from evershard._run.stored.channel import Channel
 
@@ -48,7 +49,7 @@ def arguments(case, team, home):
 @pytest.fixture
 def start(team, tmp_path, enter):
     def start(case, environments=None, **more):
-        more.update(MASTER_PORT=str(hosts.free_port()))
+        more.setdefault("MASTER_PORT", str(hosts.free_port()))
         environments = environments or [{"RANK": rank, "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"} for rank in "01"]
         command = arguments(case, team, tmp_path)
         return [enter(hosts.Host(tempfile.mktemp(dir=tmp_path), command, **one, **more)) for one in environments]
@@ -73,6 +74,68 @@ def one_freezes_before_its_loop(cluster, home):
 def test_a_rank_that_freezes_before_its_first_loop_is_noticed(start, frozen, more):
     other = start(one_freezes_before_its_loop, FROZEN=str(frozen), **more)[1 - frozen]
     assert other.status(60) == 1 and f"because rank {frozen} on host" in other.log and "silent for 2 s" in other.log
+
+
+def meets(cluster, home):
+    def pause(seconds):
+        Path("waits").touch()
+        time.sleep(seconds)
+
+    meeting.time = types.SimpleNamespace(monotonic=time.monotonic, sleep=pause)
+    with open_run(cluster, directory=home, lease=2) as run:
+        loop(run)
+
+
+@pytest.fixture
+def arrive(start):
+    """Starts one of two ranks, with a store that outlives them as torchrun's does."""
+    store = dist.TCPStore("127.0.0.1", 0, 1, is_master=True, wait_for_workers=False)
+
+    def arrive(rank, restarts=0, port=None):
+        place = {"RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
+        launcher = {"TORCHELASTIC_USE_AGENT_STORE": "True", "TORCHELASTIC_RESTART_COUNT": str(restarts)}
+        return start(meets, [place], MASTER_PORT=str(port or store.port), **launcher)[0]
+
+    return arrive
+
+
+def waiting(rank):
+    eventually((rank.home / "waits").exists)
+    return rank
+
+
+@pytest.mark.parametrize("frozen", [0, 1])
+def test_a_rank_that_has_frozen_before_the_others_arrive_ends_their_first_start(arrive, frozen):
+    waiting(arrive(frozen)).freeze()
+    other = arrive(1 - frozen)
+    assert other.status(60) == 1 and f"because rank {frozen} on host" in other.log and "silent for 2 s" in other.log
+
+
+@pytest.mark.parametrize("frozen", [0, 1])
+def test_a_restart_names_the_frozen_rank_and_meets_its_replacement(arrive, frozen):
+    waiting(arrive(frozen)).freeze()
+    other = arrive(1 - frozen, restarts=1)
+    eventually(lambda: f"waits for a replacement, because rank {frozen} on host" in other.log)
+    assert_succeed([other, arrive(frozen)])
+
+
+@pytest.mark.parametrize("early", [0, 1])
+def test_ranks_may_arrive_more_than_a_lease_apart(arrive, early):
+    assert_succeed([arrive(0), arrive(1)])
+    first = waiting(arrive(early))
+    time.sleep(3.5)
+    assert_succeed([first, arrive(1 - early)])
+    assert "silent" not in first.log
+
+
+def test_a_frozen_store_ends_a_first_start_and_a_restart_meets_its_replacement(arrive):
+    port = hosts.free_port()
+    with socket.create_server(("127.0.0.1", port)):
+        first, restarted = arrive(1, port=port), arrive(1, restarts=1, port=port)
+        assert first.status(30) == 1 and "the store at $MASTER_ADDR has not answered for 2 s" in first.log
+        eventually(lambda: "waits for a replacement, because the store" in restarted.log)
+    store = dist.TCPStore("127.0.0.1", port, 1, is_master=True, wait_for_workers=False)
+    assert_succeed([restarted, arrive(0, port=store.port)])
 
 
 def one_holds_the_gil(cluster, home):

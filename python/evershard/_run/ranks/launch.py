@@ -71,10 +71,6 @@ def lacks_group() -> bool:
     return not world_size() and from_environment().world_size > 1
 
 
-def store_outlives_ranks() -> bool:
-    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-
-
 def join_ranks(device: torch.device, may_be_alone: bool, lease: float) -> bool:
     """Initializes the process group. With `may_be_alone`, it returns False if the other ranks do not come soon."""
     if device.type == "cuda":
@@ -107,7 +103,7 @@ def _form_group(backend: str, timeout: datetime.timedelta | None, lease: float, 
         if not os.environ.get(variable):
             raise ValueError(f"${variable} is not set, so the ranks cannot meet: set it, or start them with torchrun")
     rank, size = from_environment()[:2]
-    watch = start_watch.begin(rank, size, lease)
+    watch = start_watch.begin(rank, size, lease, from_environment().restart_count > 0)
     with start_watch.ending_on_error():
         try:
             store = meeting.open_store(watch, datetime.timedelta(seconds=ALONE_SECONDS) if may_be_alone else None)

@@ -8,10 +8,13 @@ for each start, and the others believe it only once they have seen that rank 0 i
     adds to beats/TOKEN, again and again     reads the offer until its beats change
                                              links itself to that port, and adds to ready/TOKEN
     adds _GO to beats/TOKEN when all are     waits for _GO
+
+Until a rank has its link, a `RollCall` shows whether it is alive.
 """
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import json
 import os
@@ -22,7 +25,8 @@ from collections.abc import Iterator
 
 import torch.distributed as dist
 
-from evershard._run.ranks.links import CONNECT_SECONDS, Links
+from evershard._run.ranks.links import CONNECT_SECONDS, Links, Loss
+from evershard._run.ranks.roll_call import RollCall
 from evershard._run.ranks.start_watch import StartWatch
 
 _GO = 1 << 40
@@ -32,10 +36,14 @@ _OPEN_SECONDS = 60.0
 _STORE = "the store at $MASTER_ADDR"
 
 
+def store_outlives_ranks() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+
+
 def open_store(watch: StartWatch, timeout: datetime.timedelta | None = None) -> dist.Store:
     """The store of the launcher, or else of rank 0. It waits for the store's host, by default for 30 minutes."""
     if watch.links.rank and timeout is None:
-        _await_port(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        _await_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), watch)
         watch.expect(_STORE, max(_OPEN_SECONDS, watch.links.seconds))
     store: dist.Store = next(dist.rendezvous("env://", timeout=timeout or dist.default_pg_timeout))[0]
     watch.relax()
@@ -69,23 +77,28 @@ def link(links: Links, port: int, token: str) -> None:
 
 def _lead(store: dist.Store, watch: StartWatch) -> str:
     links = watch.links
+    roll_call = RollCall(store, watch)
     store.set("offer", json.dumps([links.token, links.port]))
     store.add("offers", 1)
     for _ in _polls():
         watch.expect(_STORE)
         if store.add(f"ready/{links.token}", 0) == links.size - 1:
+            roll_call.withdraw()
             store.add(f"beats/{links.token}", _GO)
             return links.token
+        roll_call.renew()
         store.add(f"beats/{links.token}", 1)
     missing = [rank for rank in range(1, links.size) if not store.add(f"ready/{links.token}/{rank}", 0)]
     raise TimeoutError(f"the ranks {missing} have not started: see their errors")
 
 
 def _follow(store: dist.Store, watch: StartWatch) -> str:
-    token, port = _await_offer(store, watch)
+    roll_call = RollCall(store, watch)
+    token, port = _await_offer(store, watch, roll_call)
     watch.relax()
     link(watch.links, port, token)
     watch.expect("rank 0")
+    roll_call.withdraw()
     # This rank may replace one that was ready already.
     if store.add(f"ready/{token}/{watch.links.rank}", 1) == 1:
         store.add(f"ready/{token}", 1)
@@ -94,16 +107,19 @@ def _follow(store: dist.Store, watch: StartWatch) -> str:
         beats = store.add(f"beats/{token}", 0)
         if beats >= _GO:
             return token
-        if beats != seen:
+        # The beats pause while another thread of rank 0 holds the GIL, and its link does not.
+        if beats != seen or watch.links.is_complete:
             watch.expect("rank 0")
         seen = beats
+        roll_call.renew()
     raise TimeoutError("not all ranks have started: see the error of rank 0")
 
 
-def _await_offer(store: dist.Store, watch: StartWatch) -> tuple[str, int]:
+def _await_offer(store: dist.Store, watch: StartWatch, roll_call: RollCall) -> tuple[str, int]:
     seen = ("", 0)
     for _ in _polls():
         watch.expect(_STORE)
+        roll_call.renew()
         if not store.add("offers", 0):
             continue
         token, port = json.loads(store.get("offer"))
@@ -114,13 +130,20 @@ def _await_offer(store: dist.Store, watch: StartWatch) -> tuple[str, int]:
     raise TimeoutError("rank 0 has not started: see its errors")
 
 
-def _await_port(host: str, port: int) -> None:
+def _await_store(host: str, port: int, watch: StartWatch) -> None:
+    """The kernel accepts connections for a frozen store too, but only a live one closes them."""
+    # A store looks up the name of its first client. That of torchrun has done so before any rank starts.
+    seconds = watch.links.seconds if store_outlives_ranks() else max(_OPEN_SECONDS, watch.links.seconds)
     for _ in _polls():
-        try:
-            return socket.create_connection((host, port), CONNECT_SECONDS).close()
-        except OSError:
-            continue
-    raise TimeoutError(f"nothing listens at {host}:{port}: check $MASTER_ADDR, and the errors of rank 0")
+        with contextlib.suppress(OSError), socket.create_connection((host, port), CONNECT_SECONDS) as connection:
+            connection.shutdown(socket.SHUT_WR)
+            connection.settimeout(seconds)
+            try:
+                connection.recv(1)
+                return
+            except socket.timeout:
+                watch.report_absence(Loss(f"{_STORE} has not answered for {seconds:g} s", (0, "")))
+    raise TimeoutError(f"no store answers at {host}:{port}: check $MASTER_ADDR, and the errors of rank 0")
 
 
 def _polls() -> Iterator[None]:

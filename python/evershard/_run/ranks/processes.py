@@ -34,15 +34,17 @@ def is_stopped(pid: int) -> bool:
         return False
 
 
-def kill_stopped(recorded: Iterable[Process]) -> None:
-    """Kills those that this rank's torchrun has started, and that are still the recorded processes.
+def is_frozen(recorded: Process) -> bool:
+    """Whether this rank's torchrun has started it, it is still the recorded process, and it is stopped."""
+    pid, identity = recorded
+    return bool(identity) and is_stopped(pid) and identify(pid)[1] == identity
 
-    A process that runs is left to torchrun's SIGTERM, because it may be uploading its state.
-    """
-    for pid, identity in recorded:
-        if identity and is_stopped(pid) and identify(pid)[1] == identity:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
+
+def kill_stopped(recorded: Iterable[Process]) -> None:
+    """Kills the frozen ones. A process that runs is left to torchrun's SIGTERM, because it may be uploading."""
+    for pid, _ in filter(is_frozen, recorded):
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
 
 
 def _fields(pid: int) -> list[str]:

@@ -25,8 +25,10 @@ GRACE_SECONDS = 1.25
 class StartWatch:
     """A thread that watches `links`, and the answers that the main thread expects."""
 
-    def __init__(self, links: Links):
+    def __init__(self, links: Links, is_restart: bool):
         self.links = links
+        self._is_restart = is_restart
+        self._absent: list[Loss] = []
         self.is_active = True
         self._expected: tuple[float, str] | None = None
         self._stopped = threading.Event()
@@ -42,6 +44,17 @@ class StartWatch:
 
     def relax(self) -> None:
         self._expected = None
+
+    def report_absence(self, loss: Loss) -> None:
+        """For a rank or store that was silent already when this rank arrived. That ends a first start.
+
+        A restart waits on, because this loss may have caused it, and each further exit would use up a restart.
+        """
+        if loss not in self._absent:
+            self._absent.append(loss)
+            if self._is_restart:
+                self._say(f"waits for a replacement, because {loss.reason}")
+                processes.kill_stopped([loss.process])
 
     def stop(self) -> None:
         """Leaves the links open."""
@@ -69,6 +82,8 @@ class StartWatch:
         while loss is None and not self._stopped.is_set():
             self.links.wait(_CHECK_SECONDS, self._alarm.fileno())
             loss = self.links.find_loss()
+            if loss is None and self._absent and not self._is_restart:
+                loss = self._absent[0]
             expected = self._expected
             if loss is None and expected is not None and self.links.clock > expected[0]:
                 loss = Loss(expected[1], (0, ""))
@@ -77,22 +92,25 @@ class StartWatch:
         self.links.say(loss=loss)
         if self._stopped.wait(GRACE_SECONDS):
             return
-        who = f"rank {self.links.rank} on host {socket.gethostname()} stops during its start"
         try:
-            os.write(2, f"{who}, because {loss.reason}: start all ranks again\n".encode())
+            self._say(f"stops during its start, because {loss.reason}: start all ranks again")
             processes.kill_stopped([loss.process])
         finally:
             os._exit(1)
+
+    def _say(self, text: str) -> None:
+        with contextlib.suppress(OSError):
+            os.write(2, f"rank {self.links.rank} on host {socket.gethostname()} {text}\n".encode())
 
 
 _current: StartWatch | None = None
 
 
-def begin(rank: int, size: int, seconds: float) -> StartWatch:
+def begin(rank: int, size: int, seconds: float, is_restart: bool = False) -> StartWatch:
     """Replaces the watch of an earlier start."""
     global _current
     end()
-    _current = StartWatch(Links(rank, size, seconds))
+    _current = StartWatch(Links(rank, size, seconds), is_restart)
     return _current
 
 

@@ -20,7 +20,7 @@ from typing import Any
 from torch import nn
 
 from evershard._run.opening.driver import Controls
-from evershard._run.ranks import launch, links
+from evershard._run.ranks import launch, links, meeting
 from evershard._run.run import Run
 from evershard._run.trainers import lightning_checks, lightning_tuning
 from evershard._run.trainers.lightning_files import Files
@@ -86,7 +86,7 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
 
 def _join_ranks(strategy: Any, lease: float, set_up: Callable[[], None]) -> None:
     """Lightning takes a process group that exists. Its own could find the addresses of dead ranks."""
-    if launch.store_outlives_ranks() and launch.lacks_group():
+    if meeting.store_outlives_ranks() and launch.lacks_group():
         backend, timeout = lightning.group_options(strategy)
         launch.form_lasting_group(backend, timeout, lease)
     set_up()

@@ -68,7 +68,7 @@ class Parent:
         if self._size == 1:
             return
         for remaining in reversed(range(_MEETINGS_MAX)):
-            watch = start_watch.begin(self._links.rank, self._size, self._links.seconds)
+            watch = start_watch.begin(self._links.rank, self._size, self._links.seconds, self._report.restarts > 0)
             try:
                 store = meeting.open_store(watch)
                 meeting.meet(store, watch)
