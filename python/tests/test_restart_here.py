@@ -19,6 +19,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from teams import eventually
+from test_check_resume import RELAY
 from test_run import IDS, team, weights  # noqa: F401
 from test_run_agreement import plain
 from test_run_life import loop, open_run, stored
@@ -331,9 +332,35 @@ def is_checked(cluster, home):
             loop(run)
 
 
+def is_checked_alone(cluster, home):
+    est.restart_here(cluster, "run")
+    with open_run(cluster) as run:
+        for count, ids in enumerate(run.batches([IDS, IDS])):
+            assert count == run.step or "FAILS" not in os.environ
+            run.model(ids).sum().backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+
+
+@pytest.mark.parametrize(
+    ("more", "status", "words"),
+    [({}, 0, "Equal: 2 steps"), ({"FAILS": "1"}, 1, "the restart has failed with status 1")],
+    ids=["sound", "failing"],
+)
+def test_check_resume_judges_one_rank(team, tmp_path, enter, more, status, words):
+    (tmp_path / "relay.py").write_text(RELAY)
+    command = [tmp_path / "relay.py", "--", *arguments(is_checked_alone, team, tmp_path)]
+    check = enter(hosts.Host(tmp_path / "check", command, **more))
+    assert check.status() == status and words in check.log, check.log
+    assert not check.processes() and not team.jobs()
+
+
 def test_check_resume_passes(team, tmp_path, enter):
     launch = hosts.torchrun(arguments(is_checked, team, tmp_path), hosts.free_port(), restarts=0)
-    check = enter(hosts.Host(tmp_path / "check", ["-m", "evershard.check_resume", "--", sys.executable, *launch]))
+    command = ["-m", "evershard.check_resume", "--", sys.executable, *launch]
+    # torchrun's --run-path does not add the script's directory.
+    path = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
+    check = enter(hosts.Host(tmp_path / "check", command, PYTHONPATH=path))
     assert check.status(900) == 0 and not check.processes() and not team.jobs(), check.log
 
 
