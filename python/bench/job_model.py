@@ -49,6 +49,10 @@ EVICTION_ROWS_PER_S, SCRUB_BYTES_PER_S = 1e6, 300e6
 #: divided by its three replicas.
 CHECKPOINT_CPU_SECONDS_PER_GB, RESTORE_CPU_SECONDS_PER_GB, RESTORE_WRITES_PER_BYTE = 8.2, 15.8, 3.2
 
+#: The defaults of `split_above_bytes` and `shards_per_node`.
+SPLIT_ABOVE_BYTES, SHARDS_PER_NODE = 6 << 30, 4
+SHARDS_MAX = 4096
+
 THREAD_KINDS = ("runtime", "read", "apply", "log")
 #: CPU time by kind of server thread.
 Cpu = dict[str, float]
@@ -164,6 +168,13 @@ def pool_threads(cores: float) -> int:
 
 def replicas_per_node(job: Job) -> int:
     return math.ceil(job.shards * job.replicas / job.nodes)
+
+
+def recommended_shards(job: Job) -> int:
+    """The fewest with which all nodes lead equally many, each apply thread has a replica, and no shard is split."""
+    for_threads = pool_threads(job.cores) / job.replicas
+    for_size = min(SHARDS_PER_NODE, job.rows * job.row_bytes / job.nodes / SPLIT_ABOVE_BYTES)
+    return min(job.nodes * math.ceil(max(for_threads, for_size)), SHARDS_MAX)
 
 
 def index_bytes(job: Job, stored_over_live: float = COLD_STORE_PEAK) -> float:

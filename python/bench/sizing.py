@@ -146,6 +146,7 @@ def describe(job: Job, estimate: Estimate) -> str:
         f"{'All work and flushes':<21}{max(estimate.totals.values()):8.1f}  {ranked(estimate.totals)}",
         f"step: {estimate.step_ms:.1f} ms, with {job.compute_ms:g} ms of computation and no exchange between ranks",
         f"bottleneck: {estimate.bottleneck}",
+        f"shards: {job_model.recommended_shards(job)} recommended; these figures are for {job.shards}",
         f"writes per node and step: {estimate.log_per_step / 1e6:.1f} MB of log, "
         f"{estimate.flushes_per_step / 1e6:.1f} MB of flushes and compaction",
         f"memory per node: {gb(estimate.memory)} with a memory_budget of {gb(estimate.rows)}, "
@@ -186,7 +187,8 @@ def size(args: cli.Args) -> None:
     estimate = job_model.estimate(job, costs_for(job, args))
     print(describe(job, estimate))
     checkpoint, restore = (max(limits.values()) for limits in job_model.backup_seconds(job))
-    record(args, "size", job, figures_of(estimate) | {"checkpoint_s": checkpoint, "restore_s": restore})
+    more = {"checkpoint_s": checkpoint, "restore_s": restore, "recommended_shards": job_model.recommended_shards(job)}
+    record(args, "size", job, figures_of(estimate) | more)
 
 
 def disk_rate() -> float:

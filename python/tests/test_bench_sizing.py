@@ -109,6 +109,22 @@ def test_apply_uses_all_threads_but_one_per_shard() -> None:
     assert estimate(ROUND, costs).bottleneck == "apply threads"
 
 
+@pytest.mark.parametrize(
+    ("words", "shards"),
+    [
+        ("rows=1e6 nodes=3 cores=2", 3),
+        ("rows=1e6 nodes=1 replicas=1 cores=2", 2),
+        # Each node has 16 apply threads, and then 18 replicas.
+        ("rows=1e6 nodes=3 cores=32", 18),
+        # 25 GiB of rows need five shards, and from four per node on, none is split.
+        ("rows=5e7 nodes=3 cores=2", 6),
+        ("rows=5e9 nodes=3 cores=2", 12),
+    ],
+)
+def test_the_recommended_shards_serve_all_threads_and_are_not_split(words: str, shards: int) -> None:
+    assert job_model.recommended_shards(Job().changed(words.split())) == shards
+
+
 def test_a_sum_uses_all_read_threads() -> None:
     assert phase_times(ROUND, replace(FREE, leader={"read": 400}))["Sum and log"] == 2 * 400 / 4
 
@@ -210,6 +226,7 @@ def test_saved_slices_serve_another_cluster(tmp_path: Path, capsys: pytest.Captu
     cli.main("scale", "size", "--job", "nodes=64", "--from-json", saved_slices(tmp_path / "a"), "--json", "-")
     result = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert (result["job"]["nodes"], result["by_phase"]["Pull"]["ms"], result["bottleneck"]) == (64, 500, "rank's CPU")
+    assert result["recommended_shards"] == 6 * 64
 
 
 @pytest.mark.parametrize(
