@@ -21,6 +21,13 @@ _TASK = """export RANK=$SLURM_PROCID LOCAL_RANK=$SLURM_LOCALID WORLD_SIZE=$SLURM
 export PET_NODE_RANK=$RANK PET_NNODES=$WORLD_SIZE PET_MASTER_ADDR=$MASTER_ADDR PET_MASTER_PORT=$MASTER_PORT
 exec "$@"
 """
+#: With ``--srun``, the step may leave out the job's first node. Rank 0 is on the step's first one.
+_FIND_RANK_0 = """if [ "${SLURM_STEP_NODELIST:-$SLURM_JOB_NODELIST}" != "$SLURM_JOB_NODELIST" ]; then
+    first=$(scontrol show hostnames "$SLURM_STEP_NODELIST" | head -n 1)
+    address=$([ -n "$first" ] && scontrol show node "$first" | sed -n 's/.*NodeAddr=\\([^ ]*\\).*/\\1/p')
+    MASTER_ADDR=${address:-${first:-$MASTER_ADDR}}
+fi
+"""
 
 
 def train(
@@ -37,8 +44,9 @@ def train(
         "MASTER_PORT": str(free_ports(1)),
         "TORCH_ELASTIC_WORKER_IDENTICAL": "1",
     }
+    script = _TASK if "MASTER_ADDR" in environment else _FIND_RANK_0 + _TASK
     step = subprocess.Popen(
-        ["srun", *options, *srun_options, f"--job-name={name}", "sh", "-c", _TASK, "sh", *command],
+        ["srun", *options, *srun_options, f"--job-name={name}", "sh", "-c", script, "sh", *command],
         stdin=subprocess.DEVNULL,
         env={**defaults, **environment},
         # srun answers a signal for this process group by killing its tasks.

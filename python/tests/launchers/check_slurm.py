@@ -74,6 +74,8 @@ def lose(slurm, node):
 
 
 def test_a_job_survives_everything_without_losing_a_step(undisturbed, slurm, tmp_path):
+    """Slow: five starts, two minutes of waiting for the silent node's server, and one for the lost first node."""
+
     def preempt_and_move():
         old = job.nodes()
         Job.submit(tmp_path, "--partition=urgent", "--exclusive", f"--nodelist={old[0]}", "--wrap=true")
@@ -161,6 +163,15 @@ def test_others_cannot_use_the_servers_and_a_failure_is_final(slurm, tmp_path):
     assert "healthy" in call("sh", "-c", ". data/env && evershardctl health", cwd=tmp_path)
     (tmp_path / "fail").touch()
     assert job.end() == "FAILED" and job["ExitCode"] == "7:0" and job["Restarts"] == "0"
+
+
+@pytest.mark.parametrize(("own", "expected"), [([], "node2"), (["MASTER_ADDR=own"], "own")])
+def test_a_step_without_the_first_node_meets_at_its_rank_0(slurm, tmp_path, own, expected):
+    command = ["sh", "-c", 'echo "rank $RANK on $(hostname) meets at $MASTER_ADDR and $PET_MASTER_ADDR."']
+    options = " ".join(["--nodes=3", "--nodelist=node[1-3]", ",".join(["--export=ALL", *own])])
+    job = submit(tmp_path, options, "--srun=--nodes=2 --ntasks=2 --exclude=node1", command=command)
+    assert job.end() == "COMPLETED" and "rank 0 on node2" in job.output(), job.output()
+    assert job.output().count(f"meets at {expected} and {expected}.") == 2, job.output()
 
 
 def test_only_the_stopped_task_of_an_array_is_requeued(slurm, tmp_path):
