@@ -1,18 +1,21 @@
 """The `habits` part of `make bench-training`: what `est.Run(overlap=True)` adds to a step of a usual loop.
 
-The batches are tiny, so this is the fixed cost of a step. Each case also runs in plain PyTorch.
+The batches are tiny, so this is the fixed cost of a step. Each case also runs in plain PyTorch, in turns.
 """
 
 from __future__ import annotations
 
 import statistics
 import time
+import uuid
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import report
 import system_evershard as system
 import torch
+import turns
 from torch import nn
 
 import evershard as es
@@ -64,13 +67,20 @@ def step_ms(case: str, model: nn.Module, optimizer: Any, batches: Iterable[torch
     return 1e3 * (statistics.median(steps) - ACCELERATOR_SECONDS)
 
 
-def run(steps: int) -> None:
+def turn_ms(case: str, data: list[torch.Tensor], cluster: es.Cluster | None) -> float:
+    """Trains a new model, in plain PyTorch if there is no cluster. No `Run` is open meanwhile."""
+    model = Model()
+    if cluster is None:
+        return step_ms(case, model, torch.optim.Adam(model.parameters()), data, {})
+    with est.Run(cluster, uuid.uuid4().hex, model, es.Adam(), local=torch.optim.Adam, overlap=True) as job:
+        return step_ms(case, job.model, job.optimizer, job.batches(data), job.state)
+
+
+def run(steps: int, count: int) -> None:
+    """Each side takes `count` turns of `steps`."""
     data, rows = [torch.randint(ROWS, (BATCH, TABLES)) for _ in range(WARM_UP + 1 + steps)], []
     with system.local(3) as cluster:
         for case in CASES:
-            model = Model()
-            plain = step_ms(case, model, torch.optim.Adam(model.parameters()), data, {})
-            with est.Run(cluster, case, Model(), es.Adam(), local=torch.optim.Adam, overlap=True) as job:
-                own = step_ms(case, job.model, job.optimizer, job.batches(data), job.state)
-            rows.append([case, f"{plain:.1f}", f"{own:.1f}", f"{own / plain:.2f}"])
+            plain, own = turns.alternate(partial(turn_ms, case, data), [None, cluster], count)
+            rows.append([case, *(f"{statistics.median(side):.1f}" for side in (plain, own)), turns.ratio(own, plain)])
     print(report.table(["case", "plain ms", "Run ms", "ratio"], rows))

@@ -10,7 +10,8 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import monitor
@@ -18,6 +19,7 @@ import numpy as np
 import report
 import system_evershard as system
 import torch
+import turns
 import usage
 from torch import nn
 
@@ -60,6 +62,10 @@ class Shape(NamedTuple):
     #: The accelerator's time for a step.
     seconds: float
 
+    def scaled(self, scale: float) -> Shape:
+        samples = max(round(self.samples * scale), 1)
+        return self._replace(samples=samples, seconds=self.seconds * samples / self.samples)
+
 
 #: `ngram` has a quarter of the published batch and time, so that three replicas fit on a small machine.
 SHAPES = {"hstu": Shape(histories, 32, 1, 0.187), "ngram": Shape(grams, 8192, 4, 0.275)}
@@ -88,6 +94,25 @@ class Layers(torch.autograd.Function):
         return gradients
 
 
+def batches(shape: Shape, steps: int) -> list[Batch]:
+    rng = np.random.default_rng(0)
+    drawn = [list(map(torch.from_numpy, shape.draw(rng, shape.samples))) for _ in range(CYCLE * shape.passes)]
+    return [drawn[at % len(drawn)] for at in range(steps * shape.passes)]
+
+
+def stepping(model: Any, loader: Iterable[Batch], shape: Shape, optimizer: Any) -> Iterator[None]:
+    """Trains, and yields after the last backward pass of each step."""
+    for at, batch in enumerate(loader, 1):
+        loss = Layers.apply(*model(batch))
+        time.sleep(shape.seconds / shape.passes)
+        loss.backward()
+        if at % shape.passes == 0:
+            yield
+            if optimizer is not None:
+                optimizer.step()
+                optimizer.zero_grad()
+
+
 def measure(model: Any, loader: Iterable[Batch], shape: Shape, optimizer: Any, servers: list[int]) -> np.ndarray:
     """Milliseconds per step: its length, and the CPU time of this thread, this process and the servers."""
 
@@ -95,30 +120,22 @@ def measure(model: Any, loader: Iterable[Batch], shape: Shape, optimizer: Any, s
         own = np.array([time.perf_counter(), time.thread_time(), time.process_time()]) - Layers.seconds
         return np.append(own, usage.cpu_seconds(servers))
 
-    marks = []
-    for at, batch in enumerate(loader, 1):
-        loss = Layers.apply(*model(batch))
-        time.sleep(shape.seconds / shape.passes)
-        loss.backward()
-        if at % shape.passes == 0:
-            marks.append(now())
-            if optimizer is not None:
-                optimizer.step()
-                optimizer.zero_grad()
+    marks = [now() for _ in stepping(model, loader, shape, optimizer)]
     return 1e3 * np.diff(marks[WARM_UP - 1 :], axis=0).mean(0)
 
 
-def on_evershard(loader: list[Batch], shape: Shape) -> np.ndarray:
+def started(cluster: es.Cluster, loader: list[Batch]) -> est.Run:
     model = Tables(nn.Embedding(GRAMS, DIM, device="meta") for _ in loader[0])
-    with (
-        system.local(3) as cluster,
-        est.Run(cluster, "shape", model, es.Adagrad(lr=RATE, rowwise=True), overlap=True) as job,
-    ):
+    return est.Run(cluster, "shape", model, es.Adagrad(lr=RATE, rowwise=True), overlap=True)
+
+
+def on_evershard(loader: list[Batch], shape: Shape) -> np.ndarray:
+    with system.local(3) as cluster, started(cluster, loader) as job:
         return measure(job.model, job.batches(loader), shape, job.optimizer, monitor.pids(cluster))
 
 
-def on_fbgemm(loader: list[Batch], shape: Shape) -> np.ndarray:
-    """Each id is a bag of its own, and each table has its own kernel."""
+def fused(loader: list[Batch]) -> tuple[Callable[[Batch], Batch], list[Batch]]:
+    """FBGEMM's model and its batches. Each id is a bag of its own, and each table has its own kernel."""
     ops = importlib.import_module("fbgemm_gpu.split_table_batched_embeddings_ops_training")
     kernels, columns = [], []
     for lookups in zip(*loader):
@@ -131,24 +148,27 @@ def on_fbgemm(loader: list[Batch], shape: Shape) -> np.ndarray:
     def model(batch: Batch) -> list[torch.Tensor]:
         return [kernel(ids, offsets) for (kernel, offsets), ids in zip(kernels, batch)]
 
-    return measure(model, [list(batch) for batch in zip(*columns)], shape, None, [])
+    return model, [list(batch) for batch in zip(*columns)]
 
 
-def run(scale: float, steps: int) -> None:
+def times_of(loader: list[Batch], shape: Shape, case: str) -> np.ndarray:
+    return measure(*fused(loader), shape, None, []) if case == "fbgemm" else on_evershard(loader, shape)
+
+
+def run(scale: float, steps: int, count: int) -> None:
+    """Each side takes `count` turns of `steps`."""
     has_peer, rows = importlib.util.find_spec("fbgemm_gpu") is not None, []
     if not has_peer:
         print(f"skipping fbgemm: {report.INSTALL_PEERS}")
     for name, shape in SHAPES.items():
-        rng, samples = np.random.default_rng(0), max(round(shape.samples * scale), 1)
-        scaled = shape._replace(samples=samples, seconds=shape.seconds * samples / shape.samples)
-        drawn = [list(map(torch.from_numpy, shape.draw(rng, samples))) for _ in range(CYCLE * shape.passes)]
-        loader = [drawn[at % len(drawn)] for at in range((WARM_UP + steps) * shape.passes)]
-        distinct = sum(len(torch.cat(lookups).unique()) for lookups in zip(*drawn[: shape.passes]))
-        found = {"fbgemm": on_fbgemm(loader, scaled)} if has_peer else {}
-        found["run-overlap"] = on_evershard(loader, scaled)
-        for case, times in found.items():
-            ratio = f"{times[1] / found['fbgemm'][1]:.2f}" if has_peer else ""
-            figures = (4e-6 * DIM * distinct, 1e3 * scaled.seconds, *times)
-            rows.append([name, case, *(f"{one:.0f}" if one else "" for one in figures), ratio])
-    cpu = ["thread CPU ms", "worker CPU ms", "server CPU ms", "thread ratio"]
+        scaled = shape.scaled(scale)
+        loader = batches(scaled, WARM_UP + steps)
+        distinct = sum(len(torch.cat(lookups).unique()) for lookups in zip(*loader[: shape.passes]))
+        cases = ["fbgemm", "run-overlap"] if has_peer else ["run-overlap"]
+        found = np.array(turns.alternate(partial(times_of, loader, scaled), cases, count))
+        for case, times in zip(cases, found):
+            ratios = [turns.ratio(times[:, at], found[0, :, at]) if case != cases[0] else "" for at in (0, 1)]
+            figures = (4e-6 * DIM * distinct, 1e3 * scaled.seconds, *np.median(times, axis=0))
+            rows.append([name, case, *(f"{one:.0f}" if one else "" for one in figures), *ratios])
+    cpu = ["thread CPU ms", "worker CPU ms", "server CPU ms", "step ratio", "thread ratio"]
     print(report.table(["shape", "case", "rows MB", "sleep ms", "step ms", *cpu], rows))

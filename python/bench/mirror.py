@@ -18,12 +18,13 @@ import report
 import system_evershard as system
 import torch
 import training
+import turns
 import usage
 
 import evershard as es
 import evershard.torch as est
 
-TURNS = (False, True, True, False)
+TURNS = 2
 
 
 def measure(cluster: Any, model: torch.nn.Module, mirror: bool, loader: Any, args: cli.Args) -> list[float]:
@@ -57,8 +58,8 @@ def run(args: cli.Args) -> None:
         measure(cluster, model, True, loader, args)
         for size in args.state_mib:
             model.register_buffer("state", torch.rand(size * usage.MIB // 4))
-            runs = np.array([measure(cluster, model, mirror, loader, args) for mirror in TURNS])
-            bare, mirrored = (runs[np.equal(TURNS, side)].mean(0) for side in (False, True))
+            runs = turns.alternate(lambda mirror: measure(cluster, model, mirror, loader, args), [False, True], TURNS)
+            bare, mirrored = np.mean(runs, axis=1)
             figures = (bare[0], mirrored[0], *(mirrored - bare)[1:])
             rows.append([str(size), *(f"{one:.1f}" for one in figures), f"{mirrored[0] / bare[0]:.2f}"])
     print(report.table(["added MiB", "step ms", "mirrored", "more worker CPU ms", "more server CPU ms", "ratio"], rows))

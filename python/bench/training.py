@@ -3,11 +3,13 @@
 A sleep stands for the accelerator. The peers run in the worker's process and are neither replicated nor durable;
 docs/internals/benchmarks.md says how to install them. Evershard has three replicas with fsync.
 
+In `speed`, `habits` and `shapes`, the sides run in alternating turns. A ratio is the median over them, with its range.
+
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
 `speed` runs the `--cases`. Those named `run` use `est.Run`: by default, with `overlap=True`, or one step stale. With
 `-state` they also keep `--state-mb` of local state. Those named `usual` have Adam, small dense layers, a scheduler
-and clipping. The others use the lower layer. Ratios are within one invocation.
+and clipping. The others use the lower layer.
 
 `habits` compares tiny steps with those of plain PyTorch, less the sleep, as a loop gains a scheduler and clipping.
 
@@ -27,8 +29,9 @@ import os
 import time
 import uuid
 import warnings
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import cli
@@ -41,6 +44,7 @@ import report
 import system_evershard as system
 import torch
 import torch.distributed as dist
+import turns
 import usage
 from torch import nn
 from workload import Workload
@@ -54,7 +58,7 @@ from evershard.demo import model as demo
 SIZES = [*np.geomspace(3, 300_000, 21).astype(int).tolist(), *[500_000] * 5]
 DIM, BATCH, RATE = 32, 2048, 0.05
 WARM_UP = 10
-#: The steps of `resume` are divided into this many runs on each side.
+#: The steps of `resume` and `habits` are divided into this many runs on each side.
 TURNS = 4
 
 
@@ -74,6 +78,8 @@ LOOPS = {
 RUNS = [f"run{mode}{state}" for mode in ("", "-overlap", "-stale") for state in ("", "-state")]
 USUAL = ["usual", "usual-overlap"]
 SPEED_CASES = ["fbgemm", "torchrec", *USUAL, *RUNS, *LOOPS]
+#: A model, its batches, and the calls after each backward pass.
+Training = tuple[Any, Iterable[torch.Tensor], list[Any]]
 
 
 class Times(NamedTuple):
@@ -126,6 +132,17 @@ def fused_kernel() -> Callable[[torch.Tensor], torch.Tensor]:
     return lambda ids: kernel(ids.T.flatten(), offsets)
 
 
+def stepping(model: Any, loader: Iterable[torch.Tensor], endings: list[Any], args: cli.Args) -> Iterator[None]:
+    """Trains, and yields before each step, once its batch has arrived."""
+    for ids in loader:
+        yield
+        rows = model(ids)
+        time.sleep(args.accelerator_ms / 1e3)
+        rows.mean(1).square().mean().backward()
+        for ending in endings:
+            ending()
+
+
 def measure(
     model: Any, loader: Iterable[torch.Tensor], endings: list[Any], servers: list[int], args: cli.Args
 ) -> Times:
@@ -134,15 +151,10 @@ def measure(
     def now() -> np.ndarray:
         return np.array([time.perf_counter(), time.thread_time(), time.process_time(), usage.cpu_seconds(servers)])
 
-    for step, ids in enumerate(loader):
+    for step, _ in enumerate(stepping(model, loader, endings, args)):
         if step == WARM_UP:
             est.timings(reset=True)
             start = now()
-        rows = model(ids)
-        time.sleep(args.accelerator_ms / 1e3)
-        rows.mean(1).square().mean().backward()
-        for ending in endings:
-            ending()
     times = (now() - start) * 1e3 / (step + 1 - WARM_UP)
     return Times._make([*times, est.timings().get("wait_for_commit", {}).get("calls", 0)])
 
@@ -171,7 +183,8 @@ def torchrec_step(loader: list[torch.Tensor], args: cli.Args) -> Times:
         dist.destroy_process_group()
 
 
-def run_step(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Times:
+@contextmanager
+def plain_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Iterator[Training]:
     model, rule = Model(layers=0), es.Adagrad(lr=RATE)
     model.register_buffer("state", torch.rand(args.state_mb * 250_000 if "state" in case else 1))
 
@@ -181,15 +194,20 @@ def run_step(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args
 
     with est.Run(cluster, case, model, rule, device=args.device, overlap="overlap" in case) as job:
         endings = [job.optimizer.step, job.optimizer.zero_grad, change_state]
-        steps = job.batches(loader, staleness=int("stale" in case))
-        return measure(job.model, steps, endings, monitor.pids(cluster), args)
+        yield job.model, job.batches(loader, staleness=int("stale" in case)), endings
 
 
-def usual_step(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Times:
+@contextmanager
+def usual_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Iterator[Training]:
     options: dict[str, Any] = {"local": torch.optim.Adam, "device": args.device, "overlap": "overlap" in case}
     with est.Run(cluster, case, UsualModel(), es.Adam(), **options) as job:
         endings = habits.endings("usual", job.model, job.optimizer)
-        return measure(job.model, job.batches(loader), endings, monitor.pids(cluster), args)
+        yield job.model, job.batches(loader), endings
+
+
+def started(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> AbstractContextManager[Training]:
+    """The `est.Run` of a case in `RUNS` or `USUAL`."""
+    return (plain_run if case in RUNS else usual_run)(case, cluster, loader, args)
 
 
 def speed_of(case: str, loader: list[torch.Tensor], args: cli.Args) -> Times:
@@ -199,27 +217,38 @@ def speed_of(case: str, loader: list[torch.Tensor], args: cli.Args) -> Times:
         return torchrec_step(loader, args)
     with system.local(3) as cluster:
         if case in RUNS or case in USUAL:
-            return (run_step if case in RUNS else usual_step)(case, cluster, loader, args)
+            with started(case, cluster, loader, args) as training:
+                return measure(*training, monitor.pids(cluster), args)
         return train(converted(cluster, args), cluster, LOOPS[case], loader, args)
 
 
+def over_peer(own: list[Times], peer: list[Times]) -> list[str]:
+    """The ratios of speed and of the training thread's CPU."""
+    return [
+        turns.ratio([run.step for run in peer], [run.step for run in own]),
+        turns.ratio([run.thread_cpu for run in own], [run.thread_cpu for run in peer]),
+    ]
+
+
 def speed(args: cli.Args) -> None:
-    loader, found, rows = batches(WARM_UP + args.steps), dict[str, Times](), []
+    loader, measured, rows = batches(WARM_UP + args.steps), dict[str, list[Times]](), []
     packages = {"fbgemm": ["fbgemm_gpu"], "torchrec": ["fbgemm_gpu", "torchrec"]}
     for case in args.cases:
         if all(map(importlib.util.find_spec, packages.get(case, []))):
-            found[case] = speed_of(case, loader, args)
-            print(f"{case}: {found[case].step:.1f} ms")
+            measured[case] = []
         else:
             print(f"skipping {case}: {report.INSTALL_PEERS}")
-    peer = found.get("fbgemm")
+    for _, case in turns.order(list(measured), args.turns):
+        measured[case].append(speed_of(case, loader, args))
+        print(f"{case}: {measured[case][-1].step:.1f} ms")
+    found = {case: Times._make(np.median(runs, axis=0)) for case, runs in measured.items()}
+    peer = measured.get("fbgemm")
     for case, run in found.items():
         bare = found.get(case.removesuffix("-state")) if "state" in case else None
         row = [case, *(f"{one:.1f}" if one else "" for one in run[:4])]
         row.append(f"{args.accelerator_ms / run.step:.2f}")
         # The peers have Adagrad and no dense layers.
-        ratios = (peer.step / run.step, run.thread_cpu / peer.thread_cpu) if peer and case not in USUAL else (0, 0)
-        row += [f"{one:.2f}" if one else "" for one in ratios]
+        row += over_peer(measured[case], peer) if peer and case not in (*USUAL, "fbgemm") else ["", ""]
         rows.append([*row, f"{run.step / bare.step:.2f}" if bare else "", f"{run.waits:g}" * ("overlap" in case)])
     times = ["step ms", "thread CPU ms", "worker CPU ms", "server CPU ms", "accelerator's share"]
     print(report.table(["case", *times, "speed ratio", "thread ratio", "step over stateless", "wait_for_commit"], rows))
@@ -232,9 +261,8 @@ def resume(args: cli.Args) -> None:
         model = converted(cluster, args)
         for case, loop in LOOPS.items():
             if loop.is_bsp:
-                steps = [0.0, 0.0]
-                for resumes in [False, True, True, False] * (TURNS // 2):
-                    steps[resumes] += train(model, cluster, loop, loader, args, resumes).step / TURNS
+                sides = turns.alternate(partial(train, model, cluster, loop, loader, args), [False, True], TURNS)
+                steps = [np.mean([times.step for times in side]) for side in sides]
                 rows.append([case, *(f"{one:.1f}" for one in steps), f"{steps[1] / steps[0]:.2f}"])
     print(report.table(["case", "step ms", "with resume", "ratio"], rows))
 
@@ -267,6 +295,7 @@ def options(add: cli.Add) -> None:
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
     add("--device", default="cpu", help="of the model in `speed` and `resume`, such as cuda")
     add("--steps", type=cli.count, help="timed steps of each case (default: 200; 100 for `ranks`, 12 for `shapes`)")
+    add("--turns", type=cli.count, default=2, help="runs of each case in `speed` and `shapes` (default: 2)")
     add("--only", choices=["speed", "habits", "resume", "shapes", "ranks"], help="run one of the parts")
     add("--cases", nargs="+", choices=SPEED_CASES, metavar="CASE", help=f"run only these: {', '.join(SPEED_CASES)}")
     add("--state-mb", type=cli.count, default=120, help="local state of the cases that end in -state")
@@ -290,8 +319,8 @@ def run(args: cli.Args) -> None:
         if args.only in (None, case.__name__):
             case(args)
     if args.only == "habits" or (args.only is None and args.device == "cpu"):
-        habits.run(args.steps)
+        habits.run(-(-args.steps // TURNS), TURNS)
     if args.only == "shapes" or (args.only is None and args.device == "cpu"):
-        large_steps.run(args.scale, shape_steps)
+        large_steps.run(args.scale, shape_steps, args.turns)
     if args.only == "ranks" or (args.only is None and args.device == "cpu"):
         ranks.run(SIZES, rank_steps)
