@@ -28,7 +28,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make quick    the tests that need no cluster
   make lint     rustfmt, clippy, ruff and mypy; warnings are errors
   make bench    the benchmarks from bench-peers to bench-sharing; each alone takes options (ARGS=--help)
-  make bench-peers     Evershard and the installed peers in turns (20 minutes)
+  make bench-peers     Evershard and the installed peers in turns (40 minutes)
   make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
   make bench-storage   restart time by table size, space after removing rows, snapshot transfer
   make bench-failover  the longest step of a worker when a leader is killed
@@ -43,6 +43,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-network   plain and BSP steps at 0 to 20 ms of round-trip time, as round trips per step (needs root)
   make bench-stream    es.Stream's events per second beside a bare Kafka consumer's
   make bench-follow    bytes and restore time of 200 small checkpoints; the time until a following cluster shows a push
+  make bench-compare   the README's step times on this tree over the last release's, in turns (5 minutes, after two builds)
   make bench-large     a 15 GiB table in 2 GiB of memory, moves and splits of large shards (hours, and 50 GiB of disk)
   make bench-torch-modules, bench-steps, bench-slack, bench-increments, bench-checkpoint-cost, bench-text-import    ARGS=--help describes each
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage

@@ -16,7 +16,7 @@ import report
 
 NAMES = ["peers", "growth", "storage", "failover", "scale", "elastic", "large", "training", "top-k", "sharing"]
 NAMES += ["torch-modules", "steps", "slack", "increments", "checkpoint-cost", "text-import", "stream", "follow"]
-NAMES += ["network", "ageing", "mirror", "restart"]
+NAMES += ["network", "ageing", "mirror", "restart", "compare"]
 #: `ArgumentParser.add_argument`.
 Add = Callable[..., object]
 Args = argparse.Namespace
@@ -41,6 +41,11 @@ def check_names(given: list[str], known: list[str]) -> list[str]:
     if unknown := set(given) - set(known):
         raise UsageError(f"unknown name {min(unknown)!r}; choose from {', '.join(known)}")
     return given
+
+
+def names(known: list[str]) -> Callable[[str], list[str]]:
+    """The type of an option with comma-separated names."""
+    return lambda text: check_names(text.split(","), known)
 
 
 def main(name: str = "--help", *words: str) -> None:

@@ -77,6 +77,13 @@ def write_amplification(before: dict[str, float], after: dict[str, float]) -> di
     return {p: grown.get(f'disk_written_bytes_total{{part="{p}"}}', 0.0) / pushed for p in parts if pushed}
 
 
+def is_flushing(servers: list[int]) -> bool:
+    """Watches the flush and compaction threads for half a second."""
+    before = usage.sample_cpu(servers)
+    time.sleep(0.5)
+    return usage.background(usage.cpu_by_thread(before, usage.sample_cpu(servers))) >= 0.025
+
+
 def settle(cluster: es.LocalCluster, timeout: float = 120) -> None:
     """Waits until flush and compaction have nothing left to do, or for `timeout` seconds.
 
@@ -84,9 +91,7 @@ def settle(cluster: es.LocalCluster, timeout: float = 120) -> None:
     """
     deadline, idle = time.monotonic() + timeout, 0
     while time.monotonic() < deadline:
-        before = usage.sample_cpu(pids(cluster))
-        time.sleep(0.5)
-        if usage.background(usage.cpu_by_thread(before, usage.sample_cpu(pids(cluster)))) < 0.025:
+        if not is_flushing(pids(cluster)):
             idle += 1
             # Gauges are updated once a second.
             if idle >= 3 and not metrics(cluster).get("unflushed_log_bytes"):

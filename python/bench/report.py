@@ -9,6 +9,7 @@ import statistics
 from collections.abc import Sequence
 from pathlib import Path
 
+import turns
 from runner import Result
 
 INSTALL_PEERS = "see docs/internals/benchmarks.md#install-the-peers"
@@ -63,7 +64,8 @@ def describe(result: Result) -> str:
             return "n/a"
         return f"{result[field] / 2**20:.0f} MiB" if field.endswith("bytes") else f"{result[field]:.0f}"
 
-    lines = ["{system} {case}, {workers} worker(s): ".format_map(result)]
+    shards = f", {result['shards']} shards" if result.get("shards") else ""
+    lines = [f"{result['system']} {result['case']}{shards}, {result['workers']} worker(s): "]
     if "load_s" in result:
         lines[0] += "{rows} rows in {load_s:.2f} s".format_map(result)
     else:
@@ -96,25 +98,27 @@ def describe(result: Result) -> str:
 
 
 def summary(results: list[Result], percent: int) -> str:
-    """Ratios of medians over the rounds. Omits rows without measurements."""
+    """Ratios within each round, as their median and range, for each number of shards. Omits rows without any."""
 
-    def median(field: str, turn: str, workers: int) -> float | None:
-        runs = [
-            run for run in results if f"{run['system']} {run['case']}" == turn and run["workers"] == workers
-        ]
-        found = [run[field] for run in runs if field in run]
-        return statistics.median(found) if found else None
+    def by_round(field: str, turn: str, workers: int, shards: int | None) -> dict[int, float]:
+        return {
+            run.get("round", 0): run[field]
+            for run in results
+            if f"{run['system']} {run['case']}" == turn and run["workers"] == workers and field in run
+            if run.get("shards") in (None, shards)
+        }
+
+    def ratio(field: str, numerator: str, denominator: str, workers: int, shards: int | None) -> str:
+        top = by_round(field, numerator, workers, shards)
+        bottom = by_round(field, denominator, workers, shards) if denominator else dict.fromkeys(top, 1.0)
+        return turns.ratio(list(top.values()), [bottom.get(number, 0.0) for number in top])
 
     counts, rows = sorted({run["workers"] for run in results}), []
     for label, field, numerator, denominator in SUMMARY:
-        ratios = {}
-        for workers in counts:
-            top = median(field, numerator, workers)
-            bottom = median(field, denominator, workers) if denominator else 1.0
-            if top is not None and bottom:
-                ratios[workers] = top / bottom
-        if ratios:
-            shown = " / ".join(f"{ratios[n]:.2f}" if n in ratios else "-" for n in counts)
-            rows.append([label.format(percent=percent), denominator, shown])
-    header = ["case", "relative to", " / ".join(map(str, counts)) + " workers"]
+        own = [run for run in results if f"{run['system']} {run['case']}" == numerator]
+        for shards in dict.fromkeys(run.get("shards") for run in own):
+            ratios = [ratio(field, numerator, denominator, workers, shards) for workers in counts]
+            if set(ratios) != {"-"}:
+                rows.append([label.format(percent=percent), str(shards or ""), denominator, " / ".join(ratios)])
+    header = ["case", "shards", "relative to", " / ".join(map(str, counts)) + " workers"]
     return table(header, rows) if rows else ""

@@ -1,10 +1,13 @@
 """The benchmark harness draws the stated workload and computes its figures correctly."""
 
 import itertools
+import json
 import os
+import shutil
 import sys
 import zlib
 from pathlib import Path
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 import numpy as np
@@ -14,11 +17,17 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "bench"))
 
 import chart
 import cli
+import compare
+import headlines
 import monitor
 import peers
 import report
+import turns
 import usage
 from workload import Workload
+
+import evershard as es
+from evershard.local import find_binary
 
 
 def test_no_batch_repeats_within_or_across_runs() -> None:
@@ -73,6 +82,62 @@ def test_the_summary_has_a_ratio_for_every_worker_count() -> None:
     assert "2.00 / 1.00" in cpu
 
 
+def test_sides_alternate_and_only_figures_of_one_turn_are_divided() -> None:
+    clock = itertools.count(1)
+    first, second = turns.alternate(lambda _: next(clock), "AB", 3)
+    assert (first, second) == ([1, 4, 5], [2, 3, 6])
+    assert turns.ratio(first, second) == "0.83 (0.50 to 1.33)"
+    assert (turns.ratio([1, 1], [0, 4]), turns.ratio([1], [0])) == ("0.25", "-")
+
+
+def test_the_summary_pairs_the_runs_of_a_round_for_each_number_of_shards() -> None:
+    fields = ("system", "shards", "round", "batches_per_s")
+    runs = [("r3", 8, 0, 30), ("r3", 3, 0, 50), ("openembedding", None, 0, 100)]
+    # The run with three shards has failed in this round.
+    runs += [("openembedding", None, 1, 50), ("r3", 8, 1, 20)]
+    lines = report.summary([dict(zip(fields, run), case="step", workers=1) for run in runs], 20).splitlines()[2:]
+    assert [line.replace(" ", "").split("|")[2::2] for line in lines] == [["8", "0.35(0.30to0.40)"], ["3", "0.50"]]
+
+
+def test_each_system_gets_its_own_recommended_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    given = peers.parse_shards("8,3,recommended")
+    counts = [peers.shard_counts(given, Workload(), name) for name in ("r1", "r3", "openembedding")]
+    assert counts == [[8, 3, 2], [8, 3], [None]]
+
+
+def test_a_flush_in_one_turn_counts_against_every_turn() -> None:
+    quiet = {"step_ms": 5.0, "worker_cpu_ms": 1.0, "foreground_cpu_ms": 10.0, "flush_cpu_ms": 0.0}
+    rows = compare.rows_of("step", [quiet, quiet | {"flush_cpu_ms": 30.0}, quiet], [quiet] * 3)
+    ratios = {label.strip(): ratio for _, label, *_, ratio in rows}
+    assert (ratios["servers' CPU"], ratios["without flushes"]) == ("2.00 (2.00 to 2.00)", "1.00 (1.00 to 1.00)")
+
+
+def test_a_turn_leaves_out_what_stands_for_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    taken: list[None] = []
+    monkeypatch.setattr(headlines, "time", Mock(monotonic=lambda: 5 * len(taken), process_time=lambda: 3 * len(taken)))
+    step = headlines.Step(lambda: taken.append(None), left_out=lambda: len(taken))
+    found = headlines.Turns([], step, 2).take()
+    assert (found["step_ms"], found["worker_cpu_ms"]) == (4000, 2000)
+
+
+def test_each_side_of_a_comparison_has_its_own_package_and_server(tmp_path: Path) -> None:
+    shutil.copytree(Path(es.__file__).parent, tmp_path / "evershard")
+    with (tmp_path / "evershard/__init__.py").open("a") as package:
+        package.write('__version__ = "old"\n')
+    server, output = tmp_path / "bin/evershard", tmp_path / "turns.jsonl"
+    server.parent.mkdir()
+    server.write_text(f'#!/bin/sh\necho "$1" >> {tmp_path}/starts\nexec {find_binary()} "$@"\n')
+    server.chmod(0o755)
+    tiny = ["--cases=step-r3", "--turns=2", "--length=0.02", "--scale=0.001"]
+    cli.main("compare", f"--release={tmp_path}", f"--json={output}", *tiny)
+    lines = list(map(json.loads, output.read_text().splitlines()))
+    sides = [(line["side"], line["version"]) for line in lines]
+    assert sides == 2 * [("tree", es.__version__)] + 2 * [("release", "old")]
+    assert all(line["step_ms"] > 0 for line in lines)
+    assert (tmp_path / "starts").read_text() == "dev\n"
+
+
 def test_ranks_are_compared_with_fewer_ranks_and_with_the_peer() -> None:
     pytest.importorskip("torch")
     import ranks
@@ -107,7 +172,10 @@ def test_every_benchmark_has_help(name: str, capsys: pytest.CaptureFixture[str])
     assert f"usage: python/bench {name} [-h] [--" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.parametrize("words", ["runner", "scale shards typo", "elastic --repeats 0", "peers --systems r2"])
+@pytest.mark.parametrize(
+    "words",
+    ["runner", "scale shards typo", "elastic --repeats 0", "peers --systems r2", "compare --release nowhere"],
+)
 def test_a_bad_argument_is_named_before_anything_runs(words: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit, match="2"):
         cli.main(*words.split())
