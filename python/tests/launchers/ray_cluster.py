@@ -34,6 +34,11 @@ VARIABLES = {
 }
 
 
+def _raylet_errors(home):
+    """The reason for a crash precedes a long stack trace."""
+    return "\n".join(log.read_text(errors="replace")[:4000] for log in home.rglob("raylet.err"))
+
+
 @contextlib.contextmanager
 def running():
     """Until the block ends, ``ray.init()`` in a child process joins this Ray."""
@@ -55,7 +60,7 @@ def running():
             try:
                 is_ready = Path(home, "ray/ray_current_cluster").exists
                 isolation.wait(lambda: is_ready() or head.poll() is not None, lambda: "Ray has not started")
-                assert head.poll() is None, [log.read_text()[-2000:] for log in Path(home).rglob("raylet.*")]
+                assert head.poll() is None, _raylet_errors(Path(home))
                 yield
             finally:
                 with contextlib.suppress(ProcessLookupError):
