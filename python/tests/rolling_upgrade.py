@@ -23,6 +23,11 @@ NODES, SPARES, ROWS, DIM = (1, 2, 3), (4, 5, 6), 2000, 8
 SUM = {"optimizer": es.SGD(lr=1.0), "initializer": es.Zeros()}
 #: Twice the smallest memory budget.
 COLD_ROWS, COLD_DIM = 64_000, 128
+#: The ranks of a large step push 25 MB, and each of four shards logs 4.6 MB. Neighboring ranks share 6000 rows.
+LARGE_ROWS, LARGE_DIM, RANKS, RANK_ROWS, RANK_STRIDE = 40_000, 128, 3, 16_000, 10_000
+#: The steps that each client takes in every stage.
+SMALL_LOAD = {"direct": 100, "job": 100}
+LARGE_LOAD = {**SMALL_LOAD, "large": 3}
 
 
 def wait_until(condition, what):
@@ -74,12 +79,18 @@ class Servers:
 
 
 class Load:
-    """Two clients, each with a table and a tensor. One pushes directly, the other through a synchronous job."""
+    """Clients that check their sums after every step.
 
-    def __init__(self, endpoints):
-        self.steps, self.stop = {"direct": 0, "job": 0}, threading.Event()
+    `direct` and `job` have a table and a tensor each, and push directly or through a synchronous job. `large` is a
+    synchronous job of several ranks.
+    """
+
+    def __init__(self, endpoints, stage_steps):
+        self.stage_steps, self.steps, self.stop = stage_steps, dict.fromkeys(stage_steps, 0), threading.Event()
         pool = ThreadPoolExecutor(len(self.steps))
-        self.clients = [pool.submit(self.run, endpoints, name) for name in self.steps]
+        self.clients = [
+            pool.submit(self.run_large if name == "large" else self.run, endpoints, name) for name in self.steps
+        ]
 
     def run(self, endpoints, name):
         with es.connect(endpoints) as cluster:
@@ -97,14 +108,34 @@ class Load:
                 np.testing.assert_array_equal(total, sums.sum(0))
                 self.steps[name] += 1
 
+    def run_large(self, endpoints: str, name: str) -> None:
+        def step(worker: es.Worker, ids: np.ndarray, grads: np.ndarray) -> None:
+            worker.push(table, ids, grads)
+            worker.tick()
+
+        with es.connect(endpoints) as cluster:
+            table, ranks = cluster.create_table(name, dim=LARGE_DIM, **SUM), ThreadPoolExecutor(RANKS)
+            workers = list(ranks.map(cluster.job(name, workers=RANKS, staleness=0).worker, range(RANKS), timeout=120))
+            random, sums = np.random.default_rng(2), np.zeros((LARGE_ROWS, LARGE_DIM), np.float32)
+            while not self.stop.is_set():
+                rows = random.permutation(LARGE_ROWS)
+                ids = [rows[rank * RANK_STRIDE :][:RANK_ROWS] for rank in range(RANKS)]
+                grads = random.integers(-3, 4, (RANKS, RANK_ROWS, LARGE_DIM), np.int8).astype(np.float32)
+                list(ranks.map(step, workers, ids, grads, timeout=120))
+                for own_ids, own_grads in zip(ids, grads):
+                    sums[own_ids] -= own_grads
+                wrong = np.flatnonzero((table.pull(np.arange(LARGE_ROWS)) != sums).any(1))
+                assert not len(wrong), f"large step {self.steps[name]} has {len(wrong)} wrong rows: {wrong[:10]}"
+                self.steps[name] += 1
+
     def advance(self):
         def advanced():
             if any(client.done() for client in self.clients):
                 self.close()
-            return all(self.steps[name] >= before[name] + 100 for name in before)
+            return all(self.steps[name] >= before[name] + self.stage_steps[name] for name in before)
 
         before = dict(self.steps)
-        wait_until(advanced, "100 more steps")
+        wait_until(advanced, f"{self.stage_steps} more steps")
 
     def close(self):
         self.stop.set()
@@ -180,23 +211,24 @@ def exchange_snapshots(servers, load, old, new):
             print(f"{way}: a snapshot of {sent / 1e6:.0f} MB, exact sums with {cold:.0f} rows from disk", flush=True)
 
 
-def on_old_cluster(steps, old, new, directory, shards):
+def on_old_cluster(steps, old, new, directory, shards, stage_steps):
     directory.mkdir()
     with contextlib.closing(Servers(directory)) as servers:
         for node in NODES:
             servers.start(node, old)
         members = [f"--node={node}={servers.urls[node]}" for node in NODES]
         servers.ctl(old, "cluster", "init", f"--shards={shards}", *members)
-        with contextlib.closing(Load(servers.endpoints)) as load:
+        with contextlib.closing(Load(servers.endpoints, stage_steps)) as load:
             steps(servers, load, old, new)
 
 
 def main(old, new, directory):
-    on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4)
+    load = LARGE_LOAD if tuple(map(int, es.__version__.split(".")[:2])) >= (0, 7) else SMALL_LOAD
+    on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4, stage_steps=load)
     if not es.__version__.startswith(("0.1.", "0.2.", "0.3.", "0.4.")):
         os.environ.update(EVERSHARD_MEMORY_BUDGET="16MiB", EVERSHARD_DIRECT_READS_ABOVE_BYTES="1MiB")
         os.environ.update(EVERSHARD_LOG_RETAIN_BYTES="64KiB", EVERSHARD_AUTO_BALANCE="false")
-        on_old_cluster(exchange_snapshots, old, new, directory / "snapshots", shards=1)
+        on_old_cluster(exchange_snapshots, old, new, directory / "snapshots", shards=1, stage_steps=SMALL_LOAD)
 
 
 if __name__ == "__main__":
