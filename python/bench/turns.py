@@ -7,7 +7,7 @@ order that reverses at each turn (ABBA), and only figures of the same turn are d
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TypeVar
 
 Side = TypeVar("Side")
@@ -29,7 +29,7 @@ def alternate(measure: Callable[[Side], Figures], sides: Sequence[Side], turns: 
     return found
 
 
-def ratio(numerators: Sequence[float], denominators: Sequence[float]) -> str:
+def ratio(numerators: Iterable[float], denominators: Iterable[float]) -> str:
     """The median of the turns' ratios, and their range if there are several. Omits turns that would divide by zero."""
     ratios = [top / bottom for top, bottom in zip(numerators, denominators) if bottom]
     if not ratios:
