@@ -207,7 +207,7 @@ proptest! {
             let _ = crate::log_store::decode_vote(bytes.clone());
             let _ = crate::log_store::decode_committed(bytes.clone());
             for kind in 0..4 {
-                let _ = payload_of(kind, 0, bytes.clone());
+                let _ = payload_of(kind, 0, bytes.clone(), Default::default());
             }
         });
     }

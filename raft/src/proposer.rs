@@ -258,7 +258,8 @@ mod tests {
             let (queue, mut proposals) = mpsc::channel(100);
             for (sender, bytes) in sent {
                 let (payload, held) = (Bytes::from(vec![0; *bytes]), budget.take(0).unwrap());
-                let (proposal, _) = Proposal::<SimRuntime>::pair(payload, None, *sender, held, &state);
+                let (proposal, _) =
+                    Proposal::<SimRuntime>::pair(payload, PayloadFacts::default(), *sender, held, &state);
                 assert!(queue.try_send(proposal).is_ok());
             }
             let (answer, answered) = oneshot::channel::<()>();
