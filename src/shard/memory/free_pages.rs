@@ -49,15 +49,17 @@ impl FreePages {
         }
         let is_ample = self.scarce_until.is_none_or(|until| until <= now);
         let decay_ms = if is_ample { AMPLE_DECAY_MS } else { SCARCE_DECAY_MS };
-        if std::mem::replace(&mut self.decay_ms, decay_ms) != decay_ms
-            && let Err(error) = set_decay(decay_ms)
-        {
+        if std::mem::replace(&mut self.decay_ms, decay_ms) == decay_ms {
+            return;
+        }
+        // Only a time of 0 returns the pages that are free now. Any other starts their decay again.
+        let purged = if is_ample { Ok(()) } else { set_decay(0) };
+        if let Err(error) = purged.and(set_decay(decay_ms)) {
             tracing::warn!(%error, "cannot set how long the allocator keeps free pages");
         }
     }
 }
 
-/// Also returns all pages that are free now.
 fn set_decay(decay_ms: isize) -> tikv_jemalloc_ctl::Result<()> {
     let set = |arenas: &str| {
         let name = format!("{arenas}.dirty_decay_ms\0");
