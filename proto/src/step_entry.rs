@@ -83,13 +83,16 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::push_body::{self, Encoding};
+    use crate::push_body::{self, Encoding, Operation};
     use crate::v1::prepared_entry::Action;
 
     fn filled(mut body: PushBodyBuilder, rows: u64, is_counted: bool) -> (PushBodyBuilder, *const u8) {
         let keys = Vec::from_iter(0..rows);
-        let occurrences = vec![2; if is_counted { keys.len() } else { 0 }];
-        let payload = body.counted_section(1, Encoding::F32, 1, None, &keys, &occurrences);
+        let payload = if is_counted {
+            body.counted_section(1, Encoding::F32, 1, None, &keys, &vec![2; keys.len()])
+        } else {
+            body.section(1, Operation::Gradient, Encoding::F32, 1, None, &keys)
+        };
         payload.fill(7);
         let end = payload.as_ptr_range().end;
         (body, end)
