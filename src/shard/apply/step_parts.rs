@@ -459,8 +459,9 @@ mod tests {
                 plain.entry((1, key)).and_modify(add).or_insert(values);
             }
         }
-        let mixed =
-            |part: Bytes| if part.len() % 3 == 0 { PartBody::Loaded(part) } else { PartBody::Resident(part) };
+        let mixed = |part: Bytes| {
+            if part.len().is_multiple_of(3) { PartBody::Loaded(part) } else { PartBody::Resident(part) }
+        };
         for mean_over in [None, Some(1), Some(5)] {
             let bits =
                 |sum: &[f32; 2]| sum.map(|value| (value / mean_over.unwrap_or(1) as f32).to_bits()).to_vec();

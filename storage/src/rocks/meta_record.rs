@@ -333,7 +333,7 @@ mod tests {
             disk.fail_at(disk.io_count() + io, libc::ENOSPC);
             let new = MetaRecord { generation: 8, ..example() };
             match new.write(&disk, directory) {
-                Ok(()) => {
+                Ok(_) => {
                     assert!(io > 4, "{io}");
                     break;
                 }
