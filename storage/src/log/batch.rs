@@ -13,11 +13,11 @@
 //! Not here: writing and syncing (`writer`).
 
 use super::group::Group;
-use super::group_index::OnDisk;
 use super::queue::{Action, Operation};
 use super::record::{ALIGNMENT, RecordHeader, RecordKind, Seed, record_bytes};
 use super::sealed_entry::SealedEntry;
 use super::segment::Position;
+use super::source::OnDisk;
 use super::{GroupKey, QuarantineCause};
 use bytes::Bytes;
 use std::io::IoSlice;

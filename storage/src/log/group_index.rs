@@ -16,6 +16,7 @@ use super::anchors::Anchors;
 use super::record::record_bytes;
 use super::sealed_entry::SealedEntry;
 use super::segment::Position;
+use super::source::{OnDisk, Source};
 use super::{Entry, EntryId, GroupKey, GroupLogState, QuarantineCause};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -56,21 +57,6 @@ pub(super) struct Freed(BTreeMap<u64, u64>);
 pub(super) struct Misplaced {
     pub(super) expected: u64,
     pub(super) found: u64,
-}
-
-/// Where an entry can be read.
-#[derive(Debug, Clone)]
-pub(super) enum Source {
-    Memory(SealedEntry),
-    Disk(OnDisk),
-}
-
-/// An entry in a segment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct OnDisk {
-    pub(super) index: u64,
-    pub(super) position: Position,
-    pub(super) body_len: u32,
 }
 
 /// An entry as recovery found it.
@@ -482,13 +468,6 @@ impl GroupIndex {
             0 => self.purged,
             _ => self.entry_id(self.next() - 1),
         }
-    }
-}
-
-impl Source {
-    /// Whether memory has it, and not as it was appended. Reads every byte of it.
-    pub(super) fn is_damaged(&self) -> bool {
-        matches!(self, Source::Memory(sealed) if !sealed.is_whole())
     }
 }
 

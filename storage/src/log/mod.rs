@@ -40,6 +40,7 @@ mod sealed_entry;
 mod segment;
 mod segment_set;
 mod shared;
+mod source;
 mod stall;
 mod writer;
 

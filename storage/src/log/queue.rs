@@ -9,10 +9,11 @@
 //! Not here: what the operations do (`batch`).
 
 use super::group::Group;
-use super::group_index::{Freed, OnDisk};
+use super::group_index::Freed;
 use super::group_log::DurableCallback;
 use super::record::record_bytes;
 use super::sealed_entry::SealedEntry;
+use super::source::OnDisk;
 use super::{EntryId, QuarantineCause};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};

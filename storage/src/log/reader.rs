@@ -8,11 +8,11 @@
 //! Not here: which entries there are (`group_index`), recovery's scan.
 
 use super::group::Group;
-use super::group_index::{OnDisk, Source};
 use super::record::{HEADER_BYTES, RecordHeader, RecordKind, Seed, record_bytes};
 use super::sealed_entry::SealedEntry;
 use super::segment::Segment;
 use super::shared::Shared;
+use super::source::{OnDisk, Source};
 use super::{Entry, GroupKey};
 use bytes::Bytes;
 use std::io;
