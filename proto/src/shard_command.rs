@@ -309,7 +309,7 @@ impl ShardCommand {
 
     /// As [`ShardCommand::decode`], but the sums of a step and the rows of a load share the memory of `bytes`.
     ///
-    /// The body of a prepared part is not read. Whoever uses it must check it with [`push_body::is_intact`].
+    /// The body of a prepared part is not read. The caller must check it with [`push_body::is_intact`].
     ///
     /// # Errors
     /// As [`ShardCommand::decode`].
