@@ -22,6 +22,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(3);
 const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(5);
 const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(500);
+/// How long a command waits for the meta leader's routing table before it uses a follower's.
+const LEADER_WITHIN: Duration = Duration::from_secs(2);
 const NO_ANSWER: &str = "no answer";
 
 /// One node's services.
@@ -70,7 +72,7 @@ impl std::ops::Deref for Node {
 /// A cluster, through those of its nodes that answer.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    /// The cluster as the first node that answered knows it.
+    /// The cluster as the meta leader knows it. Without a leader, as the first node that answered knows it.
     pub(crate) routing: Routing,
     nodes: Vec<Node>,
     connector: Connector,
@@ -113,7 +115,23 @@ impl Connection {
         for node in &routing.nodes {
             nodes.push(Node::new(&node.address, &connector)?);
         }
-        Ok(Connection { routing, nodes, connector, deadline, seconds: global.timeout })
+        let mut connection = Connection { routing, nodes, connector, deadline, seconds: global.timeout };
+        connection.catch_up().await?;
+        Ok(connection)
+    }
+
+    /// Switches to the meta leader's routing table, because a follower's can lack changes that were already
+    /// acknowledged. Some commands must work during an outage, so it is no error if no leader answers.
+    async fn catch_up(&mut self) -> Result<(), CtlError> {
+        let asked = self.call_meta_leader("return its routing table", |node| async move {
+            node.admin().get_routing(GetRoutingRequest { confirmed: true }).await
+        });
+        // A short --timeout must leave time for the command itself.
+        let patience = LEADER_WITHIN.min(self.deadline.saturating_duration_since(Instant::now()) / 4);
+        match timeout(patience, asked).await {
+            Ok(Ok((routing, _))) => self.adopt(routing),
+            Ok(Err(_)) | Err(_) => Ok(()),
+        }
     }
 
     /// Guards requests whose namespace an older server would ignore.

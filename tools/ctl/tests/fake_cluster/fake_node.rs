@@ -20,6 +20,17 @@ pub(crate) struct FakeNode {
     dead: String,
     created: bool,
     equal: bool,
+    catalog: Catalog,
+}
+
+/// What the node answers when it is asked for the routing table.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Catalog {
+    Current,
+    /// Only a confirmed answer has the tables.
+    Lagging,
+    /// A request for a confirmed answer gets no reply.
+    LeaderFrozen,
 }
 
 #[tonic::async_trait]
@@ -34,7 +45,14 @@ impl AdminService for FakeNode {
         Ok(Response::new(pb::InitClusterReply { cluster_id: "c-1".into() }))
     }
 
-    async fn get_routing(&self, _: Request<pb::GetRoutingRequest>) -> Result<Response<pb::Routing>, Status> {
+    async fn get_routing(
+        &self,
+        request: Request<pb::GetRoutingRequest>,
+    ) -> Result<Response<pb::Routing>, Status> {
+        let is_confirmed = request.get_ref().confirmed;
+        if is_confirmed && self.catalog == Catalog::LeaderFrozen {
+            return std::future::pending().await;
+        }
         if !self.created {
             return Ok(Response::new(pb::Routing::default()));
         }
@@ -47,7 +65,7 @@ impl AdminService for FakeNode {
             optimizer: Some(sgd(0.5)),
             ..Default::default()
         };
-        Ok(Response::new(pb::Routing {
+        let mut routing = pb::Routing {
             recovery_epoch: 0,
             cluster_id: "c-1".into(),
             version: 7,
@@ -78,7 +96,11 @@ impl AdminService for FakeNode {
             meta_leader_node: 1,
             cluster_version: 1,
             ..Default::default()
-        }))
+        };
+        if !is_confirmed && self.catalog == Catalog::Lagging {
+            routing.tables.clear();
+        }
+        Ok(Response::new(routing))
     }
 
     async fn get_node_status(
@@ -275,9 +297,17 @@ fn sgd(lr: f32) -> pb::Optimizer {
 
 /// A fake node on a port of its own, living as long as the test's runtime.
 pub(crate) async fn fake(created: bool, equal: bool) -> String {
+    serve(created, equal, Catalog::Current).await
+}
+
+pub(crate) async fn fake_with(catalog: Catalog) -> String {
+    serve(true, true, catalog).await
+}
+
+async fn serve(created: bool, equal: bool, catalog: Catalog) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let own = url(listener.local_addr().unwrap());
-    let node = FakeNode { own: own.clone(), dead: dead(), created, equal };
+    let node = FakeNode { own: own.clone(), dead: dead(), created, equal, catalog };
     let server = tonic::transport::Server::builder()
         .add_service(AdminServiceServer::new(node.clone()))
         .add_service(CheckpointServiceServer::new(node.clone()))

@@ -14,7 +14,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use fake_node::{dead, fake};
+use fake_node::{Catalog, dead, fake, fake_with};
 
 /// Without what the shell of whoever runs the tests says of clusters.
 fn program() -> Command {
@@ -197,6 +197,15 @@ async fn tensors_are_shown_with_shape_dtype_and_blocks() {
     }
     let table = ctl(&node, &["table", "list"]).await;
     assert!(String::from_utf8_lossy(&table.stdout).contains("bf16 [300, 100] (2 blocks)"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_found_although_the_first_node_lags_or_the_leader_is_frozen() {
+    for catalog in [Catalog::Lagging, Catalog::LeaderFrozen] {
+        let node = fake_with(catalog).await;
+        let output = ctl(&node, &["table", "show", "items"]).await;
+        assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
