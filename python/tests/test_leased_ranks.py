@@ -247,6 +247,8 @@ def steps_without_backward(cluster):
             sizes.append(len(ids))
             if worker.clock < 2:
                 count(model, optimizer, ids)
+            elif worker.clock == 2:
+                model(ids)
             worker.tick()
     assert sizes in ([BATCH] * 4, [BATCH, 0, 0, 0])
     assert counts(cluster, "evaluated").sum() == 3 * BATCH
@@ -266,12 +268,16 @@ def refusals(cluster):
             next(es.Partitions(RANGES, BATCH).batches(worker, epoch))
     with join(cluster, "skipped") as worker:
         optimizer = est.Optimizer(model, worker)
-        for ids in est.PartitionDataset(worker, [range(BATCH), range(2 * BATCH)], BATCH):
+        # The other rank waits in the forward pass that rebuilds DDP's buckets, and then in backward passes.
+        for ids in est.PartitionDataset(worker, [range(BATCH), range(4 * BATCH)], BATCH):
+            loss = model(ids).sum() if worker.clock == 3 else None
             if not len(ids):
                 is_refused = pytest.raises(RuntimeError, match="skipped its empty batch")
-                with mock.patch.object(skipped_passes, "WAIT_SECONDS", 0.2), is_refused:
+                with mock.patch.object(skipped_passes, "WAIT_SECONDS", 3600), is_refused:
                     worker.tick()
-            count(model, optimizer, ids)
+            (model(ids).sum() if loss is None else loss).backward()
+            optimizer.step()
+            optimizer.zero_grad()
             worker.tick()
     model = model.module
     with join(cluster, "optimizer") as worker:

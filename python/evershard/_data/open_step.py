@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import enum
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -32,6 +33,14 @@ class Leased(NamedTuple):
     is_padded: bool = False
 
 
+class Pass(enum.IntEnum):
+    """The passes of a step in which ranks may wait for each other, in their order."""
+
+    NONE = 0
+    FORWARD = 1
+    BACKWARD = 2
+
+
 class Ranks(Protocol):
     """The processes that run each step together, as those of DDP do."""
 
@@ -47,7 +56,10 @@ class Ranks(Protocol):
     def has_pushed(self) -> bool:
         """Whether another rank may have pushed this worker's gradients of the open step."""
 
-    def check_tick(self, leased: Leased) -> None:
+    def begin_pass(self, step: int, begun: Pass) -> None:
+        """Tells the other ranks of a pass. `step` counts from the start of the loop."""
+
+    def check_tick(self, step: int, leased: Leased) -> None:
         """Raises if the other ranks cannot come to the tick that records `leased`."""
 
 
@@ -60,6 +72,8 @@ class Iteration:
     ranks: Ranks | None
     #: The partitions that it has leased and no tick has finished. In a stream, those that a tick is to release.
     held: set[int] = dataclasses.field(default_factory=set)
+    #: The worker's ticks since it began.
+    ticks: int = 0
     #: Whether it was closed before its end, as by ``break``.
     is_abandoned: bool = False
     #: Surrounds a tick's wait for the servers, which the loop can use to read.
@@ -123,6 +137,12 @@ class OpenStep(Hook):
         """Whether a batch was taken and is not recorded yet."""
         return bool(self._progress)
 
+    def begin_pass(self, begun: Pass) -> None:
+        """Precedes a pass of the calling thread."""
+        loop = self.iterator
+        if loop is not None and loop.ranks is not None and not loop.is_abandoned and self.current is not None:
+            loop.ranks.begin_pass(loop.ticks, begun)
+
     def check_tick(self) -> None:
         if self.iterator is not None and self._progress:
             if self.current is None:
@@ -130,7 +150,7 @@ class OpenStep(Hook):
             if not self._is_trained(self.iterator) and self.iterator.is_abandoned:
                 self._progress.clear()
             elif self.iterator.ranks is not None:
-                self.iterator.ranks.check_tick(self._progress[0])
+                self.iterator.ranks.check_tick(self.iterator.ticks, self._progress[0])
 
     def before_tick(self, tick: Tick) -> None:
         # A repeated tick records the same progress.
@@ -140,6 +160,8 @@ class OpenStep(Hook):
             tick.waiting = self.iterator.during_tick
 
     def after_tick(self, clock: int | None) -> None:
+        if self.iterator is not None:
+            self.iterator.ticks += 1
         if self.iterator is not None and self._progress:
             recorded = self._progress.popleft().progress
             self.iterator.held.difference_update([progress[0] for progress in recorded if progress[2]])

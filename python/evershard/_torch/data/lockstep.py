@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._data import leased_batches
-from evershard._data.open_step import Leased, open_step_of
-from evershard._torch.compat import patches
+from evershard._data.open_step import Leased, Pass, open_step_of
+from evershard._torch.compat import patches, private
 from evershard._torch.grad import empty_steps
 from evershard._torch.layers import find_members
 from evershard._torch.optim import Optimizer, current_optimizers
@@ -36,6 +36,13 @@ def _remember(original: Any, self: DistributedDataParallel, *args: Any, **kwargs
     _models[self] = None
 
 
+@private.eager
+def _before_forward(model: DistributedDataParallel, inputs: tuple) -> None:
+    """DDP can wait for the other ranks already here, to broadcast its buffers or rebuild its buckets."""
+    if torch.is_grad_enabled():
+        empty_steps.begin_pass(Pass.FORWARD)
+
+
 class Lockstep:
     """The `Ranks` of one loop over leased data."""
 
@@ -46,6 +53,9 @@ class Lockstep:
         self.count = 1 if self._group is None else dist.get_world_size(self._group)
         self._check(_sharing(worker))
         self._skipped = SkippedPasses(self._group, worker.job.name) if self.count > 1 else None
+        for model in _models:
+            if self.count > 1 and model.process_group is self._group:
+                weakref.finalize(self, model.register_forward_pre_hook(_before_forward).remove)
         empty_steps.guard(open_step_of(step_of(worker)))
         #: The step that was ticked last, the backward passes until then, and whether one was its own.
         self._ticked: tuple[Leased | None, int, bool] = (None, empty_steps.passes(), False)
@@ -65,15 +75,18 @@ class Lockstep:
         self._check(optimizers)
         return any(one.last_job_step == (self._worker, step_of(self._worker).open_clock) for one in optimizers)
 
-    def check_tick(self, leased: Leased) -> None:
+    def begin_pass(self, step: int, begun: Pass) -> None:
+        if self._skipped is not None:
+            self._skipped.begin(step, begun)
+
+    def check_tick(self, step: int, leased: Leased) -> None:
         last, passes, was_trained = self._ticked
         # All ranks skip the backward pass of a step without a batch.
         if leased is not last and (leased.samples or leased.is_padded):
             is_trained = empty_steps.passes() != passes
             if self._skipped is not None and not is_trained:
-                clock = step_of(self._worker).open_clock
-                self._skipped.post(clock)
-                if was_trained and not leased.samples and not self._skipped.have_all_skipped(clock):
+                self._skipped.skip(step)
+                if was_trained and not leased.samples and not self._skipped.have_all_skipped():
                     raise RuntimeError(
                         "this rank skipped its empty batch, but the other ranks wait for its gradients: run the "
                         "forward and backward pass and step() on every batch"

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from evershard._data.open_step import OpenStep
+from evershard._data.open_step import OpenStep, Pass
 from evershard._step.threads import Local
 from evershard._torch.compat import patches
 from evershard._torch.grad.backward import announce
@@ -32,9 +32,16 @@ def passes() -> int:
     return int(_thread.counts["passes"])
 
 
+def begin_pass(begun: Pass) -> None:
+    """Tells the workers that this thread trains."""
+    for step in _thread.steps:
+        step.begin_pass(begun)
+
+
 def _backward(original: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
     announce()
     _thread.counts["passes"] += 1
+    begin_pass(Pass.BACKWARD)
     padded = [step.current for step in _thread.steps if step.current is not None and step.current.is_padded]
     if not padded:
         return original(tensors, *args, **kwargs)
