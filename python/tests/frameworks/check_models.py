@@ -21,11 +21,13 @@ def converted(model, cluster, name, rule=ADAGRAD, local=adagrad):
 
 
 @pytest.mark.parametrize("kind", ["BPR", "SASRec", "NeuMF"])
-def test_recbole(small, name, kind, tmp_path, monkeypatch):
+def test_recbole(small, name, kind, tmp_path, monkeypatch, enter):
     from recbole.config import Config
     from recbole.data import create_dataset, data_preparation
     from recbole.utils import get_model, get_trainer, init_seed
 
+    # Importing RecBole's sequential models turns on anomaly detection, which would fail later tests of overflows.
+    enter(torch.autograd.set_detect_anomaly(False))
     # RecBole 1.2.1 predates NumPy 2 and the default of weights_only=True, and reads the command line.
     monkeypatch.setattr(Config, "compatibility_settings", lambda _: None)
     monkeypatch.setattr(np, "float", float, raising=False)
