@@ -166,3 +166,16 @@ def test_rows_that_a_partial_load_has_left_are_reported(cluster, name):
     with pytest.warns(es.StateWarning, match="overwrites a table"):
         model.load_state_dict(plain.state_dict())
     assert_same(model, plain)
+
+
+def test_a_new_model_with_the_seed_of_a_partially_loaded_one_is_not_reported(cluster, name):
+    model, optimizer = start(cluster, name)
+    train(model, optimizer, range(2))
+    torch.manual_seed(1)
+    Net().load_state_dict(without_rows(model), strict=False)
+    torch.manual_seed(1)
+    new = Net()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", es.StateWarning)
+        model.load_state_dict(new.state_dict())
+    assert_same(model, new)

@@ -2,7 +2,8 @@
 
 Trainers return to a checkpoint by building a second, plain model from it, and loading that model's state into the
 first. Nothing in that state shows that its rows are random. So the loader records a sample of them, by which this
-process recognizes them in any copy, on any device, and after a cast.
+process recognizes them in any copy, on any device, and after a cast. If the script has built the module itself, only
+that module's own memory counts, because another model with the same seed has equal rows.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch.multiprocessing.reductions import StorageWeakRef
 
 _SAMPLE_ROWS = 16
 _REMEMBERED_MAX = 1024
@@ -27,6 +29,7 @@ class MadeUp(NamedTuple):
     shape: tuple[int, ...]
     ids: np.ndarray
     rows: torch.Tensor
+    storage: StorageWeakRef
 
     def is_of(self, table: str, namespace: str) -> bool:
         """Whether the file named this table."""
@@ -49,14 +52,18 @@ def remember(weight: torch.Tensor, record: dict[str, Any], is_certain: bool) -> 
     """Follows a load that has left `weight` as it was initialized."""
     if _has_values(weight) and weight.shape[1] == record["dim"]:
         ids = np.unique(np.linspace(0, len(weight) - 1, _SAMPLE_ROWS, dtype=np.int64))
-        _known.append(MadeUp(record, is_certain, tuple(weight.shape), ids, weight.detach()[ids].cpu()))
+        rows = weight.detach()[ids].cpu()
+        _known.append(MadeUp(record, is_certain, tuple(weight.shape), ids, rows, _storage_of(weight)))
 
 
 def find(weight: Any, table: str) -> MadeUp | None:
     """The origin of a whole weight that is meant for this table, if it is made up."""
     if not _known or not _has_values(weight):
         return None
+    storage = _storage_of(weight)
     for one in sorted(_known, key=lambda one: one.is_certain)[::-1]:
+        if not one.is_certain and one.storage.cdata != storage.cdata:
+            continue
         is_candidate = one.shape == tuple(weight.shape) and (one.is_random or one.record["table"] == table)
         if is_candidate and _are_equal(one.rows, weight.detach()[one.ids]):
             return one
@@ -71,6 +78,11 @@ def find_among(ids: np.ndarray, rows: torch.Tensor, table: str, namespace: str) 
             if 2 * len(own) > len(one.ids) and _are_equal(one.rows[own], rows.detach()[given]):
                 return one
     return None
+
+
+def _storage_of(weight: torch.Tensor) -> StorageWeakRef:
+    """While the reference exists, no other storage gets its `cdata`."""
+    return StorageWeakRef(weight.untyped_storage() if hasattr(weight, "untyped_storage") else weight.storage())
 
 
 def _has_values(weight: Any) -> bool:
