@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 from conftest import CALM
 from processes import freeze
+from targets import replace_with_file
 
 import evershard as es
 from evershard.local import find_binary
@@ -104,8 +105,7 @@ def test_a_failing_schedule_and_archive(binary, tmp_path):
                 worker.tick()
                 assert re.match(expected, ctl(cluster, "health").stdout, re.DOTALL)
 
-            target.rename(tmp_path / "away")
-            target.touch()
+            replace_with_file(target, tmp_path / "away")
             eventually(lambda: step('degraded.*checkpoint of job "ml" failed.*the log cannot be archived'))
             target.unlink()
             shutil.copytree(tmp_path / "away", target, dirs_exist_ok=True)

@@ -13,6 +13,7 @@ import torch
 import torch._dynamo
 from lightning_models import LOADER, RULE, Crash, Ranker, outputs, trainer_in
 from pytorch_lightning.callbacks import ModelCheckpoint
+from targets import replace_with_file
 
 import evershard as es
 import evershard.torch as est
@@ -112,8 +113,7 @@ def test_a_file_without_its_rows_loads_only_at_its_own_step(fit, tmp_path, probl
     class Blocker(pl.Callback):
         def on_train_start(self, *_):
             if problem == "failing target":
-                shutil.rmtree(tmp_path / "target", ignore_errors=True)
-                (tmp_path / "target").touch()
+                replace_with_file(tmp_path / "target", tmp_path / "moved")
 
     module, callbacks = Ranker(), (Blocker(), ModelCheckpoint(tmp_path, "final"))
     if problem == "lost target":
