@@ -36,8 +36,10 @@ impl Router {
     {
         self.view.require_cluster()?;
         let deadline = Instant::now() + RETRY_FOR;
-        let (last, call) = (self.leaders.lock().get(&group).cloned(), &call);
-        let mut guesses = last.into_iter().chain(self.view.addresses_of_group(group).into_iter().cycle());
+        let call = &call;
+        let last = self.leaders.lock().get(&group).cloned();
+        let last = last.filter(|last| self.view.addresses_of_group(group).contains(last));
+        let mut guesses = last.into_iter().chain(std::iter::from_fn(self.view.replicas_in_turn(group)));
         let attempt = |address: String| async move {
             let reply = call(address.clone()).await.map_err(|status| RequestError::from_status(&status))?;
             self.leaders.lock().insert(group, address);

@@ -6,6 +6,7 @@ use evershard::{CheckpointOptions, Client, ErrorKind, JobOptions, RestoreOptions
 use evershard_chaos::mirrored_run::{MirroredRun, StartError, state_of};
 use evershard_proto::v1::ListMirrorsRequest;
 use evershard_proto::v1::mirror_service_client::MirrorServiceClient;
+use evershard_proto::v1::peer_link::State;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -107,6 +108,56 @@ async fn a_drained_node_stores_its_copy_although_the_lease_runs_on() {
     drop(run);
     crate::support::placement::ctl_ok(&cluster, &format!("node drain {node}")).await;
     assert_eq!(start(&cluster, LONG_LEASE, 2).await.unwrap().value, 1.0);
+}
+
+/// Training waits for uploads and for a checkpoint's cut, and each call to a frozen node takes seconds to fail.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_and_checkpoints_do_not_call_a_node_that_is_down() {
+    const CALLS: [&str; 2] = ["calling a group's leader", "asking a replica to write its part"];
+    let filter = "warn,evershard_server::node::group=trace,evershard_server::control::backup=debug";
+    let environment = vec![("EVERSHARD_LOG".to_owned(), filter.to_owned())];
+    let cluster = Cluster::start(Options { environment, ..Options::default() }).await;
+    let mut run = start(&cluster, LONG_LEASE, 1).await.unwrap();
+    run.step().await.unwrap();
+    let mut others = cluster.ids();
+    let holder = holder(&cluster, 1).await;
+    let frozen = others.remove(usize::from(holder == 1));
+    // The holder remembers it as the leader of each shard.
+    for shard in cluster.shards() {
+        cluster.transfer(shard, frozen).await;
+    }
+    run.upload().await.unwrap();
+
+    cluster.node(frozen).freeze();
+    for node in &others {
+        eventually("the others have replaced the frozen node", || async {
+            let routing = cluster.routing(*node).await.ok_or("no routing table")?;
+            let links = cluster.status(*node).await.ok_or("no status")?.links;
+            let is_down = links.iter().any(|link| link.node == frozen && link.state() == State::Cut);
+            let mut leaders =
+                routing.shards.iter().map(|it| it.leader_node).chain([routing.meta_leader_node]);
+            let is_replaced = is_down && leaders.all(|leader| others.contains(&leader));
+            is_replaced.then_some(()).ok_or(format!("{links:?}, {routing:?}"))
+        })
+        .await;
+    }
+    // The two followers of each shard take turns as its writer.
+    for shard in cluster.shards() {
+        cluster.transfer(shard, holder).await;
+    }
+    let calls_to = |callee: u64| {
+        let address = cluster.node(callee).address();
+        let read = |node: &u64| std::fs::read_to_string(cluster.node(*node).log()).unwrap();
+        let logs = String::from_iter(others.iter().map(read));
+        CALLS.map(|call| logs.matches(&format!("{call} address={address} ")).count())
+    };
+    let before = calls_to(frozen);
+    run.step().await.unwrap();
+    run.upload().await.unwrap();
+    assert_eq!(Place::new().create(&cluster, holder, "a").await.unwrap().incomplete, [""; 0]);
+    assert_eq!(calls_to(frozen), before);
+    let logged = Vec::from_iter(others.iter().map(|node| calls_to(*node)));
+    assert!((0..CALLS.len()).all(|call| logged.iter().any(|counts| counts[call] > 0)), "{logged:?}");
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -304,8 +304,13 @@ impl Checkpointer {
 }
 
 /// The nodes that hold a replica of a group, in the order in which they are asked to write: followers that stay, the
-/// leader, and last the two ends of a move.
-fn writers_of(state: &MetaState, group: &GroupPlacement, leader: Option<u64>) -> Vec<(u64, String)> {
+/// leader, the two ends of a move, and last those that are down.
+fn writers_of(
+    state: &MetaState,
+    group: &GroupPlacement,
+    leader: Option<u64>,
+    is_up: impl Fn(u64) -> bool,
+) -> Vec<(u64, String)> {
     let is_moving = |placed: &ReplicaPlacement| {
         placed.replaces != 0
             || placed.leaving
@@ -319,6 +324,7 @@ fn writers_of(state: &MetaState, group: &GroupPlacement, leader: Option<u64>) ->
     if followers > 1 {
         replicas[..followers].rotate_left(group.shard as usize % followers);
     }
+    replicas.sort_by_cached_key(|placed| !is_up(placed.node));
     let nodes = replicas.iter().filter_map(|placed| state.nodes.iter().find(|node| node.id == placed.node));
     nodes.map(|node| (node.id, node.address.clone())).collect()
 }

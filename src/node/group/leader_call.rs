@@ -16,6 +16,7 @@ pub async fn call_leader<T, F: Future<Output = Result<T, RequestError>>>(
     let mut hint = None;
     loop {
         let address = hint.or_else(&mut guess).ok_or_else(|| RequestError::not_leader(group, None))?;
+        tracing::trace!(%address, group, "calling a group's leader");
         let error = match call(address).await {
             Err(error) if error.kind().is_transient() && !is_over() => error,
             result => return result,

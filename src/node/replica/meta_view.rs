@@ -205,11 +205,17 @@ impl MetaView {
         leadership.is_self && leadership.is_ready
     }
 
+    /// Where to look for a group's leader. A call to a frozen node waits for seconds, so nodes that are down are left out,
+    /// unless all are.
     pub fn addresses_of_group(&self, group: u64) -> Vec<String> {
         let state = self.meta_state();
         let Some(placement) = find_group(&state, group) else { return self.config.peers.clone() };
-        let on = placement.replicas.iter().map(|r| r.node);
-        on.filter_map(|node| state.nodes.iter().find(|n| n.id == node)).map(|n| n.address.clone()).collect()
+        let mut nodes = Vec::from_iter(placement.replicas.iter().map(|replica| replica.node));
+        if nodes.iter().any(|node| self.reaches(*node)) {
+            nodes.retain(|node| self.reaches(*node));
+        }
+        let known = nodes.into_iter().filter_map(|id| state.nodes.iter().find(|node| node.id == id));
+        known.map(|node| node.address.clone()).collect()
     }
 
     /// The term in which this node leads the meta group, for all that it knows. Its lease does not count: that may come back.

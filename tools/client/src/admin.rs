@@ -36,12 +36,15 @@ async fn confirmed(channel: Asked) -> Result<Response<Routing>, Status> {
 pub struct Admin {
     routing: Arc<RoutingCache>,
     asker: Asker,
+    /// For calls that a training step waits for: it leaves a node as soon as the others report it down.
+    step_asker: Asker,
     deadline: Duration,
 }
 
 impl Admin {
     pub(crate) fn new(routing: Arc<RoutingCache>, deadline: Duration) -> Self {
-        Admin { asker: Asker::new(routing.clone()), routing, deadline }
+        let step_asker = Asker::of_meta_leader(routing.clone());
+        Admin { asker: Asker::new(routing.clone()), step_asker, routing, deadline }
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -94,11 +97,11 @@ impl Admin {
     /// for invalid settings, or `UnknownTable`. After [`Error::Unavailable`], the change may have taken
     /// effect.
     pub async fn set_optimizer(&self, request: SetOptimizerRequest) -> Result<TableDescription, Error> {
-        self.call("set an optimizer", self.deadline(), |mut client| {
+        let set = |channel| {
             let request = request.clone();
-            async move { client.set_optimizer(request).await }
-        })
-        .await
+            async move { asked::admin(channel).set_optimizer(request).await }
+        };
+        self.step_asker.ask("set an optimizer", self.deadline(), self.deadline, set).await
     }
 
     /// Replaces a table's admission and eviction rules. See [`crate::Table::set_rules`].

@@ -34,7 +34,8 @@ impl Writer {
     ) -> Result<Self, RequestError> {
         let leader = view.leaders().get(&group.group).copied();
         let mut last = format!("group {} has no replica", group.group);
-        for (id, address) in writers_of(state, group, leader) {
+        for (id, address) in writers_of(state, group, leader, |node| view.reaches(node)) {
+            tracing::debug!(%address, group = group.group, "asking a replica to write its part");
             let begun =
                 tokio::time::timeout(BEGIN_WITHIN, Self::ask(peers, (id, &address), ask.clone())).await;
             match begun {

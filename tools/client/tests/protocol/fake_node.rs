@@ -51,6 +51,10 @@ pub(crate) struct State {
     pub(crate) confirmed_asked: AtomicU64,
     /// It is not the leader, and knows of none.
     pub(crate) knows_no_leader: AtomicBool,
+    /// It never answers a change of an optimizer.
+    pub(crate) is_frozen: AtomicBool,
+    /// The node that it reports as unreachable, or 0.
+    pub(crate) unreachable: AtomicU64,
     /// What the next pulls and table creations are answered; those behind them are served.
     pub(crate) refusals: Mutex<VecDeque<ErrorDetail>>,
     /// When pulls and table creations came.
@@ -380,7 +384,10 @@ impl AdminService for Service {
         &self,
         _: Request<SetOptimizerRequest>,
     ) -> Result<Response<TableDescription>, Status> {
-        Err(Status::unimplemented("not part of these tests"))
+        if self.0.is_frozen.load(Ordering::SeqCst) {
+            std::future::pending::<()>().await;
+        }
+        Ok(Response::new(TableDescription { number: TABLE, ..Default::default() }))
     }
 
     async fn get_node_status(

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use evershard::{ClientOptions, Error, PartialPush, PushHandle, PushOptions, ScanOptions, Table};
@@ -33,9 +34,11 @@ impl ClusterService for FakeSplits {
 
     async fn await_failover(
         &self,
-        _: Request<AwaitFailoverRequest>,
+        request: Request<AwaitFailoverRequest>,
     ) -> Result<Response<AwaitFailoverReply>, Status> {
-        Err(Status::unimplemented("not part of these tests"))
+        let is_unreachable = request.get_ref().node == self.0.unreachable.load(Ordering::SeqCst);
+        let routing = is_unreachable.then(|| self.0.routing.lock().clone());
+        Ok(Response::new(AwaitFailoverReply { routing }))
     }
 
     async fn get_placement(&self, _: Request<GetPlacementRequest>) -> Result<Response<Placement>, Status> {
