@@ -410,8 +410,14 @@ async fn the_last_step_has_the_tables_of_its_own_time() {
     cluster.kill_all();
     cluster.start_all();
     cluster.wait_ready().await;
-    // Waits for the new leader's archive.
-    replay(&cluster, 1, to(&place, "end", To::TimeMs(now_ms()))).await.unwrap();
+    // Entries that the kill left unarchived are dated only to a second, so a replay to a time within it is refused.
+    eventually("the new leader's archive", || async {
+        let replayed = replay(&cluster, 1, to(&place, "end", To::TimeMs(now_ms()))).await;
+        let Err(refusal) = replayed else { return Ok(()) };
+        assert!(refusal.message().contains("restarted before they archived it"), "{refusal}");
+        Err(refusal.to_string())
+    })
+    .await;
     for (step, expected) in [(6, at_end), (3, digests(&place, "early").await)] {
         let done = replay(&cluster, 1, to_step(&place, "early", "ml", step)).await.unwrap();
         assert_eq!(digests(&place, &done.name).await, expected, "step {step}");
