@@ -63,10 +63,11 @@ def test_a_step_that_takes_more_than_there_is_is_refused_in_one_line(small, name
 
 
 def test_a_worker_of_dlrm_is_replaced(small, name, movielens):
-    output = run("dlrm", small, "--steps", "60", "--name", name, "--kill-worker")
+    # Workers report twice a second, so the second half must take longer than that for the kill to land in it.
+    output = run("dlrm", small, "--steps", "400", "--name", name, "--kill-worker")
     assert "kill -9 of worker 0" in output
     assert 0.5 < figure("test AUC", output) < 1.0
-    assert [worker["clock"] for worker in small.job(name, workers=2).describe()["workers"]] == [60, 60]
+    assert [worker["clock"] for worker in small.job(name, workers=2).describe()["workers"]] == [400, 400]
 
 
 @pytest.mark.parametrize("flags", [[], ["--staleness", "any", "--workers", "1"], ["--staleness", "0"]])

@@ -59,10 +59,15 @@ async fn stop_a_follower(log_retain_bytes: u64) {
     let peak = peak_until_pushed(&cluster, &pushers, PUSHED_BYTES).await;
     eprintln!("{PUSHED_BYTES} bytes pushed: {before} bytes resident before, {peak} at the most");
     assert!(peak <= before + GROWTH_MAX, "{before} bytes, then {peak}");
-    let replica = cluster.replica(LEADER, 0).await.unwrap();
-    assert_eq!(replica.role, "leader", "{replica:?}");
     let has_log = log_retain_bytes > PUSHED_BYTES;
-    assert_eq!(replica.purged <= stopped_at, has_log, "stopped at {stopped_at}: {replica:?}");
+    // Entries on their way to the follower are not purged until that append times out.
+    eventually("the leader has what the follower lacks only if it retains that much", || async {
+        let replica = cluster.replica(LEADER, 0).await.unwrap();
+        assert_eq!(replica.role, "leader", "{replica:?}");
+        let is_expected = (replica.purged <= stopped_at) == has_log;
+        is_expected.then_some(()).ok_or(format!("stopped at {stopped_at}: {replica:?}"))
+    })
+    .await;
 
     cluster.node(FOLLOWER).thaw();
     wait_progress(&pushers, 10).await;
