@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Compares this tree with a release. PARTS selects among these, and defaults to all:
-#   programs  the same seeded programs give the same weights, stored state, warnings and exit codes on both
-#   rolling   a cluster upgrades under load
-#   client    the release's client tests pass against new servers
-# RELEASE is its version, by default the latest. HABIT_SEEDS sets the number of programs.
-# RELEASE_DIR names a built release (bin/ and the unpacked wheel) and EVERSHARD_BIN a new server, with
-# evershardctl beside it. What is not named is built. The new package is the one that $VENV imports.
+# Compares this tree with releases. PARTS selects among these, and defaults to all:
+#   programs  those of python/tests/corpus give the same models, files, warnings and exit codes on the last two releases
+#   rolling   a cluster upgrades from the latest release under load
+#   client    that release's client tests pass against new servers
+# RELEASE selects one version for all parts. ONLY selects programs by a regular expression.
+# RELEASE_DIR and BUILT_RELEASES name built releases, as scripts/release.sh describes, and EVERSHARD_BIN a new server,
+# with evershardctl beside it. What is not named is built. The new package is the one that $VENV imports.
+# CORPUS_VENV names the virtual environment for the programs, some of which need other frameworks.
 source "$(dirname "$0")/common.sh"
 source scripts/release.sh
 
@@ -19,12 +20,27 @@ use_release make
 EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"
 export EVERSHARD_BIN
 
-scratch="$(mktemp -d)"
+# In a subshell, because it selects other releases.
+compare_programs() (
+    sides=()
+    for one in ${RELEASE:-$BEFORE_LATEST $LATEST}; do
+        select_release "$one"
+        use_release make
+        sides+=("$version=$release")
+    done
+    package="$("$VENV/bin/python" -c 'import evershard, pathlib; print(pathlib.Path(evershard.__file__).parents[1])')"
+    export VENV="${CORPUS_VENV:-$EVERSHARD_CACHE/corpus}"
+    scripts/setup-python.sh corpus
+    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check -r python/tests/corpus/requirements.txt
+    say "the same programs on this tree and on ${sides[*]%%=*}"
+    PYTHONPATH="$package" "$VENV/bin/python" python/tests/compare_releases.py --only "${ONLY:-}" "${sides[@]}"
+)
+
 if [[ "$parts" = *" programs "* ]]; then
-    say "the same programs on $version and on this tree; after a failure, their output is in $scratch"
-    "$VENV/bin/python" python/tests/compare_releases.py "$version" "$release" "$scratch/programs"
+    compare_programs
 fi
 
+scratch="$(mktemp -d)"
 export PYTHONPATH="$release"
 if [[ "$parts" = *" rolling "* ]]; then
     say "rolling upgrade from $version; after a failure, the server logs are in $scratch"

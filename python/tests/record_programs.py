@@ -1,71 +1,88 @@
-"""Runs each program of habit_programs.py in a process of its own, on the package that this interpreter imports.
+"""Runs programs of corpus/, each in a process of its own, on the package that this interpreter imports.
 
-Usage: record_programs.py DIRECTORY SEEDS. It writes their outcomes and exit codes to DIRECTORY/outcomes.json.
+Usage: record_programs.py DIRECTORY NAME... It writes their outcomes to DIRECTORY/outcomes.json.
 """
 
-import dataclasses
+import contextlib
+import hashlib
 import json
 import multiprocessing
+import os
+import signal
 import sys
-import time
+import traceback
 from pathlib import Path
 
-import habit_programs
+import corpus
 import torch
+from corpus.script import CALM, Script, digest_of
 
 import evershard as es
-from evershard import ctl
 
-CALM = ["--heartbeat-ms=200", "--election-min-ms=1000", "--election-max-ms=1500"]
 PROGRAM_SECONDS = 300
-#: How long the servers may take to show what a run has reported.
-REPORT_SECONDS = 10
 
 
-def is_diverged(cluster, outcome):
-    """Whether the run degrades `health` for that reason. Releases before 0.7.0 lack the field."""
-    is_likely = any(text.startswith(habit_programs.DIVERGENCE) for text in outcome.warnings)
-    deadline = time.monotonic() + REPORT_SECONDS * is_likely
-    while True:
-        problems = [ctl.run(cluster, "run", "show", job["name"]).get("problem") for job in cluster.jobs()]
-        if "diverged" in problems or time.monotonic() >= deadline:
-            return "diverged" in problems
-        time.sleep(0.25)
-
-
-def run_program(program, seed, endpoints, home):
-    with es.connect(endpoints, namespace=home.name) as cluster:
-        outcome = program(cluster, home, seed)
-        found = {**dataclasses.asdict(outcome), "is_diverged": is_diverged(cluster, outcome)}
-        (home / "outcome.json").write_text(json.dumps(found))
+def record(name, endpoints, home):
+    """Returns the program's outcome. `home` is an empty directory, and gets its output and files."""
+    (home / "files").mkdir()
+    (home / "scratch").mkdir()
+    script = Script(endpoints, "p" + hashlib.blake2b(name.encode(), digest_size=8).hexdigest(), home)
+    # The fork server has imported PyTorch, which takes longer than most programs.
+    process = multiprocessing.get_context("forkserver").Process(target=_run, args=(name, script, home))
+    process.start()
+    try:
+        process.join(PROGRAM_SECONDS)
+        script.require(not process.is_alive(), f"it has not ended in {PROGRAM_SECONDS} s")
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.kill()
+        process.join()
+    script.require(process.exitcode == 0, f"it has exited with {process.exitcode}")
+    # Their schedules and problems would reach later programs.
+    with script.cluster as cluster:
         for job in cluster.jobs():
             cluster.remove_job(job["name"])
-    sys.exit(bool(outcome.faults))
+    return {**script.outcome(), "files": _digests(home / "files"), "exit_code": process.exitcode}
 
 
-def main(directory, seeds):
-    print(f"the package in {Path(es.__file__).parent}", flush=True)
-    # The first optimizer imports much, which the programs then inherit.
-    torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1)
+def _run(name, script, home):
+    os.setpgid(0, 0)
+    os.chdir(home / "files")
+    with open(home / "output", "a") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    program = corpus.programs()[name]
+    # Other frameworks give advice that depends on the machine.
+    script.record_warnings(es.EvershardWarning if program.needs else UserWarning)
+    try:
+        program.function(script)
+    except Exception:
+        script.require(False, f"it has raised {traceback.format_exc().splitlines()[-1]}")
+        raise
+
+
+def _digests(directory):
+    return {str(path.relative_to(directory)): _digest(path) for path in sorted(directory.rglob("*")) if path.is_file()}
+
+
+def _digest(path):
+    if path.suffix in (".pt", ".ckpt"):
+        return digest_of(torch.load(path, weights_only=False))
+    return hashlib.blake2b(path.read_bytes(), digest_size=8).hexdigest()
+
+
+def main(directory, names):
+    print(f"{len(names)} programs on the package in {Path(es.__file__).parent}", flush=True)
+    needs = sorted({module for name in names for module in corpus.programs()[name].needs})
+    multiprocessing.set_forkserver_preload(["torch", "torch._dynamo", "evershard.torch", *needs])
     outcomes = {}
-    # The second kind has few variants.
-    programs = [(habit_programs.one_run, seed) for seed in range(seeds)]
-    programs += [(habit_programs.runs_that_share_objects, seed) for seed in range(seeds // 4)]
     with es.local(1, 2, str(directory / "cluster"), durability="memory", server_args=CALM) as cluster:
-        for program, seed in programs:
-            home = directory / f"{program.__name__}-{seed}"
-            home.mkdir()
-            arguments = (program, seed, cluster.endpoints, home)
-            process = multiprocessing.get_context("fork").Process(target=run_program, args=arguments)
-            process.start()
-            process.join(PROGRAM_SECONDS)
-            process.kill()
-            process.join()
-            path = home / "outcome.json"
-            found = json.loads(path.read_text()) if path.exists() else {"faults": ["it has raised or hung"]}
-            outcomes[home.name] = {**found, "exit_code": process.exitcode}
+        for name in names:
+            (directory / name).mkdir()
+            outcomes[name] = record(name, cluster.endpoints, directory / name)
     (directory / "outcomes.json").write_text(json.dumps(outcomes, indent=1))
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), int(sys.argv[2]))
+    main(Path(sys.argv[1]).resolve(), sys.argv[2:])

@@ -1,18 +1,15 @@
 """Seeded programs that combine users' habits. Interrupted anywhere, they must end like plain PyTorch.
 
 What the cluster has stored must equal their live model, and they must get only the warnings that they expect.
-test_run_habits.py runs them on this tree, and compare_releases.py on a release too. So they use only the public
-interface of 0.6.0.
+HABIT_SEEDS sets how many there are.
 """
 
 import contextlib
 import copy
-import dataclasses
-import hashlib
 import itertools
 import math
+import os
 import random
-import warnings
 
 import numpy as np
 import torch
@@ -23,6 +20,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
+from corpus import Correction, program
+from corpus.script import digest_of, eventually
+from evershard import ctl
 
 HABITS = "start_from load days shuffle noise accumulate unfreeze group second schedule swap best rewind limit patience"
 HABITS = [*HABITS.split(), "checkpoint", "ahead", "rebuild", "wrapper", "numpy"]
@@ -33,53 +33,19 @@ LOADERS = ["loader", "rewinding", "sampler", "stream"]
 STEPLESS = ["diverge", "by_hand", "fisher", "batchnorm"]
 TRAINING_EPOCHS = 3
 DIVERGENCE = "LoopWarning: run 'run' has passed an epoch without a step"
+SEEDS = int(os.environ.get("HABIT_SEEDS", 8))
 
 
 class Crash(Exception):
     pass
 
 
-@dataclasses.dataclass
-class Outcome:
-    """What a program has observed. The lists have an entry for each of its runs or days."""
-
-    habits: list
-    #: Digests of the live model, and of the one that the cluster has stored.
-    weights: list = dataclasses.field(default_factory=list)
-    stored: list = dataclasses.field(default_factory=list)
-    #: Each distinct one, without the advice that follows its first colon.
-    warnings: list = dataclasses.field(default_factory=list)
-    faults: list = dataclasses.field(default_factory=list)
-
-    def compare(self, expected, live, stored):
-        """Takes three plain models."""
-        self.weights.append(digest_of(live))
-        self.stored.append(digest_of(stored))
-        self.require(self.stored[-1] == self.weights[-1], "the stored run differs from the live model")
-        pairs = zip(expected.state_dict().values(), live.state_dict().values())
-        self.require(all(torch.allclose(*pair, atol=1e-5) for pair in pairs), "the model differs from plain PyTorch's")
-
-    def require(self, is_met, fault):
-        if not is_met:
-            self.faults.append(fault)
-
-    @contextlib.contextmanager
-    def expecting(self, *beginnings):
-        """Any other warning is a fault, and so is the lack of one of these."""
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("ignore")
-            warnings.simplefilter("always", UserWarning)
-            yield
-        self.warnings = sorted({f"{one.category.__name__}: {str(one.message).partition(': ')[0]}" for one in caught})
-        for text in self.warnings:
-            self.require(text.startswith(beginnings), f"unexpected {text}")
-        for beginning in beginnings:
-            self.require(any(text.startswith(beginning) for text in self.warnings), f"no {beginning}")
-
-
-def digest_of(model):
-    values = b"".join(one.numpy().tobytes() for one in model.state_dict().values())
-    return hashlib.blake2b(values, digest_size=8).hexdigest()
+def compare(script, number, expected, live, stored):
+    """Takes three plain models, of the run or day with this number."""
+    script.note(f"live {number}", live)
+    script.expect(f"stored {number}", stored, live)
+    pairs = zip(expected.state_dict().values(), live.state_dict().values())
+    script.require(all(torch.allclose(*pair, atol=1e-5) for pair in pairs), "the model differs from plain PyTorch's")
 
 
 def new_model(seed, habits=()):
@@ -162,7 +128,7 @@ def pass_without_steps(run, habits, habit, batches, point):
     run.state["scores"].append(run.state["fisher"])
 
 
-def script(run, habits, day, point, checkpoint):
+def one_day(run, habits, day, point, checkpoint):
     """One day of training. `point` may crash."""
     model, state = run.module, run.state
     torch.manual_seed(day)
@@ -270,7 +236,38 @@ class Plain:
         return self.module
 
 
-def one_run(cluster, directory, seed):
+def correction(releases, what, fields, groups, unless=""):
+    """For the seeds that have all habits of any of these groups, but not the one after `unless`."""
+    having = [seed for seed in range(SEEDS) if any(habits_of(seed).issuperset(one.split()) for one in groups)]
+    only = tuple(str(seed) for seed in having if unless not in habits_of(seed))
+    return [Correction(releases, what, fields, only)] if only else []
+
+
+def seeds(count):
+    return {"each": {str(seed): {"seed": seed} for seed in range(count)}, "quick": list(map(str, range(count)))[:4]}
+
+
+CORRECTIONS = [
+    *correction(
+        "0.7.0",
+        "an epoch without steps counted as divergence",
+        ("warnings", "is diverged"),
+        ("batchnorm", "by_hand", "fisher"),
+        unless="outside",
+    ),
+    *correction(
+        "0.6.0 0.7.0",
+        "the stored run lacked what a last epoch or loop without steps had done",
+        ("stored 0", "stored 1"),
+        ("batchnorm", "by_hand"),
+    ),
+    *correction("0.6.0 0.7.0", "so did the next stage", ("live 1",), ("batchnorm days", "by_hand days")),
+    *correction("0.6.0", "a diverged run went unreported", ("warnings", "is diverged"), ("diverge",), unless="outside"),
+]
+
+
+@program(**seeds(SEEDS), corrections=CORRECTIONS)
+def one_run(script, seed):
     """Trains one run on one or two days."""
 
     def point():
@@ -295,27 +292,39 @@ def one_run(cluster, directory, seed):
                 if "load" in habits:
                     model.load_state_dict(pretrained)
                 point()
-                scores = script(run, habits, day, point, lambda name: own.checkpoint(f"file://{directory}/saved", name))
+                scores = one_day(run, habits, day, point, lambda name: own.checkpoint(f"file://{directory}/all", name))
             return scores, run.materialize()
 
+    def is_diverged():
+        """Releases before 0.7.0 lack the field."""
+        return ctl.run(cluster, "run", "show", "run").get("problem") == "diverged"
+
+    cluster = script.cluster
+    directory = script.scratch
     habits = habits_of(seed)
-    outcome = Outcome(sorted(habits))
+    script.note("habits", sorted(habits))
     dice = random.Random(seed)
     pretrained = new_model(1, habits).state_dict()
     expected = new_model(bool(habits & {"load", "start_from"}), habits)
     slots = {}
-    with outcome.expecting(*[DIVERGENCE] * ("diverge" in habits and "outside" not in habits)):
-        for day, rate in enumerate([0.1, 0.03][: 1 + ("days" in habits)]):
-            scores = script(Plain(expected.train(), habits, rate, slots), habits, day, lambda: None, lambda name: None)
-            found, live = next(filter(None, (start(day, rate, point) for _ in range(200))))
-            outcome.require(np.allclose(found, scores, rtol=0, atol=1e-4), "the scores differ from plain PyTorch's")
-            again, same = start(day, rate, lambda: None)
-            outcome.require((again, digest_of(same)) == (found, digest_of(live)), "a finished script changes its run")
-            outcome.compare(expected, live, est.materialize(est.load(cluster, "run", new_model(2, habits))))
-    return outcome
+    diverges = "diverge" in habits and "outside" not in habits
+    if diverges:
+        script.expect_warning(DIVERGENCE)
+    for day, rate in enumerate([0.1, 0.03][: 1 + ("days" in habits)]):
+        scores = one_day(Plain(expected.train(), habits, rate, slots), habits, day, lambda: None, lambda name: None)
+        found, live = next(filter(None, (start(day, rate, point) for _ in range(200))))
+        script.require(np.allclose(found, scores, rtol=0, atol=1e-4), "the scores differ from plain PyTorch's")
+        again, same = start(day, rate, lambda: None)
+        script.require((again, digest_of(same)) == (found, digest_of(live)), "a finished script changes its run")
+        compare(script, day, expected, live, est.materialize(est.load(cluster, "run", new_model(2, habits))))
+    script.expect("is diverged", eventually(is_diverged, 10 * diverges), diverges)
 
 
-def runs_that_share_objects(cluster, directory, seed):
+@program(
+    **seeds(SEEDS // 2),
+    corrections=[Correction("0.6.0", "all epochs had one order with a sampler that an earlier run had used")],
+)
+def runs_that_share_objects(script, seed):
     """One process trains several runs from the same data, rule, weights and generator. A crash loses all of these."""
 
     def sweep(open_run, point):
@@ -354,9 +363,8 @@ def runs_that_share_objects(cluster, directory, seed):
     # A run can tell an earlier choice of the script from a new one only for PyTorch's sampler.
     offsets = [0, 0, 5] if seed % 2 else dice.sample([0, 0, 5], 3)
     plans = [(offset, dice.random() < 0.3) for offset in offsets]
-    outcome = Outcome(["shared"])
-    with outcome.expecting():
-        models = next(filter(None, (start() for _ in range(200))))
-        for number, (expected, live) in enumerate(zip(sweep(in_pytorch, lambda: None), models)):
-            outcome.compare(expected, live, est.materialize(est.load(cluster, f"run{number}", new_model(2))))
-    return outcome
+    cluster = script.cluster
+    directory = script.scratch
+    models = next(filter(None, (start() for _ in range(200))))
+    for number, (expected, live) in enumerate(zip(sweep(in_pytorch, lambda: None), models)):
+        compare(script, number, expected, live, est.materialize(est.load(cluster, f"run{number}", new_model(2))))
