@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 19] = [
+const FILES: [&str; 20] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -22,16 +22,18 @@ const FILES: [&str; 19] = [
     "evershard/v1/link.proto",
     "evershard/v1/mirror.proto",
     "evershard/v1/history.proto",
+    "evershard/v1/launch.proto",
 ];
 
 /// Repeated fields that get a collection of `crate::persistent` instead of a `Vec`: the message, the field and its type.
-const PERSISTENT: [(&str, &str, &str); 8] = [
+const PERSISTENT: [(&str, &str, &str); 9] = [
     ("MetaState", "groups", "List<GroupPlacement>"),
     ("MetaState", "tables", "List<MetaTable>"),
     ("MetaState", "sessions", "List<MetaSession>"),
     ("MetaState", "jobs", "List<MetaJob>"),
     ("MetaState", "finished_splits", "List<FinishedSplit>"),
     ("MetaState", "decisions", "List<StepDecision>"),
+    ("MetaState", "launches", "List<Launch>"),
     ("JobData", "open", "Leases"),
     ("JobData", "forgotten", "Leases"),
 ];

@@ -67,6 +67,15 @@ pub const URL_BYTES_MAX: usize = 2 * 1024;
 /// Bytes of what a worker calls itself.
 pub const WORKER_NAME_BYTES_MAX: usize = 128;
 
+/// Launches in a cluster. Beyond these, the oldest without hosts is forgotten.
+pub const LAUNCHES_MAX: usize = 1024;
+/// Hosts of all launches together, spares included.
+pub const LAUNCH_HOSTS_MAX: usize = 16_384;
+/// Bytes of a launch's name or id, and of a host's label.
+pub const LAUNCH_TEXT_BYTES_MAX: usize = 255;
+/// Bytes that are kept of the error with which a launch fails.
+pub const LAUNCH_ERROR_BYTES_MAX: usize = 4096;
+
 /// Partitions of one job that may be started and unfinished, and partitions of a stream in one list of a message.
 pub const OPEN_PARTITIONS_MAX: usize = 16_384;
 /// Partitions of a stream. Below cluster version 10, [`OPEN_PARTITIONS_MAX`] applies.

@@ -89,6 +89,8 @@ pub const CLUSTER_VERSION_RUNS: u32 = 12;
 pub const CLUSTER_VERSION_LEASE_CHANGES: u32 = 13;
 /// The cluster version from which a restore is noted at its target, and the archive can be kept for running schedules only.
 pub const CLUSTER_VERSION_BRANCH_NOTES: u32 = 13;
+/// The cluster version that adds launches, whose hosts lease seats.
+pub const CLUSTER_VERSION_LAUNCHES: u32 = 14;
 /// The version of all of the above.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.

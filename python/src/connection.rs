@@ -8,15 +8,16 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
+use evershard::launch::{Seating, check_seating, set_seating};
 use evershard::{
     Absent, CheckpointOptions, Client, ClientOptions, Credentials, Error, PullOptions, PushOptions,
-    RestoreOptions, ScanOptions, TableDefinition,
+    RestoreOptions, ScanOptions,
 };
 use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-use crate::definitions::{self, Kind};
+use crate::definitions::{self, Kind, Tensor};
 use crate::errors::{InvalidArgument, Unavailable, exception};
 use crate::parts::{
     Floats, Ids, OwnedPull, OwnedPush, Rows, Span, Weights, consistency_of, new_rows, push_parts,
@@ -29,8 +30,9 @@ use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
 use crate::timeouts::{seconds, tokio_timeout};
 use crate::worker::{self, WorkerHandle};
-use crate::{checkpoints, optimizers, routing};
+use crate::{checkpoints, counters, launch, optimizers, routing};
 
+type Dict<'py> = Bound<'py, PyDict>;
 type Exists<'py> = Bound<'py, PyArray1<bool>>;
 
 /// The client of one Python `Cluster` in one process.
@@ -118,19 +120,8 @@ impl Connection {
         self.run(py, client.table(name)).map(TableHandle::new)
     }
 
-    /// Several tensors: name, shape, dtype, optimizer and initialiser of each.
-    #[allow(clippy::type_complexity)] // As Python calls it.
-    fn create_tensors(
-        &self,
-        py: Python<'_>,
-        tensors: Vec<(String, Vec<u64>, String, Option<Kind>, Option<Kind>)>,
-    ) -> PyResult<Vec<TensorHandle>> {
-        let definitions: Vec<TableDefinition> = tensors
-            .iter()
-            .map(|(name, shape, dtype, optimizer, initializer)| {
-                definitions::dense(name, shape, dtype, optimizer.as_ref(), initializer.as_ref())
-            })
-            .collect::<PyResult<_>>()?;
+    fn create_tensors(&self, py: Python<'_>, tensors: Vec<Tensor>) -> PyResult<Vec<TensorHandle>> {
+        let definitions = tensors.iter().map(definitions::tensor).collect::<PyResult<_>>()?;
         let client = self.client.get()?;
         let created = self.run(py, client.create_tensors(definitions))?;
         Ok(created.into_iter().map(TensorHandle::new).collect())
@@ -464,6 +455,19 @@ impl Connection {
         wait(py, crate::reporter::report_end(self.client.get()?, job, (rank, epoch), text))
     }
 
+    #[pyo3(signature = (**request))]
+    fn attend_launch<'py>(&self, py: Python<'py>, request: Option<Dict<'py>>) -> PyResult<Dict<'py>> {
+        launch::attend(py, self.client.get()?, request)
+    }
+
+    fn set_seat(&self, name: String, number: u64, round: u64) -> PyResult<()> {
+        self.client.get().map(|client| set_seating(client, Seating { launch: name, number, round }))
+    }
+
+    fn check_seat(&self, py: Python<'_>) -> PyResult<()> {
+        self.run(py, check_seating(self.client.get()?))
+    }
+
     fn remove_job(&self, py: Python<'_>, name: &str) -> PyResult<()> {
         let client = self.client.get()?;
         self.run(py, client.remove_job(name))
@@ -477,14 +481,7 @@ impl Connection {
 
     #[pyo3(signature = (reset_gap = false))]
     fn stats<'py>(&self, py: Python<'py>, reset_gap: bool) -> PyResult<Bound<'py, PyDict>> {
-        let stats = self.client.get()?.stats(reset_gap);
-        let all = PyDict::new(py);
-        all.set_item("messages_acked", stats.messages_acked)?;
-        all.set_item("rows_pushed", stats.rows_pushed)?;
-        all.set_item("rows_pulled", stats.rows_pulled)?;
-        all.set_item("retries", stats.retries)?;
-        all.set_item("longest_gap_us", stats.longest_gap_us)?;
-        Ok(all)
+        counters::describe(py, self.client.get()?, reset_gap)
     }
 
     /// That of `stats`, for callers that ask at each lookup.

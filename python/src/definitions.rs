@@ -267,3 +267,10 @@ fn initializer_of(kind: &Kind) -> PyResult<Initializer> {
 pub(crate) fn needs_steps(definition: &TableDefinition) -> bool {
     matches!(definition.optimizer, Some(Optimizer { kind: Some(optimizer::Kind::SparseAdam(_)), .. }))
 }
+
+/// A tensor's name, shape, dtype, optimizer and initialiser.
+pub(crate) type Tensor = (String, Vec<u64>, String, Option<Kind>, Option<Kind>);
+
+pub(crate) fn tensor((name, shape, dtype, optimizer, initializer): &Tensor) -> PyResult<TableDefinition> {
+    dense(name, shape, dtype, optimizer.as_ref(), initializer.as_ref())
+}

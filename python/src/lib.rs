@@ -9,12 +9,14 @@
 
 mod checkpoints;
 mod connection;
+mod counters;
 mod definitions;
 mod directory;
 mod driver;
 mod early_step;
 mod errors;
 mod kept_rows;
+mod launch;
 mod local_state;
 mod lookups;
 mod mirror;

@@ -33,6 +33,14 @@ impl Reporter {
         self.send(py, batches, String::new())
     }
 
+    fn repeated(&self, py: Python<'_>, is_equal: bool) -> PyResult<()> {
+        let Ok(reporter) = self.0.get().cloned() else { return Ok(()) };
+        wait_apart(py, async move {
+            reporter.repeated(is_equal).await;
+            Ok(())
+        })
+    }
+
     fn end(&self, text: &Bound<'_, PyString>) -> PyResult<()> {
         self.send(text.py(), 0, text.to_string_lossy().into_owned())
     }

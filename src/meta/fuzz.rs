@@ -42,7 +42,20 @@ fn join(rank: u32) -> Command {
         nonce,
         name: "host".into(),
         follows_splits: true,
+        seating: None,
     })
+}
+
+fn attend(host: u64, action: v1::HostAction) -> Command {
+    let request = v1::AttendRequest {
+        name: "ml".into(),
+        host,
+        seats: 2,
+        action: action.into(),
+        round: u64::from(action != v1::HostAction::Ready),
+        ..Default::default()
+    };
+    Command::AttendLaunch(v1::AttendLaunch { request: Some(request), time_ms: 1, random: 2 })
 }
 
 /// What makes a cluster with a table, and a job whose two workers are there.
@@ -170,6 +183,11 @@ fn commands() -> Vec<Command> {
             eviction: Some(v1::Eviction { min_l2: 1.0, ..Default::default() }),
             ..Default::default()
         }),
+        attend(1, v1::HostAction::Ready),
+        attend(2, v1::HostAction::Ready),
+        attend(1, v1::HostAction::Finished),
+        attend(2, v1::HostAction::Fail),
+        Command::ExpireHosts(v1::ExpireHosts { launch: 1, hosts: vec![1], time_ms: 1 }),
         Command::ClaimBallot(1),
         Command::DecideStep(v1::DecideStep {
             decision: Some(v1::StepDecision { job: 1, step: 0, ballot: 1, sums: vec![Default::default()] }),

@@ -27,7 +27,7 @@ use super::job_definition::in_words;
 pub use super::job_definition::{CHECKPOINT_EVERY_MS_MIN, check_definition, needed_cluster_version};
 use super::state::{conflict, refused};
 use super::steps::{job_sums_steps, publish_on_arrival, sums_steps};
-use super::{partitions, progress};
+use super::{launches, partitions, progress};
 
 /// Why a worker's call is refused.
 pub(super) fn of_kind(kind: ErrorKind, error: String) -> MetaOutcome {
@@ -229,6 +229,9 @@ fn check_one_more_running(state: &MetaState) -> Option<MetaOutcome> {
 
 pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOutcome {
     let name = &join.job;
+    if let Some(Err(fenced)) = join.seating.as_ref().map(|seating| launches::check_seating(state, seating)) {
+        return of_kind(ErrorKind::Fenced, fenced);
+    }
     let Some(at) = state.jobs.iter().position(|job| name_of(job) == name) else {
         return of_kind(ErrorKind::UnknownJob, format!("there is no job {name:?}"));
     };
@@ -284,6 +287,7 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
     }
     let joined = identity(worker.epoch);
     end_sessions(state, &former);
+    launches::note_join(state, name, join.seating.as_ref());
     MetaOutcome { worker: Some(joined), ..MetaOutcome::default() }
 }
 

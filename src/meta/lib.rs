@@ -20,6 +20,7 @@ pub mod handover;
 pub mod identity;
 mod job_definition;
 pub mod jobs;
+pub mod launches;
 pub mod lease;
 pub mod local_state;
 mod machine;

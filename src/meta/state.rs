@@ -55,6 +55,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
             state.is_archive_for_schedules = is_on;
             MetaOutcome::default()
         }
+        Command::AttendLaunch(attend) => super::launches::apply_attend(state, attend),
+        Command::ExpireHosts(expire) => super::launches::apply_expire(state, &expire),
         Command::RecordTarget(url) => super::targets::apply_record(state, url),
         Command::RecordHistory(record) => super::progress::apply_history(state, record),
         Command::StoreMirror(store) => super::local_state::apply_mirror(state, store),

@@ -34,4 +34,4 @@ pub use step_table::{PreparedSum, StepAdmission, StepAttempt, StepProgress, Step
 /// The cluster version from which on tables may admit and evict rows.
 pub const CLUSTER_VERSION_ROW_RULES: u32 = 1;
 /// The highest cluster version that this build knows.
-pub const CLUSTER_VERSION_MAX: u32 = evershard_proto::shard_command::CLUSTER_VERSION_LEASE_CHANGES;
+pub const CLUSTER_VERSION_MAX: u32 = evershard_proto::shard_command::CLUSTER_VERSION_LAUNCHES;

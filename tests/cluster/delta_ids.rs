@@ -14,7 +14,7 @@ use crate::support::metrics::metric;
 use crate::support::raw::{self, RawSession};
 use crate::support::trainer::{Table, Trainer, in_step};
 use crate::support::{Cluster, Options, eventually};
-use evershard_proto::shard_command::CLUSTER_VERSION_LEASE_CHANGES as CLUSTER_VERSION_MAX;
+use evershard_proto::shard_command::CLUSTER_VERSION_LAUNCHES as CLUSTER_VERSION_MAX;
 use evershard_proto::v1::RaiseVersionRequest;
 
 const DIM: usize = 4;

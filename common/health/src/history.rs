@@ -3,7 +3,7 @@
 #![allow(missing_docs, reason = "the fields are those of history.proto")]
 
 use evershard_proto::v1::run_problem::Kind;
-use evershard_proto::v1::{JobHistory, JobMark, JobStart, RunPosition};
+use evershard_proto::v1::{JobHistory, JobMark, JobStart, RepeatedIds, RunPosition};
 use serde::Serialize;
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -66,6 +66,8 @@ pub struct Start {
     pub end_ms: Option<u64>,
     pub end_step: u64,
     pub cause: Option<String>,
+    /// For a restart, how the ids of the repeated step compare: "equal", "different" or "unknown".
+    pub repeated_ids: Option<&'static str>,
     pub lost_ms: u64,
 }
 
@@ -87,7 +89,10 @@ fn unless_zero(number: u64) -> Option<u64> {
 impl HistoryView {
     #[must_use]
     pub fn of(history: &JobHistory) -> Self {
-        let start = |start: &JobStart| Start {
+        let is_start = |start: &JobStart| !start.is_restore;
+        let has_all = history.starts.iter().filter(|it| is_start(it)).count() as u64 >= history.starts_total;
+        let first = history.starts.iter().position(is_start).filter(|_| has_all);
+        let start = |(at, start): (usize, &JobStart)| Start {
             kind: if start.is_restore { "rewind" } else { "start" },
             time_ms: start.time_ms,
             // The clients' label is "process 7 on host".
@@ -96,6 +101,11 @@ impl HistoryView {
             end_ms: unless_zero(start.end_ms),
             end_step: start.end_step,
             cause: Some(start.cause.clone()).filter(|cause| !cause.is_empty()),
+            repeated_ids: match start.repeated_ids() {
+                RepeatedIds::Equal => Some("equal"),
+                RepeatedIds::Different => Some("different"),
+                RepeatedIds::Unknown => Some("unknown").filter(|_| is_start(start) && Some(at) != first),
+            },
             lost_ms: start.lost_ms,
         };
         let mark = |mark: &JobMark| {
@@ -125,7 +135,7 @@ impl HistoryView {
                 .problem()
                 .map(|kind| if kind == Kind::CrashLoop { "crash loop" } else { "diverged" }),
             last_checkpoint: history.last_checkpoint.clone().map(checkpoint),
-            history: history.starts.iter().map(start).collect(),
+            history: history.starts.iter().enumerate().map(start).collect(),
             marks: history.marks.iter().map(mark).collect(),
         }
     }

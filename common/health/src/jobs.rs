@@ -1,7 +1,7 @@
 //! Rules for jobs. Most give only warnings, because the cluster serves all the same.
 
 use evershard_proto::v1::run_problem::Kind;
-use evershard_proto::v1::{JobProblem, RunProblem};
+use evershard_proto::v1::{JobProblem, RunProblem, WaitingLaunch};
 
 use crate::{Finding, Survey, Verdict, display_name, meta_leader};
 
@@ -24,7 +24,16 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
     let mut runs = Vec::from_iter(leader.into_iter().flat_map(|status| status.run_problems.iter().rev()));
     runs.sort_by_key(|problem| (!degrades(survey, problem), problem.kind() == Kind::SlowRank));
     let runs = runs.into_iter().take(LISTED_MAX).map(|problem| run_finding(survey, problem));
-    runs.chain(problems.into_iter().take(LISTED_MAX).map(finding)).chain(more).collect()
+    let launches = leader.into_iter().flat_map(|status| status.waiting_launches.iter().rev());
+    let launches = launches.take(LISTED_MAX).map(launch_finding);
+    runs.chain(launches).chain(problems.into_iter().take(LISTED_MAX).map(finding)).chain(more).collect()
+}
+
+fn launch_finding(launch: &WaitingLaunch) -> Finding {
+    let WaitingLaunch { name, seats, vacant } = launch;
+    let taken = seats.saturating_sub(*vacant);
+    let text = format!("launch {:?} waits for a host: it has {taken} of {seats}", display_name(name));
+    Finding::new(Verdict::Healthy, text, "start its torchrun command on another host")
 }
 
 /// A crash loop and a diverged run look alive, and no launcher repairs them. Once the run has stopped, they must not keep a

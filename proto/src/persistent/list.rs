@@ -31,7 +31,8 @@ numbered!(
     MetaSession.session,
     MetaJob.number,
     FinishedSplit.group,
-    StepDecision.job
+    StepDecision.job,
+    Launch.number
 );
 
 /// Looking up, changing or appending an item takes logarithmic time. Removing one takes linear time, but copies no other.

@@ -45,6 +45,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("ImportService", "CheckImport")
         | ("JobService", "CreateJob" | "JoinJob" | "RenewWorker" | "LeaveJob" | "RemoveJob")
         | ("JobService", "Tick" | "ArriveAtStep" | "CompleteStep" | "LeasePartition")
+        | ("LaunchService", "Attend" | "CheckSeating")
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("MirrorService", "Mirror")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use evershard_health::{HistoryView, PositionView, Report, Survey, display_name, usage};
+use evershard_health::{HistoryView, LaunchView, PositionView, Report, Survey, display_name, usage};
 use evershard_meta::bookkeeping;
 use evershard_meta::moves::{is_draining, move_of};
 use evershard_meta::state::{META_GROUP, find_group, serving};
@@ -269,6 +269,7 @@ fn job(job: &JobDescription) -> Value {
         "internal": bookkeeping::has(&definition.name),
         "position": job.position.map(PositionView::from),
         "run": job.history.as_ref().map(HistoryView::of),
+        "launch": job.launch.as_ref().map(LaunchView::of),
         "mode": mode,
         "staleness": definition.staleness,
         "state": evershard_proto::job_state::JobState::of(job).word(),

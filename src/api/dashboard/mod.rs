@@ -23,7 +23,7 @@ macro_rules! asset {
 }
 
 /// Path, content type and content.
-const ASSETS: [(&str, &str, &str); 11] = [
+const ASSETS: [(&str, &str, &str); 12] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     asset!("dashboard.css", STYLE),
     asset!("main.js", SCRIPT),
@@ -32,6 +32,7 @@ const ASSETS: [(&str, &str, &str); 11] = [
     asset!("shards.js", SCRIPT),
     asset!("panels.js", SCRIPT),
     asset!("timeline.js", SCRIPT),
+    asset!("hosts.js", SCRIPT),
     asset!("format.js", SCRIPT),
     asset!("vendor/uPlot.iife.min.js", SCRIPT),
     asset!("vendor/uPlot.min.css", STYLE),

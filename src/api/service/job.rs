@@ -77,6 +77,9 @@ service!(
             let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
             let (tenant, mut request) = (Tenant::of(&request), request.into_inner());
             tenant.qualify(&mut request.job)?;
+            if let Some(seating) = &mut request.seating {
+                tenant.qualify(&mut seating.launch)?;
+            }
             let mut reply = self.jobs.coordinator.join_job_here(request, follows_splits).await?;
             self.jobs.histories.refresh(reply.worker.unwrap_or_default().job);
             reply.definition.as_mut().map(|definition| tenant.localize(&mut definition.name));
@@ -125,7 +128,7 @@ service!(
             let worker = RequestError::need_worker(worker)?;
             self.jobs.coordinator.renew_worker_here(&worker)?;
             if let Some(report) = report {
-                if report.skipped_batches > 0 || !report.end.is_empty() {
+                if report.skipped_batches > 0 || !report.end.is_empty() || report.repeated_ids != 0 {
                     self.jobs.driver.settle(Some(worker)).await?;
                     self.jobs.histories.report(&worker, &report);
                 }
@@ -151,6 +154,9 @@ service!(
             }
             self.jobs.driver.settle_all().await;
             let mut jobs = self.jobs.coordinator.jobs_here(&tenant.scope, &name, with_cursors).await?;
+            if with_history {
+                jobs.iter_mut().for_each(|job| self.jobs.launches.annotate(job));
+            }
             jobs.retain_mut(|job| job.definition.as_mut().is_some_and(|it| tenant.localize(&mut it.name)));
             for job in &mut jobs {
                 self.backups.scheduler.annotate(job);

@@ -17,6 +17,7 @@ mod exchange;
 mod fuzz;
 mod import;
 mod job;
+mod launch;
 mod link;
 mod local_state;
 mod mirror;

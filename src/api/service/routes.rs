@@ -14,6 +14,7 @@ use evershard_proto::v1::checkpoint_service_server::CheckpointServiceServer;
 use evershard_proto::v1::cluster_service_server::ClusterServiceServer;
 use evershard_proto::v1::import_service_server::ImportServiceServer;
 use evershard_proto::v1::job_service_server::JobServiceServer;
+use evershard_proto::v1::launch_service_server::LaunchServiceServer;
 use evershard_proto::v1::link_service_server::LinkServiceServer;
 use evershard_proto::v1::local_state_service_server::LocalStateServiceServer;
 use evershard_proto::v1::mirror_service_server::MirrorServiceServer;
@@ -38,6 +39,7 @@ use super::cluster::ClusterHandler;
 use super::exchange::Streams;
 use super::import::ImportHandler;
 use super::job::JobHandler;
+use super::launch::LaunchHandler;
 use super::link::LinkHandler;
 use super::local_state::LocalStateHandler;
 use super::mirror::MirrorHandler;
@@ -92,6 +94,7 @@ pub fn routes(
         table_repair,
         node.incarnations,
         jobs.stalls,
+        jobs.launches,
         placement
     ));
     let admin = AdminServiceServer::new(wire!(AdminHandler(
@@ -110,6 +113,7 @@ pub fn routes(
     )));
     let job = JobServiceServer::new(wire!(JobHandler(jobs, backups)));
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
+    let launch = LaunchServiceServer::new(wire!(LaunchHandler(jobs)));
     let mirror = MirrorServiceServer::new(wire!(MirrorHandler(mirrors, tasks, stop)));
     let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));
     let checkpoint =
@@ -136,6 +140,7 @@ pub fn routes(
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(mirror, admit.clone()))
+        .add_service(InterceptedService::new(launch, admit.clone()))
         .add_service(InterceptedService::new(local_state, admit.clone()))
         .add_service(InterceptedService::new(stream.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))

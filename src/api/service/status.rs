@@ -7,7 +7,7 @@ use std::time::Instant;
 use derive_new::new;
 use evershard_control::backup::Backups;
 use evershard_control::catalog::TableRepair;
-use evershard_control::job::Stalls;
+use evershard_control::job::{Launches, Stalls};
 use evershard_control::placement::Placement;
 use evershard_node::Usage;
 use evershard_node::incarnation::Incarnations;
@@ -38,6 +38,7 @@ pub(crate) struct StatusHandler {
     table_repair: Arc<TableRepair>,
     incarnations: Arc<Incarnations>,
     stalls: Arc<Stalls>,
+    launches: Arc<Launches>,
     placement: Arc<Placement>,
 }
 
@@ -111,6 +112,8 @@ impl StatusHandler {
         (status.job_problems, status.run_problems) = self.stalls.problems();
         status.run_problems.retain(|problem| tenant.may_read(split(&problem.job).0));
         status.job_problems.retain(|problem| tenant.may_read(split(&problem.job).0));
+        status.waiting_launches = self.launches.waiting();
+        status.waiting_launches.retain(|launch| tenant.may_read(split(&launch.name).0));
         status.stalled_changes = self.placement.stalls.problems(Instant::now());
         status.identity_problems = self.incarnations.peers.read().problems();
         status.links = self.links.describe(|node| self.view.reaches(node));

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_health::display_name;
 use evershard_meta::capacity::WORKER_BYTES;
-use evershard_meta::{jobs, steps, streams};
+use evershard_meta::{jobs, launches, steps, streams};
 use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
 use evershard_node::replica::{MetaView, Replicas};
@@ -178,7 +178,7 @@ impl JobCoordinator {
     ) -> Result<JoinJobReply, RequestError> {
         self.view.leading_meta()?;
         let deadline = Instant::now() + RECORD_WITHIN;
-        let JoinJobRequest { job, rank, nonce, name } = request;
+        let JoinJobRequest { job, rank, nonce, name, seating } = request;
         expect_short_name(&job)?;
         let scope = Scope::of(&job);
         expect_short("a worker's name", name.len(), WORKER_NAME_BYTES_MAX)?;
@@ -186,7 +186,9 @@ impl JobCoordinator {
         // An older build would drop the field, and its replica would differ.
         let follows_splits =
             follows_splits && self.view.meta_state().cluster_version >= CLUSTER_VERSION_PLACEMENT;
-        let join = Command::JoinJob(JoinMetaJob { job, rank, nonce, name, follows_splits });
+        // A launch exists only from the cluster version that knows this field. Its name also bounds the field's size.
+        let seating = seating.filter(|it| launches::find(&self.view.meta_state(), &it.launch).is_some());
+        let join = Command::JoinJob(JoinMetaJob { job, rank, nonce, name, follows_splits, seating });
         let outcome = self.proposer.propose_meta(join, deadline).await?;
         let worker = outcome.worker.ok_or_else(|| {
             RequestError::new(ErrorKind::Internal, "the meta group's reply to a join contains no worker")

@@ -6,6 +6,8 @@ mod delays;
 mod descent;
 mod history;
 mod holds;
+mod host_leases;
+mod launches;
 mod local_state;
 mod mirrors;
 mod relay;
@@ -29,6 +31,7 @@ use evershard_process::wiring::{Tasks, shared};
 pub use history::{Histories, Initiator};
 pub use holds::Holds;
 pub(crate) use holds::{Held, places};
+pub use launches::Launches;
 use local_state::LocalStates;
 pub use mirrors::MirrorFinder;
 use relay::StepRelay;
@@ -50,6 +53,7 @@ pub struct Jobs {
     pub stalls: Arc<Stalls>,
     pub histories: Arc<Histories>,
     pub mirrors: Arc<MirrorFinder>,
+    pub launches: Arc<Launches>,
     pub holds: Holds,
 }
 
@@ -70,6 +74,8 @@ impl Jobs {
         let histories = shared!(Histories(view, proposer, streams));
         let stalls = shared!(Stalls(view, histories));
         let mirrors = shared!(MirrorFinder(view, peers, node.liveness));
+        let launches = shared!(Launches(view, proposer, versions));
+        tasks.add(|stop| launches.clone().run(stop));
         tasks.add(|stop| histories.clone().run(stop));
         tasks.add(|stop| coordinator.clone().run(stop));
         tasks.add(|stop| driver.clone().resume(stop));
@@ -84,6 +90,7 @@ impl Jobs {
             stalls,
             histories,
             mirrors,
+            launches,
             holds,
         })
     }

@@ -38,6 +38,7 @@ fn join(state: &mut MetaState, rank: u32, nonce: u8) -> MetaOutcome {
             nonce,
             name: "w".into(),
             follows_splits: true,
+            seating: None,
         }),
     )
 }

@@ -37,8 +37,14 @@ struct Worker {
 impl Worker {
     fn join(state: &mut MetaState, rank: u32) -> Self {
         let nonce = u128::from(state.jobs[0].next_epoch).to_le_bytes().to_vec().into();
-        let join =
-            v1::JoinMetaJob { job: "j".into(), rank, nonce, name: String::new(), follows_splits: true };
+        let join = v1::JoinMetaJob {
+            job: "j".into(),
+            rank,
+            nonce,
+            name: String::new(),
+            follows_splits: true,
+            seating: None,
+        };
         let identity = run(state, Command::JoinJob(join)).worker.unwrap();
         Worker { identity, clock: state.jobs[0].step, ..Worker::default() }
     }

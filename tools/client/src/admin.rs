@@ -17,6 +17,7 @@ use crate::Error;
 use crate::asked::{self, Asked};
 use crate::error::detail_of;
 use crate::routing_cache::RoutingCache;
+use crate::seat::Seat;
 use crate::unary::Asker;
 
 const ASK_ROUTING: &str = "ask for the routing table";
@@ -38,13 +39,20 @@ pub struct Admin {
     asker: Asker,
     /// For calls that a training step waits for: it leaves a node as soon as the others report it down.
     step_asker: Asker,
+    pub(crate) seat: Seat,
     deadline: Duration,
 }
 
 impl Admin {
     pub(crate) fn new(routing: Arc<RoutingCache>, deadline: Duration) -> Self {
         let step_asker = Asker::of_meta_leader(routing.clone());
-        Admin { asker: Asker::new(routing.clone()), step_asker, routing, deadline }
+        Admin { asker: Asker::new(routing.clone()), step_asker, seat: Seat::default(), routing, deadline }
+    }
+
+    /// Fails with FENCED if this process belongs to a round that is over. Call it between finding a number and removing what has
+    /// it: a process that freezes there then cannot remove what its replacement has made.
+    pub(crate) async fn check_seat(&self) -> Result<(), Error> {
+        self.seat.check(&self.step_asker, self.deadline()).await
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -123,6 +131,7 @@ impl Admin {
     pub async fn drop_table(&self, name: &str) -> Result<(), Error> {
         let deadline = self.deadline();
         let number = self.ask_to_drop(name, 0, deadline).await?;
+        self.check_seat().await?;
         self.ask_to_drop(name, number, deadline).await.map(drop)
     }
 

@@ -205,6 +205,7 @@ pub(crate) fn remove<'a>(inner: &'a Inner, name: &'a str) -> BoxFuture<'a, Resul
         let Some(number) = job.map(|job| job.number) else {
             return Err(Error::refused(ErrorKind::UnknownJob, format!("there is no job {name:?}")));
         };
+        inner.admin.check_seat().await?;
         call(inner, "remove a job", |mut client| {
             let mut request = Request::new(RemoveJobRequest { name: name.into() });
             request.metadata_mut().insert(JOB_NUMBER_METADATA, number.into());
@@ -234,6 +235,7 @@ impl Job {
             rank,
             nonce: nonce.to_vec().into(),
             name: process_name(),
+            seating: self.client.inner.admin.seat.get(),
         };
         let joined = call(&self.client.inner, "join a job", |mut client| {
             let request = request.clone();

@@ -54,6 +54,8 @@ mod group_call;
 mod job;
 mod job_call;
 #[doc(hidden)]
+pub mod launch;
+#[doc(hidden)]
 pub mod local_state;
 pub mod metrics;
 #[doc(hidden)]
@@ -77,6 +79,7 @@ mod residuals;
 pub mod retry;
 mod routing_cache;
 mod scan;
+mod seat;
 #[doc(hidden)]
 pub mod services;
 mod session;

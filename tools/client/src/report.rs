@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use evershard_proto::limits::END_CAUSE_BYTES_MAX;
-use evershard_proto::v1::{RenewWorkerRequest, WorkerIdentity, WorkerReport};
+use evershard_proto::v1::{RenewWorkerRequest, RepeatedIds, WorkerIdentity, WorkerReport};
 
 use crate::context::Inner;
 use crate::job_call::call_within;
@@ -41,9 +41,19 @@ impl Reporter {
 
     /// Reports at once that the worker skips batches, or why it stops.
     pub async fn send(&self, skipped_batches: u64, end: &str) {
-        let Some(inner) = self.inner.upgrade() else { return };
         let end = end[..end.floor_char_boundary(END_CAUSE_BYTES_MAX)].to_owned();
-        let report = WorkerReport { skipped_batches, end, ..inner.pace.lock().clone() };
+        self.send_with(|pace| WorkerReport { skipped_batches, end, ..pace }).await;
+    }
+
+    /// Reports at once whether the step that a restart repeated has the ids of the interrupted one.
+    pub async fn repeated(&self, is_equal: bool) {
+        let found = if is_equal { RepeatedIds::Equal } else { RepeatedIds::Different };
+        self.send_with(|pace| WorkerReport { repeated_ids: found.into(), ..pace }).await;
+    }
+
+    async fn send_with(&self, add: impl FnOnce(WorkerReport) -> WorkerReport) {
+        let Some(inner) = self.inner.upgrade() else { return };
+        let report = add(inner.pace.lock().clone());
         let request = &RenewWorkerRequest { worker: Some(self.worker), report: Some(report) };
         let sent = call_within(&inner, "report", SEND_WITHIN, |mut client| async move {
             client.renew_worker(request.clone()).await

@@ -4,6 +4,7 @@ import {
   UNKNOWN, bytes, clock, compact, count, duration, el, groupBy, groupName, joined, latency, listed, plural,
 } from "./format.js";
 import { votes } from "./health.js";
+import { hostsView } from "./hosts.js";
 import { timeline } from "./timeline.js";
 
 /** Failovers from one node that are at most this far apart belong to one event. */
@@ -148,6 +149,7 @@ function jobView(job, now) {
       checkpointStatus(job),
     ),
     job.run && timeline(job, now),
+    job.launch && hostsView(job.launch, now),
     (job.isRunning || job.findings.length > 0) && workerViews(job.workers),
   );
 }

@@ -143,6 +143,7 @@ async fn candidates_at(
             clock: then.clock(),
             position: then.position(),
             is_of_cluster,
+            unsearched: String::new(),
         };
         // Older checkpoints have only the clock, which also counts the ends of epochs.
         let step = point.position.map_or(point.clock, |position| position.step);

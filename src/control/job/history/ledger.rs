@@ -6,7 +6,8 @@
 use evershard_meta::progress;
 use evershard_proto::v1::job_mark::Kind;
 use evershard_proto::v1::{
-    HistoryTracking, JobAncestor, JobHistory, JobMark, JobStart, MetaJob, MetaWorker, WorkerState,
+    HistoryTracking, JobAncestor, JobHistory, JobMark, JobStart, MetaJob, MetaWorker, RepeatedIds,
+    WorkerState,
 };
 
 use crate::job::descent_of;
@@ -92,6 +93,16 @@ impl Ledger {
     pub(super) fn stalled_ms(&self) -> u64 {
         let limit = STALLED_AFTER_MS.max(STALLED_GAPS.saturating_mul(self.seen.last_gap_ms));
         Some(self.waiting_ms()).filter(|waiting| *waiting >= limit).unwrap_or(0)
+    }
+
+    /// Takes the report of the worker with this epoch. One of an earlier start says nothing about the current one.
+    pub(super) fn note_repeated(&mut self, epoch: u64, found: RepeatedIds) {
+        let is_current = self.is_running() && epoch >= self.seen.first_epoch;
+        let start = self.history.starts.last_mut().filter(|start| is_current && !start.is_restore);
+        if let Some(start) = start.filter(|start| found > start.repeated_ids()) {
+            start.set_repeated_ids(found);
+            self.has_news = true;
+        }
     }
 
     fn now(&self) -> u64 {

@@ -184,6 +184,7 @@ impl Histories {
                 report.skipped_batches,
                 (!end.is_empty()).then_some(&cause),
             );
+            ledger.note_repeated(worker.epoch, report.repeated_ids());
         });
     }
 

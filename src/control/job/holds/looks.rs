@@ -47,7 +47,8 @@ fn with_job() -> MetaState {
 /// A new incarnation of the rank, which may be one more than there are.
 fn join(state: &mut MetaState, rank: u32) -> WorkerIdentity {
     let nonce = vec![1 + rank as u8; 16].into();
-    let join = JoinMetaJob { job: "ml".into(), rank, nonce, name: "w".into(), follows_splits: true };
+    let join =
+        JoinMetaJob { job: "ml".into(), rank, nonce, name: "w".into(), follows_splits: true, seating: None };
     run(state, Command::JoinJob(join)).worker.expect("an identity")
 }
 
@@ -104,6 +105,7 @@ fn a_worker_whose_rank_is_taken_between_two_looks_shows() {
             nonce,
             name: "w".into(),
             follows_splits: true,
+            seating: None,
         }),
     );
     assert_ne!(places(&state), held_at);

@@ -1,5 +1,6 @@
 //! `evershardctl run ...`.
 
+mod hosts;
 mod list;
 mod remove;
 mod rewind;

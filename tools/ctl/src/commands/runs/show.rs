@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use evershard_checkpoint::when::when;
-use evershard_health::HistoryView;
+use evershard_health::{HistoryView, LaunchView};
 use evershard_proto::v1::JobDescription;
 use serde::Serialize;
 
@@ -21,6 +21,8 @@ struct ShowView<'a> {
     run: &'a RunView,
     /// Null if the run has no job, or the servers keep no history.
     host_loss: Option<HostLoss>,
+    /// Null unless torchrun has started the run with the rendezvous backend.
+    launch: Option<LaunchView>,
     #[serde(flatten)]
     history: HistoryView,
 }
@@ -71,7 +73,8 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
     let run = find(&runs, name)?;
     let job = job::with_history(&connection, name).await?.unwrap_or_default();
     let history = HistoryView::of(&job.history.clone().unwrap_or_default());
-    let view = ShowView { run, host_loss: HostLoss::of(run, &job), history };
+    let launch = job.launch.as_ref().map(LaunchView::of);
+    let view = ShowView { run, host_loss: HostLoss::of(run, &job), launch, history };
     if global.output == Output::Json {
         return output::json(&view).map(|()| ExitCode::SUCCESS);
     }
@@ -83,17 +86,22 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
             printable(&start.host),
             format!("{} to {}", start.step, start.end_step),
             duration(start.lost_ms),
+            start.repeated_ids.unwrap_or("-").to_owned(),
             printable(start.cause.as_deref().unwrap_or("-")),
         ]
     });
     if rows.len() > 0 {
         output::text_line("")?;
-        output::print(&output::table(["when (utc)", "event", "host", "steps", "lost", "ended by"], rows))?;
+        output::print(&output::table(
+            ["when (utc)", "event", "host", "steps", "lost", "repeated ids", "ended by"],
+            rows,
+        ))?;
     }
+    view.launch.as_ref().map(super::hosts::print).transpose()?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn summary(ShowView { run, host_loss, history }: &ShowView<'_>, job: &JobDescription) -> Vec<String> {
+fn summary(ShowView { run, host_loss, history, .. }: &ShowView<'_>, job: &JobDescription) -> Vec<String> {
     let state = history.problem.unwrap_or(if job.stalled_ms > 0 { "stalled" } else { run.state });
     let mut lines = vec![format!("{}: {state}, at {}", run.name, place(run.position(), run.clock))];
     let Some((loss, now)) = host_loss.as_ref().zip(job.history.as_ref().map(|it| it.as_of_ms)) else {
