@@ -520,7 +520,7 @@ class Run:
             member.describe(description.describe(member.name, self.module))
         if self._start.is_resumed and not self._start.has_committed:
             gap = ". The data of finished epochs was not compared, which needs run.epochs(data=loader) in each start"
-            gap *= started.epoch_data.has_gap
+            gap *= started.epoch_data.has_gap and parts.given.driver is None
             parts.say(f"has nothing left to train at step {self.step}{gap}: for new data, pass a new stage=")
         return True
 

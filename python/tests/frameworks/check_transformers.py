@@ -20,6 +20,7 @@ from transformers_scripts import (
     RATE,
     RULE,
     TOKENS,
+    Crash,
     Unsized,
     assert_equal,
     language_model,
@@ -29,6 +30,7 @@ from transformers_scripts import (
     start,
     train,
     trained_steps,
+    trainer_in,
     weights_in,
 )
 
@@ -234,21 +236,6 @@ def test_a_rewind_repeats_the_steps_since_its_checkpoint(small, name, tmp_path):
     ours = start({**case, "options": OVERLAP}, tmp_path / name, small.endpoints)
     assert trained_steps(ours) == [3, 4, 5, 6, 7]
     assert_equal(ours, expected)
-
-
-def trainer_in(directory, model=None, data=None, given=None, **arguments):
-    options = {**QUIET, "max_steps": 3, "per_device_train_batch_size": 2, **arguments}
-    arguments = transformers.TrainingArguments(directory / "output", **options)
-    return transformers.Trainer(model or llama(), arguments, mask, data or samples(10), samples(2), **given or {})
-
-
-class Crash(transformers.TrainerCallback):
-    def __init__(self, step):
-        self.step = step
-
-    def on_step_begin(self, args, state, control, **_):
-        if state.global_step == self.step:
-            raise MemoryError
 
 
 @pytest.mark.filterwarnings("error::evershard.EvershardWarning")

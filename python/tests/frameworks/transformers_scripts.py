@@ -115,6 +115,25 @@ def language_model(case, directory):
     return trainer
 
 
+def trainer_in(directory, model=None, data=None, given=None, kind=Trainer, **arguments):
+    options = {**QUIET, "max_steps": 3, "per_device_train_batch_size": 2, **arguments}
+    arguments = transformers.TrainingArguments(directory / "output", **options)
+    return kind(model or llama(), arguments, mask, data or samples(10), samples(2), **given or {})
+
+
+class Crash(TrainerCallback):
+    def __init__(self, step):
+        self.step = step
+
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step == self.step:
+            raise MemoryError
+
+
+def weights_of(trainer):
+    return est.materialize(trainer.model).state_dict()
+
+
 def weights_in(folder):
     files = (safetensors.torch.load_file(path) for path in sorted(Path(folder).rglob("*.safetensors")))
     return {key: one for tensors in files for key, one in tensors.items() if not key.endswith("_extra_state")}

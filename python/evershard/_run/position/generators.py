@@ -5,6 +5,7 @@ from __future__ import annotations
 import array
 import contextlib
 import random
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -16,6 +17,8 @@ from evershard._run.position.position import Draws
 from evershard._torch.device import DeviceGenerator, generators_of
 
 KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random, ItemCount)
+#: The numbers of generators that are known by a label begin here.
+_LABELLED = 1 << 32
 
 
 def state_of(generator: Any) -> Any:
@@ -56,23 +59,32 @@ class Generators:
     def __init__(self, named: Iterable[Any], parameters: Iterable[torch.Tensor]):
         self._of_devices = generators_of(parameters)
         self.all = [torch.default_generator, np.random, random, *named, *self._of_devices]
-        self._initial = [state_of(one) for one in self.all]
+        self._by_number = dict(enumerate(self.all))
+        self._initial = {at: state_of(one) for at, one in self._by_number.items()}
         #: The initial states of those that the loops have drawn from. A script without a seed starts with others.
         self.drawn: Draws = {}
 
     def has(self, generator: Any) -> bool:
         return any(generator is one for one in self.all) or any(one.stands_for(generator) for one in self._of_devices)
 
+    def add(self, label: str, generator: object) -> None:
+        """Precedes the first loop. The label takes the place of a position, so a restart may add or drop such ones."""
+        if not self.has(generator):
+            at = _LABELLED + zlib.crc32(label.encode())
+            self.all.append(generator)
+            self._by_number[at] = generator
+            self._initial[at] = self.drawn.get(at, state_of(generator))
+
     def get(self) -> Draws:
         """Leaves out those that the loops have not drawn from, which usually differ between the ranks."""
-        states = map(state_of, self.all)
-        changed = {at: state for at, state in enumerate(states) if state != self._initial[at]}
+        states = ((at, state_of(one)) for at, one in self._by_number.items())
+        changed = {at: state for at, state in states if state != self._initial[at]}
         self.drawn.update({at: self._initial[at] for at in changed})
         return changed
 
     def get_random(self) -> Draws:
         """As `get`, without the kept iterators."""
-        return {at: state for at, state in self.get().items() if not isinstance(self.all[at], ItemCount)}
+        return {at: state for at, state in self.get().items() if not isinstance(self._by_number[at], ItemCount)}
 
     def item_counts(self) -> dict[int, int]:
         """The states of the kept iterators."""
@@ -88,10 +100,10 @@ class Generators:
 
     def load_drawn(self, drawn: Draws) -> None:
         self.drawn = drawn
-        self._initial = [drawn.get(at, state) for at, state in enumerate(self._initial)]
+        self._initial = {at: drawn.get(at, state) for at, state in self._initial.items()}
 
     def set(self, states: Draws) -> None:
-        for at, generator in enumerate(self.all):
+        for at, generator in self._by_number.items():
             set_state(generator, states.get(at, self._initial[at]))
 
 

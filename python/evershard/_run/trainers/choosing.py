@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from evershard._run.trainers import lightning_fit, transformers_train
+from evershard._run.trainers import kept, lightning_fit, sources, transformers_train
 from evershard.cluster import Cluster
 
 _OPTIONS = (
     "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
-    "checkpoints seek mirror"
+    "checkpoints seek mirror keep data"
 )
 
 
@@ -19,6 +19,20 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
         est.run_trainer(cluster, "ranking", trainer, es.Adagrad(lr=0.05), overlap=True)
         trainer.fit(model, train_loader, val_loader)  # or trainer.train()
+
+    ``keep=`` lists more state for a restart to restore. A string names an attribute of the trainer, and a tuple names
+    attributes of another object. An entry may also be a dict, a list, a random generator, or an object with
+    ``state_dict()``::
+
+        est.run_trainer(cluster, "grpo", trainer, rule, keep=["_step", "_buffered_inputs", (callback, "best"), rng])
+
+    You can add plain values and generators at a restart, and a new stage starts them as the script sets them. Objects
+    with ``state_dict()`` follow the rules of `Run.keep`: each start needs the same ones in the same order.
+
+    A start that finds its run finished gives a `DataWarning` if its data or its trainer's arguments differ, as in the
+    next fold of a cross-validation. It compares the dataset's length and 16 samples, which it reads from the dataset's
+    lists, arrays or Arrow table. For other data, such as a stream, pass a name or a list of files, as in
+    ``data="fold-2"``, or a dataset to compare in its place.
 
     **Lightning.** ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
     ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers.
@@ -73,7 +87,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     Besides what `Run` keeps, this keeps ``trainer.state`` with its log, the running loss, the gradient scaler, the
     ``state()`` of each ``ExportableState`` callback, and optimized parameters outside the model, such as those of a
-    loss. It does not keep other attributes of callbacks and subclasses, or later edits to old entries of the log.
+    loss. It also keeps the collator's random generators. Other attributes of callbacks and subclasses need ``keep=``.
+    Later edits to old entries of the log are not kept.
 
     A step is committed just before ``on_step_end``. A restart repeats ``on_train_begin``, ``on_epoch_begin``, and all
     since that commit, so an external logger may get a line twice. ``train_runtime`` and ``train_loss`` cover all
@@ -95,8 +110,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
             ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of `Run`, and
-            ``inputs`` and ``seek`` of `Run.batches`. ``step_timeout`` also covers validation, and files except for
-            their server-side checkpoints.
+            ``inputs`` and ``seek`` of `Run.batches`, and ``keep`` and ``data``. ``step_timeout`` also covers
+            validation, and files except for their server-side checkpoints.
 
     Raises:
         TypeError: `trainer` is of another library. Use `include_tables` for those.
@@ -105,6 +120,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     """
     if unknown := sorted(options.keys() - set(_OPTIONS.split())):
         raise TypeError(f"run_trainer() has no argument {unknown[0]!r}: it takes {', '.join(_OPTIONS.split())}")
+    kept.check_entries(options.get("keep", []))
+    options["data"] = sources.checksum_of_name(options.get("data"))
     if hasattr(trainer, "_evershard_pipeline"):
         raise ValueError("this trainer has a pipeline already: call only run_trainer(), and once")
     packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))

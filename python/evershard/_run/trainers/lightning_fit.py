@@ -23,8 +23,10 @@ from evershard._run.opening.driver import Controls
 from evershard._run.ranks import launch, links, meeting
 from evershard._run.run import Run
 from evershard._run.trainers import lightning_checks, lightning_tuning
+from evershard._run.trainers.kept import Kept
 from evershard._run.trainers.lightning_files import Files
 from evershard._run.trainers.lightning_state import TrainerState
+from evershard._run.trainers.sources import Sources
 from evershard._torch.compat import libraries, lightning
 from evershard._torch.data import stand_in
 from evershard._torch.optim import Optimizer
@@ -55,10 +57,10 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
                 self.fit.begin()
 
         def on_sanity_check_start(self, *_: Any) -> None:
-            self.fit.controls.load()
+            self.fit.load()
 
         def on_train_start(self, *_: Any) -> None:
-            self.fit.controls.load()
+            self.fit.load()
             self.fit.has_just_restarted = self.fit.state.pending is not None
             self.fit.state.prepare()
 
@@ -103,6 +105,8 @@ class _Fit:
         self._trainer, self._package = trainer, package
         self._cluster, self._name, self._rule, self._options = cluster, name, rule, dict(options)
         self._reading = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
+        self._to_keep: list[object] = self._options.pop("keep", [])
+        self._sources = Sources(name, self._options.pop("data", None))
         self.cleanup = contextlib.ExitStack()
         self.has_just_restarted = False
         self._loaders: list[Any] = []
@@ -118,7 +122,7 @@ class _Fit:
         trainer = self._trainer
         if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
             raise ValueError("run_trainer() needs a training_step() that takes a batch, not dataloader_iter")
-        self.state = TrainerState(trainer, self._package, self._options.get("stage"))
+        self.state = TrainerState(trainer, self._package, self._options.get("stage"), self._sources)
         for wrapped in (
             lightning.wrapping(trainer.strategy, "setup", self._open),
             lightning.noting_sigterm(trainer),
@@ -127,9 +131,16 @@ class _Fit:
         ):
             self.cleanup.enter_context(wrapped)
 
+    def load(self) -> None:
+        """Later calls load nothing."""
+        generators = self.controls.load().progress.generators
+        for label, generator in self.state.kept.generators.items():
+            generators.add(label, generator)
+
     def end(self) -> None:
         """An epoch that ``max_steps`` has cut short stays open, so that a higher limit continues it."""
         trainer = self._trainer
+        self._sources.finish(trainer.is_global_zero)
         if self.state.before_epoch is None or trainer.should_stop or lightning.has_seen_all_batches(trainer):
             self._pass_epoch_boundary()
         self.cleanup.close()
@@ -166,12 +177,15 @@ class _Fit:
                 "ckpt_path=, and pass the weights of a new run as start_from="
             )
         module, self._set_up_strategy = trainer.lightning_module, set_up
+        self.state.kept = Kept(trainer, self._to_keep)
         run = Run(self._cluster, self._name, module, self._rule, commit="manual", _driver=self, **self._options)
         self.run = self.cleanup.enter_context(run)
         url = str(getattr(self._options.get("checkpoints"), "url", ""))
         Files(trainer, self._cluster, url, self.controls.weights, self.state.files)
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         for one in (self.state, *trainer.optimizers, *schedulers, *filter(libraries.is_metric, module.modules())):
+            run.keep(one)
+        for one in self.state.kept.objects:
             run.keep(one)
         epochs: Any = run.epochs(sys.maxsize)
         self._epochs = self.cleanup.enter_context(contextlib.closing(epochs))
@@ -186,6 +200,8 @@ class _Fit:
 
         with lightning.wrapping(self._trainer.strategy, "process_dataloader", process), self.serving(()):
             set_up()
+        if loaders and not self._loaders:
+            self._sources.describe(getattr(loaders[0], "dataset", loaders[0]), {})
         self._loaders = loaders or self._loaders
         if len(loaders) > 1:
             raise ValueError(f"run_trainer() needs one training loader, not {len(loaders)}: combine their datasets")
@@ -234,6 +250,7 @@ class _Fit:
             for callback in self._trainer.checkpoint_callbacks:
                 stack.enter_context(lightning.wrapping(callback, "on_train_batch_end", postpone))
             train(fetcher)
+        self._sources.note_step(self._trainer.is_global_zero)
         self.run.commit()
         for path, save_again in early.items():
             if self._trainer.strategy.broadcast("://" in path or os.path.exists(path)):

@@ -5,7 +5,9 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+from evershard._run.trainers.kept import Kept
 from evershard._run.trainers.lightning_hooks import CallbackHooks
+from evershard._run.trainers.sources import Sources
 from evershard._torch.compat import lightning
 from evershard._torch.layers import only_local
 
@@ -13,8 +15,11 @@ from evershard._torch.layers import only_local
 class TrainerState:
     """An object for `Run.keep`, whose state is a stored format. A loaded state waits in `pending` for `apply`."""
 
-    def __init__(self, trainer: Any, package: Any, stage: str | None):
+    def __init__(self, trainer: Any, package: Any, stage: str | None, sources: Sources):
         self._trainer, self._stage = trainer, stage
+        self._sources = sources
+        #: Replaced when the run opens, because the module may create its attributes in ``setup()``.
+        self.kept = Kept(trainer, [])
         hook = type(trainer.lightning_module).on_save_checkpoint
         self._has_hook = hook is not package.LightningModule.on_save_checkpoint
         self._hooks = CallbackHooks(trainer, package)
@@ -44,6 +49,8 @@ class TrainerState:
             "module": self._save_module() if self._has_hook else None,
             "files": self.files,
             "hooks": self._hooks.save(self._for_callbacks(objects)) if self._hooks.callbacks else {},
+            "kept": self.kept.save(),
+            "sources": self._sources.trained,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -93,6 +100,9 @@ class TrainerState:
                 one.load_state_dict(state["objects"][key])
         if state["module"] is not None:
             trainer.lightning_module.on_load_checkpoint({**self._checkpoint(), **state["module"]})
+        # Releases up to 0.8.0 stored neither.
+        self.kept.load(state.get("kept", {}))
+        self._sources.trained = state.get("sources", {})
 
     def _objects(self) -> dict[str, Any]:
         trainer = self._trainer

@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from evershard._run.trainers.kept import Kept
+from evershard._run.trainers.sources import Sources
 from evershard._torch.compat import transformers
 
 #: The fields of its ``TrainerState`` that training changes. The others follow from the script.
@@ -42,8 +44,10 @@ class Place:
 class TrainerState:
     """An object for `Run.keep`, whose state is a stored format. A loaded state waits in `pending` for `apply`."""
 
-    def __init__(self, trainer: Any, stage: str | None):
+    def __init__(self, trainer: Any, stage: str | None, kept: Kept, sources: Sources):
         self._trainer = trainer
+        self._kept = kept
+        self._sources = sources
         self._stage = stage
         self._log = _Log()
         self._arguments = {key: copy.deepcopy(one.state().get("args", {})) for key, one in self._callbacks().items()}
@@ -67,6 +71,8 @@ class TrainerState:
             "log": self._log.encode(trainer.state.log_history),
             "callbacks": {key: self._save_callback(key, one) for key, one in self._callbacks().items()},
             "seconds": self.earlier_seconds + monotonic() - self._began,
+            "kept": self._kept.save(),
+            "sources": self._sources.trained,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -87,6 +93,9 @@ class TrainerState:
         for key, one in self._callbacks().items():
             if key in state["callbacks"]:
                 _load_callback(one, copy.deepcopy(state["callbacks"][key]))
+        # Releases up to 0.8.0 stored neither.
+        self._kept.load(state.get("kept", {}))
+        self._sources.trained = state.get("sources", {})
         # The script may have another limit now. A callback that stopped the training before the old one still counts.
         step = trainer.state.global_step
         if not self.place.owes_step_end and step >= min(state["max_steps"], trainer.state.max_steps):

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import random
 import sys
 import warnings
 from collections.abc import Callable, Iterable
@@ -23,11 +24,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
 from evershard._run.opening.driver import Controls
+from evershard._run.position.generators import KINDS
 from evershard._run.position.loader_traits import length_of
 from evershard._run.position.progress import Progress
 from evershard._run.run import Run
 from evershard._run.stored import saved
 from evershard._run.trainers import transformers_checks
+from evershard._run.trainers.kept import Kept
+from evershard._run.trainers.sources import Sources
 from evershard._run.trainers.transformers_state import Place, TrainerState
 from evershard._torch.compat import transformers
 from evershard._torch.compat.lightning import wrap, wrapping
@@ -58,6 +62,7 @@ class _Training:
     _controls: Controls
     _progress: Progress
     _state: TrainerState
+    _kept: Kept
     #: The trainer's own preparation, with its arguments.
     _prepare_model: Callable[[], tuple[nn.Module, Any]]
     _prepared: tuple[nn.Module, Any]
@@ -71,6 +76,8 @@ class _Training:
         self._rule = rule
         self._options = dict(options)
         self._reading: dict[str, Any] = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
+        self._to_keep: list[object] = self._options.pop("keep", [])
+        self._sources = Sources(name, self._options.pop("data", None))
         self._cleanup = contextlib.ExitStack()
         self._has_begun = False
         #: The checkpoint from which the script has asked to resume.
@@ -127,16 +134,20 @@ class _Training:
             raise ValueError(f"run {self._name!r} continues by itself, so the trainer must not load {checkpoint}")
         if self._reading.get("seek"):
             transformers_checks.seekable(loader)
+        self._kept = Kept(trainer, self._to_keep)
+        self._sources.describe(trainer.train_dataset, transformers.arguments_of(trainer))
         self._prepare_model = functools.partial(prepare, max_steps, loader, None)
         run = Run(self._cluster, self._name, trainer.model, self._rule, commit="manual", _driver=self, **self._options)
         self._run = self._cleanup.enter_context(run)
-        self._state = TrainerState(trainer, self._options.get("stage"))
+        self._state = TrainerState(trainer, self._options.get("stage"), self._kept, self._sources)
         # A loss of sentence-transformers may have parameters.
         known = set(map(id, trainer.model.parameters()))
         others = [one for group in run.optimizer.param_groups for one in group["params"] if id(one) not in known]
         for one in (self._state, trainer.lr_scheduler, trainer.accelerator.scaler, nn.ParameterList(others) or None):
             if one is not None:
                 run.keep(one)
+        for one in self._kept.objects:
+            run.keep(one)
         return self._prepared
 
     def _check_resumption(self) -> None:
@@ -148,8 +159,7 @@ class _Training:
                 f"run {self._name!r} is new, and cannot take over the trainer's checkpoint: remove "
                 "resume_from_checkpoint=, and load the weights into the model before train()"
             )
-        if self._trainer.is_world_process_zero():
-            print(f"run {self._name!r} continues by itself, and ignores resume_from_checkpoint=", file=sys.stderr)
+        self._say("continues by itself, and ignores resume_from_checkpoint=")
 
     def _create_optimizer(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Optimizer:
         trainer = self._trainer
@@ -163,6 +173,8 @@ class _Training:
     def _begin_training(self, begin: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
         self._progress = self._controls.load().progress
+        for label, generator in {**self._generators_of_collator(), **self._kept.generators}.items():
+            self._progress.generators.add(label, generator)
         self._state.preview()
         trainer.control = begin(*args, **kwargs)
         self._state.preview()
@@ -170,6 +182,28 @@ class _Training:
         self._begin_epoch = trainer.callback_handler.on_epoch_begin
         self._cleanup.enter_context(wrapping(trainer.callback_handler, "on_epoch_begin", lambda *_: trainer.control))
         return trainer.control
+
+    def _generators_of_collator(self) -> dict[str, object]:
+        """Evaluations draw from these too, so the run keeps them as it keeps the global ones."""
+        args = self._trainer.args
+        collator = self._trainer.data_collator
+        if not args.dataloader_num_workers:
+            transformers.seed_collator(collator)
+        attributes = getattr(collator, "__dict__", {}).items()
+        found = {f"collator.{name}": one for name, one in attributes if _is_generator(one)}
+        seeks = self._reading.get("seek")
+        if (found or transformers.has_seed(collator)) and (seeks or args.dataloader_persistent_workers):
+            option = "seek=True" if seeks else "dataloader_persistent_workers"
+            self._say(
+                f"cannot keep the generator of its collator with {option}, so a restart draws other random numbers: "
+                "remove that option, or the collator's own seed"
+            )
+        # Workers start each epoch with a copy.
+        return {} if seeks or args.dataloader_num_workers else found
+
+    def _say(self, text: str) -> None:
+        if self._trainer.is_world_process_zero():
+            print(f"run {self._name!r} {text}", file=sys.stderr, flush=True)
 
     def _run_epochs(self, run_epoch: Callable[..., None], **arguments: Any) -> None:
         """Takes the place of the trainer's first epoch, and runs all that are left."""
@@ -235,6 +269,7 @@ class _Training:
                 # The scaler has skipped this step.
                 self._run.optimizer.zero_grad()
             place.owes_step_end = True
+            self._sources.note_step(self._trainer.is_world_process_zero())
             self._run.commit()
         place.owes_step_end = False
         return callbacks(*args, **kwargs)
@@ -265,6 +300,7 @@ class _Training:
     def _finalize(self, finalize: Callable[..., Any], trial: object, samples: int, start_time: float) -> Any:
         trainer = self._trainer
         self._state.freeze()
+        self._sources.finish(trainer.is_world_process_zero())
         best = trainer.state.best_model_checkpoint
         if best is not None and not os.path.isdir(best):
             trainer.state.best_model_checkpoint = None
@@ -281,6 +317,10 @@ class _Training:
             # Even if the tables count commits: a restart must not evaluate the best weights as those of the last step.
             self._progress.commit(None, self._progress.at.moment, is_forced=True)
         return output
+
+
+def _is_generator(value: object) -> bool:
+    return isinstance(value, KINDS) and not isinstance(value, random.SystemRandom)
 
 
 def _with_tables(model: nn.Module, local: torch.optim.Optimizer, scheduler: Any) -> Optimizer:

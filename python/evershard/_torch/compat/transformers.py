@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -20,6 +21,11 @@ from evershard._torch.compat.lightning import wrap, wrapping
 TESTED = {"transformers": "5.27", "accelerate": "1.16"}
 #: What the trainer accumulates between two lines of its log. The last is that of sentence-transformers.
 _SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos", "accum_loss_components")
+#: The arguments that change the result, apart from the limits, and from the optimizer's, which a run compares itself.
+_ARGUMENTS = (
+    "per_device_train_batch_size gradient_accumulation_steps seed data_seed lr_scheduler_type warmup_steps "
+    "max_grad_norm label_smoothing_factor neftune_noise_alpha"
+)
 
 
 class Wrappers(NamedTuple):
@@ -72,6 +78,25 @@ def driving(trainer: Any, wrappers: Wrappers) -> Iterator[None]:
 def wrap_saving(trainer: Any, wrapper: Callable[..., None]) -> None:
     """Wraps what writes the model's files, for a checkpoint and for ``save_model()``."""
     wrap(trainer, "_save", wrapper)
+
+
+def arguments_of(trainer: Any) -> dict[str, object]:
+    values = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS.split()}
+    return {name: getattr(value, "value", value) for name, value in values.items()}
+
+
+def has_seed(collator: object) -> bool:
+    kind = getattr(sys.modules.get("transformers.data.data_collator"), "DataCollatorForLanguageModeling", ())
+    return isinstance(collator, kind) and getattr(collator, "seed", None) is not None
+
+
+def seed_collator(collator: Any) -> None:
+    """Has a collator with ``seed=`` make the generator now that it would make for its first batch."""
+    if has_seed(collator):
+        is_inherited = getattr(collator, "_generator_pid", os.getpid()) != os.getpid()
+        if getattr(collator, "generator", None) is None or is_inherited:
+            collator.generator = collator.get_generator(collator.seed)
+            collator._generator_pid = os.getpid()
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
