@@ -101,7 +101,7 @@ build_programs() {
 
 # Makes Python use this checkout with the development build, through a copy of the package in directory $1.
 use_development_package() {
-    cp -r python/evershard "$1/"
+    cp -r python/evershard python/_evershard_torchrun.py python/evershard_checkout.dist-info "$1/"
     cp "$CARGO_TARGET_DIR/debug/lib_evershard.so" "$1/evershard/_evershard.abi3.so"
     # Otherwise every new interpreter compiles the package again where PYTHONDONTWRITEBYTECODE is set.
     "$VENV/bin/python" -m compileall -q "$1/evershard"

@@ -21,7 +21,7 @@ from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 
 import numpy as np
 
-from evershard import _evershard, ctl
+from evershard import _evershard, _seat, ctl
 from evershard._check import sandbox
 from evershard.arrays import CountedIds, as_ids
 from evershard._step.queue import Backlog
@@ -427,6 +427,7 @@ class Cluster:
             Conflict: the namespace has a table or job that the checkpoint lacks, and that is not the package's own.
                 Drop it first.
         """
+        self._connection().check_seat()
         done = self._connection().restore(sandbox.target(str(url)), name, list(tables), shards, replicas, from_namespace)
         self._deferred.forget_rates(tables)
         return _log_incomplete(done)
@@ -461,7 +462,7 @@ class Cluster:
             EvershardError: there is no such run, no checkpoint is old enough, or another job may train the run's
                 tables. Nothing has changed then.
         """
-        self._connection()
+        self._connection().check_seat()
         done = ctl.rewind(self, name, before_step, checkpoint, dry_run, url)
         if not dry_run and done["tables"]:
             self._deferred.forget_rates(done["tables"])
@@ -594,7 +595,9 @@ class Cluster:
             with self._lock:
                 native = self._native
                 if native is None:
-                    native = self._native = _evershard.Connection(list(self._endpoints), **self._options)
+                    native = _evershard.Connection(list(self._endpoints), **self._options)
+                    _seat.fence(native, self.namespace)
+                    self._native = native
         return native
 
     def _groups(self, native: _evershard.Connection, items: Sequence[tuple], lr: Optional[float], in_job: bool = False) -> list:

@@ -25,7 +25,7 @@ PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
 #: The client is the rest of the package, which works without PyTorch.
 ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py"]
-RUN_FOLDERS = ["stored", "ranks", "position", "weights", "opening", "run", "trainers"]
+RUN_FOLDERS = ["stored", "ranks", "launcher", "position", "weights", "opening", "run", "trainers"]
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
 CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_set_optimizer", "_settled", "_source", "_unsettled"}

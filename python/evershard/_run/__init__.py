@@ -14,6 +14,7 @@ Each folder imports only from those above it:
 
 * `stored`: what a run keeps on the cluster besides its state, and this process's worker.
 * `ranks`: the process group, and what keeps its ranks together or ends them.
+* `launcher`: torchrun's rendezvous backend, which starts the ranks on hosts that come and go.
 * `position`: where the script is in its loops and its data, and the commits.
 * `weights`: keeps rows and layers together through loads and exceptions.
 * `opening`: from the arguments of `Run` to a loaded state.

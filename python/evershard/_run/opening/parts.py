@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard import _seat
 from evershard._resume import mirror
 from evershard._resume.table import Note
 from evershard._resume.team import Team
@@ -42,7 +43,14 @@ class Parts:
         rank, workers = launch.find_rank(given.rank, given.workers)
         options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}
         job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **options)
-        member = self.member = Membership(job, rank, given.launch_id, given.stage, "lease" in given.job)
+        seat = _seat.current()
+        launch_id = given.launch_id or (None if seat is None else seat.launch_id)
+        member = self.member = Membership(job, rank, launch_id, given.stage, "lease" in given.job)
+        if seat is not None and not seat.is_known_to(cluster._connection(), cluster.namespace):
+            self.say(
+                f"is in another cluster or namespace than launch {seat.name!r}, so a host that has lost its seat can "
+                "still join it: give torchrun the run's endpoints and $EVERSHARD_NAMESPACE"
+            )
         if given.fresh:
             arguments.check_fresh(given.ddp if workers > 1 else None, given.directory)
         lacks_group = given.is_distributed and launch.lacks_group()
@@ -88,6 +96,8 @@ class Parts:
         """Moves the model's weights to the cluster, and its layers to their device."""
         member, model, given = self.member, self.module, self.given
         fresh = given.fresh and tables.starts_afresh(member, self.device)
+        if fresh and given.launch_id is None:
+            tables.require_new_launch(member)
         if member.found and not fresh:
             stages.require_open(member.name, given.stage, member.table.read(Note.DESCRIPTION).get("stages", []))
         own = member.found if given.is_distributed else member.found[member.rank :][:1] or member.found

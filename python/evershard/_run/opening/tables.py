@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
+from evershard import _seat
 from evershard._resume.table import Note
 from evershard._run.opening.arguments import Arguments
 from evershard._run.opening.fresh import discard
@@ -60,6 +61,17 @@ def starts_afresh(job: Membership, device: torch.device) -> bool:
             stacklevel=5,
         )
     return not launch.on_any_rank(job.is_own_restart(), device)
+
+
+def require_new_launch(job: Membership) -> None:
+    """Precedes the discarding of a run. A spare that arrives after its job has finished looks like a new job."""
+    seat = _seat.current()
+    if seat is not None and seat.is_reused and job.has_trained:
+        raise Conflict(
+            f"fresh=True has left run {job.name!r} unchanged, because a launch with --rdzv-id {seat.name} has "
+            "finished before, and this host may be one of its spares. To discard the run, pass another --rdzv-id, or "
+            "--rdzv-conf launch=ID with a new ID for each submission"
+        )
 
 
 def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool, is_warm: bool) -> None:

@@ -9,7 +9,7 @@ import numpy as np
 from torch import nn
 
 from evershard._run.stored import description, layers, saved
-from evershard._torch.layers import DenseParameters, Rows, assign, counters, find_members
+from evershard._torch.layers import DenseParameters, Rows, counters, find_members
 from evershard._torch.tables import made_up, upload
 from evershard.cluster import Cluster
 from evershard.errors import Conflict
@@ -55,18 +55,26 @@ class WarmStart:
     def write_rows(self) -> None:
         for key, module in {one.table.name: (key, one) for key, one in self._embeddings()}.values():
             # A handle that has written does not follow a restore by another rank.
-            source, target = self._tables.get(key), self._cluster.table(module.table.name)
-            if source is None:
-                upload.refuse_sharded(self._state[key], target.name)
-                assign(target, self._state[key])
-            elif module.stores_padding():
-                # Rows that the source has never written have initial values of their own.
-                for chunk in upload.chunks(module.num_embeddings, target.dim):
-                    target.assign(np.r_[chunk], source.pull(np.r_[chunk]))
-            else:
-                for ids, rows in source.scan():
-                    target.assign(ids, rows)
+            target = self._cluster.table(module.table.name)
+            for ids, rows in self._pieces(key, module):
+                # A host that was away during the copy must not overwrite what its replacement has trained.
+                self._cluster._connection().check_seat()
+                target.assign(ids, rows)
         self._require_stopped()
+
+    def _pieces(self, key: str, module: Any) -> Iterator[tuple[Any, Any]]:
+        source, dim = self._tables.get(key), module.table.dim
+        if source is None:
+            weight = self._state[key]
+            upload.refuse_sharded(weight, module.table.name)
+            for chunk in upload.chunks(len(weight), dim):
+                yield np.r_[chunk], weight[chunk].detach().clone()
+        elif module.stores_padding():
+            # Rows that the source has never written have initial values of their own.
+            for chunk in upload.chunks(module.num_embeddings, dim):
+                yield np.r_[chunk], source.pull(np.r_[chunk])
+        else:
+            yield from source.scan()
 
     def _embeddings(self) -> Iterator[tuple[str, Any]]:
         modules = self._model.named_modules(remove_duplicate=False)

@@ -104,6 +104,8 @@ PATCHES = {
     # Installed by an optimizer with named groups.
     "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR),
     "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR),
+    # Installed in torchrun, by ``--rdzv-backend evershard``.
+    "run agent": Patch("torch.distributed.elastic.agent.server.api", "SimpleElasticAgent", "run", (2, 6)),
     # Installed with the first state of a table, because the import is slow.
     "plan load": Patch("torch.distributed.checkpoint.default_planner", "DefaultLoadPlanner", "set_up_planner", (2, 0)),
 }

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from evershard import _seat
 from evershard._torch.compat import private
 from evershard._torch.ranks.distributed import HasRanks, Ranks, world_size
 from evershard.errors import EvershardError
@@ -50,8 +51,9 @@ def load_once(
         return action(False)
     group, stamp = (dist.group.WORLD, 0) if ranks is None else (ranks.group, ranks.stamp)
     first = 0 if group is dist.group.WORLD else dist.get_global_rank(group, 0)
-    # The store of torchrun outlives a restart.
-    prefix = f"evershard/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{first}/{stamp}/{target}"
+    # The store of torchrun outlives a restart. That of a round does not, and its hosts differ in their counts.
+    restarts = None if _seat.current() else os.environ.get("TORCHELASTIC_RESTART_COUNT")
+    prefix = f"evershard/{restarts}/{first}/{stamp}/{target}"
     if dist.get_backend(group) == "mpi":
         # This backend has no store, so all ranks must load.
         is_together = True
