@@ -1,8 +1,12 @@
-"""Measures the seconds from a rank's fault to the next committed step, under torchrun with and without restart_here().
+"""Measures the seconds from a fault to the next committed step, under torchrun.
 
-Each job has two ranks and three servers, and meets the faults in turn: SIGKILL, an exception and SIGSTOP. Its script
-imports PyTorch, and then computes for --head seconds. Both kinds of job run in turns, with the same lease, and must
-end with the bits of an undisturbed one.
+Each job has two ranks and three servers, and must end with the bits of an undisturbed one. Its script imports PyTorch,
+and then computes for --head seconds.
+
+ranks  A rank meets the --faults in turn: SIGKILL, an exception and SIGSTOP. Jobs with and without restart_here() run
+       in turns, with the same lease.
+hosts  Each rank has a host in a network namespace, under --rdzv-backend evershard with a spare. Each host in turn has
+       its rank killed, falls silent, and gets SIGTERM. It needs root.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from pathlib import Path
 
 import cli
 import report
+import restart_hosts
 from system_evershard import local
 
 import evershard as es
@@ -78,7 +83,7 @@ class Job:
             time.sleep(0.01)
 
 
-def run(args: cli.Args) -> None:
+def ranks(args: cli.Args) -> None:
     steps = [STEPS_BETWEEN * (at + 1) for at in range(len(args.faults))]
     common = [f"--steps={steps[-1] + STEPS_BETWEEN}", f"--lease={args.lease}"]
     disturbed = [*common, f"--head={args.head}", *(f"--wait-at={step}" for step in steps)]
@@ -105,3 +110,6 @@ def run(args: cli.Args) -> None:
         rows.append([fault, f"{plain:.2f}", f"{forked:.2f}", f"{forked / plain:.3f}"])
     print(report.table(["fault", "torchrun (s)", "restart_here (s)", "ratio"], rows))
     print("all jobs have ended with the same bits")
+
+
+CASES = {"ranks": ranks, "hosts": restart_hosts.run}

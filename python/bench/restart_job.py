@@ -1,7 +1,8 @@
 """The training script of restart.py. Its folder's name is that of the run.
 
-At each step of --wait-at, rank 1 writes its process id to `waiting-STEP`, once, and raises when `raise-STEP` appears.
-In the end, rank 0 writes a digest of the weights to `bits`.
+At each step of --wait-at, rank 1 writes its process id to `waiting-STEP`, once, and raises when `raise-STEP` appears,
+or goes on when `continue-STEP` does. --first-wait-at does the same for rank 0. In the end, rank 0 writes a digest of
+the weights to `bits`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ def await_fault(folder: Path, step: int) -> None:
         (folder / f"waiting-{step}").write_text(str(os.getpid()))
         deadline = time.monotonic() + 300
         while not (folder / f"raise-{step}").exists() and time.monotonic() < deadline:
+            if (folder / f"continue-{step}").exists():
+                return
             time.sleep(0.002)
         raise MemoryError("the benchmark's fault")
 
@@ -47,6 +50,8 @@ def main() -> None:
     parser.add_argument("--lease", type=float, required=True)
     parser.add_argument("--head", type=float, default=0.0)
     parser.add_argument("--wait-at", type=int, action="append", default=[])
+    parser.add_argument("--first-wait-at", type=int, action="append", default=[])
+    parser.add_argument("--directory", type=Path, help="of the local state; by default the folder")
     parser.add_argument("--restart-here", action="store_true")
     args = parser.parse_args()
 
@@ -59,12 +64,13 @@ def main() -> None:
     if args.restart_here:
         est.restart_here(cluster, name)
     rule = es.Adagrad(lr=0.1)
+    directory = (args.directory or args.folder).resolve()
     with est.Run(
-        cluster, name, model, rule, local=torch.optim.Adam, overlap=True, directory=args.folder, lease=args.lease
+        cluster, name, model, rule, local=torch.optim.Adam, overlap=True, directory=directory, lease=args.lease
     ) as run:
         loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, run.world_size, run.rank))
         for (ids,) in run.batches(loader):
-            if run.rank == 1 and run.step in args.wait_at:
+            if run.step in (args.wait_at if run.rank else args.first_wait_at):
                 await_fault(args.folder, run.step)
             time.sleep(0.01)
             nn.functional.mse_loss(run.model(ids), ids[:, :1] % 3.0).backward()
