@@ -10,7 +10,6 @@ import multiprocessing
 import os
 import signal
 import sys
-import traceback
 from pathlib import Path
 
 import corpus
@@ -57,8 +56,8 @@ def _run(name, script, home):
     script.record_warnings(es.EvershardWarning if program.needs else UserWarning)
     try:
         program.function(script)
-    except Exception:
-        script.require(False, f"it has raised {traceback.format_exc().splitlines()[-1]}")
+    except Exception as error:
+        script.require(False, f"it has raised {error!r:.300}")
         raise
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -21,7 +22,7 @@ from evershard._run.stored import layers, saved
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
 from evershard._run.weights import from_files, independent
-from evershard._run.weights.ending import Ending
+from evershard._run.weights.ending import Ending, differ
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
 from evershard._torch.layers import state as module_state
@@ -47,8 +48,10 @@ class Weights(local_layers.Listener):
         #: The layers before the first commit.
         self._initial: dict[str, Any] | None = None
         self._stage: str | None = None
-        #: Until the next commit or load.
+        #: Until the next commit, or load of rows.
         self._ending: Ending | None = None
+        #: Since the last commit.
+        self._has_loaded_layers = False
         #: How many tables were loaded since the last commit.
         self.loads = 0
         #: Counts this start's commits and loads.
@@ -121,6 +124,7 @@ class Weights(local_layers.Listener):
         journal, has_loaded = self._journal, self.loads > 0
         self._journal, self._initial, self.loads = None, None, 0
         self._ending = None
+        self._has_loaded_layers = False
         self.changes += 1
         if journal is not None and not self._job.rank and (has_loaded or journal.attached):
             step_of(self._job.join()).drain()
@@ -253,9 +257,12 @@ class Weights(local_layers.Listener):
 
     def after_load(self, loaded: set[int]) -> None:
         """Follows the ``load_state_dict()`` of any module, whose parameters have these ids."""
-        if local_only.get() or not (self.loads or self._is_discarding) or self._progress is None:
+        if local_only.get() or self._progress is None or loaded.isdisjoint(map(id, self._model.parameters())):
             return
-        if loaded.isdisjoint(map(id, self._model.parameters())):
+        self._has_loaded_layers = True
+        if self._ending is not None:
+            self._ending.note_load()
+        if not (self.loads or self._is_discarding):
             return
         if self._is_discarding:
             self._is_discarding = False
@@ -275,7 +282,7 @@ class Weights(local_layers.Listener):
 
     def _note_ending(self) -> None:
         if not self.is_over:
-            self._ending = Ending(self._model)
+            self._ending = Ending(self._model, self._ending, self._has_loaded_layers)
 
     def _store_ending(self) -> None:
         ending = self._ending
@@ -285,12 +292,18 @@ class Weights(local_layers.Listener):
         worker = self._job.join()
         step_of(worker).drain()
         journal = Journal(self._job.cluster, self._job.name, self._tracker.clock)
-        stored = journal.layers(with_pending=True)
-        if stored is None and (data := self._tracker.last_copy()) is not None:
-            stored = Snapshot(data).whole(saved.MODEL)
-        if stored is not None and not journal.is_loading and (merged := ending.merged(stored)) is not None:
+        committed = journal.layers()
+        if committed is None and (data := self._tracker.last_copy()) is not None:
+            committed = Snapshot(data).whole(saved.MODEL)
+        if committed is None or journal.is_loading or (merged := ending.merged(committed, self._say)) is None:
+            return
+        # An earlier start may have stored an ending.
+        if differ(merged, (journal.layers(with_pending=True) if journal.has_ending else None) or committed):
             require_current(worker)
             journal.save_ending(merged, self._stage)
+
+    def _say(self, text: str) -> None:
+        print(f"run {self._job.name!r} {text}", file=sys.stderr, flush=True)
 
     @contextlib.contextmanager
     def rolling_back(self, error: BaseException | None) -> Iterator[None]:
