@@ -1,4 +1,4 @@
-"""Only values that are not finite make a run diverged. Skipped batches get a warning, and other uses of them none."""
+"""Batches that fail to train make a run diverged. Skipped batches get a warning, and other uses of them none."""
 
 import contextlib
 import warnings
@@ -86,12 +86,12 @@ def reports(monkeypatch):
     return found
 
 
-def after_one_step(team, body, batches=6):
-    """Gives two epochs to `body`. Returns the warnings and the job's clock."""
+def after_one_step(team, body, batches=6, epochs=2):
+    """Gives further epochs to `body`. Returns the warnings and the job's clock."""
     model = new_model().append(nn.BatchNorm1d(1))
     with warnings.catch_warnings(record=True) as caught, est.Run(team, "run", model, RULE, local=sgd) as run:
         warnings.simplefilter("always")
-        for epoch in run.epochs(3):
+        for epoch in run.epochs(1 + epochs):
             for ids in run.batches([IDS] * (batches if epoch else 1)):
                 body(run, ids) if epoch else (backward(run, ids), step(run))
         return [str(one.message) for one in caught], run.optimizer.worker.clock
@@ -108,14 +108,30 @@ def span(request, monkeypatch):
     "body", [diverge, clear_non_finite, keep_non_finite, accumulate_non_finite, skip_with_nan_layer]
 )
 def test_a_diverged_run_warns_and_reports_once(team, reports, span, body):
-    (warning,), _ = after_one_step(team, body)
-    assert f"{span} without a step, and is still at step 1: its gradients or weights are not finite" in warning
-    assert len(reports) == 1
-
-
-@pytest.mark.parametrize("body", [skip, skip_after_loss])
-def test_skipped_batches_only_warn(team, reports, span, body):
     (warning,), clock = after_one_step(team, body)
+    assert f"{span} without a step, and is still at step 1: its gradients or weights are not finite" in warning
+    assert (len(reports), clock) == (1, 2)
+
+
+@pytest.mark.parametrize("epochs", [1, 2])
+def test_forward_passes_that_lead_to_nothing_are_reported_the_second_time(team, reports, epochs):
+    (warning,), clock = after_one_step(team, skip_after_loss, epochs=epochs)
+    assert "if its loss is not finite, rewind the run" in warning
+    assert (len(reports), clock) == (epochs - 1, 2)
+
+
+@pytest.mark.parametrize(("bias", "count"), [(-1e20, 1), (1e18, 0), (-torch.inf, 0), (torch.finfo().min, 0)])
+def test_weights_that_overflow_are_reported_at_once_and_masks_are_not(team, reports, bias, count):
+    def body(run, ids):
+        run.module[2].bias.data.fill_(bias)
+        skip_after_loss(run, ids)
+
+    after_one_step(team, body, epochs=1)
+    assert len(reports) == count
+
+
+def test_skipped_batches_only_warn(team, reports, span):
+    (warning,), clock = after_one_step(team, skip)
     assert f"{span} without a step" in warning and "test the epoch and run.batch" in warning
     assert (reports, clock) == ([], 4)
 
@@ -170,7 +186,7 @@ def test_evaluation_accumulation_and_other_optimizers_are_no_stall(team, tmp_pat
     assert train(team, tmp_path, "run", script) == 3
 
 
-def test_a_diverged_run_keeps_its_good_checkpoints(team, tmp_path):
+def test_a_run_that_skips_its_batches_keeps_its_good_checkpoints(team, tmp_path):
     """Each of its epochs is committed, and gets a checkpoint."""
 
     def steps_after_checkpoint(clock):
@@ -189,6 +205,7 @@ def test_a_diverged_run_keeps_its_good_checkpoints(team, tmp_path):
             if epoch:
                 steps = steps_after_checkpoint(run.optimizer.worker.clock)
             for ids in run.batches([IDS] * (1 if epoch < 3 else 2)):
-                (backward(run, ids), step(run)) if epoch < 3 else (diverge(run, ids), run.optimizer.zero_grad())
+                if epoch < 3:
+                    backward(run, ids), step(run)
     assert {1, 2, 3} <= set(steps)
     assert team.rewind("run", before_step=3)["to"]["step"] == 2

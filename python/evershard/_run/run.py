@@ -301,11 +301,14 @@ class Run:
         ``SparseAdam`` or a ``schedule``, which count commits. A restart then repeats the code since the last step.
         It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
 
-        In any case, `load` and a new stage get the layers with which a finished run's last loop has ended. Under
-        FSDP2, its sharded parameters are those of the last commit.
+        In any case, `load` and a new stage get the layers with which a finished run's last loop has ended, except
+        for those that the script then swaps back. They get the last commit's if that loop has left new NaNs or
+        overflows, and for the sharded parameters of FSDP2.
 
         An epoch that drops all of its training batches, at least two, gets a `LoopWarning`, as do 1,000 such batches in
-        a row. Only if its gradients are not finite, or its weights NaN, does ``health`` report the run as diverged.
+        a row. ``health`` reports the run as diverged if its gradients are not finite, if its weights are NaN or above
+        1e19, or after two such epochs of forward passes with gradients enabled. The end of an epoch with any of these
+        signs is not committed, so a repaired script trains it again.
         """
         yield from self._loops.epochs(operator.index(count), data)
 

@@ -130,9 +130,9 @@ class Loops:
                 yield epoch
                 self.between_loops()
                 progress.arrive()
-                started.stalls.end_epoch()
+                is_forced = self._commits_epoch(started)
                 progress.at.end_epoch()
-                progress.commit((outer, epoch + 1, -1), BEFORE, progress.may_commit_end)
+                progress.commit((outer, epoch + 1, -1), BEFORE, is_forced)
             progress.arrive()
             if first < count and not progress.has_committed:
                 progress.note_uncommitted_end()
@@ -229,6 +229,16 @@ class Loops:
             return
         with started.checkpoint_waits.waiting(), paused(self._member.join()):
             yield
+
+    def _commits_epoch(self, started: Started) -> bool:
+        """The end of a diverged epoch is not committed, so that a repaired script trains that epoch."""
+        has_failed = started.stalls.end_epoch() and not step_of(self._member.join()).needs_tick
+        if self._agreement is None:
+            # Other independent workers wait for this commit.
+            has_failed &= self._member.size == 1
+        elif not started.stalls.may_have_stepped:
+            has_failed = not self._agreement.on_any_rank(not has_failed)
+        return started.progress.may_commit_end and not has_failed
 
     def _new_loop(self, started: Started, source: Source) -> Loop | None:
         """None if an earlier start has finished it."""

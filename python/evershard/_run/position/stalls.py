@@ -1,15 +1,20 @@
-"""Warns of a run that goes through its data without a step. Nothing here affects what the run stores.
+"""Notices a run that goes through its data without a step.
 
 Batches without a step prove nothing: a script may evaluate, estimate BatchNorm's statistics, update weights by hand
 or measure gradients. So after an epoch of them, or 1,000, the evidence decides:
 
-=========================================  =======  ================================
-Evidence                                   Warning  ``health`` and the alert
-=========================================  =======  ================================
-Gradients are not finite, or weights NaN   yes      the run has diverged
-No gradient, and no change to the model    yes      nothing, because this is a guess
-Anything else                              no       nothing
-=========================================  =======  ================================
+==================================================  =======  ========================  ===============
+Evidence                                            Warning  ``health`` and the alert  The epoch's end
+==================================================  =======  ========================  ===============
+Gradients are not finite, or weights NaN            yes      the run has diverged      not committed
+Forward passes alone, and weights that overflow     yes      the run has diverged      not committed
+Forward passes alone, and no change to the model    yes      from the second time on   not committed
+No pass, no gradient, and no change to the model    yes      nothing                   committed
+Anything else                                       no       nothing                   committed
+==================================================  =======  ========================  ===============
+
+The script's loss is hidden from the run, so one that is infinite shows only as forward passes that lead to nothing.
+Without the commit, a restart repeats the epoch, and so a repaired script trains it. That loses no work.
 """
 
 from __future__ import annotations
@@ -64,6 +69,8 @@ class _Span:
     """Consecutive training batches without a step."""
 
     batches: int = 0
+    #: Whether a lookup has had gradients enabled, and whether a backward pass has reached a table.
+    has_forward_pass: bool = False
     has_table_pass: bool = False
     has_non_finite_pass: bool = False
     #: If the latest gradient was finite: the optimizer's count of first passes then.
@@ -95,8 +102,14 @@ class Stalls:
         self._span = _Span()
         #: The span at the start of the epoch and its length then, unless a restart has continued that epoch.
         self._at_epoch: tuple[_Span, int] | None = None
-        #: The advice that the script has got since its last step.
+        #: The counts of steps at the start of the epoch, and whether it has added to a span.
+        self._steps_at_epoch = self._seen_steps
+        self._has_epoch_batches = False
+        #: Since the last step: the advice that the script has got, and whether the servers know of a divergence.
         self._warned: set[str] = set()
+        self._has_reported = False
+        #: Whether the last span has tried to train, and failed.
+        self._is_stuck = False
         optimizer.after_table_pass = self._after_pass
 
     def after_batches(self, loop: Loop, count: int) -> None:
@@ -118,7 +131,9 @@ class Stalls:
             return
         span = self._span
         span.batches += count
+        span.has_forward_pass |= self._lookups[True] > lookups[True]
         span.has_table_pass |= has_pass
+        self._has_epoch_batches = True
         if not span.has_table_pass and span.activity is None:
             span.activity = _Activity(self._module)
         if span.batches >= BATCHES_MAX:
@@ -127,15 +142,23 @@ class Stalls:
     def begin_epoch(self) -> None:
         self._note_steps()
         self._at_epoch = (self._span, self._span.batches) if self._progress.target is None else None
+        self._steps_at_epoch = self._seen_steps
+        self._has_epoch_batches = False
 
-    def end_epoch(self) -> None:
-        """Precedes its commit. A ``GradScaler`` may drop all batches before a run's first step."""
+    @property
+    def may_have_stepped(self) -> bool:
+        """Whether the run's optimizer has, in this epoch. Ranks that step together agree on this."""
+        return self._at_epoch is None or self._steps_at_epoch[0] != self._steps()[0]
+
+    def end_epoch(self) -> bool:
+        """Returns whether it has failed to train. A ``GradScaler`` may drop all batches before a run's first step."""
         self._note_steps()
         if self._at_epoch is None or not self._progress.at.steps:
-            return
+            return False
         span, before = self._at_epoch
         if span is self._span and span.batches > before and span.batches >= _BATCHES_MIN:
             self._judge("an epoch")
+        return self._is_stuck and self._has_epoch_batches and self._steps_at_epoch == self._seen_steps
 
     def _after_pass(self) -> None:
         """Reads the gradients only of a script that has discarded some, so accumulation never waits for a device."""
@@ -146,6 +169,7 @@ class Stalls:
         if span.finite_at not in (None, first_passes):
             # The script has had a finite gradient, and has chosen not to step.
             self._span = _Span()
+            self._is_stuck = False
         elif gradients.are_finite(self._optimizer):
             span.finite_at = first_passes
         else:
@@ -161,6 +185,8 @@ class Stalls:
         self._first_passes = self._optimizer.first_passes
         self._span = _Span()
         self._warned.clear()
+        self._has_reported = False
+        self._is_stuck = False
         return True
 
     def _steps(self) -> tuple[int, int]:
@@ -170,23 +196,36 @@ class Stalls:
         """Ends the span."""
         span = self._span
         self._span = _Span()
-        if _DIVERGED in self._warned:
-            return
+        was_stuck = self._is_stuck
+        self._is_stuck = False
         written = [] if span.activity is None else span.activity.written()
-        if span.has_non_finite_pass or not gradients.are_finite(self._optimizer) or self._has_nan(written):
-            self.on_divergence(span.batches)
+        weights = self._weights(written)
+        has_nan = any(one.isnan().any() for one in weights)
+        if has_nan or span.has_non_finite_pass or not gradients.are_finite(self._optimizer):
+            self._is_stuck = True
+            self._report(span)
             self._warn(length, _DIVERGED)
-        elif span.activity is not None and not (span.has_table_pass or written or span.activity.has_gradients()):
-            self._warn(length, _SKIPPING)
+        elif span.activity is not None and not (span.has_table_pass or span.activity.has_gradients()):
+            overflows = span.has_forward_pass and any(map(_overflows, weights))
+            if overflows or not written:
+                self._is_stuck = span.has_forward_pass
+                if overflows or (was_stuck and self._is_stuck):
+                    self._report(span)
+                self._warn(length, _SKIPPING)
 
-    def _has_nan(self, written: list[torch.Tensor]) -> bool:
-        """A constant may be NaN on purpose, and a mask infinite."""
+    def _weights(self, written: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Those that training changes. A constant may be NaN on purpose."""
         trained = [one for one in self._module.parameters() if not isinstance(one, Remote) and one.requires_grad]
         tensors = [one.detach() for one in (*trained, *written) if not nn.parameter.is_lazy(one)]
-        return any(gradients.local_values(one).isnan().any() for one in tensors if one.is_floating_point())
+        return [gradients.local_values(one) for one in tensors if one.is_floating_point()]
+
+    def _report(self, span: _Span) -> None:
+        if not self._has_reported:
+            self._has_reported = True
+            self.on_divergence(span.batches)
 
     def _warn(self, length: str, advice: str) -> None:
-        if advice not in self._warned:
+        if self._warned.isdisjoint((advice, _DIVERGED)):
             self._warned.add(advice)
             warnings.warn(
                 f"run {self._name!r} has passed {length} without a step, and is still at step {self._steps()[0]}: "
@@ -194,6 +233,12 @@ class Stalls:
                 LoopWarning,
                 stacklevel=1,
             )
+
+
+def _overflows(weight: torch.Tensor) -> bool:
+    """Whether a square of its values does. A mask may have the lowest number, or minus infinity."""
+    values = weight[weight > torch.finfo(weight.dtype).min]
+    return not values.to(torch.promote_types(weight.dtype, torch.float32)).square().isfinite().all()
 
 
 def _new_pass_number() -> int:
