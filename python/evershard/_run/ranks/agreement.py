@@ -3,7 +3,7 @@
 Ranks may take different numbers of batches, as long as they train the same number. So a collective for each batch
 would be wrong. Instead each rank posts its count of training passes in the store of ``torch.distributed``, and the
 ranks meet there at the end of a loop. One that stalls in a pass that another will never make is waiting in vain.
-A forward pass counts for that while it runs, and again once its backward pass begins. A script may never begin that.
+A script may also make forward passes without a backward pass, as in an evaluation, so the two kinds are counted apart.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Agreement(local_layers.Listener):
         self._store: Any = None
         self._pace: pace.Pace | None = None
         self._passes = self._committed_passes = self._meetings = 0
-        #: The loop's passes in which this rank may wait, or has waited, for the others. The last may be a forward pass.
+        #: The loop's backward passes, in which this rank may wait, or has waited, for the others.
         self._joint_passes = 0
         self._is_in_forward = False
         #: The commits and meetings that this rank has begun.
@@ -259,8 +259,8 @@ class Agreement(local_layers.Listener):
 
     def _post(self) -> None:
         if self._store is not None:
-            joint = self._joint_passes + self._is_in_forward
-            self._store.set(f"passes/{self._rank}", f"{self._meetings} {self._passes} {self._boundaries} {joint}")
+            counts = (self._meetings, self._passes, self._boundaries, self._joint_passes, int(self._is_in_forward))
+            self._store.set(f"passes/{self._rank}", " ".join(map(str, counts)))
 
     def _posted(self, rank: int) -> tuple[int, ...]:
         return tuple(map(int, self._store.get(f"passes/{rank}").split()))
@@ -280,7 +280,7 @@ class Agreement(local_layers.Listener):
         total, checked, ahead = self._store.add(key, own), began, None
         is_first = total % _FIELD == 1
         # A rank that waits is not stalled, whatever its count.
-        self._store.set(f"passes/{self._rank}", f"{self._meetings} 0 0 0")
+        self._store.set(f"passes/{self._rank}", f"{self._meetings} 0 0 0 0")
         while waits and total % _FIELD < self._size:
             now = time.monotonic()
             if now - began > dist.default_pg_timeout.total_seconds():
@@ -306,11 +306,13 @@ class Agreement(local_layers.Listener):
         self.is_meeting = False
         return int(total)
 
-    def _rank_ahead(self) -> tuple[int, int] | None:
+    def _rank_ahead(self) -> tuple[int, int, int] | None:
+        """One that is in a pass that this rank has not made, and its counts, which change while it makes progress."""
         for rank in range(self._size):
-            meetings, _, _, passes = self._posted(rank)
-            if meetings == self._meetings and passes > self._joint_passes:
-                return rank, passes
+            meetings, passes, _, joint, is_in_forward = self._posted(rank)
+            has_extra_forward = is_in_forward and passes > self._passes and joint >= self._joint_passes
+            if meetings == self._meetings and (joint > self._joint_passes or has_extra_forward):
+                return rank, joint + is_in_forward, passes
         return None
 
 
