@@ -202,6 +202,9 @@ def is_a_task(cluster, home):
         est.init_process_group()
     with open_run(cluster, os.environ.get("NAME", "run"), directory=home, fresh=True) as run:
         loop(run)
+        if "STAYS" in os.environ:
+            (home / "open").touch()
+            eventually((home / "refused").exists)
     print(f"rank {run.rank} of {run.world_size}")
 
 
@@ -218,12 +221,17 @@ def test_the_tasks_of_srun_are_refused_or_become_ranks(start, team):
     assert "rank 1 of 2" in ranks[1].log
 
 
-def test_a_late_task_is_refused_and_a_sweep_is_not(start, team):
+def test_a_late_task_is_refused_and_a_sweep_is_not(start, team, tmp_path):
     first, second = tasks(WAIT="0.1")
-    for environment in (first, {**second, "NAME": "other"}, {**first, "SLURM_STEP_ID": "1"}):
-        assert_succeed(start(is_a_task, [environment]))
-    (late,) = start(is_a_task, [{**second, "SLURM_STEP_ID": "1"}])
-    assert late.status() == 1 and "several tasks of this srun" in late.log, late.log
+    staying = start(is_a_task, [{**first, "STAYS": "1"}])
+    eventually((tmp_path / "open").exists)
+    assert_succeed(start(is_a_task, [{**second, "NAME": "other"}]))
+    for _ in range(2):
+        (late,) = start(is_a_task, [second])
+        assert late.status() == 1 and "several tasks of this srun" in late.log, late.log
+    (tmp_path / "refused").touch()
+    assert_succeed(staying)
+    assert_succeed(start(is_a_task, [second]))
     torch.testing.assert_close(stored(team), weights(plain(2)))
 
 

@@ -59,7 +59,7 @@ class Parts:
         has_ranks = given.is_distributed and workers > 1 and not member.is_alone
         team = self.team = Team(torch.distributed.group.WORLD if has_ranks else None, self.device)
         watching = start_watch.ending_on_error() if has_ranks else contextlib.nullcontext()
-        with tables.leaving_nothing(member, given.is_distributed), watching:
+        with tables.leaving_nothing(member, given.is_distributed), member.closing_on_error(), watching:
             if has_ranks and not self.owns_group:
                 launch.watch_start(team, member.lease)
             elif given.rank is None and not world_size():

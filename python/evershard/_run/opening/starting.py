@@ -90,6 +90,7 @@ class Start:
             self._others.close()
         if self._waits is not None:
             self._waits.close()
+        self._parts.member.close()
 
     def _collect(self, values: dict[Any, Any]) -> tuple[Progress, list[Any]]:
         """The objects whose states follow that of the progress. Their order is a stored format."""

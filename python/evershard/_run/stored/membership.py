@@ -7,6 +7,7 @@ import copy
 import hashlib
 import os
 import secrets
+from collections.abc import Iterator
 from typing import Any
 
 from evershard._resume.call import set_extended
@@ -58,7 +59,20 @@ class Membership:
         """For a process that nothing has given a rank."""
         self._is_slurm_task = slurm_tasks.is_unranked_task()
         if self._is_slurm_task:
-            slurm_tasks.require_only_task(self.table, self.name)
+            slurm_tasks.require_only_task(self.table, self.name, lambda: saved.workers_of(self.cluster, self.name))
+
+    def close(self) -> None:
+        """Follows the end of the worker."""
+        if self._is_slurm_task:
+            slurm_tasks.release(self.table)
+
+    @contextlib.contextmanager
+    def closing_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception:
+            self.close()
+            raise
 
     @property
     def has_trained(self) -> bool:
@@ -115,9 +129,12 @@ class Membership:
 
     def check_definition(self) -> None:
         """Raises if the servers would refuse the job's settings. Otherwise it may fence the rank's current worker."""
+        # Joining adopts the stored lease, which must not pass to the job that replaces this one.
+        trial = copy.copy(self._definition)
+        # To change the lease of a job that is about to go would raise the cluster version.
+        set_lease_rule(trial, "keep")
         with contextlib.suppress(Conflict, JobAborted):
-            # Joining adopts the stored lease, which must not pass to the job that replaces this one.
-            step_of(copy.copy(self._definition).worker(self.rank)).abandon()
+            step_of(trial.worker(self.rank)).abandon()
 
     def note_journal(self, is_used: bool) -> None:
         """Release 0.4.0 would ignore the journal of a load, so it must refuse the run while there is one."""
@@ -139,7 +156,7 @@ class Membership:
         """Records the launch. The state table of a new job may be left from an earlier one."""
         if self._is_slurm_task:
             # ``fresh=True`` has dropped the note.
-            slurm_tasks.record(self.table)
+            slurm_tasks.record(self.table, self.join().epoch)
         if not self.rank:
             known = self.table.read(Note.IDENTITY)
             for note in (Note.LOADS, Note.INDEX, Note.DESCRIPTION) if is_new and known else ():
