@@ -76,7 +76,7 @@ class Loop:
         self._loaders, self._marks, self._watchdog = memory, marks, watchdog
         self._source, self._data, self.is_manual = source, source.data, is_manual
         self.is_leased = leased_data(self._data) is not None
-        self._is_stateful = not self.is_leased and is_stateful(self._data)
+        self.is_stateful = not self.is_leased and is_stateful(self._data)
         #: Whether reading a batch makes the next one.
         self._is_one_ahead = not self.is_leased and is_prepared(self._data)
         #: Whether no further batch will be read, and whether that is because the data has ended.
@@ -116,6 +116,10 @@ class Loop:
     @property
     def data(self) -> Any:
         return self._data
+
+    @property
+    def seeks(self) -> bool:
+        return self._source.seeks
 
     @property
     def is_on_other_thread(self) -> bool:
@@ -158,10 +162,10 @@ class Loop:
                     raise TypeError("give batches() the Partitions, PartitionDataset or Stream itself")
                 at.enter_loop(self._start, 0)
             self._start_seconds = monotonic() - self._began
-            if not (self._is_stateful or seeking.can_skip(data, self._start.get("seeds"))):
+            if not (self.is_stateful or seeking.can_skip(data, self._start.get("seeds"))):
                 self._remedy = seeking.OTHER_DATA if seeking.obstacle_of(data) else seeking.USE_OPTION
         self._yielded = self._asked = at.batches
-        has_position = hasattr(self._unread, "state_dict") and not self._is_stateful
+        has_position = hasattr(self._unread, "state_dict") and not self.is_stateful
         batches = Batches(self._unread, self._source.read_ahead, has_position, self._before_read)
         self._feed = Feed(batches, self._source.settings())
 
@@ -207,7 +211,7 @@ class Loop:
                 self._start["before_last"] = self._position or None
             if self._is_one_ahead:
                 self._start["before_last_read"] = at.ahead[0] if at.ahead else None
-            if self._is_stateful:
+            if self.is_stateful:
                 is_saved = at.batches + 1 in self._states
                 state = self._states.pop(at.batches + 1) if is_saved else copy.copy(self._data.state_dict())
                 self._position = None if self._position is None else loaders.packed(state)
@@ -266,7 +270,7 @@ class Loop:
                 self._resume_without_start(epoch, gap.end._replace(batch=at.batches))
             else:
                 self._resume_from(at.start, epoch, gap.unread)
-        if has_gap and self._is_stateful:
+        if has_gap and self.is_stateful:
             at.loader = copy.copy(self._data.state_dict())
             self._position = loaders.packed(at.loader)
             self._start["last"] = None
@@ -338,7 +342,7 @@ class Loop:
         self._asked += 1
 
     def _save_state(self) -> None:
-        if self._is_stateful and self._asked > self.progress.at.batches:
+        if self.is_stateful and self._asked > self.progress.at.batches:
             self._states[self._asked] = copy.deepcopy(self._data.state_dict())
 
 
