@@ -28,7 +28,7 @@ import evershard as es
 import evershard.torch as est
 from evershard import ctl
 from evershard._run.ranks import processes
-from evershard._run.ranks.forking import head, orders
+from evershard._run.ranks.forking import head, head_threads, orders
 from evershard._run.ranks.forking.orders import Action, Order, Report
 
 # ruff: noqa: F811
@@ -233,7 +233,7 @@ def has_gnu_openmp(cluster, home):
     gnu = ctypes.CDLL(os.environ["LIBRARY"])
     compute()
     with pytest.MonkeyPatch.context() as patch, pytest.raises(RuntimeError, match=r"torch.set_num_threads\(1\)"):
-        patch.setattr(head, "_stop_openmp", lambda: None)
+        patch.setattr(head_threads, "stop_openmp", lambda: None)
         patch.setattr(head, "_COMPUTE_SECONDS", 1)
         patch.setattr(torch, "ones", lambda *_, **__: compute() or torch.zeros(1))
         est.restart_here(cluster, "run")
@@ -258,6 +258,7 @@ def starts_too_much(cluster, home):
     done = threading.Event()
     thread = threading.Thread(target=done.wait, name="uploader")
     thread.start()
+    head_threads._ENDING_SECONDS = 0.1
     is_refused("threads .'uploader'.*before it starts them")
     done.set()
     thread.join()

@@ -80,6 +80,12 @@ class AtExit:
             self._call()
 
 
+def run_exit_handlers() -> None:
+    """For a process that is about to execute another program. Python prints their errors."""
+    with contextlib.suppress(Exception):
+        atexit._run_exitfuncs()
+
+
 class Thread(threading.Thread):
     """A daemon thread that ends before the interpreter does, which would abort inside a native call.
 

@@ -33,6 +33,7 @@ from evershard._run.position.loader_traits import (
 from evershard._run.position.position import LoopStart
 from evershard._run.position.replays import Replays
 from evershard._run.position.sampler_epochs import SamplerEpochs, parts_of
+from evershard._run.stored import attempt
 from evershard._run.stored.membership import Membership
 from evershard._torch.compat import libraries, local_state
 from evershard._torch.compat.interpreter import live_objects
@@ -203,7 +204,9 @@ class Loaders:
                 # It starts its pass only at the first batch, when the generators are those of the commit.
                 local_state.spare_generators(libraries.base_of(loader), [torch.default_generator])
             return iter(() if is_over else loader), count
+        check_streams = attempt.begin_replay()
         iterator, found, sums = self._replay(loader, start, count)
+        check_streams(found < count)
         if start["has_workers"] and "seeds" not in start and any(old != new for _, old, new in sums):
             # Persistent workers keep generators of their own. Data that they draw differs between any two passes.
             self._rewind(start, self._own(loader))

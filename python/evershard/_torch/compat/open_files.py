@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import io
 import sys
 import weakref
 
+from evershard._torch.compat.heap import Heap
+
 _KINDS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
-def find() -> weakref.WeakSet[io.IOBase]:
+def find(heap: Heap) -> weakref.WeakSet[io.IOBase]:
     """Those that buffer what they write."""
-    # `isinstance` would ask proxies and lazy modules for their class.
-    return weakref.WeakSet(one for one in gc.get_objects() if type(one) in _KINDS)
+    return weakref.WeakSet(one for kind in _KINDS for one in heap.of(kind) if type(one) is kind)
 
 
 def flush(files: weakref.WeakSet[io.IOBase]) -> None:

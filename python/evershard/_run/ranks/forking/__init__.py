@@ -9,6 +9,7 @@ The parent stays at that line, and the child trains. The launcher sees one proce
 When a child is killed, its parent reports a fault. All parents then kill their children, report that, and fork again.
 When a parent is lost with its host, the others end their children, and meet the replacement as at the first start.
 
-`head` checks that the process can fork. `orders` has the decisions, and no I/O. `child` starts and ends one child, and
-`parent` connects the two. `entry` is the public call.
+`head` and `head_threads` check that the process can fork, and `shared` and `streams` know what a fork does not copy.
+Between attempts, `review` finds out whether the head is still good, and if not, `script` runs it again. `orders` has
+the decisions, and no I/O. `child` starts and ends one child, and `parent` connects them all. `entry` is the public call.
 """

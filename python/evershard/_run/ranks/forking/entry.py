@@ -11,6 +11,7 @@ from typing import NoReturn
 from evershard._run.ranks.forking.head import Head
 from evershard._run.ranks.forking.parent import Parent
 from evershard._run.ranks.forking.progress import Progress
+from evershard._run.ranks.forking.script import Carried, take_carried
 from evershard._run.stored import slurm_tasks
 from evershard.cluster import Cluster
 from evershard.errors import EvershardError, InvalidArgument
@@ -30,19 +31,26 @@ def restart_here(cluster: Cluster, name: str) -> None:
             ...
 
     The process forks, and the call returns in the child. When any rank's child fails, all ranks fork again. A child
-    fails if it exits with status 1, as after an exception or a rewind, if it gets SIGKILL or crashes, or if it is
-    stopped for as long as the lease. If a host is lost, the others upload the state, and wait here for up to 30
-    minutes for its replacement. A new run's lease is 4 s by default.
+    fails if it exits with status 1, as after an exception, if it gets SIGKILL or crashes, or if it is stopped for as
+    long as the lease. If a host is lost, the others upload the state, and wait here for up to 30 minutes for its
+    replacement. A new run's lease is 4 s by default.
 
     The parent exits as its child has: when all ranks have finished, after any other status, after three attempts in
     a row without a commit, or after SIGTERM, SIGINT, SIGHUP or SIGQUIT. It passes those on, and SIGUSR1 and SIGUSR2.
 
-    Each child starts with the head's memory, generators and positions in files that are open for reading. So it keeps
+    Each child starts with the head's memory, generators, locks and positions in files that it only reads. So it keeps
     the head's code and data even if their files change. The parent holds on to the model's initial weights: build
-    large embeddings on ``meta``. What a child changes outside its memory stays changed, and an exception also ends
-    the ``with`` blocks around this call, so create temporary directories without one. After an uncaught exception,
-    the head's ``atexit`` handlers do not run. A killed child uploads nothing: until the next one has reached its first
-    loop, the state is only on the hosts and in the mirror.
+    large embeddings on ``meta``. Whatever else a child changes outside its memory stays changed. The head's ``atexit``
+    handlers run only in the last child, and not after an uncaught exception. A killed child uploads nothing: until
+    the next one has reached its first loop, the state is only on the hosts and in the mirror.
+
+    In two cases, all ranks run the head's exit handlers, and then the whole script again, in the same processes:
+
+    - The run was rewound or restored, unless the script did that itself and its source is unchanged.
+    - A child has read from a pipe, a download or a queue of the head, or has deleted its temporary files.
+
+    That is impossible in a process of ``multiprocessing``, and with a temporary `evershard.local`. The ranks then say
+    so, and fork. A loop raises if its trained batches came from such a pipe, or from one on standard input.
 
     ``$TORCHELASTIC_RESTART_COUNT`` counts these restarts too, and ``$MASTER_PORT`` names a new store each time. The
     ranks must reach ``$MASTER_ADDR`` on any port. Without that variable, each restarts by itself. A second call, also
@@ -67,10 +75,13 @@ def restart_here(cluster: Cluster, name: str) -> None:
     here = from_environment()
     rank, size = here[:2] if "MASTER_ADDR" in os.environ else (0, 1)
     head = Head()
-    status = Parent(name, rank, size, here.restart_count, head, Progress(cluster, name)).run()
+    carried = take_carried()
+    status = Parent(name, rank, size, carried, head, Progress(cluster, name, carried.fruitless)).run()
     if status is None:
         os.environ[_VARIABLE] = "1"
         return
+    if isinstance(status, Carried):
+        head.script.rerun(status)
     # This ends the servers of `evershard.local`, which no child owns.
     with contextlib.suppress(EvershardError):
         cluster.close()

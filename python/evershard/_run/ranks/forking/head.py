@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import fcntl
 import gc
 import os
 import random
 import signal
-import stat
 import threading
 import warnings
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
+from evershard._run.ranks.forking import head_threads
+from evershard._run.ranks.forking.script import INHERITED, Script
+from evershard._run.ranks.forking.shared import Shared
 from evershard._torch.compat import open_files
+from evershard._torch.compat.heap import Heap
 
 #: How long the trial may take to compute on several threads, and to start the device's driver.
 _COMPUTE_SECONDS, _DEVICE_SECONDS = 20, 300
-_OMP_PAUSE_HARD = 2
 _NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 _DEVICE_REMEDY = (
     "call restart_here() before the script uses the device, and pass device= to Run. If the head only calls "
@@ -37,23 +36,40 @@ class Head:
         self._random = random.getstate()
         self._threads = torch.get_num_threads()
         _import_for_optimizers()
-        _stop_openmp()
+        head_threads.stop_openmp()
         gc.collect()
-        self.files = open_files.find()
+        objects = Heap()
+        self.files = open_files.find(objects)
         # Each child would write the buffered data again.
         open_files.flush(self.files)
-        self._offsets = _read_offsets()
         _try_fork()
+        self.threads = head_threads.NativeThreads()
+        self.script = Script(objects)
+        self.shared = Shared(objects, INHERITED)
+
+    def name_limits(self) -> list[str]:
+        """What a fork cannot restore, as predicates. Whether the script needs it after the call is not known yet."""
+        limits = []
+        if pools := self.threads.pools:
+            limits.append(
+                f"has the native threads {pools}, which a fork lacks. If the script uses their library again after "
+                "restart_here(), it can hang: then use the library only on one side of that call"
+            )
+        if names := [one.name for one in self.shared.streams if not one.is_inherited]:
+            outcome = "lacks that data" if self.script.obstacle else "runs the whole script again"
+            limits.append(
+                f"cannot restore its position in {', '.join(names)}. If the script reads on after restart_here(), a "
+                f"restart {outcome}: open them after that call"
+            )
+        return limits
 
     def restore(self) -> None:
-        """Python seeds `random` again in a child, and all children share the positions of the head's files."""
+        """Python seeds `random` again in a child."""
         random.setstate(self._random)
         # LLVM's OpenMP forgets the number in a child, and the order of sums depends on it.
         if torch.get_num_threads() != self._threads:
             torch.set_num_threads(self._threads)
-        for descriptor, offset in self._offsets.items():
-            with contextlib.suppress(OSError):
-                os.lseek(descriptor, offset, os.SEEK_SET)
+        self.threads.spare_tokenizers()
 
 
 def fork() -> int:
@@ -73,13 +89,7 @@ def _require_nothing_started() -> None:
             "the script has a process group, which a forked process cannot use: call restart_here() before "
             "init_process_group(), Accelerator() or Run"
         )
-    # tqdm's monitor outlives its bars, and they work without it.
-    others = [one for one in threading.enumerate() if not type(one).__module__.startswith("tqdm.")]
-    if names := [one.name for one in others if one is not threading.current_thread()]:
-        raise RuntimeError(
-            f"the script has started the threads {names}, which a forked process would lack: call restart_here() "
-            "before it starts them, or end them first"
-        )
+    head_threads.require_none_of_python()
 
 
 def _import_for_optimizers() -> None:
@@ -91,26 +101,6 @@ def _import_for_optimizers() -> None:
     finally:
         if not was_set:
             del os.environ[_NVML_CHECK]
-
-
-def _stop_openmp() -> None:
-    """A child would wait for the threads of GNU OpenMP's pool for ever. A stopped pool starts again when needed."""
-    mapped = (line.split(maxsplit=5)[-1] for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines())
-    for library in {path for path in mapped if "libgomp" in os.path.basename(path)}:
-        # Versions before GCC 9 lack the function, and `_try_fork` then finds out whether that matters.
-        with contextlib.suppress(OSError, AttributeError):
-            ctypes.CDLL(library).omp_pause_resource_all(_OMP_PAUSE_HARD)
-
-
-def _read_offsets() -> dict[int, int]:
-    """Those of the regular files that are open only for reading."""
-    offsets = {}
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):
-            is_read_only = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY
-            if is_read_only and stat.S_ISREG(os.fstat(descriptor).st_mode):
-                offsets[descriptor] = os.lseek(descriptor, 0, os.SEEK_CUR)
-    return offsets
 
 
 def _try_fork() -> None:

@@ -11,8 +11,10 @@ import time
 from evershard._run.ranks import meeting, processes, start_watch
 from evershard._run.ranks.forking import child, orders, signals
 from evershard._run.ranks.forking.head import Head
-from evershard._run.ranks.forking.orders import Action, Order, Report
+from evershard._run.ranks.forking.orders import Action, Finding, Order, Report
 from evershard._run.ranks.forking.progress import Progress
+from evershard._run.ranks.forking.review import Review
+from evershard._run.ranks.forking.script import Carried
 from evershard._run.ranks.links import DEFAULT_SECONDS, Links, Loss
 from evershard.errors import Unavailable
 
@@ -21,6 +23,8 @@ _CHECK_SECONDS = 0.1
 _TERM_SECONDS = 30.0
 #: How long rank 0 waits for the others to take its last order.
 _LINGER_SECONDS = 1.0
+#: A child that waits this long for a thread gets a hint.
+_BLOCKED_SECONDS = 45.0
 #: A meeting fails when the store's host is replaced meanwhile.
 _MEETINGS_MAX = 5
 
@@ -28,25 +32,31 @@ _MEETINGS_MAX = 5
 class Parent:
     """`rank` and `size` are those among the parents that restart together."""
 
-    def __init__(self, name: str, rank: int, size: int, restarts: int, head: Head, progress: Progress):
+    def __init__(self, name: str, rank: int, size: int, carried: Carried, head: Head, progress: Progress):
         self._name = name
         self._head = head
         self._progress = progress
+        self._review = Review(head, progress, name)
         self._links = Links(rank, 1, DEFAULT_SECONDS)
         self._size = size
         self._store: object = None
         self._signals: signals.Signals
         self._order = Order()
-        self._report = Report(restarts=restarts, is_restart=restarts > 0)
+        self._report = Report(restarts=carried.restarts, is_restart=carried.is_restart)
         self._child: child.Child | None = None
         #: By the clock of the links: since when the child is stopped or failing, and when it gets each signal.
         self._stuck_since: float | None = None
         self._due: dict[int, float] = {}
         #: Why this parent has killed its child, unless that was an order.
         self._cause = ""
+        self._is_answered = False
+        self._may_lack_threads = bool(head.threads.pools) or head.threads.has_unnamed
 
-    def run(self) -> int | None:
-        """Returns None in each child, and in the end the status of the last one."""
+    def run(self) -> int | Carried | None:
+        """Returns None in each child. In the end it returns the status of the last one, or what a rerun needs."""
+        if not self._report.restarts and not int(os.environ.get("LOCAL_RANK", self._links.rank)):
+            for limit in self._head.name_limits():
+                self._say(limit)
         while True:
             self._meet()
             self._signals = signals.Signals()
@@ -59,12 +69,17 @@ class Parent:
             self._signals.restore()
             self._links.close()
             self._pass_signals_on()
+            if self._order.action == Action.RERUN and not self._report.is_final:
+                if explanation := self._review.explain_rerun():
+                    self._say(explanation)
+                return Carried(self._order.restarts, self._order.is_restart, self._progress.fruitless)
             if loss is None or self._report.is_final:
                 return self._report.status
 
     def _meet(self) -> None:
         self._order = Order()
         self._report = Report(restarts=self._report.restarts, is_restart=self._report.is_restart)
+        self._report = self._report._replace(findings=Finding.PENDING)
         if self._size == 1:
             return
         for remaining in reversed(range(_MEETINGS_MAX)):
@@ -135,7 +150,10 @@ class Parent:
 
     def _obey(self) -> None:
         order = self._order
-        if self._child is not None:
+        if self._child is not None and self._report.is_failing:
+            if order.action != Action.RUN:
+                self._answer_child(order.is_last)
+        elif self._child is not None:
             if order.action == Action.STOP:
                 self._end_child(signal.SIGKILL)
             elif order.action == Action.ABORT:
@@ -143,9 +161,18 @@ class Parent:
         elif order.attempt > self._report.attempt:
             if order.action != Action.RUN or self._report.is_signalled:
                 status = self._report.status if self._report.is_signalled else 1
-                self._report = self._report._replace(attempt=order.attempt, status=status)
+                self._report = self._report._replace(attempt=order.attempt, status=status, findings=Finding.PENDING)
             elif order.port or not self._links.rank:
                 self._fork()
+        elif order.action == Action.STOP and self._report.findings == Finding.PENDING and not self._report.is_final:
+            self._report = self._report._replace(findings=self._review.find())
+
+    def _answer_child(self, is_last: bool) -> None:
+        """The last child runs the head's exit handlers, for as long as they take."""
+        assert self._child is not None
+        if not self._is_answered:
+            self._is_answered = True
+            self._child.answer(is_last)
 
     def _fork(self) -> None:
         def leave_parent() -> None:
@@ -154,10 +181,16 @@ class Parent:
 
         order = self._order
         self._store = None
-        self._child = child.start(self._head, order, self._size > 1 and not self._links.rank, leave_parent)
+        for message in self._review.keep_head():
+            self._say(message)
+        serves_store = self._size > 1 and not self._links.rank
+        self._child = child.start(self._head, order, self._review.joined, serves_store, leave_parent)
         if self._child is None:
             raise _Forked
-        self._report = Report(order.attempt, None, restarts=order.restarts + 1, is_restart=order.is_restart)
+        self._report = Report(
+            order.attempt, None, restarts=order.restarts + 1, is_restart=order.is_restart, findings=Finding.PENDING
+        )
+        self._is_answered = False
         self._stuck_since = None
         self._due = {}
         self._cause = ""
@@ -189,11 +222,16 @@ class Parent:
         status = self._child.poll()
         heard = self._child.channel.heard
         self._links.seconds = heard.get("lease", self._links.seconds)
+        for feed in self._head.shared.feeds:
+            if feed.descriptor in heard.get("closed_feeds", ()):
+                feed.close()
         is_restart = self._report.is_restart or "worker" in heard
         self._report = self._report._replace(status=status, port=heard.get("port", 0), is_restart=is_restart)
+        self._report = self._report._replace(is_failing="is_failing" in heard)
         now = self._links.clock
         if status is not None:
             self._child = None
+            self._review.note_child(heard.get("worker"), heard.get("has_restored", False))
             self._explain(status, heard.get("worker"), heard.get("error"))
         elif now > self._due.get(signal.SIGKILL, float("inf")) + _TERM_SECONDS and not self._report.is_signalled:
             self._say("exits, because its process has outlasted SIGKILL: check the host's devices and file systems")
@@ -207,10 +245,21 @@ class Parent:
             self._stuck_since = None
         if self._child is not None:
             self._send_due()
+            self._mention_threads()
+
+    def _mention_threads(self) -> None:
+        assert self._child is not None
+        if self._may_lack_threads and self._child.seconds_blocked(self._links.clock) > _BLOCKED_SECONDS:
+            self._may_lack_threads = False
+            self._say(
+                f"has waited {_BLOCKED_SECONDS:g} s for a thread. Its head has started native threads, which a fork "
+                "lacks: if it hangs in such a library, use that only on one side of restart_here()"
+            )
 
     def _explain(self, status: int, worker: tuple[str, int, int] | None, error: str | None) -> None:
         is_ordered = bool(self._due) and not self._cause
-        if not self._report.is_fault or self._report.is_signalled or self._order.is_last or is_ordered:
+        is_late = self._order.is_last and not self._report.is_failing
+        if not self._report.is_fault or self._report.is_signalled or is_late or is_ordered:
             return
         ending = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"has exited with status {status}"
         cause = self._cause or error or f"the process {ending}"
@@ -251,6 +300,8 @@ class Parent:
             self._end_child(signal.SIGTERM)
         was_final = self._report.is_final
         while self._child is not None:
+            if self._report.is_failing:
+                self._answer_child(self._report.is_final)
             self._wait()
             self._watch_child()
         if not (was_final or self._report.is_signalled):
