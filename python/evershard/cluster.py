@@ -24,6 +24,7 @@ import numpy as np
 from evershard import _evershard, _seat, ctl
 from evershard._check import sandbox
 from evershard.arrays import CountedIds, as_ids
+from evershard._step import restores
 from evershard._step.queue import Backlog
 from evershard.catalog import Catalog, Definition, Retunable, names_other_rules, rule_in
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
@@ -428,7 +429,9 @@ class Cluster:
                 Drop it first.
         """
         self._connection().check_seat()
-        done = self._connection().restore(sandbox.target(str(url)), name, list(tables), shards, replicas, from_namespace)
+        names = list(tables)
+        with restores.announced(changes_jobs=not names):
+            done = self._connection().restore(sandbox.target(str(url)), name, names, shards, replicas, from_namespace)
         self._deferred.forget_rates(tables)
         return _log_incomplete(done)
 
@@ -463,7 +466,8 @@ class Cluster:
                 tables. Nothing has changed then.
         """
         self._connection().check_seat()
-        done = ctl.rewind(self, name, before_step, checkpoint, dry_run, url)
+        with restores.announced(changes_jobs=not dry_run):
+            done = ctl.rewind(self, name, before_step, checkpoint, dry_run, url)
         if not dry_run and done["tables"]:
             self._deferred.forget_rates(done["tables"])
         return done

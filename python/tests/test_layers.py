@@ -322,7 +322,7 @@ def test_a_missing_function_is_reported(monkeypatch):
 def test_pytorch_has_each_private_name():
     """Many uses have a fallback, which would otherwise hide that a version has renamed something."""
     used = set()
-    of_others = ("collisions.py", "libraries.py", "lightning.py", "transformers.py")
+    of_others = ("collisions.py", "heap.py", "libraries.py", "lightning.py", "transformers.py")
     for path, text in sources().items():
         if path.startswith("_torch/compat/") and not path.endswith(of_others):
             nodes = list(ast.walk(ast.parse(text)))

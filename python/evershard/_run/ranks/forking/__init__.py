@@ -11,5 +11,6 @@ When a parent is lost with its host, the others end their children, and meet the
 
 `head` and `head_threads` check that the process can fork, and `shared` and `streams` know what a fork does not copy.
 Between attempts, `review` finds out whether the head is still good, and if not, `script` runs it again. `orders` has
-the decisions, and no I/O. `child` starts and ends one child, and `parent` connects them all. `entry` is the public call.
+the decisions, and no I/O. `child` starts and ends one child, and `parent` connects them all. `entry` is the public
+call.
 """
