@@ -103,6 +103,10 @@ class Loaders:
         #: By the keys of `_loops`: the loader that this start has seen there.
         self._users: dict[tuple, Any] = {}
 
+    def carried(self) -> list[Any]:
+        """The generators, and the loaders with a state, that this start has kept from loop to loop so far."""
+        return [*self._own_generators.known, *self._users.values()]
+
     def skip(self, loader: Any, place: tuple) -> None:
         """Gives the loader the state that it had after the last loop in this place, once after a restart."""
         key, is_known = place[::2], any(one is loader for one in self._users.values())
