@@ -457,9 +457,10 @@ class Cluster:
             url: the target of the checkpoints, by default that of the run's schedule.
 
         Returns:
-            ``{"run", "checkpoint", "url", "created_ms", "dry_run", "from", "to", "discarded_steps", "tables",
-            "read_only", "fenced_workers"}``, where ``from`` and ``to`` are ``{"step", "epoch", "batch", "clock"}``.
-            The tables in ``read_only`` stay as they are, because the run has only read them.
+            ``{"run", "checkpoint", "url", "namespace", "created_ms", "dry_run", "from", "to", "discarded_steps",
+            "tables", "read_only", "fenced_workers"}``, where ``from`` and ``to`` are ``{"step", "epoch", "batch",
+            "clock"}``. The tables in ``read_only`` stay as they are, because the run has only read them.
+            ``namespace`` is ``"*"`` for a checkpoint of the whole cluster.
 
         Raises:
             EvershardError: there is no such run, no checkpoint is old enough, or another job may train the run's
