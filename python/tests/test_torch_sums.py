@@ -58,9 +58,13 @@ def test_sums_keep_their_bits_and_order_whenever_they_are_merged(monkeypatch, by
         for _ in range(rng.integers(1, 20)):
             part = next_part(rng, *expected)
             expected, with_zeros = added(*expected, *part) if expected[1].any() else part, added(*with_zeros, *part)
-            total.add(*part)
-            grad.add(part[0], reused := part[1].copy())
-            reused.fill(7)
+            if rng.random() < 0.5:
+                total.add(part[0], part[1].copy)
+                grad.add_pending(part[0], PendingSums(None, None, lambda rows=part[1]: [rows]), 0)
+            else:
+                total.add(*part)
+                grad.add(part[0], reused := part[1].copy())
+                reused.fill(7)
             if rng.random() < 0.1:
                 grad.values.mul_(0.5)
                 expected = (expected[0], expected[1] / 2)

@@ -5,6 +5,7 @@ A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` bl
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import threading
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from evershard._step.threads import Lane
 from evershard._torch.compat.private import eager, unsafe_view, will_run
 from evershard._torch.device import Distinct, Download, Pooling, Shipment, pool, private_memory, sum_gradients
 from evershard._torch.grad import local_layers
@@ -271,26 +273,39 @@ def _sums(requests: list[Request], grads: Download, part: slice = slice(None)) -
 
 def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: Download) -> PendingSums | None:
     """Has a pipeline compute `_sums`, if nothing needs them yet."""
-    engine = ahead.engine_of(requests[0].table.cluster) if requests and not world_size() else None
+    engine = ahead.engine_of(requests[0].table.cluster) if requests else None
     if engine is None or [one for one in requests if one.member.table_optimizer is None or one.handle.hooks]:
         return None
-    # Between two overlapped steps, the training thread has nothing else to do.
-    is_idle = any(engine.workers.values()) and not grads.copied
+    is_overlapped = any(engine.workers.values())
+    if world_size() and not is_overlapped:
+        return None
+    # After the last pass of an overlapped step, the training thread has nothing else to do.
+    may_idle = is_overlapped and not grads.copied
     is_small = sum(map(torch.numel, originals)) < HALVED_FLOATS_MIN
-    if is_idle and is_small and all(one.pooling for one in requests):
+    are_pooled = all(one.pooling for one in requests)
+    if may_idle and is_small and are_pooled:
         sums = _sums(requests, grads)
-        return PendingSums(None, None, lambda: sums)
+        return PendingSums(None, None, lambda: sums, are_own=True)
     on_host = [grad for grad in originals if grad.is_cpu] if grads.copied else originals
     memory = private_memory(on_host) if on_host else []
     if memory is None:
         return None
     # step() itself raises for a gradient that is not finite, so that a loop can skip the batch.
     check = engine.writer.submit(_are_finite, memory, grads) if engine.staleness else None
-    if is_idle and not is_small:
+    if may_idle and not is_small:
         half = len(requests) // 2
-        first = engine.writer.submit(_sums, requests, grads, slice(half))
-        return PendingSums(first, check, lambda: _sums(requests, grads, slice(half, None)))
-    return PendingSums(engine.writer.submit(_sums, requests, grads), check)
+        first = engine.writer.submit(_sums, requests, grads, slice(half)) if half else None
+        rest = _offer(engine.writer, functools.partial(_sums, requests, grads, slice(half, None)))
+        return PendingSums(first, check, rest, are_own=are_pooled)
+    return PendingSums(engine.writer.submit(_sums, requests, grads), check, are_own=are_pooled)
+
+
+def _offer(lane: Lane, compute: Callable[[], list[np.ndarray]]) -> Callable[[], list[np.ndarray]]:
+    """Has the lane compute the sums. The result returns them, and computes them itself if the lane has not begun."""
+    claim = threading.Lock()
+    task = lane.submit(lambda: compute() if claim.acquire(blocking=False) else None)
+    # The task has no result if an earlier call had the claim, and was interrupted.
+    return lambda: compute() if claim.acquire(blocking=False) else task.result() or compute()
 
 
 def _are_finite(memory: list[torch.Tensor], grads: Download) -> bool:

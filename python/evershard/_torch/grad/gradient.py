@@ -166,16 +166,24 @@ class SparseRows(Source):
 
     def add(self, ids: np.ndarray, rows: np.ndarray) -> SparseRows:
         """Accumulates a gradient, and returns the object that holds the sum."""
+        # The rows may be autograd's memory, or a small part of a large buffer.
+        self._open_sum().add(ids, np.array(rows, np.float32))
+        return self
+
+    def add_pending(self, ids: np.ndarray, sums: PendingSums, at: int) -> SparseRows:
+        """As `add`, for one of `sums`. Only the next use of the gradient waits for it."""
+        self._open_sum().add(ids, functools.partial(sums.own_rows, at))
+        return self
+
+    def _open_sum(self) -> RowSum:
         total = self._content
         if not isinstance(total, RowSum):
             total = _sum_of(self.stored())
         # zero_grad(set_to_none=False) leaves rows of zeros, which must not join the next step.
         if total.is_zero():
             total, self.occurrences = RowSum(), Occurrences()
-        # The rows may be autograd's memory, or a small part of a large buffer.
-        total.add(ids, np.array(rows, np.float32))
         self._content = total
-        return self
+        return total
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
         return self.values[self._places(ids)]
@@ -205,10 +213,14 @@ class PendingSums:
         sums: None if `rest` has all of them.
         check: whether they are finite; None if their push does not start in the background.
         rest: computes the sums that follow those of the task, in the thread that would otherwise wait.
+        are_own: whether each is a new array, and no view of a buffer.
     """
 
-    def __init__(self, sums: Task | None, check: Task | None, rest: Callable[[], list[np.ndarray]] = list):
+    def __init__(
+        self, sums: Task | None, check: Task | None, rest: Callable[[], list[np.ndarray]] = list, are_own: bool = False
+    ):
         self._sums, self._check, self._rest = sums, check, rest
+        self._are_own = are_own
         self._rows: list[np.ndarray] | None = None
 
     def rows(self) -> list[np.ndarray]:
@@ -216,6 +228,11 @@ class PendingSums:
             rest = self._rest()
             self._rows, self._rest = ([] if self._sums is None else self._sums.result()) + rest, list
         return self._rows
+
+    def own_rows(self, at: int) -> np.ndarray:
+        """One of `rows`, in memory that holds nothing else."""
+        rows = self.rows()[at]
+        return rows if self._are_own else np.array(rows, np.float32)
 
     def passes_check(self) -> bool:
         if self._check is not None and self._check.result():

@@ -153,6 +153,9 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
             if ids is not None and self.stored_gradient is None:
                 self.stored_gradient = PendingRows(self.source, ids, sums, at)
                 return
+            if ids is not None:
+                self._keep(self.stored_gradient.add_pending(ids, sums, at))
+                return
             rows = sums.rows()[at]
         if ids is None:
             values = self._dense(rows)
@@ -160,9 +163,11 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         elif self.stored_gradient is None:
             self.stored_gradient = SparseRows.of(self.source, ids, rows)
         else:
-            total = self.stored_gradient.add(ids, rows)
-            if total is not self.stored_gradient:
-                self.set_gradient(total)
+            self._keep(self.stored_gradient.add(ids, rows))
+
+    def _keep(self, total: SparseRows) -> None:
+        if total is not self.stored_gradient:
+            self.set_gradient(total)
 
     def pending(self) -> tuple[np.ndarray | None, np.ndarray] | None:
         """The ids and the gradient that the next step pushes, if any."""

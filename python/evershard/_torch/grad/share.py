@@ -8,6 +8,7 @@ other use of the values raises.
 from __future__ import annotations
 
 import copy
+import functools
 import math
 import zlib
 from typing import Any, NoReturn
@@ -22,6 +23,8 @@ from evershard._torch.grad.gradient import (
     IN_PLACE,
     NORMS,
     Gradient,
+    PendingRows,
+    PendingSums,
     SparseRows,
     has_scalar_operands,
     with_host_operands,
@@ -86,6 +89,12 @@ class Share(SparseRows):
         if self.is_zero and not self.later.parts:
             return SparseRows.of(self, ids, rows)
         self.later.add(ids, np.array(rows, np.float32))
+        return self
+
+    def add_pending(self, ids: np.ndarray, sums: PendingSums, at: int) -> SparseRows:
+        if self.is_zero and not self.later.parts:
+            return PendingRows(self._weight, ids, sums, at)
+        self.later.add(ids, functools.partial(sums.own_rows, at))
         return self
 
     def replaced_by(self, tensor: torch.Tensor) -> SparseRows:
