@@ -205,20 +205,25 @@ class StepQueue:
         """The next tick or drain waits for this, and pushes do not. It may depend only on the calls so far."""
         self._holds.append(pulled)
 
-    def marker(self, cancelled: threading.Event) -> Callable[[], bool]:
+    def marker(self, *cancelled: threading.Event) -> Callable[[], bool]:
         """A function for any thread, which waits for the calls so far and raises their error. False if cancelled."""
         count = self._added
 
         def wait() -> bool:
             with self._changed:
                 while self._done < count and not self._is_over:
-                    if cancelled.is_set():
+                    if any(event.is_set() for event in cancelled):
                         return False
                     self._changed.wait(0.1)
                 self._wait(lambda: self._done >= count)
             return True
 
         return wait
+
+    def wake_markers(self) -> None:
+        """Has them notice at once that they are cancelled."""
+        with self._changed:
+            self._changed.notify_all()
 
     def drain(self, goes_on: bool = False) -> None:
         """Waits for all calls, and raises their error. With `goes_on`, a tick after this is a new one."""

@@ -150,8 +150,7 @@ class Steps:
         engine = self._engine or self._start()
         engine.overlap(overlapped)
         settings.learn(engine.current)
-        engine.current = engine.upcoming or (settings.expect(batch[0]) if batch else ahead.Batch())
-        engine.upcoming = None
+        engine.begin(engine.upcoming or (settings.expect(batch[0]) if batch else ahead.Batch()))
         # Only the leased iterator itself can show a batch without binding it to the next tick.
         self._is_leased |= any(open_step_of(step_of(worker)).has_batch for worker in workers)
         for following in () if self._is_leased and not can_peek else _preview(upcoming, None in overlapped.values()):

@@ -2,11 +2,13 @@
 
 One thread finds the next batch's distinct ids, and pulls and pools their rows. Another sums gradients and starts their
 pushes. A stale pull of a BSP job runs after one tick and before the next, so it lacks exactly one step.
-With ``overlap=True`` it starts at the same moment, and the lookup then pulls what that step changes (early.py).
+With ``overlap=True`` the moment of that pull changes no result: its rows carry their log indexes, and the lookup pulls
+what has changed since, including a step that is still committing (early.py). Only one batch's rows are held ahead.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import os
 import threading
@@ -58,6 +60,7 @@ class Batch:
         self.prediction, self.is_known = Prediction(inputs, plan or Plan()), plan is not None
         self.carried: dict[Key, _Carried] = {}
         self.task: Task | None = None
+        self.has_begun = threading.Event()
         self._found: dict[Key, Distinct] | None = None
 
     @property
@@ -87,6 +90,8 @@ class Engine:
         self.upcoming: Batch | None = None
         #: The BSP workers whose steps end in the background, each with its ``reads_early`` for `StepQueue.overlap`.
         self.workers: dict[Any, bool | None] = {}
+        #: Their clocks at the start of the last three batches.
+        self._clocks: collections.deque[tuple] = collections.deque(maxlen=3)
         self._reader = Lane("evershard-reader")
         self.writer = Lane("evershard-writer")
 
@@ -95,6 +100,15 @@ class Engine:
             for worker, reads_early in workers.items() ^ self.workers.items():
                 step_of(worker).queue.overlap((worker, reads_early) in workers.items(), reads_early)
             self.workers, self.upcoming = workers, None
+
+    def begin(self, batch: Batch) -> None:
+        """Makes a batch the current one."""
+        self.current, self.upcoming = batch, None
+        queues = [step_of(worker).queue for worker in self.workers]
+        self._clocks.append(tuple(queue.clock_ahead for queue in queues))
+        batch.has_begun.set()
+        for queue in queues:
+            queue.wake_markers()
 
     def close(self) -> None:
         self._methods.close()
@@ -158,13 +172,23 @@ class Engine:
         batch = self.upcoming
         if batch is None or batch.task is not None or batch.prediction.is_empty:
             return
-        ticks = [step_of(worker).queue.marker(self._reader.closed) for worker in self.workers]
+        ticks = self._ticks_before(batch)
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
         batch.task = self._reader.submit(_fetch, batch.prediction, self.staleness, pushes, ticks, pulled)
         for worker in self.workers if self.staleness else ():
             step_of(worker).queue.hold(pulled)
             worker.job.cluster._deferred.add_queue(step_of(worker).queue)
+
+    def _ticks_before(self, batch: Batch) -> list[Callable[[], bool]]:
+        """What the pull of the next batch waits for."""
+        queues = [step_of(worker).queue for worker in self.workers]
+        if self.staleness:
+            return [queue.marker(self._reader.closed) for queue in queues]
+        # If every batch is a step, the push waits for the last tick anyway, and a later pull leaves fewer rows for the
+        # lookup. Should this batch end without a step after all, the next one does not wait, and pulls its own rows.
+        is_step_expected = len(set(self._clocks)) == self._clocks.maxlen
+        return [queue.marker(self._reader.closed, batch.has_begun) for queue in queues if is_step_expected]
 
     def push(self, cluster: Any, items: list[tuple]) -> None:
         """Starts a push. The rows that the next batch reads go first, so that its lookups wait only for those."""
