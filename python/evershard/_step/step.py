@@ -12,6 +12,8 @@ from evershard._step.rates import Rates
 from evershard.timing import Span
 
 if TYPE_CHECKING:
+    import numpy as np
+
     from evershard._evershard import EarlyStep, WorkerHandle
 
 
@@ -52,6 +54,8 @@ class Step:
         self.rates = rates
         #: Set by a loop that pushes no more after a failed tick: starts pulling the step's result while the hooks run.
         self.pull_ahead: Callable[[EarlyStep], None] | None = None
+        #: Set by a run: gets the table's name, the distinct ids and their inverse for each lookup with gradients.
+        self.on_lookup: Callable[[str, np.ndarray, np.ndarray], None] | None = None
         #: The clock at which the worker joined.
         self.first_clock: int = handle.clock
         self.has_left = self.is_abandoned = False

@@ -1,4 +1,4 @@
-"""Tells the servers why a start of a run ends, and when it skips its batches. ``run show`` and ``health`` show both."""
+"""Tells the servers what they cannot see of a start, such as why it ends. ``run show`` and ``health`` show that."""
 
 from __future__ import annotations
 
@@ -35,3 +35,8 @@ class Reports:
     def skipping(self, batches: int) -> None:
         if self._member.reporter is not None:
             self._member.reporter.skipping(batches)
+
+    def repeated(self, is_equal: bool) -> None:
+        """Whether the step that this start has repeated had the ids of the interrupted one."""
+        if self._member.reporter is not None:
+            self._member.reporter.repeated(is_equal)

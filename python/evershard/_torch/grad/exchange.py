@@ -197,6 +197,8 @@ def _worker_of(request: Request, group: Any) -> Any:
             )
         step = step_of(worker)
         step.lookups[torch.is_grad_enabled()] += 1
+        if step.on_lookup is not None and request.found is not None and torch.is_grad_enabled():
+            step.on_lookup(request.table.name, request.found.ids, request.found.inverse)
         if step.stepped:
             request.table.cluster._deferred.run_due()
         if step.awaits_lookup and torch.is_grad_enabled():
