@@ -7,6 +7,7 @@ The tables never roll back, so the local state must come back at exactly the job
 3. The workers upload the state every few minutes, when a checkpoint waits for it, and when they stop (`keeper`,
    `store`, `sigterm`).
 4. After a restart, a rank that has the copy for the job's clock gives it to the others (`call`).
+5. Frozen parameters are uploaded once, and the copies only refer to them (`frozen`).
 
 Each start of the workers is a *run* with a random id, which labels its copies. A host can hold a copy of clock 8
 from a run whose tick failed, while a later run has reached clock 8 with other values. The job's record on the

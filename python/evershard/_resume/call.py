@@ -15,14 +15,19 @@ from typing import Any
 import numpy as np
 import torch.distributed as dist
 
+from evershard._resume.codec import Reference
 from evershard._resume.copier import Copier
 from evershard._resume.copies import Copies
+from evershard._resume.frozen import keeping
+from evershard._resume.frozen.fetching import Fetcher
+from evershard._resume.frozen.uploads import Uploads
 from evershard._resume.keeper import Keeper
 from evershard._resume.mirror import Mirror, check_option, require_support
 from evershard._resume.objects import Objects
+from evershard._resume.snapshot import Snapshot
 from evershard._resume.state import State
 from evershard._resume.store import MIRRORS_FROM, Record, Store
-from evershard._resume.table import Stored
+from evershard._resume.table import Stored, frozen_ids
 from evershard._resume.team import Team, TickRanks
 from evershard._resume.tracker import Tracker
 from evershard._step.hooks import Slot
@@ -67,6 +72,10 @@ def resume(
     stopped and the cluster has the state. The table ``evershard.state.<job>`` gets the state every three minutes, when
     the workers stop, for a checkpoint, and for `load`. It takes 4/3 of the state's size, and twice that during an
     upload.
+
+    From cluster version 14, frozen parameters of at least 64 KiB, and 4 MiB together, are uploaded once by this call,
+    and are in no copy or mirror while they stay unchanged. That excludes DTensors and the jobs of several independent
+    workers. A restart downloads only those whose values the objects lack.
 
     If no server has space for a mirror, the default tries again each minute. Independent workers have a mirror each.
     If the mirror's server fails, the rank sends the state to another at its next step, or within about five seconds of
@@ -148,6 +157,8 @@ def start(
         if sender is not None and clock:
             sender.replenish()
     except BaseException:
+        if kept.frozen is not None:
+            kept.frozen.close()
         store.close()
         raise
     keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates, sender)
@@ -158,6 +169,9 @@ def start(
     if is_shared:
         pace.report(worker, team.group, kept.ddps)
     weakref.finalize(worker, keeper.stop).atexit = False
+    if kept.frozen is not None:
+        # This may take minutes, so the keeper must already serve checkpoints and signals.
+        kept.frozen.start(kept.module_states())
     return tracker
 
 
@@ -167,7 +181,8 @@ def load_alone(worker: Worker, kept: Objects) -> None:
         data = _download(store, store.read()[1], worker.clock)
     if data is None:
         raise LocalStateLost(f"the cluster lacks the local state of job {worker.job.name!r}: start all of its ranks")
-    kept.load(data, worker.rank, worker.job.workers)
+    with Fetcher(worker.job.cluster, worker.job.name, kept.parameters) as fetch:
+        kept.load(Snapshot(data), worker.rank, worker.job.workers, fetch)
 
 
 def set_extended(worker: Worker, is_extended: bool) -> None:
@@ -230,8 +245,14 @@ def _begin(
         data = team.first(data)
     if clock and data is None:
         before, data = unused, _older(worker, team, store, copies, record, if_lost)
+    references: list[Reference] = []
     if data is not None:
-        kept.load(data, team.rank, team.size)
+        snapshot = Snapshot(data)
+        references = snapshot.references()
+        # Some ranks may have to download frozen tensors.
+        waiting = team.patiently() if references else contextlib.nullcontext()
+        with waiting, Fetcher(worker.job.cluster, worker.job.name, kept.parameters) as fetch:
+            kept.load(snapshot, team.rank, team.size, fetch)
     kept.check()
     is_writer = team.rank == 0 or copies.claim(run, team.rank)
     if clock:
@@ -240,8 +261,17 @@ def _begin(
             copies.write(before, "loaded", clock, state)
     if is_writer:
         copies.prune(run, before)
+    # Independent workers have a record each, so none of them would know when the rows of a tensor can be removed.
+    has_references = kept.cluster_version >= keeping.REFERENCES_FROM and team.size == worker.job.workers
+    uploads = Uploads(worker.job.cluster, store) if has_references and team.rank == 0 else None
+    if has_references:
+        kept.frozen = keeping.Frozen(team, kept.parameters, uploads, clock)
     if team.rank == 0:
-        store.begin(run, clock, before, worker.job.workers, kept.is_extended or bool(store.attached), data)
+        needed = [frozen_ids(*one) for one in {(one.first_id, one.size) for one in references}]
+        is_extended = kept.is_extended or bool(store.attached)
+        strays = store.begin(run, clock, before, worker.job.workers, is_extended, data, needed)
+        if uploads is not None:
+            uploads.adopt(references, strays, clock)
     # No rank may upload before the record names this run.
     team.gather_fixed(b"\0")
     writer = team.rank if is_writer else copies.writer_of(run, team.size)

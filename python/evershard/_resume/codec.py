@@ -6,9 +6,10 @@ import collections
 import functools
 import itertools
 import json
+import math
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -23,6 +24,28 @@ _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.
 _PLAIN, _DICT, _TEXT = {type(None), bool, int, float, str}, {dict}, {str}
 #: Stands for rendered text while the rest is dumped. No string of a state equals it.
 _MARK = secrets.token_hex(16)
+
+
+class Reference(NamedTuple):
+    """Stands for a frozen tensor whose bytes are rows of the job's state table."""
+
+    dtype: str
+    shape: Sequence[int]
+    device_type: str
+    checksum: str
+    first_id: int
+
+    @classmethod
+    def of(cls, tensor: torch.Tensor, checksum: str, first_id: int) -> Reference:
+        return cls(str(tensor.dtype), tuple(tensor.shape), tensor.device.type, checksum, first_id)
+
+    @property
+    def size(self) -> int:
+        return math.prod(self.shape) * torch.empty(0, dtype=dtype_of(self.dtype), device="cpu").element_size()
+
+
+#: Returns the tensor of a reference.
+Fetch = Callable[[Reference], torch.Tensor]
 
 
 class Section:
@@ -68,6 +91,8 @@ class Encoder:
             return value
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
+        if kind is Reference:
+            return ["frozen", *value]
         if kind is dict and _PLAIN.issuperset(map(type, value.values())) and _TEXT.issuperset(map(type, value)):
             return value
         if isinstance(value, dict):
@@ -198,6 +223,7 @@ def decode(
     layouts: Mapping[str, Any] | None = None,
     place: Callable[[torch.Tensor, str, bool], torch.Tensor] = devices.restored,
     may_wait: bool = True,
+    fetch: Fetch | None = None,
 ) -> Any:
     """The inverse of `Encoder.encode`. The result shares no memory with the sections.
 
@@ -207,7 +233,7 @@ def decode(
         return encoded  # A plain value, or a dict of them.
     kind, *fields = encoded
     may_wait = kind not in ("dtensor", "sparse") and may_wait
-    inner = functools.partial(decode, sections=sections, layouts=layouts, place=place, may_wait=may_wait)
+    inner = functools.partial(decode, sections=sections, layouts=layouts, place=place, may_wait=may_wait, fetch=fetch)
     if kind in _MAPPINGS:
         mapping = _MAPPINGS[kind]({inner(key): inner(one) for key, one in fields[0]})
         if fields[1] is not None and kind != "dict":
@@ -226,10 +252,13 @@ def decode(
         return array if kind == "array" else array[()]
     if kind == "tensor":
         dtype, shape, section, offset, device = fields
-        tensor = torch.empty(shape, dtype=_dtype(dtype), device="cpu")
+        tensor = torch.empty(shape, dtype=dtype_of(dtype), device="cpu")
         target = _bytes_of(tensor)
         target[:] = np.frombuffer(sections[section], np.uint8, len(target), offset)
         return place(tensor, device, may_wait)
+    if kind == "frozen" and fetch is not None:
+        reference = Reference(*fields)
+        return place(fetch(reference), reference.device_type, may_wait)
     if kind == "dtensor":
         local, layout, shape, stride = fields
         if not layouts or layout not in layouts:
@@ -246,7 +275,7 @@ def decode(
         tensor = torch.sparse_coo_tensor(*(inner(one) for one in fields[:2]), fields[2], **checks)
         return tensor.coalesce() if fields[3] else tensor
     if kind in ("dtype", "device"):
-        return _dtype(fields[0]) if kind == "dtype" else torch.device(fields[0])
+        return dtype_of(fields[0]) if kind == "dtype" else torch.device(fields[0])
     raise ValueError(f"the saved state has a value of the unknown kind {kind!r}: upgrade the evershard package")
 
 
@@ -260,7 +289,7 @@ def _layout_of(tensor: Any) -> str:
     return f"{', '.join(map(repr, tensor.placements))} over the ranks {tensor.device_mesh.mesh.tolist()}"
 
 
-def _dtype(name: str) -> torch.dtype:
+def dtype_of(name: str) -> torch.dtype:
     dtype = getattr(torch, name.removeprefix("torch."), None)
     if not isinstance(dtype, torch.dtype):
         raise ValueError(f"the saved state has the dtype {name!r}, which this PyTorch lacks")

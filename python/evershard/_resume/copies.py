@@ -38,6 +38,8 @@ _SEALED = ".crc"
 _SHARED_MEMORY = Path("/dev/shm")
 #: DataLoaders and NCCL need shared memory too. Copies leave this share of it free, or this many bytes if that is less.
 _FREE_SHARE, _FREE_BYTES = 0.75, 1 << 30
+#: A file is replaced by a smaller one if it has twice the state's size and this much more.
+_SPARE_BYTES = 16 << 20
 
 
 class Copies:
@@ -96,7 +98,8 @@ class Copies:
         """Discards the copy in a slot, and returns its mapped file. The previous write must be over."""
         name = self._name(run, f"{slot}{_SEALED}")
         path = next((path for path in list(self._maps) if path.name == name), None)
-        if path is None or len(self._maps[path]) < _HEADER.size + size + SEAL_BYTES or not path.exists():
+        spare = -1 if path is None else len(self._maps[path]) - (_HEADER.size + size + SEAL_BYTES)
+        if path is None or not 0 <= spare <= size + _SPARE_BYTES or not path.exists():
             self._delete([directory / name for directory in self._directories])
             self._recreate()
             # The size of the JSON varies a little from step to step.

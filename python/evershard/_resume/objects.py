@@ -12,6 +12,7 @@ and stored once if it is equal on all ranks.
 
 from __future__ import annotations
 
+import collections
 import functools
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -24,8 +25,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._resume import devices, placement
-from evershard._resume.codec import Encoder, decode, layouts_of
+from evershard._resume.codec import Encoder, Fetch, decode, layouts_of
 from evershard._resume.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
+from evershard._resume.frozen.keeping import Frozen, States
 from evershard._resume.layout import Layout
 from evershard._resume.snapshot import Snapshot, framed
 from evershard._resume.state import State
@@ -44,6 +46,7 @@ _COMPARED_BYTES_MIN = 8192
 _SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK = 16 << 20, 1 << 20
 #: From this cluster version on, a state may have common NumPy arrays and the generators of devices.
 _EXTENDED_FROM = 9
+_MODULE_STATES = (dict, collections.OrderedDict)
 
 
 class Objects:
@@ -67,8 +70,8 @@ class Objects:
         self._dense = [member for member in members if isinstance(member, DenseParameters)]
         # The state of a `DenseParameters` is on the cluster.
         self._objects = [_unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
-        self._parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
-        self.device = next((one.device for one in self._parameters), torch.device("cpu"))
+        self.parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
+        self.device = next((one.device for one in self.parameters), torch.device("cpu"))
         #: Decides the format. All ranks must have the same.
         self.cluster_version = 0
         #: Replaces the pairing by position: turns the saved states into pairs of an object and its state.
@@ -81,6 +84,10 @@ class Objects:
         #: returns whether a difference is temporary, so that one version is still enough.
         self.has_doubt = False
         self.on_doubt: Callable[[], bool] = bool
+        #: None while all tensors are part of each state.
+        self.frozen: Frozen | None = None
+        #: Whether a frozen tensor has changed, perhaps only on some ranks.
+        self._has_thawed = False
         self._saves = 0
         self._late_digest: Callable[[], bytes] | None = None
         self._layout: Layout = {}
@@ -101,6 +108,10 @@ class Objects:
                 if isinstance(one, (nn.Module, torch.optim.Optimizer)) or hasattr(one, "last_epoch"):
                     Encoder(lambda tensor: True).encode(_state_of(one))
 
+    def module_states(self) -> States:
+        with _local():
+            return _of_modules(self._objects, [isinstance(one, nn.Module) and _state_of(one) for one in self._objects])
+
     def save(self, team: Team, is_writer: bool, can_share: bool = False, tick: Tick | None = None) -> State:
         """The state, which is empty unless this rank has a part in its copy. All ranks must call this.
 
@@ -118,7 +129,8 @@ class Objects:
         are_sent = [isinstance(one, torch.Tensor) and one.data_ptr() in sent for one in rest.parts]
         # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
         is_due = team.size > 1 and not self._saves & (self._saves - 1)
-        is_checked, earlier, self._late_digest = is_due and not tick.is_overlapped, self._late_digest, None
+        is_checked = (is_due and not tick.is_overlapped) or self._has_thawed
+        earlier, self._late_digest, self._has_thawed = self._late_digest, None, False
         is_large = common.size + rest.size >= max(_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK * team.size)
         shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
         self._rest_staging.start(rest.parts)
@@ -145,9 +157,16 @@ class Objects:
                 bytes([bool(large)]) * DIGEST_BYTES,
                 bytes([self.has_doubt]) * DIGEST_BYTES,
                 sample_of(common.buffers()) if shares else bytes(DIGEST_BYTES),
+                bytes(DIGEST_BYTES) if self.frozen is None else self.frozen.summary,
             ]
             gathered = map(set, zip(*map(split, team.gather_fixed(b"".join(own)))))
-            lengths, trusted, lasting, whole, earlier_trusted, has_large, doubts, samples = gathered
+            lengths, trusted, lasting, whole, earlier_trusted, has_large, doubts, samples, summaries = gathered
+            if self.frozen is not None and not self.frozen.is_agreed(summaries):
+                # The ranks may have replaced different tensors by references, so this attempt does not count.
+                self._has_thawed = self.frozen.agree(summaries)
+                self._saves -= 1
+                self._late_digest = earlier
+                return self.save(team, is_writer, can_share, tick)
             is_temporary = any(map(any, doubts)) and self.on_doubt()
             if len(lengths) > 1 or len(earlier_trusted) > 1 or (len(trusted) > 1 and not is_temporary):
                 self.trusts_ddp = False
@@ -178,8 +197,7 @@ class Objects:
         ]
         return State(buffers, {1 + at for at in late}, functools.partial(devices.wait, self._common_staging), shares)
 
-    def load(self, data: bytes, rank: int, ranks: int) -> None:
-        snapshot = Snapshot(data)
+    def load(self, snapshot: Snapshot, rank: int, ranks: int, fetch: Fetch) -> None:
         tree, sections = snapshot.encoded(rank)
         if len(tree) != len(self._objects) and self.fit is None:
             raise ValueError(
@@ -194,7 +212,7 @@ class Objects:
                 stacklevel=5,
             )
         places = placement.Placement(self._home)
-        states = (decode(encoded, sections, self._layouts, places.place) for encoded in tree)
+        states = (decode(encoded, sections, self._layouts, places.place, fetch=fetch) for encoded in tree)
         generators = [one for one in self._objects if isinstance(one, torch.Generator)]
         # These buffers are pulled from the cluster, and a change to them would be pushed.
         pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
@@ -220,15 +238,19 @@ class Objects:
         """Changes when a scheduler steps or a parameter is written."""
         return [
             *(getattr(one, "last_epoch", None) for one in self._objects),
-            *map(private.version_of, self._parameters),
+            *map(private.version_of, self.parameters),
         ]
 
     def _encode(self, encoder: Encoder) -> list[Any]:
         """Generators come last, because another object's ``state_dict()`` may draw from them."""
         with _local():
-            tree = [
-                None if isinstance(one, torch.Generator) else encoder.encode(_state_of(one)) for one in self._objects
-            ]
+            states = [None if isinstance(one, torch.Generator) else _state_of(one) for one in self._objects]
+            replaced: States = {}
+            if self.frozen is not None:
+                of_modules = _of_modules(self._objects, states)
+                self.frozen.inspect(of_modules)
+                replaced = self.frozen.with_references(of_modules)
+            tree = [encoder.encode(replaced.get(at, state)) for at, state in enumerate(states)]
         for at, one in enumerate(self._objects):
             if isinstance(one, torch.Generator):
                 tree[at] = encoder.encode(self._get_generator(one))
@@ -270,6 +292,11 @@ def _unwrapped(one: Any) -> Any:
     if isinstance(one, nn.Module) and private.COMPILED in private.children_of(one):
         return _unwrapped(getattr(one, private.COMPILED))
     return one
+
+
+def _of_modules(objects: Sequence[Any], states: Sequence[Any]) -> States:
+    pairs = enumerate(zip(objects, states))
+    return {at: state for at, (one, state) in pairs if isinstance(one, nn.Module) and type(state) in _MODULE_STATES}
 
 
 def _state_of(one: Any) -> Any:

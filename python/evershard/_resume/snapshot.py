@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._resume.codec import Encoder, decode, dumps
+from evershard._resume.codec import Encoder, Fetch, Reference, decode, dumps
 
 
 class Snapshot:
@@ -28,14 +28,21 @@ class Snapshot:
         tree, rest = _unframed(self._of_ranks[rank % self.ranks])
         return tree, (self._common, rest)
 
-    def whole(self, at: int, rank: int = 0) -> Any:
+    def references(self) -> list[Reference]:
+        """All ranks have the same ones, and only as entries of a module's state."""
+        states = [one for one in self.encoded(0)[0] if isinstance(one, list) and one[0] in ("dict", "OrderedDict")]
+        entries = (value for state in states for _, value in state[1])
+        return [Reference(*one[1:]) for one in entries if isinstance(one, list) and one[0] == "frozen"]
+
+    def whole(self, at: int, rank: int = 0, fetch: Fetch | None = None) -> Any:
         """The state of one module, with its sharded tensors joined."""
         tree, sections = self.encoded(rank)
         if not isinstance(tree[at], list):
             return tree[at]
         kind, items, metadata = tree[at]
         sharded = {key: one for key, one in items if isinstance(one, list) and one[0] == "dtensor"}
-        state = decode([kind, [(key, None if key in sharded else one) for key, one in items], metadata], sections)
+        others = [(key, None if key in sharded else one) for key, one in items]
+        state = decode([kind, others, metadata], sections, fetch=fetch)
         parts = collections.defaultdict(list)
         for tree, sections in map(self.encoded, range(self.ranks) if sharded else ()):
             for key, one in tree[at][1]:

@@ -140,10 +140,20 @@ class Store:
             time.sleep(_POLL_SECONDS)
         return record
 
-    def begin(self, run: str, clock: int, before: str, workers: int, is_extended: bool, loaded: bytes | None) -> None:
+    def begin(
+        self,
+        run: str,
+        clock: int,
+        before: str,
+        workers: int,
+        is_extended: bool,
+        loaded: bytes | None,
+        frozen: Sequence[np.ndarray],
+    ) -> np.ndarray:
         """Records a new run, which ends the uploads of fenced workers, and removes what failed uploads have left.
 
-        A node may be storing its mirror of the `loaded` state meanwhile.
+        A node may be storing its mirror of the `loaded` state meanwhile. `frozen` has the ids that this state refers
+        to. Returns the other ids of frozen tensors, which stay.
         """
 
         def arriving() -> list[Stored]:
@@ -162,10 +172,11 @@ class Store:
             raise Conflict("other workers keep changing the record of the job's local state")
         for old in set(previous.stored) - set(record.stored):
             self._table.remove(self.rank, old)
-        if self.rank == 0:
-            own = [0, ATTACHED] if workers <= ATTACHED else [0]
-            ranks = range(ATTACHED + 1) if self.is_shared else own
-            self._table.remove_strays(ranks, record.stored, self.attached, arriving)
+        if self.rank:
+            return np.empty(0, np.uint64)
+        own = [0, ATTACHED] if workers <= ATTACHED else [0]
+        ranks = range(ATTACHED + 1) if self.is_shared else own
+        return self._table.remove_strays(ranks, record.stored, self.attached, arriving, frozen)
 
     def upload(self, run: str, clock: int, read: Callable[[], bytes | None]) -> bool:
         """Stores a state, and removes those that the job has passed. False if neither a node nor `read` has it."""

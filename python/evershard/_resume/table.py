@@ -1,7 +1,8 @@
 """The table that holds a job's local state as bytes.
 
-It has the uploaded states. A `Run` adds notes, which are JSON at fixed ids, and attachments, which notes refer to. So
-all of them are saved, restored, followed and dropped together. Release 0.4.0 deletes both kinds when it starts.
+It has the uploaded states, and the frozen tensors that they refer to. A `Run` adds notes, which are JSON at fixed ids,
+and attachments, which notes refer to. So all of them are saved, restored, followed and dropped together. Release 0.4.0
+deletes notes and attachments when it starts.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import enum
 import hashlib
 import json
+import secrets
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -23,6 +25,8 @@ _DIM = 4096
 #: Each float holds three bytes as an integer, which is exact and finite.
 _ROW_BYTES = 3 * _DIM
 _ROWS_PER_CALL = 512
+#: What one call moves.
+PIECE_BYTES = _ROWS_PER_CALL * _ROW_BYTES
 #: An id is the rank, part of the digest, and the row's position in this many bits.
 _POSITION_BITS, _DIGEST_BITS = 24, 28
 _NAME_BYTES_MAX = 128
@@ -31,6 +35,8 @@ ATTACHED = 0xFFF
 #: Stands for the rank of a `Run`'s old marks. They can be many, so their ids are a prefix and more of the digest.
 MARKS = -1
 _MARKS_PREFIX, _MARKS_BITS = 0xFFE0, 48
+#: The ids of frozen tensors have this prefix, which is as long as that of the marks.
+_FROZEN_PREFIX = 0xFFE1
 _FIRST_NOTE, _NOTE_ROWS = 0xFFFF_FFFF_FFFF_0000, 256
 
 
@@ -91,6 +97,23 @@ class StateTable:
     def remove(self, rank: int, *stored: Stored) -> None:
         self.create().remove(np.concatenate([_ids(rank, one) for one in stored]))
 
+    def put_frozen(self, first_id: int, offset: int, piece: np.ndarray) -> None:
+        """Writes the bytes of a tensor from `offset`, which is a multiple of `PIECE_BYTES`."""
+        self._assign(frozen_ids(first_id + offset // _ROW_BYTES, len(piece)), piece.data)
+
+    def get_frozen(self, first_id: int, target: np.ndarray) -> None:
+        """Fills the bytes of a tensor. Missing rows read as zeros."""
+        for offset in range(0, len(target), PIECE_BYTES):
+            piece = target[offset : offset + PIECE_BYTES]
+            data = self._pull(frozen_ids(first_id + offset // _ROW_BYTES, len(piece)))
+            piece[:] = np.frombuffer(data, np.uint8, len(piece)) if data else 0
+
+    def has_rows(self, ids: np.ndarray) -> bool:
+        return bool(self.create().pull(ids, return_exists=True)[1].all())
+
+    def remove_rows(self, ids: np.ndarray) -> None:
+        self._cluster.table(self.name).remove(ids)
+
     def size(self) -> int:
         return int(self.create().size())
 
@@ -100,24 +123,32 @@ class StateTable:
         states: Sequence[Stored],
         attached: Sequence[Stored] | None,
         arriving: Callable[[], Sequence[Stored]],
-    ) -> None:
+        frozen: Sequence[np.ndarray],
+    ) -> np.ndarray:
         """Removes the rows of these ranks, except for rank 0's `states` and those that a node may be writing.
 
-        With `attached`, notes and marks stay too.
+        With `attached`, notes and marks stay too. So do the rows of frozen tensors, which an older state may need.
+        Returns those of their ids that are not in `frozen`.
         """
         table, parts = self.create(), [_ids(0, one) for one in states]
+        parts += frozen
+        unknown = [np.empty(0, np.uint64)]
         parts += [_ids(ATTACHED, one) for one in attached or ()]
         for note in () if attached is None else Note:
             text = self._text(note)
             parts.append(_note_ids(note)[: len(text) // _ROW_BYTES + bool(text)])
         kept = np.concatenate([np.empty(0, np.uint64), *parts])
         if table.size() > len(kept):
-            kept = np.concatenate([kept, *(_ids(0, one) for one in arriving())])
+            kept = np.sort(np.concatenate([kept, *(_ids(0, one) for one in arriving())]))
             for ids, _ in table.scan():
                 is_ours = np.isin(ids >> np.uint64(_POSITION_BITS + _DIGEST_BITS), ranks)
                 if attached is not None:
                     is_ours &= (ids < np.uint64(_FIRST_NOTE)) & (ids >> np.uint64(_MARKS_BITS) != _MARKS_PREFIX)
-                table.remove(ids[is_ours & ~np.isin(ids, kept)])
+                is_frozen = ids >> np.uint64(_MARKS_BITS) == _FROZEN_PREFIX
+                is_stray = kept[np.searchsorted(kept, ids) % len(kept)] != ids if len(kept) else True
+                table.remove(ids[is_ours & is_stray & ~is_frozen])
+                unknown.append(ids[is_stray & is_frozen])
+        return np.concatenate(unknown)
 
     def read(self, note: Note) -> dict[str, Any]:
         """Empty if it is absent or partly written."""
@@ -138,7 +169,7 @@ class StateTable:
                 break
         return text.rstrip(b"\0")
 
-    def _assign(self, ids: np.ndarray, data: bytes) -> None:
+    def _assign(self, ids: np.ndarray, data: bytes | memoryview) -> None:
         table, view = self.create(), np.frombuffer(data, np.uint8)
         for start in range(0, len(ids), _ROWS_PER_CALL):
             some = ids[start : start + _ROWS_PER_CALL]
@@ -159,6 +190,15 @@ class StateTable:
         except UnknownTable:
             return b""
         return b"".join(parts)
+
+
+def new_frozen_id() -> int:
+    """Where one start of the workers begins to number the rows of its frozen tensors."""
+    return _FROZEN_PREFIX << _MARKS_BITS | secrets.randbits(_MARKS_BITS - 1)
+
+
+def frozen_ids(first_id: int, size: int) -> np.ndarray:
+    return np.uint64(first_id) + np.arange(-(-size // _ROW_BYTES), dtype=np.uint64)
 
 
 def _ids(rank: int, stored: Stored) -> np.ndarray:

@@ -9,10 +9,13 @@ from collections.abc import Callable
 from typing import Any
 
 from evershard._resume.copier import Copier
+from evershard._resume.frozen.fetching import Fetcher
 from evershard._resume.keeper import Keeper
 from evershard._resume.objects import Objects
+from evershard._resume.snapshot import Snapshot
 from evershard._resume.team import Team
 from evershard._step.hooks import Hook, Tick
+from evershard.cluster import Cluster
 from evershard.errors import EvershardError, LoopWarning
 
 
@@ -39,6 +42,16 @@ class Tracker(Hook):
         """The state of `clock`, while this host has it."""
         self._finish_copy()
         return self.keeper.read_copy(self._run if self._copy_count else self._before, self._clock)
+
+    def last_state(
+        self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False
+    ) -> dict[str, Any] | None:
+        """One module's part of `last_copy`, or None. With `shares`, unchanged frozen tensors are the module's own."""
+        if (data := self.last_copy()) is None:
+            return None
+        with Fetcher(cluster, job, self._objects.parameters, shares) as fetch:
+            state: dict[str, Any] = Snapshot(data).whole(at, rank, fetch)
+        return state
 
     def before_tick(self, tick: Tick) -> None:
         # A repeated tick may have succeeded already, and its copy may be the only valid one.
@@ -73,9 +86,13 @@ class Tracker(Hook):
 
     def before_leave(self) -> None:
         self.keeper.save()
+        if self._objects.frozen is not None:
+            self._objects.frozen.tidy()
 
     def on_leave(self, has_left: bool) -> None:
         self._copier.copies.borrowed.clear()
+        if self._objects.frozen is not None:
+            self._objects.frozen.close()
         # The worker's queue has stopped, so at most one tick may still complete.
         self.keeper.close(is_saved=has_left, ahead=1)
 
@@ -90,7 +107,11 @@ class Tracker(Hook):
 
     def _copy(self, clock: int, tick: Tick) -> None:
         self._finish_copy()
+        if (frozen := self._objects.frozen) is not None:
+            frozen.clock = clock
         state = self._objects.save(self._team, self._copier.is_writer, self._copier.can_share, tick)
         slot = self._copy_count % self._slots
         self._wait_for_copy = self._copier.write(self._run, slot, clock, state, tick.is_behind)
         self._copied, self._copy_count = clock, self._copy_count + 1
+        if frozen is not None:
+            frozen.finish()

@@ -58,7 +58,7 @@ def load(
         raise TypeError("load() takes either a cluster, or a URL such as 'file:///checkpoints' with checkpoint=")
     if any(member.table_optimizer is not None for member in find_members(model)):
         raise ValueError("load() would make a model that has an Optimizer read-only: pass a new one")
-    stored = saved.fetch_layers(cluster, name, timeout)
+    stored = saved.fetch_layers(cluster, name, timeout, own=list(model.parameters()))
     layout = description.read(cluster, name, model, stored)
     open_for_reading(model, cluster, layout["embeddings"], (consistency, max_staleness_ms))
     modules = {layers.plain_key(path): module for path, module in model.named_modules()}

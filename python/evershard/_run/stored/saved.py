@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import time
 import zlib
+from collections.abc import Sequence
 from typing import Any
 
+import torch
+
 from evershard._resume.codec import decode
+from evershard._resume.frozen.fetching import Fetcher
 from evershard._resume.snapshot import Snapshot
 from evershard._resume.store import Record, unstored
 from evershard._resume.table import Note, StateTable, Stored
@@ -32,8 +36,10 @@ def is_live(workers: list[dict[str, Any]]) -> bool:
     return any(worker["state"] == "live" for worker in workers)
 
 
-def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> dict[str, Any]:
-    """Those of the last commit before the call, or of a later one."""
+def fetch_layers(
+    cluster: Cluster, name: str, timeout: float, rank: int = 0, own: Sequence[torch.Tensor] = ()
+) -> dict[str, Any]:
+    """Those of the last commit before the call, or of a later one. Frozen ones that are in `own` are not downloaded."""
     deadline, wanted = time.monotonic() + timeout, 0
     can_ask = cluster.routing()["cluster_version"] >= _READABLE_FROM
     may_be_mirrored = True
@@ -49,7 +55,7 @@ def fetch_layers(cluster: Cluster, name: str, timeout: float, rank: int = 0) -> 
         # A restore can set the clock back.
         wanted = min(wanted or clock, clock)
         newest = max((one for one in states if wanted <= one.clock <= clock), key=lambda one: one.clock, default=None)
-        if newest is not None and (layers := _layers(cluster, name, newest, rank)) is not None:
+        if newest is not None and (layers := _layers(cluster, name, newest, rank, own)) is not None:
             return {plain_key(key): one for key, one in layers.items()}
         is_stopped = bool(workers) and not is_live(workers)
         if is_stopped and may_be_mirrored:
@@ -94,7 +100,9 @@ def _indexed(cluster: Cluster, name: str, workers: list[dict[str, Any]]) -> tupl
     return (workers[0] if workers else index)["clock"], [Stored(*one) for one in index.get("stored", ())]
 
 
-def _layers(cluster: Cluster, name: str, stored: Stored, rank: int) -> dict[str, Any] | None:
+def _layers(
+    cluster: Cluster, name: str, stored: Stored, rank: int, own: Sequence[torch.Tensor]
+) -> dict[str, Any] | None:
     """None if they are being replaced."""
     journal = Journal(cluster, name, stored.clock)
     try:
@@ -111,4 +119,8 @@ def _layers(cluster: Cluster, name: str, stored: Stored, rank: int) -> dict[str,
     progress = decode(tree[0], sections) if tree else None
     if not isinstance(progress, dict) or "place" not in progress:
         raise InvalidArgument(f"job {name!r} was not trained by Run: load its state with resume()")
-    return dict(snapshot.whole(MODEL, rank))
+    try:
+        with Fetcher(cluster, name, own) as fetch:
+            return dict(snapshot.whole(MODEL, rank, fetch))
+    except LocalStateLost:
+        return None

@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._resume.snapshot import Snapshot
 from evershard._resume.table import Note, Stored
 from evershard._resume.tracker import Tracker
 from evershard._run.position.progress import Progress
@@ -293,8 +292,8 @@ class Weights(local_layers.Listener):
         step_of(worker).drain()
         journal = Journal(self._job.cluster, self._job.name, self._tracker.clock)
         committed = journal.layers()
-        if committed is None and (data := self._tracker.last_copy()) is not None:
-            committed = Snapshot(data).whole(saved.MODEL)
+        if committed is None:
+            committed = self._tracker.last_state(self._job.cluster, self._job.name, saved.MODEL, shares=True)
         if committed is None or journal.is_loading or (merged := ending.merged(committed, self._say)) is None:
             return
         # An earlier start may have stored an ending.
@@ -325,7 +324,8 @@ class Weights(local_layers.Listener):
         with contextlib.suppress(EvershardError, RuntimeError, ValueError):
             if state is None and may_ask:
                 has_committed = any(worker["clock"] for worker in saved.workers_of(job.cluster, job.name))
-                state = saved.fetch_layers(job.cluster, job.name, 0, job.rank) if has_committed else self._initial
+                own = list(self._model.parameters())
+                state = saved.fetch_layers(job.cluster, job.name, 0, job.rank, own) if has_committed else self._initial
             if state is not None:
                 layers.put(self._model, state)
                 self._is_mixed = False
@@ -341,8 +341,9 @@ class Weights(local_layers.Listener):
             require_current(self._job.join())
             self._journal.undo()
         known = (self._journal.layers() if self._journal else None) or self._initial
-        data = self._tracker.last_copy() if known is None and self._tracker is not None else None
-        return known if data is None else Snapshot(data).whole(saved.MODEL, self._job.rank)
+        if known is not None or self._tracker is None:
+            return known
+        return self._tracker.last_state(self._job.cluster, self._job.name, saved.MODEL, self._job.rank)
 
     def _open_journal(self) -> Journal | None:
         job = self._job
