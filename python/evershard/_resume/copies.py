@@ -64,6 +64,11 @@ class Copies:
         self.rejected: set[Path] = set()
         self.sealer = Sealer()
 
+    @property
+    def directory(self) -> Path:
+        """The preferred one. Only this user can write to it."""
+        return self._directories[0]
+
     def claim(self, run: str, rank: int) -> bool:
         """True for the first of the run's processes that share these files."""
         try:
