@@ -97,6 +97,7 @@ PATCHES = {
     "finish pretrained": Patch(*_PRETRAINED, "_finalize_model_loading", is_optional=True),
     "save pretrained": Patch(*_PRETRAINED, "save_pretrained", is_optional=True),
     "save adapter": Patch("peft.peft_model", "PeftModel", "save_pretrained", is_optional=True),
+    "list adapter's keys": Patch(*_SAVED_MODULE, "adapter_state_dict_load_map", is_optional=True),
     "load adapter's module": Patch(*_SAVED_MODULE, "_load_from_state_dict", is_optional=True),
     # Installed by a job that keeps a local state.
     "save collisions": Patch(*_COLLISIONS, "_save_to_state_dict", is_optional=True),

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 
+from evershard._torch.compat import transformers_code
 from evershard._torch.compat.lightning import wrap, wrapping
 
 #: The releases that the tests have passed with. Patch releases count as the same.
@@ -54,14 +57,34 @@ _WRAPPED = (
 )
 
 
-def check_versions() -> None:
+def check_versions() -> str:
+    """Returns a note if the version of transformers is untested, and has the code of a tested one."""
+    note = ""
     for package, tested in TESTED.items():
         found = sys.modules[package].__version__
-        if found.split(".")[:2] != tested.split("."):
-            raise RuntimeError(
-                f"run_trainer() needs {package} {tested}, not {found}: run `pip install '{package}=={tested}.*'`, or "
-                "use evershard.torch.include_tables() and the trainer's own checkpoints"
+        if found.split(".")[:2] == tested.split("."):
+            continue
+        changed = transformers_code.changed_methods() if package == "transformers" else None
+        if changed == []:
+            note = (
+                f"run_trainer() is tested with transformers {tested}, not {found}. It tries this version, whose "
+                "training loop is the same: check the script with python -m evershard.check_resume"
             )
+            continue
+        reason = f". It has changed {', '.join(changed)}" if changed else ""
+        raise RuntimeError(
+            f"run_trainer() needs {package} {tested}, not {found}: run `pip install '{package}=={tested}.*'`, or "
+            f"use evershard.torch.include_tables() and the trainer's own checkpoints{reason}"
+        )
+    return note
+
+
+def seems_to_replace_loop(trainer: object) -> bool:
+    """Whether a subclass has an ``_inner_training_loop`` that steps by itself, without the original's."""
+    loop = inspect.unwrap(type(trainer)._inner_training_loop)  # type: ignore[attr-defined]
+    code = getattr(loop, "__code__", None)
+    names = () if code is None else code.co_names
+    return "step" in names and not {"_inner_training_loop", "_run_epoch"} & {*names}
 
 
 @contextlib.contextmanager
@@ -83,6 +106,55 @@ def wrap_saving(trainer: Any, wrapper: Callable[..., None]) -> None:
 def arguments_of(trainer: Any) -> dict[str, object]:
     values = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS.split()}
     return {name: getattr(value, "value", value) for name, value in values.items()}
+
+
+def step_size(trainer: Any) -> int:
+    """The samples of one rank in a step."""
+    return int(trainer.args.per_device_train_batch_size * trainer.args.gradient_accumulation_steps)
+
+
+def exports_state(callback: object) -> bool:
+    return isinstance(callback, sys.modules["transformers.trainer_callback"].ExportableState)
+
+
+def has_lost_patience(callback: Any) -> bool:
+    """Whether it is an ``EarlyStoppingCallback`` that stops the training."""
+    is_early_stopping = isinstance(callback, sys.modules["transformers.trainer_callback"].EarlyStoppingCallback)
+    return is_early_stopping and callback.early_stopping_patience_counter >= max(callback.early_stopping_patience, 1)
+
+
+def is_plain_call(method: object) -> bool:
+    """Whether a handler's ``call_event`` is the one that `call_event` runs."""
+    return getattr(method, "__func__", None) is sys.modules["transformers.trainer_callback"].CallbackHandler.call_event
+
+
+def call_event(handler: Any, callbacks: Iterable[object], *args: Any, **kwargs: Any) -> Any:
+    """Calls a hook of these callbacks, which still see the unchanged `handler`."""
+    view = copy.copy(handler)
+    view.callbacks = callbacks
+    return sys.modules["transformers.trainer_callback"].CallbackHandler.call_event(view, *args, **kwargs)
+
+
+def checkpoint_of_step(trainer: Any) -> str:
+    """The directory that a save of the current step writes."""
+    return os.path.join(trainer._get_output_dir(None), f"checkpoint-{trainer.state.global_step}")
+
+
+def load_weights(trainer: Any, checkpoint: str) -> None:
+    """Loads only the model of a checkpoint."""
+    best = trainer.state.best_model_checkpoint
+    trainer.state.best_model_checkpoint = checkpoint
+    try:
+        trainer._load_best_model()
+    finally:
+        trainer.state.best_model_checkpoint = best
+
+
+def declared_ties(model: torch.nn.Module, keys: Iterable[str]) -> list[str]:
+    """The keys that ``save_pretrained()`` may leave out if another key has the same tensor."""
+    owners = ((f"{path}." if path else "", module) for path, module in model.named_modules())
+    patterns = [prefix + key for prefix, one in owners for key in getattr(one, "_tied_weights_keys", None) or ()]
+    return [key for key in keys if any(re.search(pattern, key) for pattern in patterns)]
 
 
 def has_seed(collator: object) -> bool:

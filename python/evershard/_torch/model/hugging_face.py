@@ -1,7 +1,7 @@
 """Keeps the saves and loads of transformers and PEFT from losing a table's rows.
 
 ``save_pretrained()`` gets its rows from layers/state.py. These wrappers cover what that cannot see: a state that the
-caller made before the save, a file without rows, and PEFT's renaming of keys.
+caller made before the save, a table with several keys, a file without rows, and PEFT's renaming of keys.
 """
 
 from __future__ import annotations
@@ -15,14 +15,16 @@ from typing import Any
 
 from torch import nn
 
-from evershard._torch.compat import patches
-from evershard._torch.layers import Rows, decode, names_table
+from evershard._torch.compat import patches, transformers
+from evershard._torch.layers import Rows, decode, exports, names_table
 from evershard._torch.tables import made_up
 from evershard.errors import StateWarning
 
 _RECORD = "_extra_state"
 #: For each model that ``from_pretrained()`` is loading: the records of its files, by the path of their module.
 _records: weakref.WeakKeyDictionary[nn.Module, dict[str, dict[str, Any]]] = weakref.WeakKeyDictionary()
+#: For each of PEFT's wrappers: the adapter that it is about to load.
+_loading: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
 
 
 def install() -> None:
@@ -34,8 +36,9 @@ def watch() -> None:
     """Wraps the libraries that the script has imported so far."""
     patches.wrap("read pretrained", _read_records)
     patches.wrap("finish pretrained", _remember_made_up)
-    patches.wrap("save pretrained", _check_given_state)
-    patches.wrap("save adapter", _check_given_state)
+    patches.wrap("save pretrained", _save_shared_once)
+    patches.wrap("save adapter", _save_adapter)
+    patches.wrap("list adapter's keys", _require_no_record)
     patches.wrap("load adapter's module", _load_renamed_rows)
 
 
@@ -95,9 +98,31 @@ def _shared_ending(key: str, other: str) -> int:
     return next((at for at, (one, two) in enumerate(pairs) if one != two), len(pairs))
 
 
-def _check_given_state(original: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+def _save_shared_once(original: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    """transformers raises for a tensor under several keys unless the model declares the tie, so others stay copies."""
+    _check_given_state(model, kwargs.get("state_dict"))
+    users: dict[int, list[tuple[str, Rows]]] = {}
+    for path, module in model.named_modules(remove_duplicate=False):
+        if isinstance(module, Rows):
+            users.setdefault(id(module.weight_handle), []).append((f"{path}.weight", module))
+    weights: list[Any] = []
+    duplicates: set[str] = set()
+    for keys in (dict(some) for some in users.values() if len(some) > 1):
+        declared = transformers.declared_ties(model, keys)
+        if len(declared) >= len(keys) - 1:
+            weights.append(keys[declared[0]].weight_handle)
+            duplicates.update(declared)
+    with exports.sharing(weights, frozenset(duplicates)):
+        return original(model, *args, **kwargs)
+
+
+def _save_adapter(original: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    _check_given_state(model, kwargs.get("state_dict"))
+    return original(model, *args, **kwargs)
+
+
+def _check_given_state(model: nn.Module, state: object) -> None:
     """The state may be older than the table, so the current rows cannot complete it."""
-    state = kwargs.get("state_dict")
     if isinstance(state, Mapping) and any(isinstance(module, Rows) for module in model.modules()):
         rowless = (key for key in state if key.removesuffix(_RECORD) + "weight" not in state)
         if tables := sorted({record["table"] for key in rowless if (record := _record_in(key, state[key]))}):
@@ -105,17 +130,30 @@ def _check_given_state(original: Callable[..., Any], model: nn.Module, *args: An
                 f"save_pretrained() writes no rows of the tables {tables}, because its state_dict= has none, so the "
                 "model will load with random ones: omit that argument",
                 StateWarning,
-                stacklevel=3,
+                stacklevel=4,
             )
-    return original(model, *args, **kwargs)
+
+
+def _require_no_record(original: Callable[..., dict[str, str]], wrapper: Any, adapter: str) -> dict[str, str]:
+    """PEFT raises if its file lacks a key of a module's ``state_dict()``, and a plain file has no records."""
+    keys = original(wrapper, adapter)
+    if not keys:
+        return keys
+    _loading[wrapper] = adapter
+    records = {inner + _RECORD for inner in _prefixes_of_tables(wrapper.modules_to_save[adapter])}
+    return {key: target for key, target in keys.items() if key not in records}
+
+
+def _prefixes_of_tables(saved: nn.Module) -> list[str]:
+    paths = (path for path, module in saved.named_modules(remove_duplicate=False) if isinstance(module, Rows))
+    return [f"{path}." if path else "" for path in paths]
 
 
 def _load_renamed_rows(original: Callable[..., Any], wrapper: Any, state: Any, prefix: str, *args: Any) -> Any:
-    """PEFT gives a module of ``modules_to_save`` only the keys of its ``state_dict()``, which may lack the rows."""
-    for adapter, saved in wrapper.modules_to_save.items():
-        for path, module in saved.named_modules(remove_duplicate=False):
-            inner = f"{path}." if path else ""
-            target = f"{prefix}modules_to_save.{adapter}.{inner}"
-            if isinstance(module, Rows) and target + _RECORD in state and f"{prefix}{inner}weight" in state:
-                state.setdefault(target + "weight", state.pop(f"{prefix}{inner}weight"))
+    """PEFT renames only the keys that it requires. Those lack the records, and the rows of large tables."""
+    adapter = _loading.pop(wrapper, None)
+    for inner in () if adapter is None else _prefixes_of_tables(wrapper.modules_to_save[adapter]):
+        for key in (inner + "weight", inner + _RECORD):
+            if prefix + key in state:
+                state.setdefault(f"{prefix}modules_to_save.{adapter}.{key}", state.pop(prefix + key))
     return original(wrapper, state, prefix, *args)
