@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import nn
 
 from evershard._torch.grad import Member
-from evershard._torch.layers import restarts
+from evershard._torch.layers import restarts, ties
 from evershard._torch.layers.dense_layer import layers_of
 from evershard._torch.layers.modules import EmbeddingGroup
 from evershard._torch.layers.rows import Rows
@@ -33,7 +33,16 @@ def members_of(model: nn.Module) -> list[Member]:
 
 
 def _remedy_for(model: nn.Module) -> str:
-    if any(isinstance(one, (nn.Embedding, nn.EmbeddingBag)) for one in model.modules()):
+    embeddings = {path: one for path, one in model.named_modules() if isinstance(one, (nn.Embedding, nn.EmbeddingBag))}
+    tied = {path: ties.tied_to(model, one.weight) for path, one in embeddings.items()}
+    if tied and all(tied.values()):
+        path, (name, *_) = next(iter(tied.items()))
+        return (
+            f"embedding {path!r} is tied to {name!r}, which reads all of its rows in each step, so it stays local, and "
+            f"no other embedding can become a table. Train this model without Evershard, or untie it: "
+            f"{ties.how_to_untie(model, name)}"
+        )
+    if embeddings:
         return "call evershard.torch.convert() first, and check that no embedding is excluded or stays local"
     return (
         "only an nn.Embedding or nn.EmbeddingBag becomes a table, so replace a table that is an nn.Parameter by "

@@ -10,7 +10,7 @@ import inspect
 import secrets
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import torch
@@ -29,6 +29,7 @@ from evershard._torch.layers import (
     check_consistency,
     lookahead,
     restarts,
+    ties,
 )
 from evershard._torch.model import hugging_face, plain_models
 from evershard._torch.model import subclasses as derived
@@ -265,7 +266,7 @@ def move(
         if isinstance(module, (nn.Embedding, nn.EmbeddingBag))
     }
     excluded_paths = frozenset(path for module, path in paths.items() if module in excluded)
-    movable = list(_movable(model, excluded, dynamic is not None and dynamic.unbounded, subclasses))
+    movable = _movable(model, excluded, dynamic is not None and dynamic.unbounded, subclasses)
     # The modules that keep the settings of an earlier call.
     settled = [module for module in paths if isinstance(module, _Converted)]
     if not movable:
@@ -490,8 +491,11 @@ def _batches_lookups(module: nn.Module) -> bool:
     return any(isinstance(child, Rows) for child in module.modules())
 
 
-def _movable(model: nn.Module, excluded: set, is_unbounded: bool, subclasses: bool) -> Iterator[tuple[str, list[Any]]]:
+def _movable(model: nn.Module, excluded: set, is_unbounded: bool, subclasses: bool) -> list[tuple[str, list[Any]]]:
     """For each embedding weight that can move: the first path to it, and the modules that share it."""
+    movable: list[tuple[str, list[Any]]] = []
+    #: For each embedding that stays local: its warning, and whether it is tied.
+    staying: list[tuple[str, bool]] = []
     users: dict[int, list[Any]] = {}
     for module in model.modules():
         for parameter in module.parameters(recurse=False):
@@ -521,16 +525,28 @@ def _movable(model: nn.Module, excluded: set, is_unbounded: bool, subclasses: bo
             reason = "it is float64 and tables store float32"
         else:
             if module is sharing[0] and module.weight.shape[1] and (len(module.weight) or is_unbounded):
-                yield path, sharing
+                movable.append((path, sharing))
             continue
         is_option = asked and not subclasses and all(other in allowed or other in asked for other in sharing)
         hint = ". To move it, pass subclasses=True, or convert={'subclasses': True} to a run" if is_option else ""
-        warnings.warn(
-            f"embedding {path!r} stays local because {reason}: train it with the local optimizer, "
-            f"and list it in exclude= to silence this warning{hint}",
-            ModelWarning,
-            stacklevel=4,
-        )
+        if tied := ties.tied_to(model, module.weight):
+            hint = f". It is tied to {tied[0]!r}. To move it, {ties.how_to_untie(model, tied[0])}"
+            hint += ". Its class also needs subclasses=True" if derived.is_subclass(module) and not subclasses else ""
+        advice = f"train it with the local optimizer, and list it in exclude= to silence this warning{hint}"
+        staying.append((f"embedding {path!r} stays local because {reason}: {advice}", bool(tied)))
+    for message, is_tied in staying:
+        warnings.warn(message + (_what_moves(model, movable) if is_tied else ""), ModelWarning, stacklevel=4)
+    return movable
+
+
+def _what_moves(model: nn.Module, movable: list[tuple[str, list[Any]]]) -> str:
+    """Without the tied embedding, the tables may be a small part of the model."""
+    if not movable:
+        return ". No other embedding moves"
+    local = (one for one in model.parameters() if not isinstance(one, (Handle, nn.UninitializedParameter)))
+    total = sum(one.numel() for one in local)
+    moved = sum(modules[0].weight.numel() for _, modules in movable)
+    return f". Only {[path for path, _ in movable]} move to the cluster, with {moved:,} of {total:,} parameters"
 
 
 def _torchrec_tables(module: Any) -> list[tuple[Any, Any]]:
