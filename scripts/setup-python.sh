@@ -26,6 +26,13 @@ fi
 missing=()
 # need PACKAGE [REQUIREMENT]
 need() { site_of "$VENV/bin/python" "$1" > /dev/null || missing+=("${2:-$1}"); }
+# need_pinned DISTRIBUTION: needs the version that the tests of the frameworks pin.
+need_pinned() {
+    local pinned installed
+    pinned="$(grep "^$1==" python/tests/frameworks/requirements.txt)"
+    installed="$("$VENV/bin/python" -c 'import importlib.metadata as m, sys; print(m.version(sys.argv[1]))' "$1" 2> /dev/null || true)"
+    [ "$1==$installed" = "$pinned" ] || missing+=("$pinned")
+}
 need numpy
 [ "$*" = build ] || need torch
 for purpose in "$@"; do
@@ -48,6 +55,12 @@ for purpose in "$@"; do
             need mypy
             need griffe "griffe==1.14.0"
             need selenium
+            # The extras transformers and lightning. pip keeps the PyTorch that is there. They need Python 3.10.
+            if "$VENV/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 10))'; then
+                need_pinned transformers
+                need_pinned accelerate
+                need_pinned pytorch-lightning
+            fi
             ;;
     esac
 done

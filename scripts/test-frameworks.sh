@@ -13,7 +13,7 @@ if [ -z "${EVERSHARD_BIN:-}" ]; then
     use_development_package "$scratch"
 fi
 
-# Apart from .venv, because the other tests need only PyTorch.
+# Apart from .venv, because the other tests need few of these packages.
 export VENV="${FRAMEWORKS_VENV:-$EVERSHARD_CACHE/frameworks}"
 scripts/setup-python.sh frameworks
 install=("$VENV/bin/python" -m pip install --quiet --disable-pip-version-check)

@@ -16,6 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
 GUIDES = ROOT / "docs/guide"
 # These have tests of their own.
 ELSEWHERE = {"pytorch", "tutorial", "gpu", "grpc"}
+# Importing one of these would change the later tests of this process.
+TRAINERS = {"accelerate", "pytorch_lightning", "transformers"}
 PAGES = [page for page in sorted(GUIDES.glob("*.md")) if page.stem not in ELSEWHERE and "```python" in page.read_text()]
 
 
@@ -24,9 +26,10 @@ def blocks(page, language="python"):
 
 
 def run_blocks(codes, names):
-    """Leaves out those whose library is missing. frameworks/check_guides.py runs them."""
+    """Leaves out those of `TRAINERS`, and those whose library is missing. frameworks/check_guides.py runs them."""
     for code in codes:
-        if all(map(importlib.util.find_spec, re.findall(r"^(?:import|from) (\w+)", code, re.MULTILINE))):
+        libraries = re.findall(r"^(?:import|from) (\w+)", code, re.MULTILINE)
+        if TRAINERS.isdisjoint(libraries) and all(map(importlib.util.find_spec, libraries)):
             exec(code, names)
 
 
