@@ -11,18 +11,12 @@ import tokenizers
 import torch
 import transformers
 from torch.utils.data import DataLoader, Subset
-from transformers_scripts import RULE, TOKENS, Crash, Unsized, samples, trainer_in, weights_of
+from transformers_scripts import RULE, TOKENS, Crash, Unsized, finish, samples, trainer_in
 
 import evershard as es
 import evershard.torch as est
 
 pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning")
-
-
-def finish(cluster, name, trainer, **options):
-    est.run_trainer(cluster, name, trainer, RULE, directory=trainer.args.output_dir, **options)
-    trainer.train()
-    return weights_of(trainer)
 
 
 def assert_restarts_exactly(attempt, name, steps):

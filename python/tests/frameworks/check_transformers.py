@@ -36,6 +36,7 @@ from transformers_scripts import (
 
 import evershard as es
 import evershard.torch as est
+from evershard._torch.compat import transformers_code
 
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "distance", "greater_is_better": False}
 EACH_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
@@ -352,12 +353,33 @@ def test_a_setting_that_cannot_work_is_refused_at_once(tmp_path, changes, messag
         est.run_trainer(None, "refused", trainer, RULE)
 
 
-@pytest.mark.parametrize("version", ["transformers 5.26.3", "transformers 5.28.0.dev0", "accelerate 1.160.0"])
-def test_another_version_is_refused(tmp_path, monkeypatch, version):
-    package, number = version.split()
+def test_the_tested_version_has_the_recorded_code():
+    changed = transformers_code.changed_methods()
+    assert {name: transformers_code.digest_of(transformers_code.method_named(name)) for name in changed} == {}
+
+
+@pytest.mark.parametrize("number", ["5.26.3", "5.28.0.dev0"])
+def test_another_version_is_tried_only_if_its_loop_is_the_same(small, name, tmp_path, monkeypatch, capsys, number):
+    def run_epoch(self, **arguments):
+        return original(self, **arguments)
+
     trainer = trainer_in(tmp_path)
-    monkeypatch.setattr(f"{package}.__version__", number)
-    with pytest.raises(RuntimeError, match=f"not {number}: run `pip install '{package}=="):
+    monkeypatch.setattr("transformers.__version__", number)
+    est.run_trainer(small, name, trainer, RULE, directory=tmp_path)
+    assert f"is tested with transformers 5.27, not {number}" in capsys.readouterr().err
+    assert trainer.train().global_step == 3
+    original = transformers.Trainer._run_epoch
+    monkeypatch.setattr(transformers.Trainer, "_run_epoch", run_epoch)
+    monkeypatch.delattr(transformers.Trainer, "get_resumed_dataloader")
+    message = f"not {number}: run `pip install 'transformers==.*Trainer._run_epoch, Trainer.get_resumed_dataloader$"
+    with pytest.raises(RuntimeError, match=message):
+        est.run_trainer(None, "refused", trainer_in(tmp_path), RULE)
+
+
+def test_another_version_of_accelerate_is_refused(tmp_path, monkeypatch):
+    trainer = trainer_in(tmp_path)
+    monkeypatch.setattr("accelerate.__version__", "1.160.0")
+    with pytest.raises(RuntimeError, match=r"not 1\.160\.0: run `pip install 'accelerate=="):
         est.run_trainer(None, "refused", trainer, RULE)
 
 

@@ -134,9 +134,15 @@ def weights_of(trainer):
     return est.materialize(trainer.model).state_dict()
 
 
+def finish(cluster, name, trainer, **options):
+    est.run_trainer(cluster, name, trainer, RULE, directory=trainer.args.output_dir, **options)
+    trainer.train()
+    return weights_of(trainer)
+
+
 def weights_in(folder):
     files = (safetensors.torch.load_file(path) for path in sorted(Path(folder).rglob("*.safetensors")))
-    return {key: one for tensors in files for key, one in tensors.items() if not key.endswith("_extra_state")}
+    return {key: one for tensors in files for key, one in tensors.items()}
 
 
 def train(case, directory, endpoints=None, point=None, number=signal.SIGKILL):

@@ -1,13 +1,16 @@
-"""Refuses, before training starts, what cannot work for the ``Trainer`` of transformers under `run_trainer`."""
+"""Refuses or reports, before training starts, what cannot work for the ``Trainer`` of transformers in a run."""
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Callable
 from typing import Any
 
 from evershard._run.position import seeking
 from evershard._torch.compat import libraries, transformers
+from evershard._torch.grad import Handle, local_optimizers
 from evershard._torch.layers import Rows, state
-from evershard.errors import InvalidArgument
+from evershard.errors import InvalidArgument, LoopWarning, OptimizerWarning
 
 _USE_DDP = "start one process for each device with torchrun, which uses DDP"
 #: Words in the names of optimizers that step during the backward pass, or swap the weights for an evaluation.
@@ -45,6 +48,32 @@ def check_tables(trainer: Any) -> None:
             f"of {unsaved}: remove it, pass checkpoints= to run_trainer(), and return to the best step with "
             "`evershardctl run rewind`"
         )
+
+
+def check_optimizer(trainer: Any, say: Callable[[str], None]) -> None:
+    """The rule also trains the tables that the trainer's optimizer was not given, unlike the plain ``Trainer``."""
+    given = {id(one) for group in local_optimizers.plain_groups(trainer.optimizer) for one in group}
+    left_out = [one for one in trainer.model.parameters() if id(one) not in given]
+    tables = sorted(one.source.table.name for one in left_out if isinstance(one, Handle) and one.is_trained)
+    if not tables:
+        return
+    remedy = "call requires_grad_(False) of those that must not change, or give their weights to the optimizer"
+    # A script that leaves out only the tables probably means to leave them to their rule.
+    if any(one.requires_grad and not isinstance(one, Handle) for one in left_out):
+        message = f"the trainer's optimizer has only a part of the model, but the rule still trains {tables}: {remedy}"
+        warnings.warn(message, OptimizerWarning, stacklevel=1)
+    else:
+        say(f"trains {tables} by the rule, although the trainer's optimizer lacks them: {remedy}")
+
+
+def warn_of_own_loop(trainer: Any, name: str) -> None:
+    warnings.warn(
+        f"{type(trainer).__name__} has a training loop of its own, which run_trainer() cannot drive, so run {name!r} "
+        "gets no tables and no steps, and a failure loses the training: override training_step() or compute_loss() "
+        "instead, or write that loop with Run",
+        LoopWarning,
+        stacklevel=3,
+    )
 
 
 def seekable(loader: Any) -> Any:

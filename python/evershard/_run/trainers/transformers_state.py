@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import json
-import sys
 from time import monotonic
 from typing import Any
 
@@ -13,6 +12,7 @@ import torch
 
 from evershard._run.trainers.kept import Kept
 from evershard._run.trainers.sources import Sources
+from evershard._run.trainers.transformers_stops import Stops
 from evershard._torch.compat import transformers
 
 #: The fields of its ``TrainerState`` that training changes. The others follow from the script.
@@ -44,10 +44,11 @@ class Place:
 class TrainerState:
     """An object for `Run.keep`, whose state is a stored format. A loaded state waits in `pending` for `apply`."""
 
-    def __init__(self, trainer: Any, stage: str | None, kept: Kept, sources: Sources):
+    def __init__(self, trainer: Any, stage: str | None, kept: Kept, sources: Sources, stops: Stops):
         self._trainer = trainer
         self._kept = kept
         self._sources = sources
+        self._stops = stops
         self._stage = stage
         self._log = _Log()
         self._arguments = {key: copy.deepcopy(one.state().get("args", {})) for key, one in self._callbacks().items()}
@@ -73,6 +74,8 @@ class TrainerState:
             "seconds": self.earlier_seconds + monotonic() - self._began,
             "kept": self._kept.save(),
             "sources": self._sources.trained,
+            "pause": self._stops.pause,
+            "step_size": transformers.step_size(trainer),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -93,9 +96,10 @@ class TrainerState:
         for key, one in self._callbacks().items():
             if key in state["callbacks"]:
                 _load_callback(one, copy.deepcopy(state["callbacks"][key]))
-        # Releases up to 0.8.0 stored neither.
+        # Releases up to 0.8.0 stored none of these.
         self._kept.load(state.get("kept", {}))
         self._sources.trained = state.get("sources", {})
+        self._stops.pause = state.get("pause")
         # The script may have another limit now. A callback that stopped the training before the old one still counts.
         step = trainer.state.global_step
         if not self.place.owes_step_end and step >= min(state["max_steps"], trainer.state.max_steps):
@@ -114,7 +118,7 @@ class TrainerState:
         """Those that export a state, by their class and their number within it."""
         found: dict[str, list[Any]] = {}
         for one in self._trainer.callback_handler.callbacks:
-            if isinstance(one, sys.modules["transformers.trainer_callback"].ExportableState):
+            if transformers.exports_state(one):
                 found.setdefault(type(one).__name__, []).append(one)
         return {f"{name}.{at}": one for name, some in found.items() for at, one in enumerate(some)}
 

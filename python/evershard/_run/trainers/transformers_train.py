@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import random
 import sys
 import warnings
 from collections.abc import Callable, Iterable
@@ -24,15 +23,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
 from evershard._run.opening.driver import Controls
-from evershard._run.position.generators import KINDS
 from evershard._run.position.loader_traits import length_of
 from evershard._run.position.progress import Progress
 from evershard._run.run import Run
 from evershard._run.stored import saved
-from evershard._run.trainers import transformers_checks
+from evershard._run.trainers import transformers_checks, transformers_data
 from evershard._run.trainers.kept import Kept
 from evershard._run.trainers.sources import Sources
 from evershard._run.trainers.transformers_state import Place, TrainerState
+from evershard._run.trainers.transformers_stops import Stops
 from evershard._torch.compat import transformers
 from evershard._torch.compat.lightning import wrap, wrapping
 from evershard._torch.grad import Handle, local_optimizers
@@ -43,7 +42,8 @@ from evershard.errors import StateWarning
 
 
 def attach(trainer: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]) -> None:
-    transformers.check_versions()
+    if note := transformers.check_versions():
+        print(note, file=sys.stderr, flush=True)
     transformers_checks.check_trainer(trainer)
     wrap(trainer, "train", _Training(trainer, cluster, name, rule, options).train)
     transformers.wrap_saving(trainer, _export)
@@ -78,6 +78,8 @@ class _Training:
         self._reading: dict[str, Any] = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self._to_keep: list[object] = self._options.pop("keep", [])
         self._sources = Sources(name, self._options.pop("data", None))
+        self._continues_pause = self._options.pop("if_stopped", None) == "continue"
+        self._stops = Stops(trainer)
         self._cleanup = contextlib.ExitStack()
         self._has_begun = False
         #: The checkpoint from which the script has asked to resume.
@@ -96,6 +98,10 @@ class _Training:
             )
         self._has_begun = True
         self._checkpoint = resume_from_checkpoint
+        self._continues_pause |= bool(resume_from_checkpoint)
+        has_own_loop = transformers.seems_to_replace_loop(trainer)
+        if has_own_loop:
+            transformers_checks.warn_of_own_loop(trainer, self._name)
         wrappers = transformers.Wrappers(
             prepare=self._open,
             run_epoch=self._run_epochs,
@@ -111,7 +117,11 @@ class _Training:
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_train_begin", self._begin_training))
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_substep_end", self._end_batch))
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_step_end", self._end_step))
-            return original(None, *args, **kwargs) if args else original(**kwargs)
+            cleanup.enter_context(wrapping(trainer.callback_handler, "call_event", self._stops.call_event))
+            output = original(None, *args, **kwargs) if args else original(**kwargs)
+        if self._optimizer is None and not has_own_loop:
+            transformers_checks.warn_of_own_loop(trainer, self._name)
+        return output
 
     def assemble(self) -> tuple[nn.Module, Optimizer]:
         trainer = self._trainer
@@ -139,7 +149,7 @@ class _Training:
         self._prepare_model = functools.partial(prepare, max_steps, loader, None)
         run = Run(self._cluster, self._name, trainer.model, self._rule, commit="manual", _driver=self, **self._options)
         self._run = self._cleanup.enter_context(run)
-        self._state = TrainerState(trainer, self._options.get("stage"), self._kept, self._sources)
+        self._state = TrainerState(trainer, self._options.get("stage"), self._kept, self._sources, self._stops)
         # A loss of sentence-transformers may have parameters.
         known = set(map(id, trainer.model.parameters()))
         others = [one for group in run.optimizer.param_groups for one in group["params"] if id(one) not in known]
@@ -159,12 +169,13 @@ class _Training:
                 f"run {self._name!r} is new, and cannot take over the trainer's checkpoint: remove "
                 "resume_from_checkpoint=, and load the weights into the model before train()"
             )
-        self._say("continues by itself, and ignores resume_from_checkpoint=")
+        self._say("continues by itself, and loads no file for resume_from_checkpoint=")
 
     def _create_optimizer(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Optimizer:
         trainer = self._trainer
         create(*args, **kwargs)
         if not isinstance(trainer.optimizer, Optimizer):
+            transformers_checks.check_optimizer(trainer, self._say)
             trainer.optimizer = _with_tables(trainer.model, trainer.optimizer, trainer.lr_scheduler)
         optimizer: Optimizer = trainer.optimizer
         self._optimizer = optimizer
@@ -173,7 +184,8 @@ class _Training:
     def _begin_training(self, begin: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
         self._progress = self._controls.load().progress
-        for label, generator in {**self._generators_of_collator(), **self._kept.generators}.items():
+        of_collator = transformers_data.generators_of_collator(trainer, bool(self._reading.get("seek")), self._say)
+        for label, generator in {**of_collator, **self._kept.generators}.items():
             self._progress.generators.add(label, generator)
         self._state.preview()
         trainer.control = begin(*args, **kwargs)
@@ -182,24 +194,6 @@ class _Training:
         self._begin_epoch = trainer.callback_handler.on_epoch_begin
         self._cleanup.enter_context(wrapping(trainer.callback_handler, "on_epoch_begin", lambda *_: trainer.control))
         return trainer.control
-
-    def _generators_of_collator(self) -> dict[str, object]:
-        """Evaluations draw from these too, so the run keeps them as it keeps the global ones."""
-        args = self._trainer.args
-        collator = self._trainer.data_collator
-        if not args.dataloader_num_workers:
-            transformers.seed_collator(collator)
-        attributes = getattr(collator, "__dict__", {}).items()
-        found = {f"collator.{name}": one for name, one in attributes if _is_generator(one)}
-        seeks = self._reading.get("seek")
-        if (found or transformers.has_seed(collator)) and (seeks or args.dataloader_persistent_workers):
-            option = "seek=True" if seeks else "dataloader_persistent_workers"
-            self._say(
-                f"cannot keep the generator of its collator with {option}, so a restart draws other random numbers: "
-                "remove that option, or the collator's own seed"
-            )
-        # Workers start each epoch with a copy.
-        return {} if seeks or args.dataloader_num_workers else found
 
     def _say(self, text: str) -> None:
         if self._trainer.is_world_process_zero():
@@ -216,8 +210,13 @@ class _Training:
             if epoch < state.place.epoch:
                 continue
             if not state.place.is_in_epoch:
+                is_restart = state.pending is not None
                 state.apply()
-                if (epoch and trainer.control.should_training_stop) or epoch >= trainer.state.num_train_epochs:
+                if epoch >= trainer.state.num_train_epochs:
+                    break
+                if is_restart:
+                    self._end_pause()
+                if epoch and trainer.control.should_training_stop:
                     break
             if not self._train_epoch(run_epoch, {**arguments, "epoch": epoch}):
                 self._run.commit(0)
@@ -227,24 +226,66 @@ class _Training:
         trainer.control.should_training_stop = True
 
     def _train_epoch(self, run_epoch: Callable[..., None], arguments: dict[str, Any]) -> bool:
-        """Returns whether it is over. One that ``max_steps`` cuts short stays open, so a higher limit continues it."""
+        """Returns whether it is over. One that ``max_steps`` or a pause cuts short stays open for a later start."""
         trainer = self._trainer
         state = self._state
         loader = arguments["train_dataloader"]
         was_cut = state.place.is_in_epoch and not state.place.owes_step_end and trainer.control.should_training_stop
         state.place.is_in_epoch = True
-        if not was_cut:
+        if not was_cut or (self._stops.pause is not None and self._continues_pause):
             trainer.control = self._begin_epoch(trainer.args, trainer.state, trainer.control)
         transformers.set_epoch(loader, arguments["epoch"])
+        if state.pending is not None and state.pending.get("step_size") == transformers.step_size(trainer):
+            transformers_data.regroup(self._progress.at, loader, self._say)
         batches = self._open_batches(loader)
         state.apply()
-        if was_cut:
+        if was_cut and not self._end_pause():
             return False
         if state.place.owes_step_end:
             trainer.control = trainer.callback_handler.on_step_end(trainer.args, trainer.state, trainer.control)
             transformers.report_step(trainer, arguments)
         transformers.continue_epoch(trainer, run_epoch, arguments, batches, self._progress.at.batches)
-        return trainer.state.global_step < trainer.state.max_steps or self._progress.at.batches == length_of(loader)
+        is_paused = self._stops.pause is not None and self._stops.pause["is_inside_epoch"]
+        is_cut = is_paused or trainer.state.global_step >= trainer.state.max_steps
+        return not is_cut or self._progress.at.batches == length_of(loader)
+
+    def _end_pause(self) -> bool:
+        """Follows the arrival of a restart. Returns whether the training continues after a callback's stop."""
+        trainer = self._trainer
+        pause = self._stops.pause
+        if pause is None or trainer.state.global_step >= trainer.state.max_steps:
+            return False
+        where = f"at step {trainer.state.global_step} by {pause['callback'].rpartition('.')[0]}"
+        if not self._continues_pause:
+            self._say(f"was stopped {where}: if that was a time limit, pass if_stopped='continue' to run_trainer()")
+            return False
+        # The question and the load must not change what the training continues with.
+        draws = self._progress.generators.get()
+        values = self._kept.save()
+        continues = not self._progress.on_any_rank(self._stops.still_stops(pause))
+        if continues and pause["has_other_weights"]:
+            self._load_last_weights()
+        self._kept.load(values)
+        self._progress.generators.set(draws)
+        if continues:
+            self._stops.pause = None
+            trainer.control.should_training_stop = False
+            trainer.control.should_epoch_stop = False
+        self._say(f"was stopped {where}, which {'now lets it continue' if continues else 'still stops it'}")
+        return continues
+
+    def _load_last_weights(self) -> None:
+        trainer = self._trainer
+        path = transformers.checkpoint_of_step(trainer)
+        if not self._progress.on_any_rank(not os.path.isdir(path)):
+            transformers.load_weights(trainer, path)
+        elif trainer.is_world_process_zero():
+            warnings.warn(
+                f"run {self._name!r} continues from the weights that load_best_model_at_end has loaded, because {path} "
+                "does not exist: set control.should_save together with the stop, and no save_total_limit below 2",
+                StateWarning,
+                stacklevel=1,
+            )
 
     def _open_batches(self, loader: Any) -> Iterable[Any]:
         reading = self._reading
@@ -312,15 +353,14 @@ class _Training:
                     StateWarning,
                     stacklevel=1,
                 )
+        if self._stops.pause is not None and trainer.args.load_best_model_at_end:
+            loads_best = trainer.state.best_model_checkpoint not in (None, transformers.checkpoint_of_step(trainer))
+            self._stops.pause["has_other_weights"] |= loads_best
         output = finalize(trial, samples, start_time - self._state.earlier_seconds)
         if trainer.args.load_best_model_at_end:
             # Even if the tables count commits: a restart must not evaluate the best weights as those of the last step.
             self._progress.commit(None, self._progress.at.moment, is_forced=True)
         return output
-
-
-def _is_generator(value: object) -> bool:
-    return isinstance(value, KINDS) and not isinstance(value, random.SystemRandom)
 
 
 def _with_tables(model: nn.Module, local: torch.optim.Optimizer, scheduler: Any) -> Optimizer:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -44,6 +45,25 @@ def has_started_early(loader: Any) -> bool:
 def ends_pass(loader: Any, state: Any) -> bool:
     """A prepared loader marks the state after its last batch as finished, and would start another pass from it."""
     return is_prepared(loader) and bool(state.get("_iterator_finished"))
+
+
+# TRL.
+
+
+def forward_before_trl(module: object) -> object:
+    """The ``forward`` that a trainer of TRL has replaced by one with a fused output layer, or None."""
+    attributes = vars(module)
+    # For mixed precision, accelerate wraps it once more.
+    function = getattr(attributes.get("_original_forward", attributes.get("forward")), "__func__", None)
+    if not inspect.isfunction(function) or not function.__globals__.get("__name__", "").startswith("trl."):
+        return None
+    cell = dict(zip(function.__code__.co_freevars, function.__closure__ or ())).get("original_forward")
+    return None if cell is None or function.__code__.co_name != "_fused_forward" else cell.cell_contents
+
+
+def remove_trl_forward(module: object) -> None:
+    for name in ("forward", "_original_forward"):
+        vars(module).pop(name, None)
 
 
 # Optimizers.

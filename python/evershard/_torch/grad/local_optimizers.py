@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from evershard._torch.compat.interpreter import live_objects
-from evershard._torch.grad import gradient_editors
+from evershard._torch.grad import ended_runs, gradient_editors
 from evershard._torch.grad.handle import Handle
 
 _known: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
@@ -49,6 +49,7 @@ def remove_handles(optimizer: Any) -> None:
             continue
         if not had_handles(optimizer):
             gradient_editors.watch(optimizer)
+        ended_runs.watch(optimizer, [one for one in group["params"] if isinstance(one, Handle)])
         vars(optimizer).setdefault("_plain_groups", {}).setdefault(number, list(group["params"]))
         for at, one in reversed(list(enumerate(group["params"]))):
             if isinstance(one, Handle):

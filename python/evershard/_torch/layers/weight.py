@@ -52,9 +52,11 @@ class _Weight(Source):
         if self.member.is_in_job():
             raise RuntimeError(
                 f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
-                "or call assign() of the table in one worker. In a Run, use load_state_dict(). With run_trainer(), "
-                "initialize weights in the module's setup() if its stage is 'fit'. This run has its initial rows "
-                "already, so also use a new name, or fresh=True once"
+                "or call assign() of the table in one worker. In a Run, use load_state_dict(). To perturb an "
+                "embedding within a step, as in adversarial training, change its output with a forward hook, or keep "
+                "it local with convert={'exclude': [path]}. With run_trainer(), initialize weights before train(), or "
+                "under Lightning in the module's setup() if its stage is 'fit'. This run has its initial rows already, "
+                "so for other ones also use a new name, or fresh=True once"
             )
         discard_rows()
         ranks = None if optimizer is None else optimizer.table_ranks()

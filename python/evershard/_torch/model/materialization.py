@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from evershard._torch.compat import private
+from evershard._torch.compat import libraries, private
 from evershard._torch.grad import NO_CONTEXT, Handle, materializing
 from evershard._torch.layers import (
     TAKEN_BUFFERS,
@@ -65,7 +65,8 @@ def materialize(model: nn.Module) -> nn.Module:
     """Returns a copy of the model with the cluster's current weights as ordinary parameters.
 
     The copy needs no cluster. Tied weights stay tied. Pause training first if the copy must be consistent.
-    Activations that the modules have kept are copied without their autograd graph.
+    Activations that the modules have kept are copied without their autograd graph. The copy of a model of TRL's
+    trainers has the ``forward`` of its class again.
 
     An embedding without ``num_embeddings`` keeps the rows that exist: ``rows[i]`` belongs to ``ids[i]``. It takes the
     same ids as before, and reads all others as zeros.
@@ -101,6 +102,8 @@ def _copy(model: nn.Module, device: torch.device | None) -> nn.Module:
         for name, tensor in dense.shared_buffers.tensors.items():
             dense.shared_buffers.load(name, None, dense.shared_buffers.version, upload.read_tensor(tensor))
     for module in modules:
+        if _has_only_trl_forward(module):
+            libraries.remove_trl_forward(module)
         for layer in layers_of(module):
             layer.remove()
             for name, parameter in zip(layer.numbers, layer.handles.values()):
@@ -181,11 +184,18 @@ def _refuse_closures(model: nn.Module) -> None:
     for path, module in model.named_modules():
         # torch.compile's wrapper builds a new forward when it is copied.
         is_compiled = private.COMPILED in private.children_of(module)
-        if not is_compiled and _holds(vars(module).get("forward"), live, set(), False):
+        is_replaced = is_compiled or _has_only_trl_forward(module)
+        if not is_replaced and _holds(vars(module).get("forward"), live, set(), False):
             raise ValueError(
                 f"forward of module {path!r} was replaced by a function that calls the original model, so a copy "
                 "would not be independent: unwrap the model first, or bind the function with types.MethodType"
             )
+
+
+def _has_only_trl_forward(module: nn.Module) -> bool:
+    """Without TRL's own arguments, such a ``forward`` does what that of the class does."""
+    before = libraries.forward_before_trl(module)
+    return isinstance(before, lookahead.Lookahead) or getattr(before, "__func__", None) is type(module).forward
 
 
 def _holds(value: Any, live: set[int], seen: set[int], is_shared: bool) -> bool:

@@ -1,0 +1,167 @@
+"""Which stops of a callback a later start of transformers' trainer continues, and with which result."""
+
+import shutil
+
+import pytest
+import torch
+import transformers
+from transformers.trainer_callback import ExportableState
+from transformers_scripts import RATE, RULE, Crash, Unsized, assert_equal, finish, samples, start, trainer_in
+
+import evershard as es
+import evershard.torch as est
+
+pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning")
+SGD = {"optim": "sgd", "learning_rate": RATE, "max_steps": 12, "logging_steps": 2}
+BEST = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+BEST.update(load_best_model_at_end=True, metric_for_best_model="distance", greater_is_better=False)
+
+
+class Budget(transformers.TrainerCallback):
+    """Stops once this process has taken some steps."""
+
+    def __init__(self, steps, hook="on_step_end", saves=False):
+        self.left = steps
+        self.saves = saves
+        setattr(self, hook, self.check)
+
+    def on_optimizer_step(self, *_, **__):
+        self.left -= 1
+
+    def check(self, args, state, control, **_):
+        if self.left <= 0:
+            control.should_training_stop = True
+            control.should_save |= self.saves
+
+
+class ExportedBudget(Budget, ExportableState):
+    def state(self):
+        return {"args": {}, "attributes": {}}
+
+
+class StopAt(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop |= state.global_step == 3
+
+
+def job(directory, *callbacks, data=None, **arguments):
+    trainer = trainer_in(directory, data=data, given={"callbacks": list(callbacks)}, **{**SGD, **arguments})
+    trainer.compute_metrics = lambda _: {"distance": abs(trainer.state.global_step - 2)}
+    return trainer
+
+
+def losses_of(trainer):
+    return [line["loss"] for line in trainer.state.log_history if "loss" in line]
+
+
+# An epoch has five batches.
+@pytest.mark.parametrize(
+    ("budget", "arguments", "ends"),
+    [
+        ((4,), {}, [4, 8, 12]),
+        ((5,), {}, [5, 10, 12]),
+        ((4,), {"gradient_accumulation_steps": 2}, [4, 8, 12]),
+        ((4,), {"data": Unsized(samples(10))}, [4, 8, 12]),
+        ((4, "on_epoch_end"), {}, [5, 10, 12]),
+        ((3, "on_save"), {"save_strategy": "steps", "save_steps": 2}, [4, 8, 12]),
+        ((4,), BEST, [4, 8, 12]),
+    ],
+    ids=["inside", "boundary", "accumulated", "no length", "epoch's end", "save", "best"],
+)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_jobs_with_a_time_limit_end_as_one_long_job(small, name, tmp_path, budget, arguments, ends, overlap):
+    def note_last(trainer):
+        original = trainer._finalize_training
+        trainer._finalize_training = lambda *args: last.append(est.materialize(trainer.model)) or original(*args)
+        return trainer
+
+    last = []
+    for end in ends:
+        trainer = note_last(job(tmp_path / "jobs", Budget(*budget), **arguments))
+        weights = finish(small, name, trainer, if_stopped="continue", overlap=overlap)
+        assert trainer.state.global_step == end
+    whole = note_last(job(tmp_path / "whole", **arguments))
+    torch.testing.assert_close(weights, finish(small, f"{name}-whole", whole), rtol=0, atol=0)
+    torch.testing.assert_close(last[-2].state_dict(), last[-1].state_dict(), rtol=0, atol=0)
+    assert losses_of(trainer) == losses_of(whole)
+
+
+def test_a_stop_lasts_until_the_script_asks_to_continue(small, name, tmp_path, capsys):
+    def steps_after(*callbacks, resume=None):
+        trainer = job(tmp_path, *callbacks)
+        est.run_trainer(small, name, trainer, RULE, directory=tmp_path)
+        return trainer.train(resume).global_step
+
+    assert [steps_after(Budget(3)), steps_after(Budget(3)), steps_after()] == [3, 3, 3]
+    assert "stopped at step 3 by Budget: if that was a time limit, pass if_stopped=" in capsys.readouterr().err
+    with pytest.raises(MemoryError):
+        steps_after(Budget(3), Crash(3), resume=True)
+    assert [steps_after(Budget(3), resume=True), steps_after(resume=True)] == [6, 12]
+
+
+@pytest.mark.parametrize(
+    ("make", "end"),
+    [
+        (lambda: [StopAt()], 3),
+        (lambda: [ExportedBudget(3)], 3),
+        (lambda: [Budget(3, "on_evaluate")], 4),
+        (lambda: [Budget(3, "on_log")], 4),
+        (lambda: [transformers.EarlyStoppingCallback(2)], 6),
+        (lambda: [Budget(6), transformers.EarlyStoppingCallback(2)], 6),
+    ],
+    ids=["lasting reason", "exported", "evaluation", "log", "early stopping", "early stopping at the limit"],
+)
+def test_other_stops_are_final(small, name, tmp_path, make, end):
+    results = []
+    for _ in range(3):
+        trainer = job(tmp_path, *make(), **BEST)
+        results.append(finish(small, name, trainer, if_stopped="continue"))
+        assert trainer.state.global_step == end
+    torch.testing.assert_close(results[0], results[2], rtol=0, atol=0)
+
+
+def test_missing_last_weights_are_reported(small, name, tmp_path):
+    finish(small, name, job(tmp_path, Budget(4), **BEST), if_stopped="continue")
+    shutil.rmtree(tmp_path / "output" / "checkpoint-4")
+    with pytest.warns(es.StateWarning, match="continues from the weights that load_best_model_at_end has loaded"):
+        finish(small, name, job(tmp_path, Budget(4), **BEST), if_stopped="continue")
+
+
+def test_two_ranks_continue_after_a_time_limit_and_a_kill(small, name, tmp_path):
+    def limited(steps):
+        def given(_):
+            return {"callbacks": [Budget(steps)]}
+
+        return {"arguments": {**SGD, **BEST}, "ranks": 2, "given": given, "options": {"if_stopped": "continue"}}
+
+    assert start(limited(8), tmp_path / name, small.endpoints)["counts"][0] == 8
+    assert start(limited(8), tmp_path / name, small.endpoints, ("on_step_begin", 8)) is None
+    ours = start(limited(8), tmp_path / name, small.endpoints)
+    assert_equal(ours, start(limited(20), tmp_path / f"{name}-whole", small.endpoints))
+
+
+class Seen(transformers.Trainer):
+    def compute_loss(self, model, inputs, **options):
+        self.seen.append((self.state.global_step, inputs["labels"].tolist()))
+        return super().compute_loss(model, inputs, **options)
+
+
+@pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4), (4, 1)])
+@pytest.mark.parametrize("crash_at", [2, 4, 5])
+def test_another_batch_size_with_the_same_step_trains_each_sample_once(small, name, tmp_path, before, after, crash_at):
+    def attempt(name, size, crash_at=None):
+        options = {"per_device_train_batch_size": size, "gradient_accumulation_steps": 4 // size, "max_steps": -1}
+        given = {"callbacks": [Crash(crash_at)]}
+        trainer = trainer_in(tmp_path, data=samples(14), given=given, kind=Seen, num_train_epochs=2, **options)
+        trainer.seen = seen.setdefault(name, [])
+        finish(small, name, trainer)
+
+    def by_step(name):
+        return [(step, one) for step, batch in seen[name] for one in batch]
+
+    seen = {}
+    with pytest.raises(MemoryError):
+        attempt(name, before, crash_at)
+    attempt(name, after)
+    attempt(f"{name}-whole", before)
+    assert by_step(name) == by_step(f"{name}-whole")
