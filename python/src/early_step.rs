@@ -102,12 +102,11 @@ impl EarlyStep {
         meanwhile: Option<Bound<'py, PyAny>>,
     ) -> PyResult<Option<(Vec<Rows<'py>>, bool)>> {
         let (step, mut pulls) = (self.step.get()?.clone(), Vec::with_capacity(requests.len()));
-        let ahead = self.ahead.get().cloned();
         let mut probed = None;
         for request in requests {
             pulls.push(match request {
                 Wanted::Started(ahead) => {
-                    if probed.is_none() && self.ahead.get().is_some() {
+                    if probed.is_none() && ahead.get().is_extended() {
                         probed = Some(ahead.get().table()?.clone());
                     }
                     ahead.get().take_pull()?
@@ -115,6 +114,8 @@ impl EarlyStep {
                 Wanted::New(table, ids) => RowsAhead::unstarted(table.get().table()?, ids.as_slice()?),
             });
         }
+        // The later micro-batches of a step were not pulled ahead.
+        let ahead = self.ahead.get().filter(|_| probed.is_some()).cloned();
         let pull = async move {
             // Another client may have written since the rows were pulled ahead.
             let indexes = match &probed {

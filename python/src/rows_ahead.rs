@@ -1,5 +1,6 @@
 //! Rows that are pulled in the background for a later step.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use evershard::{CachedRows, Error, Table};
@@ -25,6 +26,7 @@ pub(crate) struct RowsAhead {
     floats: usize,
     table: ProcessBound<Table>,
     pull: ProcessBound<Mutex<Option<Pull>>>,
+    is_extended: AtomicBool,
 }
 
 impl RowsAhead {
@@ -37,7 +39,12 @@ impl RowsAhead {
     pub(crate) fn extend(&self) -> PyResult<(Pull, oneshot::Sender<(CachedRows, bool)>)> {
         let (earlier, (sender, pull)) = (self.take_pull()?, oneshot::channel());
         *self.pull.get()?.lock().unwrap_or_else(PoisonError::into_inner) = Some(pull);
+        self.is_extended.store(true, Ordering::Relaxed);
         Ok((earlier, sender))
+    }
+
+    pub(crate) fn is_extended(&self) -> bool {
+        self.is_extended.load(Ordering::Relaxed)
     }
 
     pub(crate) fn table(&self) -> PyResult<&Table> {
@@ -72,6 +79,7 @@ impl RowsAhead {
                 floats: ids.len() * table.dim(),
                 table: ProcessBound::new(table.clone()),
                 pull: ProcessBound::new(Mutex::new(Some(pull))),
+                is_extended: AtomicBool::new(false),
             });
         }
         let pull = async move {

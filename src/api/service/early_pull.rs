@@ -29,12 +29,13 @@ use futures_util::future::join_all;
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::early_rows::Changes;
 use super::pull::{INLINE_BYTES_MAX, check_limits, reply_of};
 use super::pull_reply::check_sections;
 use super::step::StepHandler;
 use super::summed::{LOOK_EVERY, sum_of};
 use super::write_access::leading;
-use super::{ParameterHandler, RequestError, early_rows};
+use super::{ParameterHandler, RequestError};
 
 /// The client asks again after this long.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -43,7 +44,7 @@ const WAITING_BYTES: usize = 4 << 10;
 
 /// Where a shard's answer comes from.
 pub(super) enum Source {
-    /// The rows before the step, and its sum.
+    /// The stored rows, and the step's sum for those that lack it.
     Sum(Arc<AnnouncedStep>, Arc<StepParts>),
     Applied {
         waited: bool,
@@ -139,7 +140,7 @@ impl EarlyPulls<'_> {
             if progress.has(step) {
                 return Ok(Source::Applied { waited });
             }
-            let publication = self.publication(worker, step).filter(|_| progress.begun(step).is_none());
+            let publication = self.publication(worker, step);
             if let Some(announced) = publication.and_then(|known| replica.steps.announced(term, known)) {
                 return self.sum(&replica, announced).await;
             }
@@ -170,25 +171,48 @@ impl EarlyPulls<'_> {
             Source::Sum(step, sum) => (step, sum),
             Source::Applied { waited } => return Ok(ShardRows { waited, ..self.read_plainly(pull).await? }),
         };
-        let (group, number) = (pull.group, step.publication.step);
-        let machine = Arc::clone(&self.steps.replicas.shard(group)?.machine);
-        let before = self.read_before(&pull, machine.rows().applied()).await?;
-        let bytes = self.service.puller.asked_bytes(std::slice::from_ref(&pull));
-        let is_cold = machine.rows().may_lack_rows();
-        let update =
-            move || early_rows::after_step(&machine, (&step.publication, &sum), (&pull, before), is_cold);
-        let updated = if is_cold {
-            self.service.cold_pool.run_in(self.service.budget.admit_cold(bytes, group)?, update).await
-        } else {
-            self.steps.read_pool.run_unless(bytes <= INLINE_BYTES_MAX, update).await
+        let mut changes = self.changes(&pull, (&step, &sum), false).await?;
+        if changes.is_none() {
+            changes = self.changes(&pull, (&step, &sum), true).await?;
+        }
+        let Some(changes) = changes else {
+            let group = pull.group;
+            // This reports an error that lasts, such as a dropped table.
+            self.read_plainly(pull).await?;
+            return Err(not_yet(group, step.publication.step));
         };
-        let rows = updated.map_err(|error| error.in_group(group))?.ok_or_else(|| not_yet(group, number))?;
+        // Only now, so that these rows have all parts of the step that the changes leave out.
+        let stored = self.read_stored(&pull, changes.index).await?;
         metrics::counter!(metric::EARLY_PULLS_TOTAL).increment(1);
-        Ok(rows)
+        Ok(changes.onto(stored))
+    }
+
+    /// With `between_entries`, it waits for the entry that is being applied, and no other can overtake it.
+    async fn changes(
+        &self,
+        pull: &ShardPull,
+        (step, sum): (&Arc<AnnouncedStep>, &Arc<StepParts>),
+        between_entries: bool,
+    ) -> Result<Option<Changes>, RequestError> {
+        let group = pull.group;
+        let machine = Arc::clone(&self.steps.replicas.shard(group)?.machine);
+        let bytes = self.service.puller.asked_bytes(std::slice::from_ref(pull));
+        let is_cold = machine.rows().may_lack_rows();
+        let (pull, step, sum) = (pull.clone(), Arc::clone(step), Arc::clone(sum));
+        let compute = move || {
+            let _applier = between_entries.then(|| machine.lock_applier());
+            Changes::of(&machine, (&step.publication, &sum), &pull, is_cold)
+        };
+        let computed = if is_cold {
+            self.service.cold_pool.run_in(self.service.budget.admit_cold(bytes, group)?, compute).await
+        } else {
+            self.steps.read_pool.run_unless(bytes <= INLINE_BYTES_MAX && !between_entries, compute).await
+        };
+        computed.map_err(|error| error.in_group(group))
     }
 
     /// Usually the log has not grown since the client's copy. A pull without keys then proves that no row has changed.
-    async fn read_before(&self, pull: &ShardPull, applied: u64) -> Result<ShardRows, RequestError> {
+    async fn read_stored(&self, pull: &ShardPull, applied: u64) -> Result<ShardRows, RequestError> {
         if let Some(oldest) = pull.newer_than.iter().copied().min().filter(|oldest| *oldest >= applied.max(1))
         {
             let empty = ShardPull { counts: vec![0; pull.counts.len()], keys: Bytes::new(), ..pull.clone() };

@@ -1,40 +1,80 @@
-//! Makes the reply to a pull from the rows before a step and the step's sum.
+//! Makes the reply to a pull from the stored rows and a step's sum, also while the step is partly applied.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use evershard_proto::v1::{ShardPull, ShardRows, StepPublication};
 use evershard_shard::ShardMachine;
 use evershard_shard::apply::{Preview, StepParts};
 
-/// Replaces the rows of `before`, a reply to `pull`, that the step changes, and adds those that it lacks. Returns `None` if the
-/// step has begun to apply, or the rows cannot be read now.
-pub(super) fn after_step(
-    machine: &ShardMachine,
-    (publication, sum): (&StepPublication, &StepParts),
-    (pull, before): (&ShardPull, ShardRows),
-    may_read_disk: bool,
-) -> Option<ShardRows> {
-    let (rows, step) = (machine.rows(), publication.step);
-    // In this order: an entry records the step's progress before it counts as applied.
-    let index = rows.applied();
-    let progress = machine.step_progress(publication.job).unwrap_or_default();
-    if progress.has(step) || progress.begun(step).is_some() {
-        return None;
+/// What a step has yet to make of the rows of one pull.
+pub(super) struct Changes {
+    /// The log index of the rows that they were computed from. The step's other rows are stored by then.
+    pub(super) index: u64,
+    sections: Vec<Section>,
+}
+
+/// The changes to one table.
+struct Section {
+    keys: usize,
+    row_floats: usize,
+    /// Among the section's keys, ascending.
+    positions: Vec<usize>,
+    weights: Vec<f32>,
+}
+
+impl Changes {
+    /// Returns `None` if an entry has changed one of the rows meanwhile, or they cannot be read now.
+    pub(super) fn of(
+        machine: &ShardMachine,
+        (publication, sum): (&StepPublication, &StepParts),
+        pull: &ShardPull,
+        may_read_disk: bool,
+    ) -> Option<Self> {
+        let (rows, step) = (machine.rows(), publication.step);
+        // In this order: an entry records the step's progress before it counts as applied.
+        let index = rows.applied();
+        let progress = machine.step_progress(publication.job).unwrap_or_default();
+        let applied_parts = progress.begun(step).unwrap_or((u32::from(progress.has(step)), 1));
+        if applied_parts.0 > 0 && progress.index > index {
+            return None;
+        }
+        let arithmetic = machine.lock_state().metadata.arithmetic;
+        let preview = Preview { rows, sum, step, index, applied_parts, arithmetic, may_read_disk };
+        let (reader, mut sections, mut first) = (machine.reader(), Vec::new(), 0);
+        for (table, count) in pull.tables.iter().zip(&pull.counts) {
+            let count = *count as usize;
+            let keys = &pull.keys[first * 8..][..count * 8];
+            let schema = reader.check(*table, keys).ok()?;
+            let keys = keys.as_chunks().0.iter().map(|raw| u64::from_le_bytes(*raw));
+            let row_floats = schema.shape().dim as usize;
+            let mut section = Section { keys: count, row_floats, positions: Vec::new(), weights: Vec::new() };
+            preview.changed_rows(&schema, keys, |position, weights| {
+                section.positions.push(position);
+                section.weights.extend_from_slice(weights);
+            })?;
+            sections.push(section);
+            first += count;
+        }
+        Some(Changes { index, sections })
     }
-    let arithmetic = machine.lock_state().metadata.arithmetic;
-    let preview = Preview { rows, sum, step, index, arithmetic, may_read_disk };
-    let (reader, is_partial) = (machine.reader(), !before.marks.is_empty());
-    let marks = if is_partial { before.marks.to_vec() } else { vec![1; pull.keys.len() / 8] };
-    let (mut merge, mut first) = (Merge { old: &before.rows, marks, next: 0, rows: BytesMut::new() }, 0);
-    for (table, count) in pull.tables.iter().zip(&pull.counts) {
-        let keys = &pull.keys[first * 8..][..*count as usize * 8];
-        let schema = reader.check(*table, keys).ok()?;
-        let keys = keys.as_chunks().0.iter().map(|raw| u64::from_le_bytes(*raw));
-        preview.changed_rows(&schema, keys, |position, weights| merge.replace(first + position, weights))?;
-        first += *count as usize;
-        merge.keep_until(first, schema.shape().dim as usize * 4);
+
+    /// Replaces the changed rows of `stored`, and adds those that it lacks. That reply must include the log up to `index`.
+    pub(super) fn onto(&self, stored: ShardRows) -> ShardRows {
+        let is_partial = !stored.marks.is_empty();
+        let keys: usize = self.sections.iter().map(|section| section.keys).sum();
+        let marks = if is_partial { stored.marks.to_vec() } else { vec![1; keys] };
+        let (mut merge, mut first) = (Merge { old: &stored.rows, marks, next: 0, rows: BytesMut::new() }, 0);
+        for section in &self.sections {
+            let changed = section.weights.chunks_exact(section.row_floats);
+            for (position, weights) in section.positions.iter().zip(changed) {
+                merge.replace(first + position, weights);
+            }
+            first += section.keys;
+            merge.keep_until(first, section.row_floats * 4);
+        }
+        let (marks, rows) = (if is_partial { merge.marks.into() } else { Bytes::new() }, merge.rows.freeze());
+        let index = stored.index.min(self.index);
+        ShardRows { rows_crc32: crc32fast::hash(&rows), rows, marks, index, ..stored }
     }
-    let (marks, rows) = (if is_partial { merge.marks.into() } else { Bytes::new() }, merge.rows.freeze());
-    Some(ShardRows { rows_crc32: crc32fast::hash(&rows), rows, marks, ..before })
 }
 
 struct Merge<'a> {

@@ -1,7 +1,7 @@
 //! Computes what a step will make of some rows, on copies. Nothing is stored.
 //!
-//! The step may begin to apply meanwhile. Every row that it has changed is then newer than [`Preview::index`], and the preview
-//! gives up instead of applying the step twice.
+//! It leaves out the parts of the step that are applied already. Another part may be applied meanwhile. Every row that it has
+//! changed is then newer than [`Preview::index`], and the preview gives up instead of applying the step twice.
 
 use evershard_model::TableSchema;
 use evershard_model::optimizer::Arithmetic;
@@ -17,14 +17,16 @@ pub struct Preview<'a> {
     /// Must be indexed.
     pub sum: &'a StepParts,
     pub step: u64,
-    /// A log index that includes the job's earlier steps, and no part of this one.
+    /// A log index that includes the job's earlier steps, and exactly the `applied_parts` of this one.
     pub index: u64,
+    /// How many, and of how many. The second is at least 1.
+    pub applied_parts: (u32, u32),
     pub arithmetic: Arithmetic,
     pub may_read_disk: bool,
 }
 
 impl Preview<'_> {
-    /// Gives `take` the position and the stored weights of each key whose row the step changes, in ascending order. Returns
+    /// Gives `take` the position and the stored weights of each key whose row the step will change, in ascending order. Returns
     /// `None` if it gives up.
     pub fn changed_rows(
         &self,
@@ -33,8 +35,11 @@ impl Preview<'_> {
         mut take: impl FnMut(usize, &[f32]),
     ) -> Option<()> {
         let (shape, find) = (schema.shape(), self.sum.finder(schema.number()));
+        let (applied, of) = self.applied_parts;
+        let parts = self.sum.ranges(of);
+        let due = keys.enumerate().filter(|(_, key)| parts.number_of(*key) >= applied);
         let (keys, sums): (Vec<_>, Vec<_>) =
-            keys.enumerate().filter_map(|(position, key)| Some((key, (position, find(key)?)))).unzip();
+            due.filter_map(|(position, key)| Some((key, (position, find(key)?)))).unzip();
         let (headers, mut floats) = self.copy_rows(schema, &keys)?;
         let (policy, lr) = (step::policy_for_sums(schema), self.sum.rate(schema.number()));
         let mut update = RowUpdate::of_step(schema, policy, self.arithmetic, self.step, lr);

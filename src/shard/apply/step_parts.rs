@@ -93,7 +93,7 @@ impl StepParts {
         let bytes = self.bytes();
         let mut of = (bytes.div_ceil(PUSH_BODY_BYTES_MAX) as u32).clamp(1, PARTS_MAX);
         while of < PARTS_MAX && bytes > STEP_BODY_BYTES_HARD_MAX / 4 {
-            let (ranges, mut sizes) = (EqualRanges::new(self.keys, of), vec![0usize; of as usize]);
+            let (ranges, mut sizes) = (self.ranges(of), vec![0usize; of as usize]);
             for (_, table) in &self.tables {
                 let row_bytes = self.row_bytes(table);
                 table.keys.iter().for_each(|key| sizes[ranges.number_of(*key) as usize] += row_bytes);
@@ -107,11 +107,16 @@ impl StepParts {
         of
     }
 
+    /// The keys of each of `of` parts.
+    pub(super) fn ranges(&self, of: u32) -> EqualRanges {
+        EqualRanges::new(self.keys, of)
+    }
+
     /// Assigns every row to one of `of` parts.
     pub fn divide(&self, of: u32) -> Division {
         let rows: usize = self.tables.iter().map(|(_, table)| table.keys.len()).sum();
         let mut parts = Vec::from_iter((0..of).map(|_| Vec::with_capacity(rows / of as usize * 9 / 8)));
-        let ranges = EqualRanges::new(self.keys, of);
+        let ranges = self.ranges(of);
         for (at, (_, table)) in (0..).zip(&self.tables) {
             for (place, key) in (0..).zip(&table.keys) {
                 parts[ranges.number_of(*key) as usize].push((at, place));

@@ -22,8 +22,8 @@ pub struct CachedRows {
     /// only for one recovery epoch and table number.
     indexes: Arc<BTreeMap<u64, u64>>,
     valid_for: (u64, u32),
-    /// If `rows` have the result of a step that may not have committed: the indexes that it was computed from.
-    pub(crate) early: Option<Arc<BTreeMap<u64, u64>>>,
+    /// If `rows` have the result of a step that may not have committed: its number, and the indexes that it was computed from.
+    pub(crate) early: Option<(u64, Arc<BTreeMap<u64, u64>>)>,
 }
 
 impl CachedRows {
@@ -103,7 +103,7 @@ pub(crate) fn refresh_together<'a>(
                 let indexes = Arc::new(std::mem::take(&mut pulled.indexes));
                 for copy in copies {
                     match after_step {
-                        Some(_) => copy.early = Some(Arc::clone(&indexes)),
+                        Some((_, step)) => copy.early = Some((step, Arc::clone(&indexes))),
                         None => copy.indexes = Arc::clone(&indexes),
                     }
                 }

@@ -103,7 +103,7 @@ impl EarlyStep {
     /// Returns the rows of each copy after the step, and whether a shard has waited for the commit. It transfers only what the
     /// copies lack. The worker must tick meanwhile, because shards that cannot know the result answer when they have applied it.
     ///
-    /// What was pulled ahead is used if it misses no write up to the `indexes`.
+    /// What was pulled ahead for this step is used if it misses no write up to the `indexes`.
     ///
     /// # Errors
     /// As [`crate::Table::pull`]; FENCED. The copies must be of one client.
@@ -113,8 +113,9 @@ impl EarlyStep {
         indexes: &BTreeMap<u64, u64>,
     ) -> Result<(Vec<Vec<f32>>, bool), Error> {
         let is_current = |(group, index): (&u64, &u64)| indexes.get(group).is_some_and(|now| now <= index);
-        let is_due =
-            |copy: &&mut CachedRows| copy.early.as_ref().is_none_or(|then| !then.iter().all(is_current));
+        let is_due = |copy: &&mut CachedRows| {
+            copy.early.as_ref().is_none_or(|(step, then)| *step != self.step || !then.iter().all(is_current))
+        };
         let mut due = Vec::from_iter(copies.iter_mut().filter(is_due));
         let waited =
             !due.is_empty() && refresh_together(&mut due, Some((self.worker, self.step))).await?.waited;
