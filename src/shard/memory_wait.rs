@@ -30,6 +30,7 @@ impl MemoryWait {
         let has_failed = || self.waits_in_vain.load(Ordering::Relaxed);
         while budget.is_exhausted() && is_mostly_dirty(rows) && since.elapsed() < PATIENCE && !has_failed() {
             self.waits_for_flush.store(true, Ordering::Relaxed);
+            budget.note_wait();
             std::thread::sleep(PAUSE);
         }
         self.waits_for_flush.store(false, Ordering::Relaxed);

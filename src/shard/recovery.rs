@@ -44,6 +44,8 @@ pub(crate) struct PendingCleanup {
     /// The store's size when that estimate was last updated, and the compaction that it leaves out.
     pub(crate) disk_bytes: u64,
     pub(crate) reclaiming_since: Option<Instant>,
+    /// A run has dropped a table at this time, and `obsolete_bytes` still includes that table.
+    pub(crate) dropped_at: Option<Instant>,
     /// A compaction has failed, and the next one waits until then.
     pub(crate) retry_at: Option<Instant>,
     /// A compaction of the whole store was started since it was opened.

@@ -102,10 +102,14 @@ fn run(shared: &Shared, budget: &Arc<MemoryBudget>) {
             let bytes = there().map(|rows| rows.store().index_bytes()).sum();
             stores.set(charge_for(bytes, budget.limit().unwrap_or(u64::MAX)));
         }
-        if !budget.is_crowded() {
+        let has_waited = budget.take_waited();
+        if !budget.is_crowded() && !has_waited {
             continue;
         }
         let node = there().map(|rows| sweep::demand(&rows)).fold(Demand::default(), Demand::plus);
+        if has_waited {
+            there().for_each(|rows| sweep::yield_spare_memory(&rows, node));
+        }
         there().for_each(|rows| sweep::sweep(&rows, node));
     }
 }

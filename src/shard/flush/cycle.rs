@@ -1,6 +1,7 @@
 //! One flush cycle of one replica.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use bytes::Bytes;
 use evershard_raft::state_machine::{LogPosition, SnapshotMark};
@@ -17,6 +18,8 @@ use crate::{PendingCleanup, ShardError, ShardMachine, store_position};
 const ROWS_PER_LOCK: usize = if cfg!(test) { 2 } else { 256 };
 /// Slots looked at for dirty bits under one taking of the lock.
 const SLOTS_PER_LOCK: u32 = 1 << 20;
+/// Fewer bytes of a table are cheap to rewrite.
+const OWN_FILE_BYTES_MIN: u64 = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 
 /// What a cycle did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -329,6 +332,9 @@ impl Cycle<'_> {
         // No build that lacks the compact format can hold a 16-bit table.
         let is_half = self.machine.rows().schemas().get(&number).is_some_and(|it| it.precision().is_half());
         run.set_format(if is_half { RowFormat::Compact } else { RowFormat::Fixed });
+        if self.needs_own_file(number, dirty.len()) {
+            run.begin_file().map_err(|error| self.store_error(error))?;
+        }
         let mut copies = Copies::default();
         let shape = self.machine.rows().read().table(number).map(Table::shape);
         let at_once = shape.map_or(ROWS_PER_LOCK, |shape| rows_a_lock(ROWS_PER_LOCK, shape));
@@ -349,6 +355,16 @@ impl Cycle<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether a table's rows begin a new file, so that the drop of the table which they replace does not rewrite them. Tables
+    /// that are being restored have the highest numbers. In the run that drops, they are known only by their size.
+    fn needs_own_file(&self, number: u32, dirty_rows: usize) -> bool {
+        let rows = self.machine.rows();
+        let first_loading =
+            rows.schemas().iter().filter(|(_, schema)| schema.is_loading()).map(|(number, _)| *number).min();
+        let bytes = rows.read().table(number).map_or(0, space::row_bytes) * dirty_rows as u64;
+        first_loading == Some(number) || (!self.noted.unsettled.is_empty() && bytes >= OWN_FILE_BYTES_MIN)
     }
 
     /// The rows that the flush owes, in order of their keys.
@@ -372,6 +388,9 @@ impl Cycle<'_> {
             space::count_rewrite(cleanup, self.tombstones.len(), self.noted.live_bytes);
         } else {
             space::count_run(self.machine, cleanup, run_bytes, self.noted.live_bytes);
+            if !self.noted.unsettled.is_empty() {
+                cleanup.dropped_at = Some(Instant::now());
+            }
         }
         cleanup.tombstones.extend(self.tombstones);
         // Replay begins behind these: nobody needs them any more. The store forgets its own when it compacts.

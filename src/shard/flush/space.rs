@@ -5,6 +5,8 @@
 //! so it needs less disk space than a compaction under load. All other stores rely on RocksDB's compaction, which is
 //! started here when half of a store is obsolete, or 40 % if the disk is short, and down to 3 % as it fills. If the store is that
 //! obsolete again before the compaction ends, pushes are slowed until then. A compaction that fails is started again.
+//!
+//! A dropped table needs neither: its files are deleted, and RocksDB merges those that it shares with other tables.
 
 use std::time::{Duration, Instant};
 
@@ -23,6 +25,8 @@ const LARGE_OBSOLETE_PERCENT: u64 = 52;
 const OBSOLETE_PERCENT_MIN: u64 = 3;
 /// After a failed compaction, the next one waits as long as that took, and at least this long.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+/// How long a drop waits for RocksDB to start its merge. Other stores may have the threads.
+const MERGE_STARTS_WITHIN: Duration = Duration::from_secs(60);
 /// Below this size, compacting a store is cheaper than creating a new one.
 const STORE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 2 << 20 };
 /// Less is not worth a compaction.
@@ -40,7 +44,7 @@ pub(super) fn prepare_rewrite(machine: &ShardMachine, cleanup: &PendingCleanup) 
         return false;
     }
     let on_disk = machine.store().metrics().disk_bytes;
-    let obsolete = cleanup.obsolete_bytes.unwrap_or(0);
+    let obsolete = cleanup.obsolete_bytes.filter(|_| cleanup.dropped_at.is_none()).unwrap_or(0);
     // After this flush, if its rows are not new.
     let is_due = obsolete >= on_disk / 4 && is_due(obsolete + dirty, on_disk + dirty, OBSOLETE_PERCENT);
     let kept_above = machine.lock_state().metadata.kept_above;
@@ -124,6 +128,7 @@ pub(super) fn count_merges(machine: &ShardMachine, cleanup: &mut PendingCleanup)
         cleanup.has_reclaimed = false;
         cleanup.retry_at = Some(Instant::now() + since.elapsed().max(RETRY_PAUSE_MIN));
     }
+    count_drop(machine, cleanup);
     // An idle store has no run to be measured after.
     if cleanup.obsolete_bytes.is_none() {
         let live = live_bytes(&machine.rows().read());
@@ -133,10 +138,25 @@ pub(super) fn count_merges(machine: &ShardMachine, cleanup: &mut PendingCleanup)
     }
 }
 
+/// Accounts for a dropped table, once RocksDB's merge of its range has ended: no more is obsolete than what is left beside the
+/// live rows.
+fn count_drop(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
+    let is_merged = |at: &mut Instant| {
+        let (is_running, is_pending) = machine.store().merges();
+        !is_running && (!is_pending || at.elapsed() >= MERGE_STARTS_WITHIN)
+    };
+    if cleanup.dropped_at.take_if(is_merged).is_some() {
+        cleanup.disk_bytes = machine.store().disk_bytes();
+        let left = cleanup.disk_bytes.saturating_sub(cleanup.live_bytes);
+        cleanup.obsolete_bytes = cleanup.obsolete_bytes.map(|obsolete| obsolete.min(left));
+    }
+}
+
 /// Accounts for a committed rewrite, which leaves nothing obsolete but its tombstones.
 pub(super) fn count_rewrite(cleanup: &mut PendingCleanup, tombstones: usize, live: Option<u64>) {
     (cleanup.obsolete_bytes, cleanup.disk_bytes) = (Some(tombstones as u64 * STORED_HEAD_BYTES), 0);
     (cleanup.live_bytes, cleanup.reclaiming_since) = (live.unwrap_or(0), None);
+    cleanup.dropped_at = None;
 }
 
 /// Compacts the store if it is due. RocksDB can tell neither new rows from overwritten ones, nor tombstones from small
@@ -155,9 +175,10 @@ pub(super) fn reclaim(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
     };
     let may_start = !lacks_disk
         && cleanup.reclaiming_since.is_none()
+        && cleanup.dropped_at.is_none()
         && cleanup.retry_at.is_none_or(|at| at <= Instant::now());
     let has_started = may_start && is_due(percent) && store.reclaim_space();
-    let is_late = !has_started && obsolete >= LATE_BYTES_MIN && is_due(usual);
+    let is_late = !has_started && cleanup.dropped_at.is_none() && obsolete >= LATE_BYTES_MIN && is_due(usual);
     let mut backlog = machine.backlog.lock();
     (backlog.is_late, backlog.waiting) = (is_late, obsolete);
     if has_started {

@@ -1,7 +1,7 @@
 //! The node's budget for rows in memory, over all its replicas.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use evershard_process::failpoints::scaled;
 
@@ -19,6 +19,8 @@ pub struct MemoryBudget {
     used: AtomicU64,
     /// Replicas that have yet to warm up.
     cold: AtomicUsize,
+    /// Apply has waited for memory since the sweeper's last turn.
+    has_waited: AtomicBool,
 }
 
 impl MemoryBudget {
@@ -27,7 +29,13 @@ impl MemoryBudget {
     pub fn new(limit: u64) -> Arc<Self> {
         let limit = if limit == 0 { u64::MAX } else { scaled("memory::limit", limit) };
         let hard_limit = scaled("memory::hard_limit", limit.saturating_add(limit / 32)).max(limit);
-        Arc::new(MemoryBudget { limit, hard_limit, used: AtomicU64::new(0), cold: AtomicUsize::new(0) })
+        Arc::new(MemoryBudget {
+            limit,
+            hard_limit,
+            used: AtomicU64::new(0),
+            cold: AtomicUsize::new(0),
+            has_waited: AtomicBool::new(false),
+        })
     }
 
     /// Rows are never let go of.
@@ -75,6 +83,15 @@ impl MemoryBudget {
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.used() > self.hard_limit()
+    }
+
+    pub(crate) fn note_wait(&self) {
+        self.has_waited.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether apply has waited for memory since the last call.
+    pub(crate) fn take_waited(&self) -> bool {
+        self.has_waited.swap(false, Ordering::Relaxed)
     }
 
     /// Near the limit: rows that nobody uses should go before others need their place.

@@ -5,11 +5,15 @@
 //! first would keep what there is, used or not. So a table to which hardly a row comes, while many come to the others of the node, lets
 //! go of its unused rows, and gives back the memory that they leave empty, for as long as the node is near its budget.
 //!
+//! That takes half a minute, which is too slow for a restore: its new shards would flush again and again for lack of memory. So
+//! while apply waits, each such table gives back a piece of memory in every turn, if its unused rows fill one.
+//!
 //! Not here: which rows are unused (`evershard_storage::table`, `residency`), making room for rows at hand (`rows`).
 
-use evershard_storage::table::Table;
+use evershard_storage::table::{RowRef, Table};
 
 use super::rows::Rows;
+use super::table_entry::TableEntry;
 
 /// Slots of each table that one turn looks at, and rows that go in it: pulls and pushes wait as long.
 const SWEPT_AT_ONCE: u32 = 1 << 16;
@@ -18,6 +22,8 @@ const EVICTED_AT_ONCE: u32 = 1 << 13;
 const GIVEN_BACK_AT_ONCE: u32 = 1 << 12;
 /// The hand of a table with memory to spare takes so many turns around it: rows that are used every half minute stay.
 const SPARE_TURNS: u32 = 256;
+/// How often one turn takes the lock for a table that is to yield memory at once.
+const YIELD_LOCKS_MAX: u32 = 32;
 
 /// Bytes of rows that came to memory lately, and of the memory that they came to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -80,6 +86,44 @@ pub(crate) fn sweep(rows: &Rows, node: Demand) {
         }
         set.account();
     }
+}
+
+/// For a turn in which apply has waited for memory: the tables that can spare it drop their unused rows at once.
+pub(crate) fn yield_spare_memory(rows: &Rows, node: Demand) {
+    let is_spare = |table: &Table| Demand::of(table).is_spare_in(node, table.row_bytes());
+    let spare = Vec::from_iter(
+        rows.read().tables().iter().filter(|(_, table)| is_spare(table)).map(|(number, _)| *number),
+    );
+    for number in spare {
+        for lock in 0..YIELD_LOCKS_MAX {
+            let mut set = rows.write();
+            let Some(entry) = set.table_mut(number) else { break };
+            let is_done = yield_some(entry, lock * EVICTED_AT_ONCE);
+            set.account();
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
+/// One step of [`yield_spare_memory`], after it has looked at `seen` slots. True if no other step would help in this turn.
+fn yield_some(mut entry: TableEntry<'_>, seen: u32) -> bool {
+    let slots = entry.table.slots();
+    let piece = entry.table.slots_per_piece();
+    let number = entry.number;
+    // A table's only piece goes with its last row. So a few used rows go too, as they would from a last piece.
+    let is_nearly_empty = slots <= piece && entry.table.resident() <= u64::from(slots / 8);
+    if is_nearly_empty {
+        entry.evict(EVICTED_AT_ONCE, SWEPT_AT_ONCE);
+    }
+    let TableEntry { scans, table, .. } = entry;
+    let leaving = |slot, key, row: RowRef<'_>| scans.before_leave(number, slot, key, row);
+    if is_nearly_empty || table.free_slots() > piece {
+        return slots == 0 || table.give_back(GIVEN_BACK_AT_ONCE, leaving);
+    }
+    table.evict_unused(EVICTED_AT_ONCE, leaving);
+    seen > slots
 }
 
 #[cfg(test)]

@@ -82,3 +82,35 @@ fn a_compaction_starts_again_after_a_failure_or_a_restart() {
         });
     }
 }
+
+#[test]
+fn a_dropped_table_frees_its_space_without_a_rewrite_of_its_successor() {
+    const FORMER: u32 = 2;
+    const SUCCESSOR: u32 = 4;
+    let replica = Replica::new(1, KeyRange::ALL);
+    let machine = replica.machine();
+    let mut index = 0;
+    let mut next = |body| {
+        index += 1;
+        apply(machine, command(index, body));
+    };
+    let rows = |count: u64, row: &'static [f32]| Vec::from_iter((0..count).map(|id| (id, row)));
+    next(schema(FORMER, false));
+    next(one(1, 1, FORMER, Operation::Set, &rows(15 * ROWS, &[1.0])));
+    flush(machine);
+    // A table with rows on disk only cannot be rewritten from memory.
+    next(schema(SUCCESSOR, false));
+    next(one(1, 2, SUCCESSOR, Operation::Set, &rows(10 * ROWS, &[1.0, 2.0])));
+    flush(machine);
+    machine.rows().let_go(u32::MAX);
+    let both = machine.store().disk_bytes();
+    next(schema(FORMER, true));
+    super::harness::wait_until(|| {
+        flush(machine);
+        machine.try_lock_cleanup().is_some_and(|cleanup| cleanup.dropped_at.is_none())
+            && !machine.store().is_reclaiming()
+    });
+    assert!(machine.store().disk_bytes() < both * 2 / 3);
+    let compacted = machine.store().metrics().compacted_bytes;
+    assert!(compacted < both / 20, "{compacted} of {both} bytes were compacted");
+}

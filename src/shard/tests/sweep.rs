@@ -1,6 +1,7 @@
 //! Memory goes where rows come to, and not to who came first.
 
 use evershard_model::KeyRange;
+use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
 
 use super::harness::{Replica, apply, command, flush, pull};
@@ -61,5 +62,25 @@ fn a_table_that_is_used_gets_the_memory_of_one_that_is_not() {
     assert!(rows.budget().used() <= BUDGET + BUDGET / 4);
     for id in (0..ROWS).step_by(97) {
         assert_eq!(pull(replica.machine(), OLD, id), (vec![id as f32], true));
+    }
+}
+
+#[test]
+fn an_idle_table_yields_its_memory_at_once_unless_its_rows_are_used() {
+    for is_used in [false, true] {
+        let replica = Replica::with_budget(1, KeyRange::ALL, BUDGET);
+        let rows = replica.machine().rows();
+        fill(&replica, OLD, 1);
+        // The sweeper forgets arrivals over time.
+        (0..1000).for_each(|_| rows.write().table_mut(OLD).expect("a table").table.age_arrivals());
+        fill(&replica, NEW, 2);
+        let before = resident(&replica, OLD);
+        if is_used {
+            let is_resident =
+                |id: &u64| rows.read().table(OLD).expect("a table").find_slot(key_of(OLD, *id)).is_some();
+            (0..ROWS).filter(is_resident).for_each(|id| drop(pull(replica.machine(), OLD, id)));
+        }
+        sweep::yield_spare_memory(rows, sweep::demand(rows));
+        assert_eq!(resident(&replica, OLD), if is_used { before } else { 0 });
     }
 }

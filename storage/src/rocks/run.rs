@@ -106,6 +106,16 @@ impl<'store> RunWriter<'store> {
         }
     }
 
+    /// Puts the following rows into a new file. RocksDB merges a dropped table's range with every file that overlaps it, and
+    /// with those that overlap these. Each file counts as a sorted run until then, so this is not for every table.
+    ///
+    /// # Errors
+    /// [`StoreError::Rocks`] when the current file cannot be finished.
+    pub fn begin_file(&mut self) -> Result<(), StoreError> {
+        let ended = self.end_file();
+        self.store.shared().watch(ended)
+    }
+
     /// Declares that this run holds every row and tombstone that is still needed. Its commit discards all older files.
     pub fn replace_all(&mut self) {
         self.replaces_all = true;

@@ -231,6 +231,18 @@ impl Table {
         evicted
     }
 
+    /// Like [`Table::evict`], but lowers no use count. So it can look at many slots at once, and the hot rows stay.
+    pub fn evict_unused(&mut self, slots_max: u32, mut leaving: impl FnMut(Slot, u64, RowRef<'_>)) {
+        let used = self.arena.used();
+        for _ in 0..slots_max.min(used) {
+            let number = if self.residency.hand < used { self.residency.hand } else { 0 };
+            self.residency.hand = number + 1;
+            if self.dirty.is_clean(number) && self.residency.uses(number) == 0 {
+                self.evict_slot(Slot::from_number(number), &mut leaving);
+            }
+        }
+    }
+
     /// Lets go of the clean rows in the last piece of memory; gives it back when it is empty then. Answers whether it was given
     /// back: dirty rows keep it until they are flushed. Looks at no more than `slots_max` slots. Only worth it when other pieces
     /// have room for what is used again. A table without rows gives back its only piece too.
