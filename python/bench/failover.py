@@ -1,4 +1,7 @@
-"""Measures the longest step of a worker when a shard leader is killed with SIGKILL, at R=3."""
+"""Measures the longest step of a worker when a shard leader is killed with SIGKILL, at R=3.
+
+The case `calls` freezes and kills servers under a run and its other calls, `--kills` times each.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ def options(add: cli.Add) -> None:
     add("--kills", type=int, default=12)
 
 
-def run(args: cli.Args) -> None:
+def step(args: cli.Args) -> None:
     workload, gaps = Workload(rows=args.rows), []
     with local(3) as cluster:
         fill(cluster, workload)
@@ -36,6 +39,16 @@ def run(args: cli.Args) -> None:
         f"longest step over {args.kills} kills: p50 {statistics.median(gaps):.0f} ms, max {max(gaps):.0f} ms"
     )
 
+
+def calls(args: cli.Args) -> None:
+    # Only this case needs PyTorch.
+    import outages
+
+    outages.run(args)
+
+
+CASES = {"step": step, "calls": calls}
+OPTIONAL = ("calls",)
 
 if __name__ == "__main__":
     cli.main("failover", *sys.argv[1:])

@@ -1,8 +1,10 @@
 """A schedule prunes the archive only when it is told to, and never what another target's checkpoint needs."""
 
+import contextlib
 import shutil
 
 import numpy as np
+import pytest
 from teams import eventually
 
 import evershard as es
@@ -87,3 +89,28 @@ def test_health_names_what_pins_the_archive_and_one_command_frees_it(tmp_path):
             eventually(lambda: "archive" not in findings() and size() < 4 * MIB, (OSError, AssertionError))
         cluster.restore(own.as_uri(), "before-upgrade", tables=["items"])
         assert cluster.table("items").size() == 0
+
+
+@pytest.mark.parametrize("rule", ["all", "schedules"])
+def test_health_names_a_dead_job_that_pins_the_archive(tmp_path, rule):
+    url = tmp_path.as_uri()
+    every = es.CheckpointEvery(url, steps=1, keep_last=1, prune_archive=True)
+
+    def findings():
+        worker.tick()
+        return [one["text"] for one in ctl.run(cluster, "health")["findings"]]
+
+    with es.local(1, 1, durability="memory", server_args=[f"--archive={url}", "--archive-interval-ms=100"]) as cluster:
+        ctl.run(cluster, "cluster", "schedule", f"--archive-for={rule}")
+        with es.connect(cluster.endpoints, namespace="other") as other:
+            job = other.job("trial", 1, lease=2, checkpoints=every)
+            with contextlib.suppress(KeyboardInterrupt), job.worker(0) as trial:
+                trial.tick()
+                eventually(lambda: other.checkpoints(url))
+                raise KeyboardInterrupt
+            eventually(lambda: other.jobs()[0]["workers"][0]["state"] == "dead")
+        table = cluster.create_table("items", dim=256, optimizer=es.SGD(lr=0.1))
+        for _ in range(20):
+            table.push(IDS, np.random.default_rng(0).standard_normal((len(IDS), 256), np.float32))
+        with cluster.job("ml", 1, checkpoints=every).worker(0) as worker:
+            eventually(lambda: any('until its dead job "other/trial" is removed' in text for text in findings()))

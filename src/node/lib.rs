@@ -88,6 +88,8 @@ impl NodeParts {
         let identity = shared!(IdentityStore(config, recovery, raft_host));
         found.map_or(Ok(()), |found| identity.resume(found))?;
         let view = shared!(MetaView(config, replicas, raft_host));
+        let detector = Arc::downgrade(&view);
+        peers.detect_with(move |address| detector.upgrade().is_some_and(|view| view.is_down(address)));
         let manager = shared!(ReplicaManager(config, storage, replicas, raft_host, identity, view));
         let reporter = shared!(StatusReporter(config, replicas, readiness, started, disk, identity));
         let proposer = shared!(Proposer(config, replicas, peers, identity, view));

@@ -109,14 +109,30 @@ impl GroupArchive {
     /// # Errors
     /// It cannot be read; the store fails.
     pub async fn reach(&self, next: u64) -> Result<u64, ArchiveError> {
+        let reach = self.read_reach().await?;
+        Ok(reach.filter(|reach| reach.first == next).map_or(0, |reach| reach.until_ms))
+    }
+
+    /// Whether the entry `next` is missing, although the log is known to continue after it.
+    ///
+    /// # Errors
+    /// As [`GroupArchive::reach`].
+    pub async fn has_gap_at(&self, next: u64) -> Result<bool, ArchiveError> {
+        // Read first: the segments before it were uploaded before it, so the listing has them.
+        let is_passed = self.read_reach().await?.is_some_and(|reach| reach.first > next);
+        let mut later = self.list(next, None).await?;
+        later.retain(|found| found.kind == SegmentKind::Entries);
+        Ok(later.first().map_or(is_passed, |found| found.first > next))
+    }
+
+    async fn read_reach(&self) -> Result<Option<Segment>, ArchiveError> {
         let path = format!("{}/{REACH}", self.folder);
         let bytes = match get_archived(&self.target, &path, SEGMENT_BYTES_MAX).await {
             Ok(bytes) => bytes,
-            Err(TargetError::Missing { .. }) => return Ok(0),
+            Err(TargetError::Missing { .. }) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        let reach = Segment::decode(&bytes).map_err(|fault| self.fault(path, fault))?;
-        Ok(if reach.first == next { reach.until_ms } else { 0 })
+        Segment::decode(&bytes).map(Some).map_err(|fault| self.fault(path, fault))
     }
 
     fn fault(&self, path: String, fault: SegmentFault) -> ArchiveError {

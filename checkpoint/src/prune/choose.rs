@@ -8,12 +8,16 @@
 //! ```
 //!
 //! Repeated and abandoned checkpoints fill what is left of `keep_last`. The hourly and daily rules also keep the newest
-//! abandoned checkpoint of each of their periods, so that a rewind can be undone.
+//! abandoned checkpoint of each of their periods, so that a rewind can be undone. If that is only a copy of a restored state,
+//! they keep the newest other one too.
+//!
+//! A manual checkpoint among the newest `keep_last` stays even if it is abandoned, because it may have been made as a safeguard
+//! before the restore.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::spare::Completeness;
-use super::summary::Summary;
+use super::summary::{Saved, Summary};
 use super::{Keep, PruneReport};
 use crate::manifest::Rank;
 use crate::name::CheckpointName;
@@ -24,12 +28,16 @@ pub fn choose(all: &[Summary], keep: Keep, now_ms: u64) -> PruneReport {
     let mut counted = Vec::new();
     let mut repeated = Vec::new();
     let mut abandoned = Vec::new();
+    let mut abandoned_originals = Vec::new();
     let mut seen = HashSet::new();
     for (one, is_abandoned) in all.iter().zip(are_abandoned(all)) {
         // A manual checkpoint may have been made for a table that no job trains, so it is never a repetition.
         let subject = one.subject().filter(|job| !job.is_incomplete && !job.steps.is_empty());
         if is_abandoned {
             abandoned.push((one.name.clone(), one.date_ms));
+            if !one.subject().is_some_and(Saved::is_copy) {
+                abandoned_originals.push((one.name.clone(), one.date_ms));
+            }
         } else if subject.is_some_and(|job| !seen.insert((&job.key, &job.steps))) {
             repeated.push(one.name.clone());
         } else {
@@ -37,8 +45,12 @@ pub fn choose(all: &[Summary], keep: Keep, now_ms: u64) -> PruneReport {
         }
     }
 
-    let dates = counted.iter().map(|(.., date_ms)| *date_ms).collect();
-    let mut staying = keep.of_abandoned(&abandoned, dates, now_ms);
+    let mut dates = Vec::from_iter(counted.iter().map(|(.., date_ms)| *date_ms));
+    dates.extend(abandoned.iter().map(|(_, date_ms)| date_ms));
+    let mut staying = keep.of_abandoned(&abandoned, &dates, now_ms);
+    staying.extend(keep.of_abandoned(&abandoned_originals, &dates, now_ms));
+    let newest_manual = all.iter().take(keep.last()).filter(|one| one.scheduled_by.is_none());
+    staying.extend(newest_manual.map(|one| one.name.clone()));
     let fillers = repeated.into_iter().chain(abandoned.into_iter().map(|(name, _)| name));
     staying.extend(fillers.take(keep.last().saturating_sub(counted.len())));
     staying.extend(all.first().map(|newest| newest.name.clone()));
@@ -80,7 +92,7 @@ pub fn surplus_copies(all: &[Summary]) -> Vec<CheckpointName> {
         let Some(job) = one.subject().filter(|job| !job.is_incomplete) else { return false };
         let branch = job.descent.branch_of(job.clock);
         let is_repeated = !seen.insert((job.key.clone(), branch, job.clock, job.steps.clone()));
-        is_repeated && branch != job.descent.restore
+        is_repeated && job.is_copy()
     };
     all.iter().filter(is_surplus).map(|one| one.name.clone()).collect()
 }
@@ -126,7 +138,7 @@ mod tests {
 
     #[test]
     fn manual_checkpoints_are_abandoned_but_never_repeated() {
-        assert_eq!(kept("3xx21", (3, 0), false), "3--21");
+        assert_eq!(kept("3xxx21", (3, 0), false), "3xx-21");
         assert_eq!(kept("33321", (2, 0), false), "33---");
     }
 }

@@ -8,6 +8,7 @@
 //!   need any file: then none goes;
 //! - while somebody writes a checkpoint no file goes: it may build upon files that nobody names yet, or no longer. Who begins to write
 //!   waits for the mark (`crate::target`, the marks);
+//! - a checkpoint that is being restored stays, and so do its files if its manifest went just as the restore began;
 //! - a manifest is gone durably before a file is touched. So a death at any point leaves whole checkpoints, and files that a later prune
 //!   collects;
 //! - memory is bounded by one manifest at a time, and the names of the files that are needed.
@@ -35,7 +36,7 @@ use crate::name::CheckpointName;
 use crate::target::directory::{remove_staged, sync_folder};
 use crate::target::manifests::{manifest_names, remove_manifest};
 use crate::target::{
-    BRIEF, Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, branches, remove_stale,
+    BRIEF, Mark, MarkKind, StoreTime, Target, TargetError, Unneeded, being_restored, branches, remove_stale,
 };
 pub use choose::{choose, surplus_copies};
 pub use plan::{Keep, KeepError};
@@ -72,6 +73,20 @@ pub struct PruneReport {
     pub broken: Vec<(CheckpointName, String)>,
     /// Those of `kept` whose date is in the future.
     pub misdated: Vec<CheckpointName>,
+    /// Those of `kept` that stay only because they are being restored.
+    pub restoring: Vec<CheckpointName>,
+}
+
+impl PruneReport {
+    async fn spare_restored(&mut self, target: &Target) -> Result<(), TargetError> {
+        if self.removed.is_empty() {
+            return Ok(());
+        }
+        let (restored, _) = being_restored(target, StoreTime::of_this_machine()).await?;
+        self.restoring = self.removed.extract_if(.., |name| restored.contains(name)).collect();
+        self.kept.extend(self.restoring.iter().cloned());
+        Ok(())
+    }
 }
 
 /// Why no file was touched, or not all.
@@ -85,6 +100,12 @@ pub enum FilesLeft {
     Writing {
         /// Whose mark.
         mark: String,
+    },
+    /// A restore has begun just as its checkpoint was removed.
+    #[error("checkpoint {name} is being restored: files are left to the next prune")]
+    Restoring {
+        /// Its name.
+        name: CheckpointName,
     },
     /// A manifest cannot be read: it may need any file.
     #[error("a manifest cannot be read: no file is touched until it is removed or repaired")]
@@ -160,6 +181,7 @@ async fn needed(
 /// The store fails.
 pub async fn plan(target: &Target, options: &PruneOptions) -> Result<PruneReport, TargetError> {
     let mut report = decide(target, options.keep).await?;
+    report.spare_restored(target).await?;
     let now = StoreTime::of_this_machine();
     let (writing, _) = MarkKind::Writing.marks(target, now).await?;
     if let Some(mark) = writing.into_iter().next() {
@@ -213,6 +235,7 @@ async fn carry_out(
     grace: Duration,
     mut watch: impl FnMut(&PruneReport) -> ControlFlow<()>,
 ) -> Result<PruneReport, TargetError> {
+    report.spare_restored(target).await?;
     for name in &report.removed {
         remove_manifest(target, name).await?;
     }
@@ -241,6 +264,12 @@ async fn collect(
     if let Some(mark) = writing.into_iter().next() {
         return Ok(Err(FilesLeft::Writing { mark }));
     }
+    let (restored, abandoned) = being_restored(target, now).await?;
+    for name in restored {
+        if !target.has(&name).await? {
+            return Ok(Err(FilesLeft::Restoring { name }));
+        }
+    }
     // Whoever wrote and ended since has its manifest there by now: marks are looked at first.
     let unneeded = async {
         match needed(target, &[], || watch(report)).await? {
@@ -267,7 +296,7 @@ async fn collect(
         report.bytes += some.iter().map(|file| file.bytes).sum::<u64>();
     }
     let (_, stopped) = MarkKind::Pruning.marks(target, now).await?;
-    for path in died.iter().chain(&stopped) {
+    for path in died.iter().chain(&stopped).chain(&abandoned) {
         remove_stale(target, path).await?;
     }
     remove_staged(target, grace.max(STAGED_GRACE_MIN)).await?;

@@ -45,18 +45,17 @@ impl Keep {
     }
 
     /// The newest abandoned checkpoint of each period that the calendar rules cover. `abandoned` has the newest first, and
-    /// `dates` are those of the other checkpoints.
+    /// `dates` are those of all checkpoints that count or are abandoned.
     pub(super) fn of_abandoned(
         self,
         abandoned: &[(CheckpointName, u64)],
-        mut dates: Vec<u64>,
+        dates: &[u64],
         now_ms: u64,
     ) -> BTreeSet<CheckpointName> {
-        dates.extend(abandoned.iter().map(|(_, date_ms)| date_ms));
-        dates.retain(|date_ms| *date_ms <= now_ms.saturating_add(HOUR_MS));
+        let dates = dates.iter().filter(|date_ms| **date_ms <= now_ms.saturating_add(HOUR_MS));
         let mut kept = BTreeSet::new();
         for (length, most) in [(HOUR_MS, self.hourly), (DAY_MS, self.daily)] {
-            let periods = BTreeSet::from_iter(dates.iter().map(|date_ms| date_ms / length));
+            let periods = BTreeSet::from_iter(dates.clone().map(|date_ms| date_ms / length));
             let mut open = BTreeSet::from_iter(periods.into_iter().rev().take(most));
             let newest = abandoned.iter().filter(|(_, date_ms)| open.remove(&(date_ms / length)));
             kept.extend(newest.map(|(name, _)| name.clone()));

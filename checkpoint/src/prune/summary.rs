@@ -40,6 +40,13 @@ pub struct Saved {
     place: Ancestor,
 }
 
+impl Saved {
+    /// Whether the job had taken no step since it was restored.
+    pub(super) fn is_copy(&self) -> bool {
+        self.descent.branch_of(self.clock) != self.descent.restore
+    }
+}
+
 impl Summary {
     /// No job is marked as abandoned yet.
     #[must_use]

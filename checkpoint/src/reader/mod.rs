@@ -15,6 +15,7 @@ mod batch;
 #[cfg(test)]
 mod boundary_tests;
 mod cursor;
+mod description;
 mod part;
 mod position;
 #[cfg(test)]
@@ -29,6 +30,7 @@ use crate::manifest::{Content, Link, ShardEntry};
 use crate::run::RunShape;
 use crate::target::{Target, TargetError};
 pub use batch::{Batch, BatchRow};
+pub use description::trained_tables;
 use part::PartRows;
 pub use position::Position;
 

@@ -15,11 +15,12 @@ use crate::name::CheckpointName;
 /// Whether a staged file is Evershard's, by the name that it was to get and by its path.
 pub(crate) type IsOwn = fn(&str, &Path) -> bool;
 
-const FOLDERS: [(&str, IsOwn); 4] = [
+const FOLDERS: [(&str, IsOwn); 5] = [
     ("files", |name, _| file_of(name).is_some()),
     ("manifests", is_manifest),
     ("writing", |name, _| about_of(name).is_some()),
     ("pruning", |name, _| about_of(name).is_some()),
+    ("restoring", |name, _| about_of(name).is_some()),
 ];
 
 /// Many names can be a checkpoint's, so the first bytes decide.

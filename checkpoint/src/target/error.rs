@@ -16,6 +16,16 @@ pub enum TargetError {
         /// What is wrong with it.
         reason: String,
     },
+    /// The URL is right, but its directory cannot be made.
+    #[error(
+        "cannot create the directory of {url}: {reason}. The user that runs Evershard must be able to write there"
+    )]
+    Directory {
+        /// Without what may be secret.
+        url: String,
+        /// What the file system said.
+        reason: String,
+    },
     /// The URL would silently mean the same target as another one.
     #[error("{url} is ambiguous: {reason}")]
     Ambiguous {
@@ -187,6 +197,7 @@ impl TargetError {
         !matches!(
             self,
             TargetError::Url { .. }
+                | TargetError::Directory { .. }
                 | TargetError::Ambiguous { .. }
                 | TargetError::Foreign { .. }
                 | TargetError::Exists { .. }

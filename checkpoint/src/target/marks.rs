@@ -65,6 +65,8 @@ pub(crate) enum MarkKind {
     Writing,
     /// Files are being collected.
     Pruning,
+    /// A checkpoint is being restored.
+    Restoring,
 }
 
 impl MarkKind {
@@ -72,12 +74,13 @@ impl MarkKind {
         match self {
             MarkKind::Writing => "writing",
             MarkKind::Pruning => "pruning",
+            MarkKind::Restoring => "restoring",
         }
     }
 
     pub(crate) fn stale_after(self) -> Duration {
         match self {
-            MarkKind::Writing => WRITING_STALE_AFTER,
+            MarkKind::Writing | MarkKind::Restoring => WRITING_STALE_AFTER,
             MarkKind::Pruning => PRUNING_STALE_AFTER,
         }
     }

@@ -50,6 +50,7 @@ mod open;
 pub(crate) mod put;
 mod rate;
 mod redact;
+mod restoring;
 #[cfg(feature = "clouds")]
 mod retry;
 mod store;
@@ -90,6 +91,8 @@ pub(crate) use marks::{BRIEF, Mark, MarkKind, StoreTime, remove_stale};
 pub use open::TargetOptions;
 use put::put;
 pub use rate::Rate;
+pub use restoring::Restoring;
+pub(crate) use restoring::being_restored;
 use store::Store;
 pub use timeouts::stall_limit;
 pub(crate) use unneeded::Unneeded;

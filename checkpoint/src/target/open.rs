@@ -116,7 +116,9 @@ pub(super) fn open_or_create(
     }
     let directory = url.to_file_path().map_err(|()| bad(NO_PATH.into()))?;
     if options.create {
-        std::fs::create_dir_all(&directory).map_err(|error| bad(error.to_string()))?;
+        let failed =
+            |error: std::io::Error| TargetError::Directory { url: shown.clone(), reason: error.to_string() };
+        std::fs::create_dir_all(&directory).map_err(failed)?;
     }
     let store = LocalFileSystem::new_with_prefix(&directory)
         .map_err(|error| bad(Failure::of(&error, &[]).reason))?

@@ -12,6 +12,7 @@ use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue};
 use tonic::codegen::{BoxFuture, Service, http};
 
+use crate::outage::{Detector, Outage};
 use crate::resolver::Resolver;
 use crate::{Credentials, DENIED, SecurityError, pem};
 
@@ -82,6 +83,7 @@ pub struct Channel {
     pub(crate) host: Option<Arc<(Resolver, String)>>,
     pub(crate) namespace: Option<Arc<str>>,
     pub(crate) failures: Option<Arc<Notify>>,
+    pub(crate) detector: Option<Arc<dyn Detector>>,
     pub(crate) identity_check: Option<Arc<dyn IdentityCheck>>,
 }
 
@@ -90,6 +92,12 @@ impl Channel {
     #[must_use]
     pub fn reporting_to(self, failures: Arc<Notify>) -> Self {
         Channel { failures: Some(failures), ..self }
+    }
+
+    /// Ends calls early once `detector` reports the node as down, and the node is silent here too.
+    #[must_use]
+    pub fn watched_by(self, detector: Arc<dyn Detector>) -> Self {
+        Channel { detector: Some(detector), ..self }
     }
 }
 
@@ -105,7 +113,7 @@ impl Service<http::Request<Body>> for Channel {
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         // The original holds the slot that `poll_ready` reserved.
         let spare = self.clone();
-        let Channel { mut inner, bearer, host, namespace, failures, identity_check } =
+        let Channel { mut inner, bearer, host, namespace, failures, detector, identity_check } =
             std::mem::replace(self, spare);
         Box::pin(async move {
             let report = |status: Status| {
@@ -135,7 +143,12 @@ impl Service<http::Request<Body>> for Channel {
                     .map_err(|_| Status::invalid_argument(format!("{namespace:?} is not a namespace")))?;
                 request.headers_mut().insert(NAMESPACE_METADATA, header);
             }
-            let response = inner.call(request).await.map_err(failed)?;
+            let response = inner.call(request);
+            let response = async { response.await.map_err(failed) };
+            let response = match detector {
+                Some(detector) => Outage::new(detector, inner).guard(response).await?,
+                None => response.await?,
+            };
             namespace.map_or(Ok(()), |namespace| check_echo(&namespace, &response))?;
             identity_check.map_or(Ok(()), |check| check.check(response.headers()))?;
             Ok(response)

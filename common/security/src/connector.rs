@@ -166,6 +166,7 @@ impl Connector {
             host: None,
             namespace: self.namespace.clone(),
             failures: None,
+            detector: None,
             identity_check: self.identity_check.clone(),
         }
     }

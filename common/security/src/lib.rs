@@ -11,6 +11,7 @@ mod connector;
 mod credentials;
 mod error;
 mod node_tls;
+mod outage;
 mod pem;
 mod resolver;
 
@@ -21,6 +22,7 @@ pub use connector::{Connector, SocketObserver, Tunnel};
 pub use credentials::{CA_VARIABLE, Credentials, TOKEN_FILE_VARIABLE, TOKEN_VARIABLE};
 pub use error::{DENIED, SecurityError};
 pub use node_tls::{NODE_NAME, NodeFiles, NodeTls, Protocol, is_node};
+pub use outage::{Detector, Report};
 
 /// rustls reads 4 KiB at a time, so sockets get a read buffer of this size.
 pub const READ_BUFFER_BYTES: usize = 128 << 10;

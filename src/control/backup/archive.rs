@@ -77,7 +77,9 @@ impl Archive {
     /// It is no URL of a target. Whatever else keeps the target from opening is reported by health, and stops no node.
     pub(crate) fn new(url: &str) -> Result<Self, TargetError> {
         match Target::check_url(url) {
-            Err(error @ TargetError::Url { .. }) if !url.is_empty() => Err(error),
+            Err(error @ (TargetError::Url { .. } | TargetError::Directory { .. })) if !url.is_empty() => {
+                Err(error)
+            }
             _ => Ok(Archive { is_on: !url.is_empty(), ..Archive::default() }),
         }
     }

@@ -59,7 +59,7 @@ mod writer;
 
 /// For every node to say that it knows what a cut is.
 const RAISE_WITHIN: Duration = Duration::from_secs(20);
-/// How often a checkpoint starts over because a split or a move removed a replica that was writing.
+/// How often a checkpoint starts over because a replica that was writing went down, or a split or a move removed it.
 const RESTARTS_MAX: u32 = 3;
 /// A replica runs four such scans at a time, and a restore needs one. Further checkpoints wait, in order.
 const CHECKPOINTS_AT_ONCE: usize = 3;
@@ -158,7 +158,9 @@ impl Checkpointer {
         {
             let _renaming = self.renaming.lock(scope).await;
             let state = namespaces::view(&self.view.meta_state(), scope);
-            superseded::set_aside(&target, &name, &state).await.map_err(|error| target_error(&error))?;
+            superseded::set_aside(&target, &name, &state, &request.jobs)
+                .await
+                .map_err(|error| target_error(&error))?;
         }
         if let Some(done) = repeated::find(&target, &name, &request).await {
             return tell(events, Event::Done(done)).await;
@@ -247,6 +249,11 @@ impl Checkpointer {
             };
             if error.kind() == ErrorKind::Corrupt && before.take().is_some() {
                 tracing::warn!(%error, "cannot merge the files of earlier checkpoints; writing a full one");
+                continue;
+            }
+            if moment.writers.iter().any(Writer::is_lost) && restarts < RESTARTS_MAX {
+                restarts += 1;
+                tracing::warn!(name = request.name, %error, "checkpoint restarts: a node that was writing went down");
                 continue;
             }
             let Some(shard) = self.overtaken_shard(&moment, &error) else { return Err(error) };

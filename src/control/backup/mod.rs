@@ -101,7 +101,7 @@ impl Backups {
             schedules: shared!(ScheduleRequests(config, view, proposer, versions, scheduler, jobs.histories)),
             scheduler,
             trimmer,
-            restorer: shared!(Restorer(config, liveness, view, versions, context, jobs.histories)),
+            restorer: shared!(Restorer(config, liveness, view, versions, context, jobs.histories, markers)),
             replayer: shared!(Replayer(config, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),

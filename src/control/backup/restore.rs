@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use context::{Context, Order};
 use derive_new::new;
 use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::target::{Restoring, Target};
 use evershard_config::ServerConfig;
 use evershard_meta::{bookkeeping, jobs, namespaces, staging, table_restore};
 use evershard_model::needed_cluster_version;
@@ -32,7 +33,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use wanted::Wanted;
 
-use super::target::open_target;
+use super::target::{Markers, open_target};
 use crate::job::{Histories, Initiator};
 
 mod ages;
@@ -75,6 +76,13 @@ fn state_for(view: &MetaView, request: &RestoreCheckpointRequest) -> Arc<MetaSta
     state
 }
 
+/// Precedes the reply, because the caller may delete the checkpoint next.
+async fn release(restoring: Option<Restoring>) {
+    if let Some(restoring) = restoring {
+        restoring.end().await;
+    }
+}
+
 /// Coordinates restores.
 #[derive(new)]
 pub struct Restorer {
@@ -84,6 +92,7 @@ pub struct Restorer {
     versions: Arc<VersionGate>,
     context: Arc<Context>,
     histories: Arc<Histories>,
+    markers: Arc<Markers>,
     /// Held while this node drives a restore.
     #[new(default)]
     driving: Mutex<()>,
@@ -143,7 +152,7 @@ impl Restorer {
         let raise_until = Instant::now() + RAISE_WITHIN;
         self.versions.require_cluster_version(CLUSTER_VERSION_RESTORES, raise_until).await?;
         request.url = source.location(&request.url);
-        let target = open_target(&self.config, &request.url).await?;
+        let (target, restoring) = self.open(&request).await?;
         let mut plan = Plan::of(&target, &request).await?;
         namespace::adopt(&mut plan.content, source, scope)?;
         let is_wanted = |name: &String| request.tables.is_empty() || request.tables.contains(name);
@@ -192,6 +201,7 @@ impl Restorer {
         if is_own && request.tables.is_empty() {
             branches::note(&self.view.meta_state(), &target, &plan.content, source, scope).await;
         }
+        release(restoring).await;
         order.tell(Event::Done(done)).await
     }
 
@@ -213,7 +223,7 @@ impl Restorer {
             return Err(RequestError::new(ErrorKind::Invalid, "the restore of a job needs its tables"));
         }
         self.require_version(CLUSTER_VERSION_IDENTITY, &request).await?;
-        let target = open_target(&self.config, &request.url).await?;
+        let (target, restoring) = self.open(&request).await?;
         let mut plan = Plan::of(&target, &request).await?;
         plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == source.local(jobs::name_of(job)));
         namespace::adopt(&mut plan.content, source, &scope)?;
@@ -230,7 +240,22 @@ impl Restorer {
         if branches::is_own(&state, &plan.content, source, &scope) {
             branches::note(&state, &target, &plan.content, source, &scope).await;
         }
+        release(restoring).await;
         order.tell(Event::Done(done)).await
+    }
+
+    /// The request's target, and the marker that keeps prunes from its checkpoint. A dry run writes nothing.
+    async fn open(
+        &self,
+        request: &RestoreCheckpointRequest,
+    ) -> Result<(Target, Option<Restoring>), RequestError> {
+        let target = open_target(&self.config, &request.url).await?.tracked_by(self.markers.tasks.clone());
+        // `Plan::of` reports a bad name.
+        let restoring = match request.name.parse() {
+            Ok(name) if !request.dry_run => Some(Restoring::begin(&target, &name).await),
+            _ => None,
+        };
+        Ok((target, restoring))
     }
 
     async fn restore_cluster(&self, order: Order<'_>) -> Result<Option<RestoreDone>, RequestError> {

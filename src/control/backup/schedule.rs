@@ -282,7 +282,12 @@ impl CheckpointScheduler {
     pub async fn check_new_schedule(&self, definition: &JobDefinition) -> Result<(), RequestError> {
         let schedule = self.changed_schedule(definition).filter(|schedule| !schedule.url.is_empty());
         let Some(schedule) = schedule else { return Ok(()) };
-        self.check_target(&format!("job {:?}", definition.name), &Scope::of(&definition.name), schedule).await
+        self.check_target(
+            &format!("job {:?}", split(&definition.name).1),
+            &Scope::of(&definition.name),
+            schedule,
+        )
+        .await
     }
 
     async fn check_target(

@@ -30,6 +30,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
 use super::epoch::RecoveryEpoch;
+use super::pinged::Pinged;
 use super::tcp_counters::TcpCounters;
 use crate::error::RequestError;
 
@@ -54,9 +55,16 @@ pub struct PeerClients {
     connector: Connector,
     #[new(default)]
     channels: Mutex<HashMap<String, Channel>>,
+    #[new(default)]
+    pinged: Pinged,
 }
 
 impl PeerClients {
+    /// From now on, calls to a node end early if `is_down` says so of its address. Only the first call counts.
+    pub(crate) fn detect_with(&self, is_down: impl Fn(&str) -> bool + Send + Sync + 'static) {
+        self.pinged.is_down.get_or_init(|| Box::new(is_down));
+    }
+
     /// The node service at `address`.
     ///
     /// # Errors
@@ -175,7 +183,7 @@ impl PeerClients {
             .tcp_nodelay(true)
             .http2_keep_alive_interval(Duration::from_secs(2))
             .keep_alive_timeout(Duration::from_secs(2));
-        let channel = self.connector.lazy(&endpoint);
+        let channel = self.connector.lazy(&endpoint).watched_by(Arc::new(self.pinged.at(address)));
         if channels.len() >= CHANNELS_MAX {
             // Calls under way have their own handle.
             channels.clear();

@@ -7,6 +7,7 @@ mod link_map;
 mod links;
 mod liveness;
 mod loss;
+mod pinged;
 mod tcp_counters;
 
 pub use clients::BRIEF_METADATA;

@@ -86,6 +86,11 @@ impl MetaView {
             .is_ok_and(|registry| registry.liveness().reachability(node) != Reachability::Down)
     }
 
+    /// Whether the node that is registered at this address answers no pings.
+    pub fn is_down(&self, address: &str) -> bool {
+        self.meta_state().nodes.iter().any(|node| node.address == address && !self.reaches(node.id))
+    }
+
     /// The address of a group's leader, by the local replica or by pings.
     pub fn leader_address(&self, group: u64) -> Option<String> {
         let state = self.meta_state();

@@ -63,7 +63,10 @@ impl MirroredRun {
         let (table, stored) =
             (create(name, 1).await?, create(&format!("evershard.state.{name}"), DIM).await?);
         let description = json!({ "name": name, "tables": [name] }).to_string();
-        stored.assign(&[Note::Description.ids().start], &floats_of(description.as_bytes())).await?;
+        let first_row = [Note::Description.ids().start];
+        if stored.pull_vec(&first_row).await?[0] == 0.0 {
+            stored.assign(&first_row, &floats_of(description.as_bytes())).await?;
+        }
         let (clock, value, began) = (worker.clock(), table.pull_vec(&[0]).await?[0], Instant::now());
         while local_state::mirrored(client, name, 0).await?.is_some() && began.elapsed() < STORED_WITHIN {
             tokio::time::sleep(Duration::from_millis(50)).await;

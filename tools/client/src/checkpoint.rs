@@ -12,7 +12,8 @@ use evershard_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use evershard_proto::v1::create_checkpoint_event::Event as CreateEvent;
 use evershard_proto::v1::restore_checkpoint_event::Event as RestoreEvent;
 use evershard_proto::v1::{
-    CreateCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreJobRequest,
+    CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, RestoreCheckpointEvent,
+    RestoreCheckpointRequest, RestoreJobRequest,
 };
 use futures_util::future::BoxFuture;
 
@@ -22,6 +23,7 @@ use crate::Error;
 use crate::context::{Inner, require_namespaces};
 use crate::error::detail_of;
 use crate::options::check_namespace;
+use crate::retry::{CHECKPOINT_RESTARTS_MAX, call_id};
 
 /// For a node to begin: the stream that it opens has no deadline.
 const BEGIN_WITHIN: Duration = Duration::from_secs(30);
@@ -54,10 +56,7 @@ fn failed(status: &tonic::Status) -> Error {
 }
 
 fn broken_off(what: &str) -> Error {
-    Error::refused(
-        evershard_proto::v1::ErrorKind::Unavailable,
-        format!("the node ended the call without a {what}"),
-    )
+    Error::refused(ErrorKind::Unavailable, format!("the node ended the call without a {what}"))
 }
 
 pub(crate) fn create<'a>(
@@ -75,22 +74,46 @@ pub(crate) fn create<'a>(
             base: options.base,
             hold_within_ms: u32::try_from(hold_ms).unwrap_or(u32::MAX),
             forwarded: false,
+            jobs: inner.joined.lock().clone(),
+            nonce: call_id(),
         };
-        let deadline = inner.deadline();
-        let mut events = inner
-            .jobs
-            .ask("create a checkpoint", deadline, BEGIN_WITHIN, |channel| {
-                let request = request.clone();
-                async move { CheckpointServiceClient::new(channel).create_checkpoint(request).await }
-            })
-            .await?;
-        while let Some(event) = events.message().await.map_err(|status| failed(&status))? {
-            if let Some(CreateEvent::Done(done)) = event.event {
-                return Ok(done);
+        let mut interruption = None;
+        for _ in 0..CHECKPOINT_RESTARTS_MAX {
+            match create_once(inner, &request).await {
+                Ok(Ok(done)) => return Ok(done),
+                Ok(Err(error)) => interruption = Some(error),
+                // An older server does not recognize the checkpoint of the interrupted attempt.
+                Err(error) if error.kind() == ErrorKind::Conflict => {
+                    return Err(interruption.unwrap_or(error));
+                }
+                Err(error) => return Err(error),
             }
         }
-        Err(broken_off("checkpoint"))
+        create_once(inner, &request).await?
     })
+}
+
+/// The inner error means that the coordinator went down, or no longer leads.
+async fn create_once(
+    inner: &Inner,
+    request: &CreateCheckpointRequest,
+) -> Result<Result<CheckpointDone, Error>, Error> {
+    let ask = |channel| async move {
+        CheckpointServiceClient::new(channel).create_checkpoint(request.clone()).await
+    };
+    let mut events = inner.jobs.ask("create a checkpoint", inner.deadline(), BEGIN_WITHIN, ask).await?;
+    loop {
+        match events.message().await {
+            Ok(Some(CreateCheckpointEvent { event: Some(CreateEvent::Done(done)) })) => return Ok(Ok(done)),
+            Ok(Some(_)) => {}
+            Ok(None) => return Ok(Err(broken_off("checkpoint"))),
+            Err(status) => {
+                let reason = evershard_proto::failure::detail_of(&status);
+                let is_interrupted = reason.is_none_or(|reason| reason.kind() == ErrorKind::NotLeader);
+                return if is_interrupted { Ok(Err(failed(&status))) } else { Err(failed(&status)) };
+            }
+        }
+    }
 }
 
 pub(crate) fn restore<'a>(

@@ -85,7 +85,16 @@ impl Client {
         tasks.spawn(stop.clone().run_until_cancelled_owned(routing.clone().keep_fresh()));
         let jobs = Asker::of_meta_leader(routing.clone());
         let push_bytes = Arc::new(Semaphore::new(options.push_bytes_in_flight));
-        let shared = Shared { options, routing, channels, admin, jobs, stats: Arc::default(), push_bytes };
+        let shared = Shared {
+            options,
+            routing,
+            channels,
+            admin,
+            jobs,
+            stats: Arc::default(),
+            push_bytes,
+            joined: Arc::default(),
+        };
         Ok(Client { inner: Arc::new(Inner::new(shared, None, tasks, stop)) })
     }
 

@@ -60,6 +60,8 @@ pub(crate) struct Shared {
     pub(crate) jobs: Asker,
     pub(crate) stats: Arc<Stats>,
     pub(crate) push_bytes: Arc<Semaphore>,
+    /// The names of the latest jobs that a worker of this client has joined.
+    pub(crate) joined: Arc<Mutex<Vec<String>>>,
 }
 
 impl std::ops::Deref for Inner {

@@ -244,6 +244,7 @@ impl Job {
         let joined = joined.await?;
         // It may come back because a checkpoint was restored: then other groups have the rows.
         let inner = &self.client.inner;
+        remember(&mut inner.joined.lock(), &self.definition.name);
         inner.routing.refresh_until(inner.deadline()).await?;
         inner.refresh_numbers().await?;
         Worker::new(&self.client, joined)
@@ -292,6 +293,13 @@ pub fn require_retention(routing: &Routing) -> Result<(), Error> {
         "hourly, daily and archive rules need cluster version {CLUSTER_VERSION_RUNS}: upgrade all nodes, then run \
          `evershardctl cluster raise-version`"
     )))
+}
+
+fn remember(joined: &mut Vec<String>, job: &str) {
+    const JOINED_MAX: usize = 64;
+    joined.retain(|name| name != job);
+    joined.push(job.to_owned());
+    joined.drain(..joined.len().saturating_sub(JOINED_MAX));
 }
 
 /// Tells operators where a worker runs. Host names have at most 64 bytes, so it fits a worker's name.

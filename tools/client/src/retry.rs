@@ -13,6 +13,15 @@ use crate::nonce::nonce;
 /// Nodes that name each other as the leader are not followed for ever.
 const HINTS_PER_ROUND: usize = 2;
 
+/// How often a checkpoint is asked for again, because the node that was coordinating it went down.
+pub const CHECKPOINT_RESTARTS_MAX: u32 = 3;
+
+/// A random number that is not 0, for all attempts of one call.
+#[must_use]
+pub fn call_id() -> u64 {
+    (u128::from_le_bytes(nonce()) as u64).max(1)
+}
+
 /// One attempt of a call.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
@@ -51,7 +60,7 @@ impl Retries {
     pub fn until(deadline: Instant) -> Self {
         Retries {
             deadline,
-            next: Attempt { call: u128::from_le_bytes(nonce()) as u64, abandoned: 0 },
+            next: Attempt { call: call_id(), abandoned: 0 },
             backoff: Backoff::default(),
             asked_ms: 0,
             failures: Vec::new(),

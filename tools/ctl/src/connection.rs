@@ -1,7 +1,7 @@
 //! Talks to the nodes of a cluster, with the client's retry policy.
 
 use std::future::Future;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use evershard::retry::{Attempt, Retries, Round};
@@ -16,12 +16,13 @@ use tonic::{Code, Response, Status};
 
 use crate::cli::Global;
 use crate::error::{CtlError, detail_of, is_transient, words};
+use crate::witnesses::Witnesses;
 
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// A process that stands still accepts connections and answers nothing: then the next node is asked.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(3);
 const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(5);
-const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(500);
+const NEXT_ENDPOINT_AFTER: Duration = Duration::from_millis(200);
 /// How long a command waits for the meta leader's routing table before it uses a follower's.
 const LEADER_WITHIN: Duration = Duration::from_secs(2);
 const NO_ANSWER: &str = "no answer";
@@ -31,6 +32,8 @@ const NO_ANSWER: &str = "no answer";
 pub(crate) struct Node {
     pub(crate) address: String,
     channel: Channel,
+    /// The same connection, for the questions whether another node is down.
+    unwatched: Channel,
     services: Services<Asked>,
 }
 
@@ -52,8 +55,14 @@ impl Node {
         Ok(Node {
             address: address.to_owned(),
             services: Services::for_attempt(channel.clone(), None),
+            unwatched: channel.clone(),
             channel,
         })
+    }
+
+    fn watched_by(self, witnesses: Witnesses) -> Self {
+        let channel = self.unwatched.clone().watched_by(Arc::new(witnesses));
+        Node { services: Services::for_attempt(channel.clone(), None), channel, ..self }
     }
 
     fn for_attempt(self, attempt: Attempt) -> Self {
@@ -110,12 +119,14 @@ impl Connection {
         let attempts = (0..endpoints.len().max(1)).map(|skipped| Box::pin(ask(skipped)));
         let (routing, _) = select_all(attempts).await.0?;
         let connector = evershard::services::pinned(connector, &routing.cluster_id);
-        // The node that answered stands for its own address; the cluster knows the others.
-        let mut nodes = Vec::with_capacity(routing.nodes.len());
-        for node in &routing.nodes {
-            nodes.push(Node::new(&node.address, &connector)?);
-        }
-        let mut connection = Connection { routing, nodes, connector, deadline, seconds: global.timeout };
+        let mut connection = Connection {
+            routing: Routing::default(),
+            nodes: Vec::new(),
+            connector,
+            deadline,
+            seconds: global.timeout,
+        };
+        connection.adopt(routing)?;
         connection.catch_up().await?;
         Ok(connection)
     }
@@ -179,7 +190,14 @@ impl Connection {
             let known = self.nodes.iter().find(|node| node.address == address);
             known.cloned().map_or_else(|| Node::new(address, &self.connector), Ok)
         };
-        self.nodes = routing.nodes.iter().map(|node| connect(&node.address)).collect::<Result<_, _>>()?;
+        let nodes: Vec<Node> =
+            routing.nodes.iter().map(|node| connect(&node.address)).collect::<Result<_, _>>()?;
+        let ids = routing.nodes.iter().map(|node| node.id);
+        let all: Arc<[_]> = ids.clone().zip(nodes.iter().map(|node| node.unwatched.clone())).collect();
+        self.nodes = ids
+            .zip(nodes)
+            .map(|(id, node)| node.watched_by(Witnesses { node: id, all: all.clone() }))
+            .collect();
         self.routing = routing;
         Ok(())
     }

@@ -63,6 +63,12 @@ pub(crate) enum CtlError {
     /// The archived log behind checkpoints.
     #[error(transparent)]
     Archive(ArchiveError),
+    /// `--to-latest` would stop early.
+    #[error(
+        "checkpoint {name} cannot reach the latest point, because {missing}. Nothing has changed. Use a later checkpoint, or \
+         give up the steps after {until} UTC: `checkpoint reach` shows how far this one goes"
+    )]
+    ArchiveGap { name: String, missing: String, until: String },
     /// A checkpoint could not be exported.
     #[error(transparent)]
     Export(ExportError),
@@ -143,7 +149,9 @@ impl CtlError {
             | CtlError::Usage { .. }
             | CtlError::NotOfThisOptimizer { .. }
             | CtlError::NotConfirmed { .. } => 2,
-            CtlError::Target(TargetError::Url { .. } | TargetError::Ambiguous { .. }) => 2,
+            CtlError::Target(
+                TargetError::Url { .. } | TargetError::Directory { .. } | TargetError::Ambiguous { .. },
+            ) => 2,
             CtlError::Target(error) if error.is_damage() => 1,
             CtlError::Export(error) if error.is_usage() => 2,
             CtlError::Import(ImportError::NoParquet) => 2,
@@ -165,6 +173,7 @@ impl CtlError {
             | CtlError::SharedTable { .. }
             | CtlError::Client(_)
             | CtlError::NotWritten(_)
+            | CtlError::ArchiveGap { .. }
             | CtlError::NotWhole { .. }
             | CtlError::NoCheckpoint
             | CtlError::NotFinite { .. }

@@ -19,6 +19,7 @@ mod placement;
 mod progress;
 mod sandbox;
 mod settings;
+mod witnesses;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

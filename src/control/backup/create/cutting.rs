@@ -235,7 +235,7 @@ impl Cutter {
             return Err(Missed::Changed("a table was being replaced"));
         }
         let wanted: Vec<&GroupPlacement> = serving(&state).collect();
-        let checkpoint = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
+        let checkpoint = super::repeated::cut_id(request);
         let recovery_epoch = self.recovery.get();
         let before = before.filter(|before| before.recovery_epoch == recovery_epoch);
         // Older builds write all tables, and build upon what the entry says.
@@ -334,7 +334,11 @@ impl Cutter {
 
         // Nobody is held any more: a shard that was long without a leader leaves them as much time.
         let apply_deadline = Instant::now() + CUT_WITHIN;
-        let indexes = try_join_all(writers.iter_mut().map(|writer| writer.cut_index(apply_deadline))).await?;
+        let indexes = try_join_all(writers.iter_mut().map(|writer| writer.cut_index(apply_deadline))).await;
+        if writers.iter().any(Writer::is_lost) {
+            return Err(Missed::Changed("a node that was to write rows went down"));
+        }
+        let indexes = indexes?;
         for (cut, index) in cuts.iter_mut().zip(indexes) {
             cut.index = index;
         }

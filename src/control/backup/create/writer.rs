@@ -20,6 +20,7 @@ pub(super) struct Writer {
     group: u64,
     node: u64,
     remembered: u64,
+    is_lost: bool,
     events: Streaming<WritePartEvent>,
 }
 
@@ -61,7 +62,8 @@ impl Writer {
         let group = ask.group;
         let mut client = peers.node(address)?;
         let reply = client.write_part(ask).await.map_err(|status| RequestError::from_status(&status))?;
-        let mut writer = Writer { group, node: id, remembered: 0, events: reply.into_inner() };
+        let mut writer =
+            Writer { group, node: id, remembered: 0, is_lost: false, events: reply.into_inner() };
         match writer.next().await? {
             Event::Ready(ready) => writer.remembered = ready.builds_upon,
             _ => return Err(writer.out_of_turn()),
@@ -71,6 +73,11 @@ impl Writer {
 
     pub(super) fn node(&self) -> u64 {
         self.node
+    }
+
+    /// Whether its stream broke without a reason from its node, which is then down or stopping.
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost
     }
 
     /// The lowest cut since which the replica remembers what was removed.
@@ -89,7 +96,12 @@ impl Writer {
     }
 
     async fn next(&mut self) -> Result<Event, RequestError> {
-        match self.events.message().await {
+        let received = self.events.message().await;
+        self.is_lost = match &received {
+            Ok(event) => event.is_none(),
+            Err(status) => evershard_proto::failure::detail_of(status).is_none(),
+        };
+        match received {
             Ok(Some(WritePartEvent { event: Some(event) })) => Ok(event),
             Ok(Some(_)) => Err(self.out_of_turn()),
             Ok(None) => Err(self.error("closed the stream without a result")),

@@ -21,7 +21,8 @@ const GROUPS_AT_ONCE: usize = 8;
 
 pub(super) async fn of(archive: &Target, content: &Content, scope: &Scope) -> Result<Reach, ReplayError> {
     let first_ms = content.date_ms();
-    let last_ms = last_time(archive, content).await?.max(first_ms);
+    let (last_ms, missing) = last_time(archive, content).await?;
+    let last_ms = last_ms.max(first_ms);
     let mut jobs = content.jobs.clone();
     if last_ms > first_ms {
         let meta = GroupArchive::new(archive, &content.log_name(), META_GROUP);
@@ -33,10 +34,11 @@ pub(super) async fn of(archive: &Target, content: &Content, scope: &Scope) -> Re
         last_step: job.step,
         name: job.name,
     });
-    Ok(Reach { first_ms, last_ms, jobs: jobs.collect() })
+    Ok(Reach { first_ms, last_ms, jobs: jobs.collect(), missing })
 }
 
-async fn last_time(archive: &Target, content: &Content) -> Result<u64, ReplayError> {
+/// The last time that can be reached. If a gap is the reason, also what is missing.
+async fn last_time(archive: &Target, content: &Content) -> Result<(u64, String), ReplayError> {
     let log = |group| GroupArchive::new(archive, &content.log_name(), group);
     let (meta, group) = (log(META_GROUP), content.shards.first().map_or(0, |shard| shard.group));
     // A state may have been uploaded without the entries before it.
@@ -55,6 +57,8 @@ async fn last_time(archive: &Target, content: &Content) -> Result<u64, ReplayErr
     }
     // Each with the entry after which its log is needed, and the time until which its parent's log is enough.
     let mut groups = Vec::from_iter(content.shards.iter().map(|shard| (shard.group, shard.cut, 0)));
+    // The earliest gap: the time before it, its group, and its first entry.
+    let mut gap: Option<(u64, u64, u64)> = None;
     while !groups.is_empty() {
         let end = |(group, after, _)| {
             let log = log(group);
@@ -64,7 +68,12 @@ async fn last_time(archive: &Target, content: &Content) -> Result<u64, ReplayErr
             stream::iter(groups.clone()).map(end).buffered(GROUPS_AT_ONCE).try_collect().await?;
         for ((group, _, parent_ms), (index, until_ms)) in std::mem::take(&mut groups).into_iter().zip(ends) {
             let Some(split) = split_of(&state, group).filter(|split| index >= split.frozen_at) else {
-                last_ms = last_ms.min(until_ms.max(parent_ms));
+                let end_ms = until_ms.max(parent_ms);
+                if log(group).has_gap_at(index + 1).await? {
+                    gap = gap.into_iter().chain([(end_ms, group, index + 1)]).min();
+                } else {
+                    last_ms = last_ms.min(end_ms);
+                }
                 continue;
             };
             let frozen_ms = log(group).entry(split.frozen_at).await?.map_or(0, |entry| entry.time_ms);
@@ -74,10 +83,25 @@ async fn last_time(archive: &Target, content: &Content) -> Result<u64, ReplayErr
             );
         }
     }
-    Ok(last_ms)
+    Ok(match gap.filter(|(end_ms, ..)| *end_ms < last_ms) {
+        Some((end_ms, group, index)) => {
+            let missing = format!(
+                "the archive lacks the log of group {group} from entry {index} on, and has later log"
+            );
+            (end_ms, missing)
+        }
+        None => (last_ms, String::new()),
+    })
 }
 
 pub(super) fn in_words(name: &str, reach: &Reach) -> String {
+    if !reach.missing.is_empty() {
+        return format!(
+            "checkpoint {name} reaches only to {} UTC, because {}",
+            when(reach.last_ms),
+            reach.missing
+        );
+    }
     if reach.last_ms == reach.first_ms {
         return format!("the archive has nothing after checkpoint {name} yet");
     }

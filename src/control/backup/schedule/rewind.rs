@@ -1,6 +1,10 @@
 //! Finds the checkpoint that a rewind returns to, among those of the run's namespace and of the whole cluster.
 
+use std::time::{Duration, Instant};
+
+use evershard_checkpoint::follow::is_local_state;
 use evershard_checkpoint::manifest::{Content, JobEntry, Rank};
+use evershard_checkpoint::reader::trained_tables;
 use evershard_checkpoint::target::Target;
 use evershard_config::ServerConfig;
 use evershard_meta::{jobs, progress};
@@ -11,9 +15,10 @@ use futures_util::stream::{self, StreamExt};
 
 use super::retention::Owner;
 use super::{name_of, with_schedule};
-use crate::backup::target::{open_target, target_error};
+use crate::backup::target::{STALLED_AFTER, open_target, target_error};
 
 const MANIFESTS_AT_ONCE: usize = 8;
+const FAILING_AFTER: Duration = Duration::from_secs(3);
 
 /// A checkpoint that the run could return to.
 struct Candidate {
@@ -44,26 +49,45 @@ pub(super) async fn find_point(
     let mut candidates = Vec::new();
     let mut searched = Vec::new();
     let mut missing = None;
+    let is_usable = |one: &Candidate| request.may_be_abandoned || one.step < request.before_step;
     for (scope, url) in places(state, job, request, may_read_all) {
-        let target = match open_target(config, &scope.location(url)).await {
-            // A scope that has no checkpoints there has no directory either.
-            Err(error) if error.kind() == ErrorKind::Invalid => {
-                missing.get_or_insert(error);
-                continue;
+        // The cluster's checkpoints must not keep a run from its own.
+        let is_optional = candidates.iter().any(is_usable);
+        if is_optional && request.may_be_abandoned {
+            // A name that both scopes have means the namespace's checkpoint.
+            break;
+        }
+        let search = async {
+            let target = match open_target(config, &scope.location(url)).await {
+                // A scope that has no checkpoints there has no directory either.
+                Err(error) if error.kind() == ErrorKind::Invalid => {
+                    missing.get_or_insert(error);
+                    return Ok(Vec::new());
+                }
+                opened => opened?,
+            };
+            searched.push(target.url().to_owned());
+            tokio::select! {
+                found = candidates_at(&target, job, &owner, request, scope.is_all()) => found,
+                error = failing(&target), if is_optional => Err(error),
             }
-            opened => opened?,
         };
-        let mut found = candidates_at(&target, job, &owner, request, scope.is_all()).await?;
-        found.iter_mut().for_each(|one| url.clone_into(&mut one.point.url));
-        candidates.extend(found);
-        searched.push(target.url().to_owned());
+        match search.await {
+            Ok(mut found) => {
+                found.iter_mut().for_each(|one| url.clone_into(&mut one.point.url));
+                candidates.extend(found);
+            }
+            Err(error) if is_optional => {
+                candidates.iter_mut().for_each(|one| one.point.unsearched = error.to_string());
+            }
+            Err(error) => return Err(error),
+        }
     }
     let Some(searched) = searched.first() else {
         let no_url = || refused("it has no checkpoint schedule, so give the URL of its checkpoints");
         return Err(missing.unwrap_or_else(no_url));
     };
     if request.may_be_abandoned {
-        // A name that both scopes have means the namespace's checkpoint.
         let named = candidates.into_iter().next().map(|one| one.point);
         let name = &request.checkpoint;
         return named.ok_or_else(|| {
@@ -84,6 +108,21 @@ pub(super) async fn find_point(
             Err(refused("the checkpoint was deleted meanwhile"))
         }
         (None, None) => Err(refused(&format!("{searched} has no complete checkpoint of its current stage"))),
+    }
+}
+
+/// Resolves when requests to the target have failed for a while without any success, or it has been silent for long.
+async fn failing(target: &Target) -> RequestError {
+    let began = Instant::now();
+    loop {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let waited = target.advanced_at().unwrap_or(began).max(began).elapsed();
+        let why = match target.last_failure() {
+            Some(failure) if waited >= FAILING_AFTER => failure,
+            None if waited >= STALLED_AFTER => format!("no answer for {} s", waited.as_secs()),
+            _ => continue,
+        };
+        return RequestError::new(ErrorKind::Unavailable, format!("{}: {why}", target.url()));
     }
 }
 
@@ -136,6 +175,14 @@ async fn candidates_at(
             owner.is_saved_in(&content) && !content.is_replayed() && is_in_stage(job, then)
         };
         let Some(then) = then.filter(fits) else { continue };
+        let mut tables = Vec::new();
+        // On the run's own branch, a table that it had trained is still its own.
+        let state_table = request.tables.iter().find(|table| is_local_state(table));
+        if let Some(state_table) = state_table.filter(|_| request.may_be_abandoned) {
+            let stored = Scope::of(jobs::name_of(job)).stored(state_table).filter(|_| is_of_cluster);
+            let trained = trained_tables(target, &content, stored.as_ref().unwrap_or(state_table)).await;
+            tables = trained.map_err(|error| target_error(&error))?;
+        }
         let point = RewindPoint {
             url: String::new(),
             name: content.name.to_string(),
@@ -144,6 +191,7 @@ async fn candidates_at(
             position: then.position(),
             is_of_cluster,
             unsearched: String::new(),
+            tables,
         };
         // Older checkpoints have only the clock, which also counts the ends of epochs.
         let step = point.position.map_or(point.clock, |position| position.step);

@@ -12,6 +12,8 @@ use evershard_checkpoint::archive::trim_for;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::Target;
 use evershard_config::ServerConfig;
+use evershard_health::display_name;
+use evershard_meta::jobs;
 use evershard_meta::targets::{self, TARGETS_MAX};
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
@@ -102,44 +104,49 @@ impl ArchiveTrimmer {
 
     async fn trim(&self, state: &MetaState, last: &Content, removes: bool) -> Result<String, String> {
         let running = running_schedules(state, last);
-        let is_of_running = |content: &Content| running.iter().any(|(owner, _)| owner.owns(content));
         let archive =
             open_archive(&self.config, &self.config.archive).await.map_err(|error| error.to_string())?;
-        if state.is_archive_for_schedules {
-            let roots = self.open(state, running.iter().map(|(_, url)| *url).collect(), &archive).await?;
-            let mut is_served = |_: &Target, content: &Content| is_of_running(content);
-            let trimmed = trim_for(&roots, &archive, Some(last), &mut is_served, false).await;
-            return trimmed.map(|_| String::new()).map_err(|error| error.to_string());
-        }
-
-        if !targets::is_complete(state) {
+        let is_for_schedules = state.is_archive_for_schedules;
+        if !is_for_schedules && !targets::is_complete(state) {
             return Err(format!("the cluster has written checkpoints to more than {TARGETS_MAX} URLs"));
         }
-        let urls = scheduled(state).map(|(_, schedule)| &schedule.url).chain(&state.targets).collect();
+        let urls = if is_for_schedules {
+            running.iter().map(|schedule| schedule.url).collect()
+        } else {
+            scheduled(state).map(|(_, schedule)| &schedule.url).chain(&state.targets).collect()
+        };
         let roots = self.open(state, urls, &archive).await?;
-        // The date and the place of the oldest checkpoint of this log that is of no running schedule.
+        let schedule_of = |content: &Content| running.iter().find(|schedule| schedule.owner.owns(content));
+        let is_of_live = |content: &Content| schedule_of(content).is_some_and(|schedule| !schedule.is_dead);
+        // The date and a description of the oldest checkpoint that keeps this log, and is of no live job's schedule.
         let mut oldest: Option<(u64, String)> = None;
-        let mut note_oldest = |target: &Target, content: &Content| {
+        let mut keeps_log = |target: &Target, content: &Content| {
+            let schedule = schedule_of(content);
+            if is_for_schedules && schedule.is_none() {
+                return false;
+            }
             let is_older = oldest.as_ref().is_none_or(|(date_ms, _)| content.date_ms() < *date_ms);
-            if is_older && content.log_name() == last.log_name() && !is_of_running(content) {
-                oldest = Some((content.date_ms(), format!("{} at {}", content.name, target.url())));
+            if is_older && content.log_name() == last.log_name() && !is_of_live(content) {
+                let place = format!("checkpoint {} at {} keeps it", content.name, target.url());
+                let dead =
+                    schedule.map(|it| format!(", until its dead job {:?} is removed or continues", it.name));
+                oldest = Some((content.date_ms(), place + &dead.unwrap_or_default()));
             }
             true
         };
-        let unneeded = trim_for(&roots, &archive, Some(last), &mut note_oldest, !removes).await;
+        let unneeded = trim_for(&roots, &archive, Some(last), &mut keeps_log, !removes).await;
         let unneeded = unneeded.map_err(|error| error.to_string())?.bytes;
         let limit = last.bytes_total.max(EXCESS_BYTES_MIN);
         if !removes && unneeded > limit {
             return Ok(format!("the archive has {} MiB of log that no checkpoint needs", unneeded >> 20));
         }
         let Some((_, oldest)) = oldest else { return Ok(String::new()) };
-        let mut is_served = |_: &Target, content: &Content| is_of_running(content);
+        let mut is_served = |_: &Target, content: &Content| is_of_live(content);
         let pinned = trim_for(&roots, &archive, Some(last), &mut is_served, true).await;
         Ok(match pinned.map_err(|error| error.to_string())?.bytes {
-            bytes if bytes > limit => format!(
-                "the archive has {} MiB of log that no running schedule needs: checkpoint {oldest} keeps it",
-                bytes >> 20
-            ),
+            bytes if bytes > limit => {
+                format!("the archive has {} MiB of log that no running schedule needs: {oldest}", bytes >> 20)
+            }
             _ => String::new(),
         })
     }
@@ -166,15 +173,32 @@ impl ArchiveTrimmer {
     }
 }
 
-/// With their URLs. The schedule that made `last` counts even if its job has just finished.
-fn running_schedules<'a>(state: &'a MetaState, last: &Content) -> Vec<(Owner, &'a String)> {
+/// The schedule of the cluster, or of a job that has not finished.
+struct Running<'a> {
+    owner: Owner,
+    url: &'a String,
+    name: String,
+    /// No worker is live. The job may still be started again, so its log stays, and is only reported.
+    is_dead: bool,
+}
+
+/// The schedule that made `last` counts even if its job has just finished.
+fn running_schedules<'a>(state: &'a MetaState, last: &Content) -> Vec<Running<'a>> {
     let mut running = Vec::new();
     for (job, schedule) in scheduled(state) {
         let owner = Owner::of(state, job);
+        let may_have_stopped = !job.workers.is_empty() && !owner.owns(last);
         let is_finished =
-            !job.workers.is_empty() && job.workers.iter().all(|worker| worker.state() == WorkerState::Done);
-        if !is_finished || owner.owns(last) {
-            running.push((owner, &schedule.url));
+            may_have_stopped && job.workers.iter().all(|worker| worker.state() == WorkerState::Done);
+        let is_dead =
+            may_have_stopped && job.workers.iter().all(|worker| worker.state() != WorkerState::Live);
+        if !is_finished {
+            running.push(Running {
+                owner,
+                url: &schedule.url,
+                name: display_name(jobs::name_of(job)),
+                is_dead,
+            });
         }
     }
     running

@@ -62,7 +62,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 23] = [
+pub(super) const SIMULATED: [&str; 25] = [
     "corrupt-block",
     "crash",
     "power-cut",
@@ -84,6 +84,8 @@ pub(super) const SIMULATED: [&str; 23] = [
     "restore-job",
     "lose-host",
     "rewind",
+    "go-back",
+    "launch",
     "fenced-upload",
     "cluster-schedule",
 ];
@@ -291,6 +293,12 @@ pub(super) const KINDS: &[Kind] = &[
     kind("cluster-schedule", |dice| dice.unattended(Recovery::ClusterSchedule)),
     kind("lose-host", |dice| dice.unattended(Recovery::LoseHost)),
     kind("rewind", |dice| dice.unattended(Recovery::Rewind)),
+    kind("go-back", |dice| Operation::Unattended {
+        recovery: Recovery::GoBack(dice.random.random()),
+        expires: false,
+    })
+    .only(is_small),
+    kind("launch", |_| Operation::Unattended { recovery: Recovery::Launch, expires: false }),
 ];
 
 /// Draws the arguments of operations.

@@ -25,6 +25,8 @@ pub(super) struct Watch {
     pub(super) repairs: usize,
     /// An unsafe recovery before cluster version 10 may have lost entries that were archived.
     pub(super) has_lost_entries: bool,
+    /// The archive has kept only the log of running schedules for a while, so any checkpoint may lack its log.
+    pub(super) has_trimmed_archive: bool,
     /// When each added server joined.
     pub(super) joined: BTreeMap<u64, Time>,
     /// When each server last lost its disk.

@@ -1,10 +1,11 @@
 //! Learns of a failover from the surviving nodes, so that no request waits for a dead leader until its timeout.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use evershard_proto::v1::AwaitFailoverRequest;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
+use evershard_security::{Detector, Report};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use rand::seq::IteratorRandom;
@@ -19,6 +20,29 @@ const PROBE_PAUSE: Duration = Duration::from_millis(50);
 
 /// One `AwaitFailover` call, shared by all requests to the suspected node. True if that node is unreachable.
 pub(super) type Probe = Shared<BoxFuture<'static, bool>>;
+
+/// A node, as the other nodes see it.
+#[derive(Debug, Clone)]
+pub(super) struct Witnessed {
+    pub(super) routing: Weak<RoutingCache>,
+    pub(super) address: Arc<str>,
+}
+
+impl Detector for Witnessed {
+    fn reports_down(&self) -> Report {
+        let Witnessed { routing, address } = self.clone();
+        Box::pin(async move {
+            while let Some(asked) = routing.upgrade().map(|routing| probe(&routing, &address)) {
+                if asked.await {
+                    return;
+                }
+                sleep(PROBE_PAUSE).await;
+            }
+            // The client is closed, which ends its calls.
+            std::future::pending().await
+        })
+    }
+}
 
 /// Waits for `reply` from `address`. Returns `None` after `within`, or once another node has taken over `group`.
 pub(crate) async fn unless_replaced<T>(
@@ -115,7 +139,7 @@ async fn ask(routing: &RoutingCache, suspect: &str) -> Option<()> {
         .filter(|other| other.state != "down")
         .choose(&mut rand::rng())
         .or_else(|| others.choose(&mut rand::rng()))?;
-    let mut client = ClusterServiceClient::new(routing.unary_channel(&witness.address).ok()?);
+    let mut client = ClusterServiceClient::new(routing.channels.unary(&witness.address).ok()?);
     let reply =
         timeout(PROBE_TIMEOUT, client.await_failover(AwaitFailoverRequest { node })).await.ok()?.ok()?;
     routing.adopt(reply.into_inner().routing?, &witness.address).ok().map(drop)

@@ -219,9 +219,10 @@ impl RoutingCache {
         self.leaders.hint(group, wrong, leader);
     }
 
-    /// A channel for unary calls to a node.
-    pub(crate) fn unary_channel(&self, address: &str) -> Result<Channel, ErrorDetail> {
-        self.channels.unary(address)
+    /// A channel for unary calls to a node. They end early if that node is down.
+    pub(crate) fn unary_channel(self: &Arc<Self>, address: &str) -> Result<Channel, ErrorDetail> {
+        let witnessed = failover::Witnessed { routing: Arc::downgrade(self), address: address.into() };
+        Ok(self.channels.unary(address)?.watched_by(Arc::new(witnessed)))
     }
 }
 

@@ -179,7 +179,7 @@ impl RoutingCache {
     }
 
     async fn ask(&self, address: &str) -> Result<Routing, ErrorDetail> {
-        let mut client = crate::asked::admin_under(self.unary_channel(address)?, self.recovery_epoch());
+        let mut client = crate::asked::admin_under(self.channels.unary(address)?, self.recovery_epoch());
         match tokio::time::timeout(ASK_TIMEOUT, client.get_routing(GetRoutingRequest::default())).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => {

@@ -72,7 +72,7 @@ impl RoutingCache {
     /// Asks all nodes what a split group applied of a session, until one answers. `None` if that is no longer known.
     pub(crate) async fn split_outcome(&self, group: u64, session: u64) -> Option<SessionOutcome> {
         let ask = |address: String| async move {
-            let channel = self.unary_channel(&address).ok()?;
+            let channel = self.channels.unary(&address).ok()?;
             let mut client = ClusterServiceClient::new(InterceptedService::new(
                 channel,
                 AskUnder::epoch(self.recovery_epoch()),

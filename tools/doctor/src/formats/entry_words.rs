@@ -151,6 +151,10 @@ fn meta_command(payload: &[u8]) -> Words {
         }
         Command::StoreMirror(store) => words("mirror", format!("of job {} is stored", store.job)),
         Command::RecordHistory(record) => words("history", format!("of job {}", record.job)),
+        Command::AttendLaunch(_) => words("launch", "a host reports a change"),
+        Command::ExpireHosts(expire) => {
+            words("launch", format!("{} loses {} hosts", expire.launch, expire.hosts.len()))
+        }
         Command::RecordTarget(_) => words("target", "of a checkpoint is recorded"),
         Command::RecordSchedule(record) => {
             let step = record.progress.map_or(0, |progress| progress.step);

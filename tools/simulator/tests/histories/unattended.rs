@@ -62,3 +62,26 @@ fn runs_lose_their_hosts_beside_slow_frozen_and_draining_holders() {
     let events = run.events(1);
     assert!(!events.contains("not judged"), "{events}");
 }
+
+#[test]
+fn seats_pass_to_spares_and_nobody_loses_one_to_a_failover() {
+    let launch = || step(1, json!({"unattended": {"recovery": "launch", "expires": false}}));
+    let mut steps = Vec::new();
+    // Each lasts longer than a host's lease.
+    for fault in ["kill", "pause"] {
+        let fault = json!({"fault": fault, "target": "meta-leader", "shard": 0, "millis": 6_000});
+        steps.extend([launch(), step(0, json!({"fault": fault}))]);
+    }
+    let mut run = Run::of(&history(1, 3, 1, &steps));
+    assert_eq!(run.expect_valid()["operations"], json!({"unattended": 2, "fault": 2}));
+}
+
+#[test]
+fn tables_follow_rewinds_their_undoing_replays_and_prunes() {
+    let go_back =
+        |seed: u64| step(1, json!({"unattended": {"recovery": {"go-back": seed}, "expires": false}}));
+    let steps = [go_back(1), go_back(2), step(0, json!({"split": {"shard": 0}})), go_back(3)];
+    let mut history = history(1, 3, 1, &steps);
+    history["setup"]["archive"] = true.into();
+    assert_eq!(Run::of(&history).expect_valid()["operations"], json!({"unattended": 3, "split": 1}));
+}

@@ -360,6 +360,13 @@ pub(crate) async fn replay(turn: &Turn<'_>, pick: u32, until: Until) -> Outcome<
                 world.log(format_args!("    not judged, because a wall clock was wrong: {problem}"));
                 return Ok(false);
             }
+            _ if world.watch.borrow().has_trimmed_archive
+                && ["missing", "lacks the log", "older than the archive"]
+                    .iter()
+                    .any(|gap| problem.contains(gap)) =>
+            {
+                return Ok(false);
+            }
             _ if may_fail => turn.wait_for(problem).await,
             _ => return Err(Stop::failed(problem)),
         }

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use evershard::retry::{CHECKPOINT_RESTARTS_MAX, call_id};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::v1::create_checkpoint_event::Event;
@@ -15,6 +16,7 @@ use serde::Serialize;
 use super::events::Work;
 use crate::cli::{Global, Output};
 use crate::commands::status::bytes;
+use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
@@ -116,26 +118,17 @@ impl From<CheckpointDone> for CreatedView {
     }
 }
 
-pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, CtlError> {
-    Target::check_url(&args.to)?;
-    let connection = super::connect(global).await?;
-    let request = CreateCheckpointRequest {
-        url: args.to.clone(),
-        name: args.name.to_string(),
-        metadata: args.metadata.iter().cloned().collect::<BTreeMap<_, _>>().into_iter().collect(),
-        base: args.base,
-        hold_within_ms: args.hold_within.saturating_mul(1000),
-        forwarded: false,
-    };
-    // Shown on a terminal only.
-    let spinner = ProgressBar::new_spinner().with_message("waiting for workers to end their step");
-    spinner.enable_steady_tick(Duration::from_millis(100));
-    let begun = WORK.begin(&connection, |node| {
+async fn create(
+    connection: &Connection,
+    request: &CreateCheckpointRequest,
+    spinner: &ProgressBar,
+) -> Result<CheckpointDone, CtlError> {
+    let begun = WORK.begin(connection, |node| {
         let request = request.clone();
         async move { node.checkpoints().create_checkpoint(request).await }
     });
     let mut events = begun.await?;
-    let done = loop {
+    loop {
         match events.next().await?.and_then(|event| event.event) {
             Some(Event::Held(_)) => {}
             Some(Event::Cut(cut)) => {
@@ -148,10 +141,45 @@ pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, 
                 progress.shards_done,
                 progress.shards
             )),
-            Some(Event::Done(done)) => break done,
+            Some(Event::Done(done)) => return Ok(done),
             None => return Err(events.no_result()),
         }
+    }
+}
+
+pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, CtlError> {
+    Target::check_url(&args.to)?;
+    let mut connection = super::connect(global).await?;
+    let request = CreateCheckpointRequest {
+        url: args.to.clone(),
+        name: args.name.to_string(),
+        metadata: args.metadata.iter().cloned().collect::<BTreeMap<_, _>>().into_iter().collect(),
+        base: args.base,
+        hold_within_ms: args.hold_within.saturating_mul(1000),
+        forwarded: false,
+        jobs: Vec::new(),
+        nonce: call_id(),
     };
+    // Shown on a terminal only.
+    let spinner = ProgressBar::new_spinner().with_message("waiting for workers to end their step");
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    let mut created = create(&connection, &request, &spinner).await;
+    for _ in 0..CHECKPOINT_RESTARTS_MAX {
+        if !matches!(created, Err(CtlError::Unheard { .. })) {
+            break;
+        }
+        // The coordinator went down. Unless another one finishes the checkpoint, its outcome stays unknown.
+        connection.begin_anew();
+        match create(&connection, &request, &spinner).await {
+            Err(CtlError::Unheard { .. }) => {}
+            Err(error) => {
+                eprintln!("evershardctl: a second attempt failed too: {error}");
+                break;
+            }
+            done => created = done,
+        }
+    }
+    let done = created?;
     spinner.finish_and_clear();
     let view = CreatedView::from(done);
     super::warn_incomplete(&view.name, &view.incomplete);

@@ -37,7 +37,7 @@ pub(super) struct Events<T> {
 }
 
 impl Work {
-    /// Asks any node, again while nobody leads and time is left, and waits for the first event as long as it takes.
+    /// Asks the meta leader or else any node, again while nobody leads and time is left, and waits for the first event as long as it takes.
     pub(super) async fn begin<T, F>(
         self,
         connection: &Connection,
@@ -48,11 +48,12 @@ impl Work {
     {
         let mut leaderless = None;
         loop {
-            let (mut stream, address) = match (connection.call(self.action, &ask).await, leaderless.take()) {
-                // Time is up: what was heard before says more.
-                (Err(CtlError::Unavailable { .. }), Some(error)) => return Err(error),
-                (begun, _) => begun?,
-            };
+            let (mut stream, address) =
+                match (connection.call_meta_leader(self.action, &ask).await, leaderless.take()) {
+                    // Time is up: what was heard before says more.
+                    (Err(CtlError::Unavailable { .. }), Some(error)) => return Err(error),
+                    (begun, _) => begun?,
+                };
             let first = stream.message().await;
             match &first {
                 Err(status)

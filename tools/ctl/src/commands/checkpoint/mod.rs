@@ -22,6 +22,7 @@ use clap::Subcommand;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_checkpoint::when::when;
+use evershard_proto::namespace::Scope;
 
 use crate::cli::Global;
 use crate::connection::Connection;
@@ -123,8 +124,12 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         CheckpointCommand::Follow(args) => follow::run(global, args).await,
         CheckpointCommand::Changes(args) => changes::run(global, args).await,
         CheckpointCommand::List { from } => list::run(global, &open(global, from)?).await,
-        CheckpointCommand::Show { name, from } => show::run(global, &open(global, from)?, name).await,
-        CheckpointCommand::Verify { name, from } => verify::run(global, &open(global, from)?, name).await,
+        CheckpointCommand::Show { name, from } => {
+            show::run(global, &open_for(global, from, name).await?, name).await
+        }
+        CheckpointCommand::Verify { name, from } => {
+            verify::run(global, &open_for(global, from, name).await?, name).await
+        }
         CheckpointCommand::Diff(args) => diff::run(global, args).await,
         CheckpointCommand::Export(args) => export::run(global, args).await,
         CheckpointCommand::Prune(args) => prune::run(global, args).await,
@@ -146,6 +151,21 @@ fn warn_incomplete(checkpoint: &str, jobs: &[String]) {
 /// Opens the selected namespace's checkpoints under `url`.
 fn open(global: &Global, url: &str) -> Result<Target, CtlError> {
     Ok(Target::open(url)?.of_scope(&global.namespace))
+}
+
+/// The same, or those of the whole cluster if only they have this name. `run rewind` reports such checkpoints too.
+async fn open_for(global: &Global, url: &str, name: &CheckpointName) -> Result<Target, CtlError> {
+    let own = open(global, url)?;
+    if global.namespace.is_all() || patience::within(global, &own, "manifests", own.has(name)).await? {
+        return Ok(own);
+    }
+    let of_cluster = Target::open(url)?.of_scope(&Scope::all());
+    // The caller may have the right to read only its own folder.
+    if !patience::within(global, &of_cluster, "manifests", of_cluster.has(name)).await.unwrap_or(false) {
+        return Ok(own);
+    }
+    eprintln!("{name} is a checkpoint of the whole cluster, in --namespace '*'");
+    Ok(of_cluster)
 }
 
 /// Refuses a cluster that would use the default namespace's checkpoints in place of the selected ones.

@@ -284,7 +284,13 @@ pub(crate) async fn delete(global: &Global, args: &DeleteArgs) -> Result<ExitCod
     if let Some(left) = &report.files_left {
         eprintln!("evershardctl: {left}");
     }
-    let is_done = matches!(report.files_left, None | Some(FilesLeft::Writing { .. }));
+    for name in &report.restoring {
+        eprintln!(
+            "evershardctl: checkpoint {name} is being restored, and stays. If that restore has died, delete it in ten minutes"
+        );
+    }
+    let is_done = report.restoring.is_empty()
+        && matches!(report.files_left, None | Some(FilesLeft::Writing { .. } | FilesLeft::Restoring { .. }));
     Ok(if is_done { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
@@ -294,8 +300,11 @@ fn show(global: &Global, dry_run: bool, report: &PruneReport) -> Result<(), CtlE
     }
     let (goes, go) = if dry_run { ("would go", "would go") } else { ("removed", "removed") };
     let row = |name: &CheckpointName, what: &str| [name.to_string(), what.to_owned()];
-    let stays =
-        |name| if report.misdated.contains(name) { "stays: its date is in the future" } else { "stays" };
+    let stays = |name| match name {
+        _ if report.misdated.contains(name) => "stays: its date is in the future",
+        _ if report.restoring.contains(name) => "stays: it is being restored",
+        _ => "stays",
+    };
     let kept = report.kept.iter().map(|name| row(name, stays(name)));
     let removed = report.removed.iter().map(|name| row(name, goes));
     let broken = report.broken.iter().map(|(name, _)| row(name, "stays: cannot be read"));
@@ -319,6 +328,7 @@ mod tests {
             files_left: None,
             broken: Vec::new(),
             misdated: Vec::new(),
+            restoring: Vec::new(),
         };
         assert!(question(&planned, true, &target).contains("archived log"));
         assert!(!question(&planned, false, &target).contains("archived log"));
@@ -334,6 +344,7 @@ mod tests {
             bytes: 9,
             files_left: None,
             misdated: Vec::new(),
+            restoring: Vec::new(),
             broken: vec![(name("x"), "why".into())],
         };
         let json = serde_json::to_string(&view(true, &report)).unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_checkpoint::when::when;
 use evershard_proto::v1::replay_checkpoint_event::Event;
 use evershard_proto::v1::replay_checkpoint_request::To;
 use evershard_proto::v1::{ReplayCheckpointRequest, ReplayDone};
@@ -164,6 +165,10 @@ pub(super) async fn make(
     };
     if point.to_latest {
         let reach = super::reach::ask(&connection, &request).await?;
+        if !reach.missing.is_empty() {
+            let until = when(reach.last_ms);
+            return Err(CtlError::ArchiveGap { name: name.to_string(), missing: reach.missing, until });
+        }
         if reach.last_ms == reach.first_ms {
             eprintln!("the archive has nothing after checkpoint {name}");
             return Ok(None);

@@ -56,21 +56,33 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
     args.url.as_deref().map(Target::check_url).transpose()?;
     let mut connection = Connection::open(global).await?;
     let runs = gather(global, &connection).await?;
-    let run = find(&runs, &args.name)?;
+    let mut run = find(&runs, &args.name)?.clone();
     let no_job = || CtlError::Usage { what: format!("run {} has not trained in this cluster", run.name) };
     let mut request = RewindJobRequest {
         job: run.job.ok_or_else(no_job)?,
         before_step: args.before_step.unwrap_or(u64::MAX),
-        tables: run.own_tables().into_iter().chain([run.state_table.clone()]).collect(),
+        tables: restored_tables(&run),
         url: args.url.clone().unwrap_or_default(),
         checkpoint: args.checkpoint.clone().unwrap_or_default(),
         may_be_abandoned: args.checkpoint.is_some(),
         dry_run: true,
     };
-    require_own_tables(&connection, run, &runs).await?;
-    let (point, mut plan) = rewind(&connection, &request).await?;
+    require_own_tables(&connection, &run, &runs).await?;
+    let (mut point, mut plan) = rewind(&connection, &request).await?;
+    // An earlier rewind may have gone back to before the run first trained these.
+    if run.claim(&point.tables) {
+        request.tables = restored_tables(&run);
+        require_own_tables(&connection, &run, &runs).await?;
+        (point, plan) = rewind(&connection, &request).await?;
+    }
+    if !point.unsearched.is_empty() {
+        let why = output::printable(&point.unsearched);
+        eprintln!(
+            "warning: the checkpoints of the whole cluster were not searched, and one may be newer: {why}"
+        );
+    }
     let mut discarded = run.step.zip(point.position).map(|(from, to)| from.saturating_sub(to.step));
-    let mut text = describe(run, &point, &plan, discarded);
+    let mut text = describe(&run, &point, &plan, discarded);
     if !args.dry_run {
         announce(&connection.routing, Some(&global.namespace));
         eprintln!("{text}");
@@ -109,6 +121,7 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
             "run": run.name,
             "checkpoint": point.name,
             "url": point.url,
+            "namespace": if point.is_of_cluster { "*" } else { global.namespace.as_str() },
             "created_ms": point.created_ms,
             "dry_run": args.dry_run,
             "from": place_json(run.position(), run.clock),
@@ -120,6 +133,10 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
         }))?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn restored_tables(run: &RunView) -> Vec<String> {
+    run.own_tables().into_iter().chain([run.state_table.clone()]).collect()
 }
 
 async fn require_own_tables(

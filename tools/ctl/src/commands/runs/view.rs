@@ -24,7 +24,7 @@ struct Description {
 }
 
 /// The JSON of `run list`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub(super) struct RunView {
     pub(super) name: String,
     /// "running", "finished", "stopped", or "no job" before its first loop and on a following cluster.
@@ -51,6 +51,16 @@ impl RunView {
     /// The tables that go back with the run.
     pub(super) fn own_tables(&self) -> Vec<String> {
         self.tables.iter().filter(|table| !self.read_only.contains(table)).cloned().collect()
+    }
+
+    /// Makes these tables go back with the run too. False if they all do already.
+    pub(super) fn claim(&mut self, tables: &[String]) -> bool {
+        let before = self.own_tables();
+        self.read_only.retain(|table| !tables.contains(table));
+        self.tables.extend_from_slice(tables);
+        self.tables.sort();
+        self.tables.dedup();
+        self.own_tables().len() > before.len()
     }
 
     pub(super) fn position(&self) -> Option<RunPosition> {

@@ -150,6 +150,7 @@ pub(crate) async fn copy(turn: &Turn<'_>, pick: u32) -> Outcome<bool> {
             && !name.to_string_lossy().contains(COUNTS)
             && !name.starts_with("writing")
             && !name.starts_with("pruning")
+            && !name.starts_with("restoring")
         {
             tenant.copied.borrow_mut().insert(copy.clone());
             let copied = copy

@@ -20,6 +20,7 @@ pub(super) async fn run(project: &Project<'_>) -> Attempt {
 
 /// Turns off a schedule whose operations were abandoned, or that a rollback has brought back.
 pub(crate) async fn reset(turn: &Turn<'_>) -> Outcome {
+    super::archive_rule::reset(turn).await;
     if turn.world.schedule_users.get().is_some() { set_users(turn, |_| 0).await } else { Ok(()) }
 }
 

@@ -2,8 +2,11 @@
 //!
 //! Each operation has a namespace of its own, and waits for no other.
 
+mod archive_rule;
 mod cluster_schedule;
 mod fenced_upload;
+mod going_back;
+mod launch;
 mod lose_host;
 mod project;
 mod restore_job;
@@ -11,7 +14,9 @@ mod rewind;
 mod trainer;
 
 use evershard::{Error, ErrorKind};
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RUNS};
+use evershard_proto::shard_command::{
+    CLUSTER_VERSION_BRANCH_NOTES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_LAUNCHES, CLUSTER_VERSION_RUNS,
+};
 use serde::{Deserialize, Serialize};
 
 use super::tenants::limits::drop_all;
@@ -28,6 +33,9 @@ pub(crate) enum Recovery {
     ClusterSchedule,
     LoseHost,
     Rewind,
+    /// With the seed of its actions.
+    GoBack(u64),
+    Launch,
 }
 
 enum Failure {
@@ -35,6 +43,8 @@ enum Failure {
     Call(Error),
     /// A fault may have hit the mirror together with the host.
     Lost,
+    /// A fault may have kept a host from renewing its lease.
+    Unseated(String),
     Stop(Stop),
 }
 
@@ -57,6 +67,7 @@ impl From<Failure> for Stop {
         match failure {
             Failure::Call(error) => error.into(),
             Failure::Lost => Stop::wrong("unattended", "a run has lost its local state"),
+            Failure::Unseated(what) => Stop::wrong("launch", what),
             Failure::Stop(stop) => stop,
         }
     }
@@ -65,8 +76,13 @@ impl From<Failure> for Stop {
 /// The worker is fenced because its lease `expires`, or else by a successor that has only joined.
 pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> Outcome<bool> {
     let (world, project) = (turn.world, Project::new(turn, expires).await?);
-    let is_run = matches!(recovery, Recovery::LoseHost | Recovery::Rewind);
-    let version = if is_run { CLUSTER_VERSION_RUNS } else { CLUSTER_VERSION_IDENTITY };
+    let version = match recovery {
+        Recovery::Launch => CLUSTER_VERSION_LAUNCHES,
+        // Below it, a prune does not know what a rewind has abandoned.
+        Recovery::GoBack(_) => CLUSTER_VERSION_BRANCH_NOTES,
+        Recovery::LoseHost | Recovery::Rewind => CLUSTER_VERSION_RUNS,
+        _ => CLUSTER_VERSION_IDENTITY,
+    };
     let attempt = match recovery {
         Recovery::FencedUpload => Box::pin(fenced_upload::run(&project)).await,
         // The others would raise the version, which the history does at a step of its own.
@@ -77,6 +93,8 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
         Recovery::RestoreJob => Box::pin(restore_job::run(&project)).await,
         Recovery::LoseHost => Box::pin(lose_host::run(&project)).await,
         Recovery::Rewind => Box::pin(rewind::run(&project)).await,
+        Recovery::GoBack(seed) => Box::pin(going_back::run(&project, seed)).await,
+        Recovery::Launch => Box::pin(launch::run(&project)).await,
         Recovery::ClusterSchedule => Box::pin(cluster_schedule::run(&project)).await,
     };
     let is_judged = match attempt {
@@ -89,6 +107,10 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
         }
         Err(Failure::Lost) if recovery == Recovery::LoseHost && project.was_disturbed().await => {
             world.log("    not judged, because the host was lost during a fault");
+            false
+        }
+        Err(Failure::Unseated(what)) if project.was_disturbed().await => {
+            world.log(format_args!("    not judged, because of a fault: {what}"));
             false
         }
         Err(failure) => return Err(failure.into()),

@@ -51,7 +51,7 @@ pub(super) async fn run(project: &Project<'_>) -> Attempt {
     Ok(run.worker.leave().await?)
 }
 
-async fn await_checkpoint(project: &Project<'_>, step: u64) -> Attempt {
+pub(super) async fn await_checkpoint(project: &Project<'_>, step: u64) -> Attempt {
     loop {
         let last =
             project.client.jobs(Some(MODEL)).await?.pop().and_then(|job| job.scheduled).unwrap_or_default();
