@@ -36,6 +36,7 @@ class Cost(NamedTuple):
 
 
 def measure(site: Deployment, fault: str) -> Cost:
+    site.seated()
     first = len(site.steps()) - 1
     FAULTS[fault](site)
     ended = time.time()
@@ -72,6 +73,7 @@ def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[s
                 missed.append(f"{fault}: the job returned to a checkpoint")
         (site.mailbox / "finish").touch()
         found = site.result(LIMIT_SECONDS)
+        wait_for("all launchers to exit with status 0", site.have_trainers_succeeded, LIMIT_SECONDS)
     print(f"repeating the {found['steps']} steps undisturbed and without overlap, on a new cluster", flush=True)
     with contextlib.ExitStack() as cleanup:
         site = Deployment(cleanup, home / "undisturbed", f"--steps={found['steps']}")

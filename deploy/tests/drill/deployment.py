@@ -1,4 +1,4 @@
-"""Three servers with TLS, a bucket, and two trainer hosts that have only a `train` token."""
+"""Three servers with TLS, a bucket, and two trainer hosts with a spare, which have only a `train` token."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import secrets
 import shutil
 from typing import Any, NamedTuple
 
-from support import BIN, run, wait_for
+from support import BIN, ROOT, run, wait_for
 
 import evershard as es
 
@@ -20,8 +20,8 @@ from .engine import Host, Network
 SERVERS = ["server-1", "server-2", "server-3"]
 ENDPOINTS = ",".join(f"https://{name}:7400" for name in SERVERS)
 TARGET = "s3://drill/checkpoints"
-# docs/guide/many-ranks.md says why this is not the c10d rendezvous.
-TORCHRUN = ["--nnodes=2", "--nproc-per-node=1", "--master-addr=trainer-1", "--max-restarts=100"]
+TORCHRUN = ["--nnodes=2", "--nproc-per-node=1", "--max-restarts=100"]
+TORCHRUN += ["--rdzv-backend=evershard", f"--rdzv-endpoint={ENDPOINTS}", "--rdzv-id=drill", "--rdzv-conf=launch=1"]
 #: A trainer that has failed this often before the job's first step is not expected to start.
 FAILED_STARTS_MAX = 2
 
@@ -54,6 +54,8 @@ class Deployment:
         user = {"name": "drill", "credentials": [{"accessKey": "drill", "secretKey": secret}], "actions": ["Admin"]}
         (home / "s3.json").write_text(json.dumps({"identities": [user]}))
         shutil.copytree(pathlib.Path(es.__file__).parent, home / "job/evershard")
+        shutil.copytree(ROOT / "python/evershard_checkout.dist-info", home / "job/evershard_checkout.dist-info")
+        shutil.copy(ROOT / "python/_evershard_torchrun.py", home / "job")
         cleanup.callback(shutil.rmtree, home / "job")
         shutil.copy(pathlib.Path(__file__).with_name("job.py"), home / "job")
         run(f"{os.environ['DRILL_PYTORCH']}/bin/python", "-m", "compileall", "-q", home / "job")
@@ -63,7 +65,7 @@ class Deployment:
         self.bucket = self._start_bucket()
         self.servers = [self._start_server(name, secret) for name in SERVERS]
         self.wait_healthy()
-        self.trainers = [self._start_trainer(number, job_flags) for number in (1, 2)]
+        self.trainers = [self._start_trainer(number, job_flags) for number in (1, 2, 3)]
 
     def steps(self) -> list[Step]:
         return [Step(*json.loads(line)) for line in (self.mailbox / "steps").read_text().split("\n")[:-1]]
@@ -77,8 +79,8 @@ class Deployment:
         if self.steps():
             return True
         starts = (self.mailbox / "starts").read_text().split()
-        for rank, host in enumerate(self.trainers):
-            failures = max(starts.count(str(rank)) - 1, int(host.inspect("RestartCount")))
+        for host in self.trainers:
+            failures = max(starts.count(host.name) - 1, int(host.inspect("RestartCount")))
             if failures >= FAILED_STARTS_MAX:
                 outputs = [f"--- {trainer.name}\n{trainer.last_output(40)}" for trainer in self.trainers]
                 raise CannotStart("\n".join([*outputs, f"{host.name} failed {failures} times before the first step"]))
@@ -88,6 +90,20 @@ class Deployment:
         """The server that leads the meta group."""
         node = wait_for("a meta leader", lambda: self.ask("status", "--no-digest")["cluster"]["meta_leader"])
         return self.servers[node - 1]
+
+    def seated(self) -> list[Host]:
+        """The trainers by seat, once the third is a spare."""
+
+        def complete_launch() -> Any:
+            launch = self.ask("run", "show", "drill").get("launch")
+            return launch and launch["state"] == "running" and launch["spares"] and launch
+
+        by_name = {host.name: host for host in self.trainers}
+        return [by_name[label.split()[0]] for label in wait_for("a spare", complete_launch, 180)["hosts"]]
+
+    def have_trainers_succeeded(self) -> bool:
+        states = {(host.inspect("State.Status"), host.inspect("State.ExitCode")) for host in self.trainers}
+        return states == {("exited", "0")}
 
     def wait_healthy(self) -> None:
         wait_for("a healthy cluster", lambda: self.ask("health").get("status") == "healthy", 180)
@@ -134,13 +150,13 @@ class Deployment:
         flags = variables(
             EVERSHARD_TLS_CA="/certs/ca.crt",
             EVERSHARD_TOKEN_FILE="/certs/train.token",
-            TORCH_ELASTIC_WORKER_IDENTICAL=1,
+            PYTHONPATH="/job",
             OMP_NUM_THREADS=1,
             USER="evershard",
             HOME="/tmp",
         )
         flags += self._mounts("job", "certs/ca.crt", "certs/train.token")
         flags += [f"--volume={os.environ['DRILL_PYTORCH']}:/opt/python:ro", f"--volume={self.mailbox}:/mailbox"]
-        command = ["/opt/python/bin/python", "-m", "torch.distributed.run", *TORCHRUN, f"--node-rank={number - 1}"]
+        command = ["/opt/python/bin/python", "-m", "torch.distributed.run", *TORCHRUN]
         command += ["/job/job.py", f"--endpoints={ENDPOINTS}", f"--checkpoints={TARGET}", *job_flags]
         return Host(self._network, f"trainer-{number}", [*flags, images.BASE, *command])

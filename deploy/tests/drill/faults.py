@@ -58,24 +58,24 @@ def hang(site: Deployment) -> None:
     wait_for("the rank to hang", lambda: not request.exists())
 
 
-# Trainer 1 also hosts torchrun's store.
+# Trainers 1 and 2 are those that have the seats at that time. The first also serves the ranks' store.
 FAULTS: dict[str, Callable[[Deployment], None]] = {
     "kill-server": lambda site: kill(site.leader()),
     "pause-server": lambda site: pause(site.leader()),
     "disconnect-server": lambda site: disconnect(site.leader()),
     "replace-server": lambda site: replace(site.leader()),
     "lose-server-volume": lambda site: replace(site.leader(), loses_volume=True),
-    "kill-trainer-1": lambda site: kill(site.trainers[0]),
-    "kill-trainer-2": lambda site: kill(site.trainers[1]),
-    "pause-trainer-1": lambda site: pause(site.trainers[0]),
-    "pause-trainer-2": lambda site: pause(site.trainers[1]),
-    "disconnect-trainer-1": lambda site: disconnect(site.trainers[0]),
-    "disconnect-trainer-2": lambda site: disconnect(site.trainers[1]),
-    "replace-trainer-1": lambda site: replace(site.trainers[0]),
-    "replace-trainer-2": lambda site: replace(site.trainers[1]),
+    "kill-trainer-1": lambda site: kill(site.seated()[0]),
+    "kill-trainer-2": lambda site: kill(site.seated()[1]),
+    "pause-trainer-1": lambda site: pause(site.seated()[0]),
+    "pause-trainer-2": lambda site: pause(site.seated()[1]),
+    "disconnect-trainer-1": lambda site: disconnect(site.seated()[0]),
+    "disconnect-trainer-2": lambda site: disconnect(site.seated()[1]),
+    "replace-trainer-1": lambda site: replace(site.seated()[0]),
+    "replace-trainer-2": lambda site: replace(site.seated()[1]),
     "hang-rank": hang,
-    "evict-both-trainers": lambda site: evict(*site.trainers),
-    "lose-both-trainers": lambda site: replace(*site.trainers),
+    "evict-both-trainers": lambda site: evict(*site.seated()),
+    "lose-both-trainers": lambda site: replace(*site.seated()),
     "lose-power": lambda site: replace(*site.trainers, *site.servers),
 }
 #: The only fault that may return the job to a checkpoint, because it also takes the mirror.

@@ -1,7 +1,7 @@
 """The drill's training script. It handles no error and no signal.
 
 In /mailbox, rank 0 appends each step to `steps`, and writes `result`. The file `finish` ends the training, and `hang`
-makes rank 1 sleep forever, once. Each start by torchrun adds a line to `starts`.
+makes rank 1 sleep forever, once. Each start by torchrun adds its host to `starts`.
 """
 # ruff: noqa: E402
 
@@ -18,7 +18,7 @@ import time
 MAILBOX = pathlib.Path("/mailbox")
 # Before the other imports, which can fail.
 with open(MAILBOX / "starts", "a") as starts:
-    print(os.environ["RANK"], file=starts)
+    print(os.uname().nodename, file=starts)
 
 import torch
 import torch.distributed as dist
