@@ -20,6 +20,8 @@ class Seat(NamedTuple):
     name: str
     number: int
     round: int
+    #: In seconds. A new run has it too, so that ranks which handle SIGTERM themselves notice a lost host as soon.
+    lease: float
     #: The default of ``launch_id=``.
     launch_id: str
     #: Whether an earlier launch of this name had finished, and nothing tells its late hosts from those of a new job.

@@ -16,7 +16,7 @@ from teams import eventually
 
 from evershard.local import _free
 
-#: The manual's command for several hosts.
+#: The manual's command for several hosts without the rendezvous backend.
 TORCHRUN = "--nnodes {hosts} --node-rank {index} --nproc-per-node {ranks} --master-addr 127.0.0.1 --master-port {port}"
 
 

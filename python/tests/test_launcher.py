@@ -254,6 +254,30 @@ def test_nobody_loses_a_seat_while_the_servers_are_down(binary, launch):
         assert [one["round"] for one in job.notes("start")] == [1, 1]
 
 
+def test_32_hosts_replace_two_at_once(team, tmp_path, enter):
+    script = 'echo "$RANK $WORLD_SIZE $MASTER_PORT" > place; until [ -e "$FOLDER/end" ]; do sleep 0.5; done'
+    job = enter(Launch(team, tmp_path, ["--no-python", "sh", "-c", script], seats=32, conf="lease=10"))
+    for _ in range(34):
+        job.add()
+
+    def places(some):
+        """By rank, once they all belong to one round."""
+        paths = {host: host.home / "place" for host in some}
+        found = {tuple(map(int, path.read_text().split())): host for host, path in paths.items() if path.exists()}
+        is_complete = len(found) == 32 and len({place[1:] for place in found}) == 1
+        return is_complete and {place[0]: host for place, host in found.items()}
+
+    before = job.wait(lambda: places(job.hosts))
+    lost = [before[0], before[17]]
+    lost[0].freeze()
+    lost[1].send(signal.SIGKILL)
+    others = [host for host in job.hosts if host not in lost]
+    after = job.wait(lambda: places(others))
+    assert sorted(after) == list(range(32)) and {rank for rank in after if after[rank] is not before[rank]} == {0, 17}
+    (tmp_path / "end").touch()
+    job.assert_exit(0, *others)
+
+
 def test_credentials_and_the_namespace_come_from_the_environment(binary, launch):
     with es.local(1, 1, tls=True) as cluster, secured_team(cluster, "red") as red:
         certs = cluster.dir / "certs"

@@ -43,7 +43,7 @@ def local(parameters):
 
 def main(*flags):
     hosts.drop_launchers_handlers()
-    options = {"fresh": "fresh" in flags, "lease": 2, "directory": Path.cwd()}
+    options = {"fresh": "fresh" in flags, "directory": Path.cwd()}
     if "warm" in flags:
         options["start_from"] = new_model(1).state_dict()
     model = new_model()
@@ -123,10 +123,14 @@ def first_steps(job):
 
 
 def test_a_spare_continues_a_fresh_run_and_the_frozen_host_returns_as_a_spare(launch, undisturbed):
+    """The load needs all ranks, although the killed rank has left their hosts with different restart counts."""
     job = launch("fresh", "load")
+    job.stop_at("step-1", 1)
     job.stop_at("step-3", 0)
     job.stop_at("step-8", 0)
     job.add(), job.add()
+    job.reached("step-1", 1)
+    os.kill(next(one["pid"] for one in reversed(job.notes("start")) if one["rank"] == 1), signal.SIGKILL)
     first = job.reached("step-3", 0)
     spare = job.add_spare()
     first.freeze()
@@ -139,7 +143,7 @@ def test_a_spare_continues_a_fresh_run_and_the_frozen_host_returns_as_a_spare(la
     assert bits_of(job) == undisturbed("load") and first_steps(job) == 1
 
 
-def test_spares_that_replace_all_hosts_do_not_discard_a_fresh_run(launch, undisturbed):
+def test_spares_that_replace_all_hosts_do_not_discard_a_fresh_run(launch, team, undisturbed):
     job = launch("fresh", seats=1)
     job.stop_at("step-3", 0)
     first = job.add()
@@ -147,6 +151,7 @@ def test_spares_that_replace_all_hosts_do_not_discard_a_fresh_run(launch, undist
     first.send(signal.SIGKILL)
     complete(job)
     assert bits_of(job) == undisturbed(ranks=1) and first_steps(job) == 1
+    assert team.job("run", 1).describe()["lease"] == 2
 
 
 def test_fresh_discards_a_run_only_for_a_launch_that_is_known_to_be_new(launch):

@@ -82,6 +82,7 @@ class Handler(rendezvous.RendezvousHandler):
             name=name,
             number=standing.number,
             round=standing.round,
+            lease=standing.lease_ms / 1000,
             # Unlike the stored id, a key also holds in a cluster that was rebuilt from a checkpoint.
             launch_id=json.dumps([name, key]) if key else standing.id,
             is_reused=standing.reused,

@@ -42,8 +42,10 @@ class Parts:
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
         options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}
-        job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **options)
         seat = _seat.current()
+        if seat is not None:
+            options = {"lease": seat.lease, **given.job}
+        job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **options)
         launch_id = given.launch_id or (None if seat is None else seat.launch_id)
         member = self.member = Membership(job, rank, launch_id, given.stage, "lease" in given.job)
         if seat is not None and not seat.is_known_to(cluster._connection(), cluster.namespace):
