@@ -17,6 +17,7 @@ nav:
       - guide/training-loop.md
       - guide/restarts.md
       - guide/many-ranks.md
+      - guide/hosts.md
       - guide/slurm.md
       - guide/ray.md
       - guide/quick-restarts.md

@@ -64,7 +64,8 @@ class Run:
       of the optimizers, the rule or the schedulers.
     - ``fresh=True`` resumes if ``TORCHELASTIC_RESTART_COUNT`` or ``SLURM_RESTART_COUNT`` reports a restart, and the
       same ``SLURM_JOB_ID``, or else ``TORCHELASTIC_RUN_ID``, started the run last. A `launch_id` replaces these
-      variables, and the run remembers the last 400 ids.
+      variables, and the run remembers the last 400 ids. Under ``torchrun --rdzv-backend evershard``, it defaults to
+      the id of the launch.
     - Before ``fresh=True`` deletes anything, it checks the token's role, the quotas, the rule and the job's settings.
       The function in `local` runs afterwards.
     - With `start_from`, rank 0 copies the rows in pieces, so they need not fit in memory. A table with ``unbounded``,
