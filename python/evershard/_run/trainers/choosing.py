@@ -45,6 +45,9 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     A callback that has both ``on_save_checkpoint()`` and ``on_load_checkpoint()`` gets such a call too, and the entries
     that it adds or replaces are kept. Its checkpoint has only ``epoch``, ``global_step``, ``callbacks`` and a
     ``state_dict`` without rows. If a hook fails with that, the fit continues with a `StateWarning`.
+    Such a call cannot replace files through ``open`` or ``torch.save``. If a hook adds no entry, and writes a file,
+    starts a process or uses the network, the run says so and stops these calls. To decide this yourself, give the
+    callback the attribute ``evershard_each_step``: True allows these calls everything, and False makes none.
 
     A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
     A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last

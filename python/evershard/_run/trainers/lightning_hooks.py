@@ -2,21 +2,31 @@
 
 Their hooks get a smaller checkpoint than Lightning's, at each step. One that cannot work with that gets a warning and
 does not stop the fit, because releases up to 0.7.0 did not call it.
+
+Many such hooks exist to write a file, or to upload one, whenever Lightning saves. So a call for a step replaces no
+file, and a hook that tries that, or reaches outside the process, is not called again unless it adds to the checkpoint.
 """
 
 from __future__ import annotations
 
+import contextlib
+import sys
 import warnings
 from collections.abc import Iterator
 from typing import Any
 
 from evershard._resume.codec import Encoder
+from evershard._run.trainers.hook_effects import Effects
 from evershard._torch.layers import only_local
 from evershard.errors import StateWarning
 
 #: The keys that lead to an entry of a checkpoint, and its value. A list of these is a stored format.
 Change = tuple[tuple[Any, ...], Any]
 _HOOKS = ("on_save_checkpoint", "on_load_checkpoint")
+#: An attribute of a callback. With True, its hook is called at each step and may do anything. With False, it is not.
+_CHOICE = "evershard_each_step"
+#: Stored beside the callbacks' keys, as an entry that release 0.8.0 puts into the checkpoint and ignores.
+_EFFECTS = "evershard effects"
 
 
 class CallbackHooks:
@@ -27,31 +37,51 @@ class CallbackHooks:
         # Its hooks exchange the model's weights, and `check_averaging` has warned of it.
         averaging: Any = getattr(package.callbacks, "WeightAveraging", ())
         found = [one for one in trainer.callbacks if _has_hooks(one, package) and not isinstance(one, averaging)]
+        found = [one for one in found if getattr(one, _CHOICE, None) is not False]
         #: Two callbacks of one class may have the same `state_key`.
         self.callbacks: dict[str, Any] = {}
         for at, one in enumerate(found):
             twins = sum(other.state_key == one.state_key for other in found[:at])
             self.callbacks[f"{one.state_key}/{twins}"] = one
         self._failed: set[str] = set()
+        #: Of the callbacks that have not made a choice.
+        self._effects = {key: Effects() for key, one in self.callbacks.items() if not getattr(one, _CHOICE, None)}
+        #: Those that have added entries, those that are no longer called, and those whose effects were printed.
+        self._stateful: set[str] = set()
+        self._stopped: set[str] = set()
+        self._announced: set[str] = set()
+        self._saves = 0
 
     def save(self, checkpoint: dict[str, Any]) -> dict[str, list[Change]]:
-        """By callback, the entries that it adds or replaces."""
-        saved = {}
+        """By callback, the entries that it adds or replaces. All ranks must call this."""
+        saved: dict[str, list[Change]] = {}
         checkpoint = _copy_of_dicts(checkpoint)
         for key, callback in self.callbacks.items():
-            if key in self._failed:
+            if key in self._failed or key in self._stopped:
                 continue
             before = _copy_of_dicts(checkpoint)
             try:
-                callback.on_save_checkpoint(self._trainer, self._trainer.lightning_module, checkpoint)
+                with self._containing(key):
+                    callback.on_save_checkpoint(self._trainer, self._trainer.lightning_module, checkpoint)
                 changes = list(_changes(before, checkpoint, ()))
                 Encoder(lambda tensor: True).encode(changes)
             except Exception as error:
                 self._failed.add(key)
-                _warn("would lose", callback, "on_save_checkpoint", error)
+                # A hook that only writes a file may fail because that write was left out.
+                has_files = key in self._effects and self._effects[key].files
+                if not has_files or key in self._stateful or any(_changes(before, checkpoint, ())):
+                    _warn("would lose", callback, "on_save_checkpoint", error)
             else:
                 if changes:
                     saved[key] = changes
+        self._stateful.update(saved)
+        self._saves += 1
+        # The ranks must agree on this, which costs collectives. So they do that ever more rarely.
+        if self._trainer.world_size == 1 or not self._saves & (self._saves - 1):
+            self._judge_effects()
+        files = {key: sorted(self._effects[key].files) for key in saved if self._effects.get(key)}
+        if files or self._stopped:
+            saved[_EFFECTS] = [((_EFFECTS,), {"files": files, "stopped": sorted(self._stopped)})]
         return saved
 
     def load(self, checkpoint: dict[str, Any], saved: dict[str, list[Change]]) -> None:
@@ -64,14 +94,47 @@ class CallbackHooks:
         for changes in saved.values():
             for path, value in changes:
                 _put(checkpoint, path, value)
+        recorded = checkpoint.pop(_EFFECTS, {"files": {}, "stopped": []})
+        for key, effects in self._effects.items():
+            effects.files.update(recorded["files"].get(key, ()))
+            if key in recorded["stopped"]:
+                self._stopped.add(key)
         for key, callback in self.callbacks.items():
             try:
                 if key in saved:
                     # The saved states of modules lack the rows too.
-                    with only_local():
+                    with only_local(), self._containing(key) if self._effects.get(key) else contextlib.nullcontext():
                         callback.on_load_checkpoint(self._trainer, self._trainer.lightning_module, checkpoint)
             except Exception as error:
                 _warn("has lost", callback, "on_load_checkpoint", error)
+
+    def _containing(self, key: str) -> contextlib.AbstractContextManager[None]:
+        return self._effects[key].contained() if key in self._effects else contextlib.nullcontext()
+
+    def _judge_effects(self) -> None:
+        def on_any_rank(value: bool) -> bool:
+            return bool(self._trainer.strategy.reduce_boolean_decision(value, all=False))
+
+        for key, effects in self._effects.items():
+            if key in self._stopped or key in self._announced or not on_any_rank(bool(effects)):
+                continue
+            self._announced.add(key)
+            name = type(self.callbacks[key]).__name__
+            if on_any_rank(key in self._stateful):
+                text = (
+                    f"calls on_save_checkpoint() of {name} at each step, to keep its entries. Such a call replaces no "
+                    f"file, but may log, start processes and use the network. Set {_CHOICE} = True on the callback to "
+                    "allow its files, or False to end these calls"
+                )
+            else:
+                self._stopped.add(key)
+                text = (
+                    f"leaves on_save_checkpoint() of {name} to Lightning's checkpoints, because it acts outside the "
+                    "process and adds no entry. So a restart does not call its on_load_checkpoint(). To have it called "
+                    f"at each step, set {_CHOICE} = True on the callback"
+                )
+            if self._trainer.is_global_zero:
+                print(f"run_trainer() {text}", file=sys.stderr, flush=True)
 
 
 def _has_hooks(callback: Any, package: Any) -> bool:
