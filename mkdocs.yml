@@ -54,6 +54,7 @@ nav:
       - guide/grpc.md
       - operations/chaos-testing.md
       - CHANGELOG.md
+      - CHANGELOG-older.md
   - Reference:
       - reference/python.md
       - reference/python-torch.md

@@ -13,7 +13,7 @@ import reference  # noqa: E402
 import reference_server  # noqa: E402
 from reference_commands import PROGRAMS, help_of, subcommands  # noqa: E402
 
-PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted(ROOT.glob("CHANGELOG*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def read(path):
@@ -71,7 +71,7 @@ def test_examples_use_existing_commands_and_flags(program):
 
 def test_image_tags_and_the_chart_follow_the_version():
     version = re.search(r'(?m)^version = "(.*)"', read("Cargo.toml"))[1]
-    files = [*(page for page in PAGES if page.name != "CHANGELOG.md"), ROOT / "deploy/Dockerfile"]
+    files = [*(page for page in PAGES if not page.name.startswith("CHANGELOG")), ROOT / "deploy/Dockerfile"]
     tag = re.compile(r"\bevershard(?:-worker)?:v?(\d+(?:\.\d+)+)")
     tags = {(file.name, found) for file in files for found in tag.findall(read(file))}
     assert tags
