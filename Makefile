@@ -7,7 +7,7 @@
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
 BENCHMARKS := $(addprefix bench-,peers growth storage failover restart scale elastic large training mirror frozen top-k sharing torch-modules steps slack increments checkpoint-cost text-import stream follow network)
-.PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-buckets test-gpu test-frameworks test-launchers test-monitoring test-deploy drill one quick demo lint bench bench-compare $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-versions test-buckets test-gpu test-frameworks test-launchers test-monitoring test-deploy drill one quick demo lint bench bench-compare $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -42,6 +42,9 @@ test-install:
 
 test-upgrade:
 	@scripts/test-upgrade.sh
+
+test-versions:
+	@scripts/test-versions.sh $(ONLY)
 
 test-buckets:
 	@scripts/test-buckets.sh

@@ -16,6 +16,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make reference       renew the generated pages of docs/reference/
   make test-install    check each way to install (ONLY=wheel, sdist, pip, client or cargo for one)
   make test-upgrade    the same programs on two releases and this tree, a rolling upgrade, and the old client
+  make test-versions   the core on the oldest and the newest Python and PyTorch (ONLY=oldest or newest; needs micromamba)
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
   make test-gpu        the accelerator tests and the training benchmark on a real GPU (DEVICE=cuda)
   make test-frameworks RecBole, PyG, DeepCTR, Lightning, transformers and accelerate against plain PyTorch
@@ -31,7 +32,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-peers     Evershard and the installed peers in turns (40 minutes)
   make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
   make bench-storage   restart time by table size, space after removing rows, snapshot transfer
-  make bench-failover  the longest step of a worker when a leader is killed
+  make bench-failover  the longest step of a worker when a leader is killed (ARGS=calls: checkpoints and other calls)
   make bench-restart   the time from a rank's fault to the next step, with and without restart_here
   make bench-scale     hundreds of shards and workers, killed and silent leaders, checkpoint pauses, BSP memory, TLS
   make bench-scale ARGS="size --job ranks=64 nodes=8"    a job's computed step time, bottleneck, memory and disk (ARGS=--help)

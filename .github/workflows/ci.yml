@@ -45,7 +45,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-long, test-install, test-upgrade, test-buckets, test-frameworks, test-monitoring]
+        target: [test-long, test-install, test-upgrade, test-buckets, test-frameworks, test-monitoring, test-versions]
         include:
           - target: drill
             as_root_with: debootstrap debian-archive-keyring
@@ -80,8 +80,25 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: make test-gpu
 
+  # Licences, sources and bans on every change. Advisories appear without a change, so they are checked weekly.
+  dependencies:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: deny
+          create-args: cargo-deny=0.19
+      - run: micromamba run -n deny cargo deny check bans licenses sources
+      - if: github.event_name == 'schedule' || github.ref_type == 'tag'
+        run: micromamba run -n deny cargo deny check advisories
+
+  # The optimized build takes two hours on two cores, so it runs only weekly, on request and for a release.
   wheel:
-    runs-on: ubuntu-22.04
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
@@ -104,7 +121,7 @@ jobs:
 
   release:
     if: github.event_name == 'push' && github.ref_type == 'tag'
-    needs: [test, wheel]
+    needs: [test, dependencies, wheel]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
