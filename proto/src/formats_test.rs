@@ -398,6 +398,36 @@ fn decided_steps_are_stable() {
     assert_eq!(v1::MetaCommand::decode(bytes.as_slice()), Ok(command));
 }
 
+#[test]
+fn launches_stay_as_they_are() {
+    let request = v1::AttendRequest {
+        name: "ml".into(),
+        host: 7,
+        label: "a".into(),
+        seats: 2,
+        lease_ms: 4000,
+        ..Default::default()
+    };
+    let attend = v1::AttendLaunch { request: Some(request), time_ms: 1000, random: 9 };
+    let command = v1::MetaCommand { command: Some(v1::meta_command::Command::AttendLaunch(attend)) };
+    let bytes = golden(CRATE, "meta-command-launch.bin", &command.encode_to_vec());
+    assert_eq!(v1::MetaCommand::decode(bytes.as_slice()), Ok(command));
+
+    let host = v1::LaunchHost { label: "a".into(), seat: Some(1), ..Default::default() };
+    let takeover = v1::Takeover { seat: 1, from: "b".into(), lost_ms: 1000, ..Default::default() };
+    let launch = v1::Launch {
+        name: "ml".into(),
+        seats: 2,
+        round: 3,
+        hosts: vec![host],
+        takeovers: vec![takeover],
+        ..Default::default()
+    };
+    let state = v1::MetaState { launches: vec![launch].into(), last_launch: 1, ..Default::default() };
+    let bytes = golden(CRATE, "meta-state-launch.bin", &state.encode_to_vec());
+    assert_eq!(v1::MetaState::decode(bytes.as_slice()), Ok(state));
+}
+
 fn step_command() -> ShardCommand {
     let mut sums = PushBodyBuilder::new(0);
     let values: Vec<u8> = [1.0f32, -2.0].into_iter().flat_map(f32::to_le_bytes).collect();

@@ -28,7 +28,7 @@ fn state(workers: u32, policy: DeadWorkerPolicy) -> MetaState {
 
 fn join(state: &mut MetaState, rank: u32, nonce: u8) -> WorkerIdentity {
     let nonce = vec![nonce; 16].into();
-    let join = v1::JoinMetaJob { job: "ml".into(), rank, nonce, name: String::new(), follows_splits: true };
+    let join = v1::JoinMetaJob { job: "ml".into(), rank, nonce, follows_splits: true, ..Default::default() };
     does(state, Command::JoinJob(join)).worker.expect("joined")
 }
 

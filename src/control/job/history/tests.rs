@@ -2,7 +2,7 @@
 
 use evershard_proto::v1::run_problem::Kind;
 use evershard_proto::v1::{
-    Aggregation, JobDefinition, JobHistory, JobMark, LocalState, MetaJob, Rollback, WorkerState,
+    Aggregation, JobDefinition, JobHistory, JobMark, LocalState, MetaJob, RepeatedIds, Rollback, WorkerState,
 };
 
 use super::ledger::{Initiator, Ledger};
@@ -171,4 +171,19 @@ fn a_loop_of_restores_is_a_crash_loop_until_a_new_step_or_a_rewind() {
         }
         assert_eq!(run.ledger.booked().failed_starts, 0);
     }
+}
+
+#[test]
+fn one_rank_with_other_ids_marks_only_its_own_start() {
+    let mut run = Run::new();
+    run.start().train(2).end(WorkerState::Dead).start();
+    let epoch = run.job.next_epoch;
+    for found in [RepeatedIds::Equal, RepeatedIds::Different, RepeatedIds::Equal] {
+        run.ledger.note_repeated(epoch, found);
+    }
+    run.train(1).end(WorkerState::Dead).start();
+    run.ledger.note_repeated(epoch, RepeatedIds::Different);
+
+    let found = Vec::from_iter(run.ledger.describe().starts.iter().map(|start| start.repeated_ids()));
+    assert_eq!(found, [RepeatedIds::Unknown, RepeatedIds::Different, RepeatedIds::Unknown]);
 }
