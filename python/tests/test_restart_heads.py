@@ -121,7 +121,6 @@ def test_a_rewind_runs_the_script_again_as_it_was_started(job, size):
     assert not list(job.home.glob("scratch-*"))
 
 
-@pytest.mark.xfail(reason="a join does not look for a rewind yet")
 def test_a_rewind_between_a_fork_and_its_first_loop_counts_too(job):
     (job.home / "weight").write_text("1")
     job.write("""

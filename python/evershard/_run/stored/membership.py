@@ -99,11 +99,13 @@ class Membership:
 
     def join(self) -> Worker:
         if self.worker is None:
+            attempt.require_no_rewind(self.cluster, self.name)
             self.worker = self._definition.worker(self.rank)
             self.reporter = step_of(self.worker).handle.reporter()
             self.lease = lease_of(self._definition)
             self.silence_seconds = silence_seconds(self._definition)
             attempt.tell_parent(lease=self.lease, worker=[self.name, self.rank, self.worker.epoch])
+            attempt.note_restore(is_under_way=False)
         return self.worker
 
     def join_restored(self) -> Worker:
