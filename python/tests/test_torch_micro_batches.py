@@ -168,6 +168,22 @@ def test_no_micro_batch_passes_a_failed_commit(small, name):
     assert small.table(name).pull([0]).item() == 3
 
 
+def test_lookups_do_not_wait_while_a_step_is_partly_applied(small, name):
+    """Each shard logs and applies a step in about eight parts."""
+    count = 8000
+    module = est.Embedding(table=small.create_table(name, 512, es.SGD(lr=1), es.Zeros()))
+    ids = torch.arange(0, count, 50)
+    with small.job(name, 1).worker(0) as worker:
+        module.worker = worker
+        for step in est.pipeline(module, range(6), overlap=True):
+            worker.push(module.table, range(count), torch.full((count, 512), -1.0))
+            worker.tick()
+            while step_of(worker).queue.is_committing:
+                assert (module(ids) == step + 1).all()
+    small.drop_table(name)
+    assert waits() == 1
+
+
 def test_staleness_counts_batches(small, name):
     module = counter(small, name)
     seen = []
