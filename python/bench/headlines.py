@@ -72,6 +72,23 @@ def fused_tables(steps: int, _scale: float) -> Step:
 
 
 @contextmanager
+def accumulated(ranks: int, cluster: es.LocalCluster, steps: int, _scale: float) -> Iterator[Step]:
+    import micro_batches
+
+    with micro_batches.started(cluster, steps, ranks) as loop:
+        yield Step(loop.__next__)
+
+
+def fused_accumulated(steps: int, _scale: float) -> Step:
+    import micro_batches
+    import training
+
+    prepare_torch()
+    loader = training.batches(steps * micro_batches.PASSES)
+    return Step(micro_batches.stepping(training.fused_kernel(), loader).__next__)
+
+
+@contextmanager
 def large(name: str, cluster: es.LocalCluster, steps: int, scale: float) -> Iterator[Step]:
     import large_steps
 
@@ -107,6 +124,8 @@ ALL = {
     "step-r1": Headline(standard, 1, 100, 300),
     "step-r3": Headline(standard, 3, 50, 150),
     "run": Headline(partial(tables, "run-overlap"), 3, 10, 20, fused_tables),
+    "micro": Headline(partial(accumulated, 1), 3, 3, 6, fused_accumulated),
+    "micro-ranks": Headline(partial(accumulated, 2), 3, 3, 5),
     "usual": Headline(partial(tables, "usual-overlap"), 3, 10, 12),
     "hstu": Headline(partial(large, "hstu"), 3, 3, 6, partial(fused_large, "hstu")),
     "ngram": Headline(partial(large, "ngram"), 3, 3, 3, partial(fused_large, "ngram")),
