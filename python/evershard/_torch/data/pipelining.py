@@ -78,7 +78,8 @@ def pipeline(
         model: contains the embedding modules.
         inputs: returns the ids of a batch, in any nesting. By default they are looked for in the batch itself.
         staleness: with 0, results are those of the plain loop. Otherwise rows may lack this many of the last steps.
-            In a BSP job it can be 1: the rows that were pulled early then lack exactly one step.
+            In a BSP job it can be 1: the rows that were pulled early then lack exactly one step. It counts
+            batches, so with gradient accumulation only a step's first micro-batch is stale.
         read_ahead: for a loader without a preview, such as a generator. True runs it one batch early, which is
             correct only if it shares no state with the step. Otherwise no rows are pulled early, and the logger
             ``evershard`` gives the reason at level INFO.
