@@ -212,7 +212,9 @@ def _work(target: Callable[..., None], rank: int, *arguments: Any) -> None:
 
 def independent(rank: int, options: argparse.Namespace) -> dict[str, Any]:
     """The arguments of ``est.Run`` for one of the `Workers`, which have no process group and restart one at a time."""
-    return {"distributed": False, "staleness": options.staleness, "rank": rank, "workers": options.workers, "lease": LEASE_S}
+    place = {"distributed": False, "staleness": options.staleness, "rank": rank, "workers": options.workers}
+    # A worker's `Meter` only feeds the printed figures, so a restart may reset it.
+    return {**place, "lease": LEASE_S, "harmless": ["meter"]}
 
 
 def steps_of_epoch(size: int, batch: int, workers: int) -> int:

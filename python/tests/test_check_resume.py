@@ -152,8 +152,8 @@ def test_servers_that_lose_a_step_are_found(check, binary, monkeypatch):
     ("habit", "words"),
     [
         ("patience", "the number of steps differs.*continued after 12 steps.*early stopping"),
-        ("best", "the final model differs.*the tables.*best score"),
-        ("mean", "the restart has failed.*ZeroDivisionError.*run.state"),
+        ("best", "the final model differs.*the tables.*best score.*not kept: count, best"),
+        ("mean", "the restart has failed.*ZeroDivisionError.*run.state.*not kept: count"),
     ],
 )
 def test_state_that_only_the_end_of_an_epoch_needs_is_found(check, habit, words):
@@ -170,6 +170,7 @@ def test_a_first_start_may_fill_a_cache(check):
 def test_a_counter_in_a_variable_is_found(check):
     status, output = check("counter")
     assert status == 1 and "is in step 1: the gradients differ" in output and "run.state" in output, output
+    assert re.search(r"^These values change, and are not kept: count\b", output, re.MULTILINE), output
 
 
 def test_a_stuck_script_is_ended(check):

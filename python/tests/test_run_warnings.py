@@ -191,29 +191,6 @@ def test_two_runs_may_train_side_by_side(team, tmp_path):
     assert first.step == second.step == 4
 
 
-@pytest.mark.parametrize("breaks", [False, True])
-def test_an_error_after_a_loop_that_the_restart_left_empty_is_explained(team, tmp_path, capsys, breaks):
-    def script(run, point, is_kept=False, divisor=1):
-        for epoch in run.epochs(2):
-            run.state["losses"] = losses = []
-            for ids in run.batches(IDS.split(8)):
-                backward(run, ids), step(run), losses.append(1), run.state.update(losses=[1])
-                if breaks and run.batch == 1:
-                    break
-            point()
-            mean = 1 / len(run.state["losses"] if is_kept else losses) / divisor**epoch
-        return mean
-
-    def explanation(**options):
-        with pytest.raises(ZeroDivisionError) as raised:
-            train(team, tmp_path, "run", lambda *both: script(*both, **options))
-        return "".join(getattr(raised.value, "__notes__", ())) + capsys.readouterr().err
-
-    train(team, tmp_path, "run", script, 0)
-    assert "in run.state" in explanation()
-    assert "in run.state" not in explanation(is_kept=True, divisor=0), "this error is in the next epoch"
-
-
 def test_the_optimizer_can_be_rebuilt(team, tmp_path):
     def build(model, rate):
         groups = [{"params": model[0].parameters()}, {"params": model[2].parameters(), "momentum": 0.9}]

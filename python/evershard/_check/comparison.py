@@ -110,7 +110,8 @@ class Comparison:
                 if start.failure and previous is None:
                     raise Failed(f"before any kill, with the files of its first run, the command {start.failure}")
                 if start.failure:
-                    raise _Raises(f"The runs differ: the restart {start.failure}\nLikely fix: {verdict.RESTART_FIX}")
+                    fix = verdict.RESTART_FIX + verdict.suspects(expected)
+                    raise _Raises(f"The runs differ: the restart {start.failure}\nLikely fix: {fix}")
                 found = [*verdict.differences(expected, start, first, is_last=kill is None)]
                 if previous is None:
                     self._before_kill = start
@@ -123,6 +124,7 @@ class Comparison:
     def _judge(self, expected: Start, found: list[verdict.Difference], cause: str, fix: str | None = None) -> None:
         if real := [one for one in found if not one.may_be_noise(self._noisy)]:
             text = min(real, key=lambda one: one[:3]).describe(len(expected.steps) > 1, fix)
+            text += verdict.suspects(expected) if fix is None else ""
             raise _Differs(f"The run with {cause} differs from the undisturbed one.\n{text}")
 
 

@@ -49,6 +49,8 @@ class Start(NamedTuple):
     has_ended: bool
     #: Any other status, with the end of its output.
     failure: str | None
+    #: The values that its runs have named as changing and not kept.
+    unkept: Sequence[str] = ()
 
     @property
     def shortest(self) -> list[Step]:
@@ -121,7 +123,8 @@ class Trial:
         if not found and (refusal := self._root / launchers.REFUSAL).exists():
             raise Failed(_with_log(refusal.read_text(), output))
         ends = [set(_lines(output / f"{rank}.ends")) for rank in found] or [set()]
-        return Start(found, _models(output), set.intersection(*ends), status == 0, failure)
+        unkept = [name for path in sorted(output.glob("*.unkept")) for names in _lines(path) for name in names]
+        return Start(found, _models(output), set.intersection(*ends), status == 0, failure, list(dict.fromkeys(unkept)))
 
     def _wait(self, process: subprocess.Popen[bytes], output: Path, steps: int) -> int | None:
         """Returns the exit status, or None once all ranks have paused."""

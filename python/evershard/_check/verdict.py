@@ -70,6 +70,7 @@ SERVER_FIX = (
     "on the time or on bounded reads, remove that. Otherwise the servers have lost or repeated an update: report that "
     "as a bug in Evershard."
 )
+_SUSPECTS_MAX = 20
 #: The parts that depend on how kernels round.
 WEIGHTS = ("layers", "optimizer", "rows", "gradients", "kept", "model")
 #: The parts that a repeated step has from before its computation.
@@ -138,6 +139,12 @@ def repetitions(killed: Start, restarted: Start, index: int) -> Iterator[Differe
         for one, other in zip(killed.steps.get(rank, [])[-1:], steps):
             if one["counts"] == other["counts"]:
                 yield from (each._replace(is_repetition=True) for each in _compared(index, rank, one, other, _INPUTS))
+
+
+def suspects(run: Start) -> str:
+    """The line that ends the verdict on a restart. It is empty if the run has named no value."""
+    names = ", ".join(run.unkept[:_SUSPECTS_MAX]) + ", ..." * (len(run.unkept) > _SUSPECTS_MAX)
+    return f"\nThese values change, and are not kept: {names}" if names else ""
 
 
 def gaps(run: Start) -> Iterator[str]:

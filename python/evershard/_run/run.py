@@ -8,7 +8,7 @@ import operator
 import os
 import threading
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar, cast
 
 import torch
@@ -77,6 +77,14 @@ class Run:
       workers are live or have finished. After restoring a checkpoint of clock 0 it raises, and the next start trains
       from the beginning.
 
+    The run prints the values that change and are not kept. It looks after batches 2, 5, 15, 45, 135 and 405, then
+    every 1,000, and between epochs. After four looks of each kind, it leaves out those that would raise their share of
+    the CPU time above 0.3 %. Only the first of several ranks that step together looks. It does not find:
+
+    - a change in a loader's workers, or between two outermost loops, as in a ``for`` around `batches`;
+    - an attribute that the first loop creates, or a change to few items of a large list, dict or array;
+    - what a class with ``set_epoch()``, or one that saves its own state, leaves out.
+
     With ``if_lost="continue"``, no batch is trained twice except in these cases, whose warning names the batches:
 
     - The loop began after the last upload, and its order came from a random generator, as with ``shuffle=True``. If
@@ -134,6 +142,8 @@ class Run:
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
         if_lost: as for `resume`, or ``"restore"`` to return to the last complete checkpoint of the job's schedule.
         directory, mirror: as for `resume`.
+        harmless: names of values that a restart may reset, as the run prints them. A name covers the value's parts, and
+            ``*`` stands for any text. ``["*"]`` turns the search off.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     Raises:
@@ -166,6 +176,7 @@ class Run:
         if_lost: str = "error",
         directory: str | os.PathLike | None = None,
         mirror: bool | None = None,
+        harmless: Collection[str] = (),
         _driver: Driver | None = None,
         **job: Any,
     ):
@@ -184,7 +195,7 @@ class Run:
         self.optimizer: Optimizer = parts.optimizer
         #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
         self.state: dict[Any, Any] = {}
-        start = self._start = Start(parts)
+        start = self._start = Start(parts, self)
         self._loops = Loops(
             parts.member, parts.agreement, parts.watchdog, overlap, commit == "manual", lambda: start.load(self.state)
         )
@@ -451,8 +462,6 @@ class Run:
                 is_finished = self._finish()
             elif isinstance(error, SystemExit) and not error.code and self._loops.open_loop is None:
                 parts.weights.confirm()
-            elif self._loops.started is not None and self._loops.open_loop is None:
-                self._loops.started.habits.explain(error)
         except BaseException as raised:
             kind, error = type(raised), raised
             raise

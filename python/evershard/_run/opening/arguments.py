@@ -7,7 +7,7 @@ import inspect
 import numbers
 import operator
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 import torch
@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._resume.copies import Copies
 from evershard._resume.mirror import check_option
 from evershard._run.opening.driver import Driver
+from evershard._run.position import unkept_report
 from evershard._run.stored.layers import is_sharded
 from evershard._torch.grad import Remote
 from evershard._torch.layers import find_members
@@ -50,6 +51,7 @@ class Arguments:
     if_lost: str
     directory: str | os.PathLike | None
     mirror: bool | None
+    harmless: Collection[str]
     job: Mapping[str, Any]
     driver: Driver | None
 
@@ -74,6 +76,7 @@ class Arguments:
         _check_job(self.staleness, self.distributed, self.if_lost, self.job)
         _check_overlap(self.overlap, self.staleness)
         check_option(self.mirror)
+        unkept_report.check_option(self.harmless)
         if self.commit not in ("auto", "manual"):
             raise InvalidArgument(f"commit must be 'auto' or 'manual', not {self.commit!r}")
         if self.is_distributed:

@@ -24,13 +24,14 @@ from evershard._resume.snapshot import pack
 from evershard._run.opening.parts import Parts
 from evershard._run.position.checksums import checksum
 from evershard._run.position.progress import Progress
+from evershard._run.position.unkept_report import Report
 from evershard._step.threads import AtExit
 from evershard._torch.grad import Remote, SparseRows
 from evershard.job import step_of
 from evershard.table import Table
 
 
-def record(parts: Parts, progress: Progress, objects: Sequence[Any]) -> None:
+def record(parts: Parts, progress: Progress, objects: Sequence[Any], unkept: Report) -> None:
     """Does nothing outside a check."""
     if (plan := plans.read()) is not None:
         recorder = _Recorder(plan, parts, progress, [one for one in objects if isinstance(one, nn.Module)])
@@ -40,6 +41,7 @@ def record(parts: Parts, progress: Progress, objects: Sequence[Any]) -> None:
         progress.before_commit.append(recorder.before_commit)
         progress.after_commit.append(recorder.after_commit)
         progress.on_finish.append(recorder.on_finish)
+        unkept.on_names.append(recorder.on_unkept)
 
 
 class _Recorder:
@@ -62,6 +64,9 @@ class _Recorder:
             self._place = self._progress.at.place
             self._batches.clear()
         self._batches.append((index, checksum(batch, reads_device=True)))
+
+    def on_unkept(self, names: list[str]) -> None:
+        self._write("unkept", names)
 
     def before_step(self, optimizer: Any, *_: Any) -> None:
         layers = _local(self._parts.module.parameters())

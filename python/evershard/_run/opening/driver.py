@@ -7,6 +7,7 @@ from typing import NamedTuple, Protocol
 
 from torch import nn
 
+from evershard._run.position.census import Scope
 from evershard._run.position.loops import Started
 from evershard._run.weights.weights import Weights
 from evershard._torch.optim import Optimizer
@@ -28,3 +29,6 @@ class Driver(Protocol):
 
     def connect(self, controls: Controls) -> None:
         """Called once the run is constructed."""
+
+    def watched(self) -> Scope:
+        """What the search for unkept values covers of the trainer, as it is now."""

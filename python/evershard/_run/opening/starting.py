@@ -13,7 +13,7 @@ import torch
 from evershard._resume import call
 from evershard._resume.objects import Objects
 from evershard._resume.tracker import Tracker
-from evershard._run.opening import catching_up, digests, restoring, settings, stages
+from evershard._run.opening import catching_up, digests, restoring, settings, stages, watching
 from evershard._run.opening.parts import Parts
 from evershard._run.position import generators
 from evershard._run.position.checkpoint_waits import CheckpointWaits
@@ -26,6 +26,7 @@ from evershard._run.position.loops import Started
 from evershard._run.position.other_optimizers import OtherOptimizers
 from evershard._run.position.position import Position
 from evershard._run.position.progress import Progress
+from evershard._run.position.repeated_ids import RepeatedIds
 from evershard._run.position.replays import Replays
 from evershard._run.position.script_changes import ScriptChanges, can_keep
 from evershard._run.position.stalls import Stalls
@@ -39,8 +40,9 @@ from evershard.errors import LocalStateLost, StateWarning
 class Start:
     """Collects what the script declares before its first loop, which calls `load`."""
 
-    def __init__(self, parts: Parts):
+    def __init__(self, parts: Parts, run: object):
         self._parts = parts
+        self._run_id = id(run)
         self.replays = Replays(parts.watchdog.beat, parts.say)
         self.kept: list[Any] = []
         self.after_step: list[tuple[Callable[[], Any], int]] = []
@@ -49,6 +51,7 @@ class Start:
         self._schedulers: list[Any] = []
         self._others: OtherOptimizers | None = None
         self._waits: CheckpointWaits | None = None
+        self._ids: RepeatedIds | None = None
 
     def load(self, values: dict[Any, Any], may_restore: bool = True) -> Started:
         """`values` is ``run.state``."""
@@ -77,12 +80,12 @@ class Start:
         catching_up.catch_up(parts, progress)
         has_loaded = parts.weights.start(progress, tracker)
         self._others = OtherOptimizers(member.name, parts.optimizer, objects, values)
-        started = self._connect(progress, kept, self._others)
+        started = self._connect(progress, kept, self._others, objects)
         progress.hold()
         self._announce(progress, has_loaded)
         mistakes.watch(worker, objects, is_run=True)
         settings.compare(member.name, progress.at.settings, asked)
-        digests.record(parts, progress, objects)
+        digests.record(parts, progress, objects, started.unkept.report)
         return started
 
     def close(self) -> None:
@@ -90,6 +93,8 @@ class Start:
             self._others.close()
         if self._waits is not None:
             self._waits.close()
+        if self._ids is not None:
+            self._ids.close()
         self._parts.member.close()
 
     def _collect(self, values: dict[Any, Any]) -> tuple[Progress, list[Any]]:
@@ -138,7 +143,7 @@ class Start:
             )
         return started
 
-    def _connect(self, progress: Progress, kept: Objects, others: OtherOptimizers) -> Started:
+    def _connect(self, progress: Progress, kept: Objects, others: OtherOptimizers, objects: list[Any]) -> Started:
         parts, member, at = self._parts, self._parts.member, progress.at
         marks = GeneratorStates(member, at, parts.given.is_distributed)
         progress.after_step = self.after_step
@@ -164,7 +169,9 @@ class Start:
         habits = Habits(progress, member.name)
         self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, parts.agreement)
         epoch_data = EpochData(progress, loaders)
-        return Started(progress, marks, loaders, epoch_data, habits, stalls, self._waits, self._check)
+        unkept = watching.unkept_values(parts, self._run_id, progress, objects, loaders)
+        ids = self._ids = watching.repeated_ids(parts, progress)
+        return Started(progress, marks, loaders, epoch_data, habits, stalls, unkept, ids, self._waits, self._check)
 
     def _announce(self, progress: Progress, has_loaded: bool) -> None:
         """Records this start on the cluster, and prints where it continues."""

@@ -37,7 +37,7 @@ _CLAIM_DEPTH_MAX = 4
 _OBJECTS_MAX = 2000
 #: How many of a list's tensors and containers it opens.
 _BULKY_ITEMS_MAX = 3
-_GLOBAL_GENERATORS = (torch.default_generator, vars(random)["_inst"], variables.GLOBAL_NUMPY_GENERATOR)
+_GLOBAL_GENERATORS = (torch.default_generator, *(getattr(one, "__self__", 0) for one in (random.seed, np.random.rand)))
 _LOADER_PARTS = ("dataset", "sampler", "batch_sampler", "collate_fn", "generator", "base_dataloader")
 #: A module that has one of these from another package than PyTorch is taken to save its attributes.
 _SAVING_METHODS = ("get_extra_state", "state_dict", "_save_to_state_dict")
@@ -230,6 +230,9 @@ class Census:
                 continue
             names = attributes.keys() - traits.settled_names
             names.difference_update(self._trusted_attributes.get(id(module), ()))
+            # `DenseParameters` turns parameters into attributes, and pulls them for each step.
+            for layer in attributes.get("_cluster_layers", ()):
+                names.difference_update(layer.numbers)
             for name in sorted(names):
                 self._offer(attributes[name], place.inside(f".{name}", not traits.is_own))
             for name, buffer in parts.unsaved_buffers.items():
@@ -257,7 +260,7 @@ class Census:
             position = variables.position_of(value)
             return position[1].values() if position else ()
         if issubclass(type(value), torch.optim.Optimizer):
-            return [traits.attributes.of(value).get("param_groups")]
+            return [one for one in traits.attributes.of(value).values() if issubclass(type(one), list)]
         is_opened = traits.kind in (_Kind.OBJECT, _Kind.ITERATOR, _Kind.LOADER)
         return traits.attributes.of(value).values() if is_opened else ()
 

@@ -3,7 +3,6 @@
 * A prefetcher around `Run.batches` makes the run count a batch before it is trained.
 * A counter of the script's own, as in ``islice``, starts from 0 in a loop that a restart continues.
 * Data that outlives an epoch starts again.
-* A variable that a loop fills stays empty if a restart skips the loop.
 * Some data has another order in each pass, whatever its seeds.
 
 Each warning waits for evidence, because a correct script can look similar.
@@ -11,7 +10,6 @@ Each warning waits for evidence, because a correct script can look similar.
 
 from __future__ import annotations
 
-import sys
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -25,7 +23,7 @@ from evershard._run.position.loaders import OUTLIVING_ADVICE
 from evershard._run.position.loop import Loop
 from evershard._run.position.progress import Progress
 from evershard._torch.compat.unordered import disorder_of
-from evershard.errors import DataWarning, EvershardError, LoopWarning
+from evershard.errors import DataWarning, LoopWarning
 
 _ARRAYS = (Sequence, np.ndarray, torch.Tensor)
 #: What the second epoch has shown of a loop's data: its first batch is the same, another, or another in one object.
@@ -34,8 +32,6 @@ _REPEATS, _VARIES, _IN_PLACE = "repeats", "varies", "in place"
 _FILLING, _STEADY = "filling", "steady"
 #: A loop's first batch is kept for a comparison until this many have been read.
 _AHEAD_MAX = 64
-#: What code raises for a variable that is empty, zero, None or undefined.
-_OF_EMPTY_VALUES = (ArithmeticError, AttributeError, LookupError, NameError, RuntimeError, TypeError, ValueError)
 
 
 class Habits:
@@ -49,8 +45,6 @@ class Habits:
         self._has_read_step = self._may_know_step = False
         #: Whether it has read that or ``run.batch`` since the last batch was read.
         self._has_read_counter = False
-        #: Whether a loop has yielded nothing because of the restart, until the next epoch or outermost loop begins.
-        self.has_empty_loop = False
         #: The loop's first batch in a list, while no backward pass has followed it.
         self._untrained: list[Any] = []
         self._reads = self._passes = 0
@@ -68,21 +62,6 @@ class Habits:
         self._has_read_step |= is_between_loops
         self._has_read_counter = True
 
-    def explain(self, error: BaseException) -> None:
-        """Adds the likely cause to an error of the script's own. A trainer has other remedies."""
-        is_typical = isinstance(error, _OF_EMPTY_VALUES) and not isinstance(error, EvershardError)
-        if not (self.has_empty_loop and is_typical) or self._progress.is_driven:
-            return
-        note = (
-            f"run {self._name!r} had finished a loop before this restart, so that loop has yielded nothing and the "
-            "code after it has run again. If that code needs values from the loop, such as the losses for a mean, "
-            "collect them in run.state, and let it accept their absence in this one restart"
-        )
-        if hasattr(error, "add_note"):
-            error.add_note(note)
-        else:
-            print(note, file=sys.stderr, flush=True)
-
     def before_loop(self, loop: Loop) -> None:
         """The data of a later loop than the first matters only once that takes a step, because it may evaluate."""
         self._has_checked_order = False
@@ -96,7 +75,6 @@ class Habits:
     def begin_loop(self, loop: Loop, is_in_epoch: bool) -> None:
         self._has_same_data = self._loop is not None and self._loop.data is loop.data
         self._loop, self._is_in_epoch, self._may_know_step = loop, is_in_epoch, self._has_read_step
-        self.has_empty_loop &= is_in_epoch
         self._reads, self._untrained, self._lag = 0, [], None
         if loop.resumed_after:
             self._resumed[loop.place[::2]] = (loop.resumed_after, None)
@@ -133,7 +111,6 @@ class Habits:
         is_by_iterator &= not (self._has_read_counter and self._passes == self._progress.backward_passes)
         self._passes = self._progress.backward_passes
         if loop.is_read:
-            self.has_empty_loop |= bool(loop.resumed_after) and not self._reads
             return
         self._lag, is_by_iterator = None, is_by_iterator and not self._may_know_step
         if loop.resumed_after:

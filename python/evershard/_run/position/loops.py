@@ -20,7 +20,9 @@ from evershard._run.position.manual import ManualChecks
 from evershard._run.position.pausing import paused
 from evershard._run.position.position import AFTER, BEFORE, BROKEN, EPOCH_START, INSIDE, Place
 from evershard._run.position.progress import Progress
+from evershard._run.position.repeated_ids import RepeatedIds
 from evershard._run.position.stalls import Stalls
+from evershard._run.position.unkept import Unkept
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.membership import Membership
@@ -39,6 +41,8 @@ class Started(NamedTuple):
     epoch_data: EpochData
     habits: Habits
     stalls: Stalls
+    unkept: Unkept
+    repeated_ids: RepeatedIds
     checkpoint_waits: CheckpointWaits
     #: Raises or warns if the script does something that a restart would lose. It is told whether a batch ends.
     check_script: Callable[[bool], None]
@@ -111,10 +115,10 @@ class Loops:
         progress = started.progress
         outer, self._outer, target = self._outer, self._outer + 1, progress.target
         started.epoch_data.check(data, outer)
-        started.habits.has_empty_loop |= target is not None and (outer, count) <= target[:2]
         if target is not None and outer < target[0]:
             return progress.skip_outer(outer)
         progress.begin_outer()
+        started.unkept.begin_outer(True, threading.get_ident())
         first = target[1] if target is not None and outer == target[0] else 0
         try:
             for epoch in range(first, count):
@@ -125,12 +129,13 @@ class Loops:
                 else:
                     progress.pass_place((outer, epoch, -1))
                     progress.generators.set(progress.at.marks[EPOCH_START])
-                self._next, started.habits.has_empty_loop = (outer, epoch, 0), False
+                self._next = (outer, epoch, 0)
                 started.stalls.begin_epoch()
                 yield epoch
                 self.between_loops()
                 progress.arrive()
                 is_forced = self._commits_epoch(started)
+                started.unkept.end_epoch(epoch)
                 progress.at.end_epoch()
                 progress.commit((outer, epoch + 1, -1), BEFORE, is_forced)
             progress.arrive()
@@ -143,6 +148,7 @@ class Loops:
             raise
         finally:
             self._next = None
+            started.unkept.end_outer()
             progress.end_outer(progress.generators.get())
 
     def batches(self, source: Source, pauses: bool) -> Iterator[Any]:
@@ -151,9 +157,12 @@ class Loops:
         if (loop := self._new_loop(started, source)) is None:
             return
         habits = started.habits
+        is_in_epoch = self._is_in_epoch
         breaks = BreakDetection(loop, self._member.cluster, functools.partial(self._break, loop), self.raise_pending)
         try:
             habits.before_loop(loop)
+            started.unkept.begin_loop(loop)
+            started.repeated_ids.begin_loop(loop)
             # A failed commit ends the run.
             step_of(self._member.join()).pull_ahead = ahead.pull_ahead
             loop.start(self._member.join(), loop.place[1] if self._is_in_epoch else None)
@@ -164,6 +173,7 @@ class Loops:
                 yield True
             while loop.is_open and (batch := loop.next()):
                 habits.after_read(loop, batch[0])
+                started.unkept.after_read(batch[0])
                 if self._manual is not None:
                     self._manual.after_read()
                 yield batch.pop()
@@ -186,6 +196,9 @@ class Loops:
             if loop.is_open:
                 self._fail(loop, error)
             raise
+        finally:
+            if not is_in_epoch:
+                started.unkept.end_outer()
 
     def commit(self, batches: int, is_last: bool) -> None:
         """The script's own call."""
@@ -250,10 +263,10 @@ class Loops:
             self._outer += 1
         self._watchdog.beat()
         if self._skips(started, source.data, place):
-            started.habits.has_empty_loop = True
             return None
         if not is_in_epoch:
             progress.begin_outer()
+            started.unkept.begin_outer(False, source.thread)
         self._loop = Loop(progress, started.loaders, started.marks, self._watchdog, source, place, self._is_manual)
         self._manual = ManualChecks(self._loop, self._member.name) if self._is_manual else None
         self._is_in_epoch, self._is_cut = is_in_epoch, False
@@ -265,6 +278,7 @@ class Loops:
         self._loaded().check_script(True)
         self._loaded().stalls.after_batches(loop, batches)
         self._loaded().habits.before_commit(loop)
+        self._loaded().unkept.after_batch(has_stepped=loop.progress.open_steps > 0)
         loop.count(batches)
         # The job records each leased batch, also one that the loop has skipped.
         is_forced = loop.is_leased if batches else loop.progress.may_commit_end and not loop.is_leased

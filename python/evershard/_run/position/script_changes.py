@@ -45,6 +45,10 @@ class ScriptChanges:
     def _are_trained(self) -> list[bool]:
         return [one.is_trained if type(one) is Handle else one.requires_grad for one in self._named.values()]
 
+    def kept(self) -> list[Any]:
+        """``run.state``, its values, and the schedulers."""
+        return [self._values, *self._values.values(), *self._schedulers]
+
     def has_value(self, value: Any) -> bool:
         return any(one is value for one in self._values.values())
 

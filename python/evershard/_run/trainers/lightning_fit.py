@@ -13,16 +13,16 @@ import inspect
 import os
 import signal
 import sys
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from torch import nn
 
 from evershard._run.opening.driver import Controls
+from evershard._run.position.census import Scope
 from evershard._run.ranks import launch, links, meeting
 from evershard._run.run import Run
-from evershard._run.trainers import lightning_checks, lightning_tuning
+from evershard._run.trainers import lightning_checks, lightning_tuning, watched
 from evershard._run.trainers.kept import Kept
 from evershard._run.trainers.lightning_files import Files
 from evershard._run.trainers.lightning_state import TrainerState
@@ -31,13 +31,6 @@ from evershard._torch.compat import libraries, lightning
 from evershard._torch.data import stand_in
 from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
-from evershard.errors import EvershardError, StateWarning
-
-_NO_BATCH_YET = (
-    "run {!r} has restarted and trained no batch yet, so lists that training_step() fills are empty, also in "
-    "on_train_epoch_end(). If that is the cause, skip an empty list to continue this run. To keep its values, use "
-    "self.log(on_epoch=True), or on_save_checkpoint() and on_load_checkpoint()"
-)
 
 
 def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]) -> None:
@@ -61,18 +54,13 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
 
         def on_train_start(self, *_: Any) -> None:
             self.fit.load()
-            self.fit.has_just_restarted = self.fit.state.pending is not None
             self.fit.state.prepare()
-
-        def on_train_batch_start(self, *_: Any) -> None:
-            self.fit.has_just_restarted = False
 
         def on_train_end(self, *_: Any) -> None:
             self.fit.end()
 
         def teardown(self, *_: Any, **__: Any) -> None:
             if hasattr(self, "fit"):
-                self.fit.has_just_restarted = False
                 self.fit.cleanup.close()
 
         def on_exception(self, trainer: Any, module: Any, error: BaseException) -> None:
@@ -108,7 +96,6 @@ class _Fit:
         self._to_keep: list[object] = self._options.pop("keep", [])
         self._sources = Sources(name, self._options.pop("data", None))
         self.cleanup = contextlib.ExitStack()
-        self.has_just_restarted = False
         self._loaders: list[Any] = []
         #: What Lightning gets when it iterates over the training loader. Other code gets the loader's own batches.
         self._served: Iterable[Any] | None = None
@@ -150,10 +137,6 @@ class _Fit:
             # With Lightning's status of 0, a scheduler would take the job for finished.
             error.code = 128 + signal.SIGTERM
         self.cleanup.__exit__(type(error), error, error.__traceback__)
-        if self.has_just_restarted and isinstance(error, Exception) and not isinstance(error, EvershardError):
-            # Exceptions have notes from Python 3.11 on.
-            warn = functools.partial(warnings.warn, category=StateWarning)
-            getattr(error, "add_note", warn)(_NO_BATCH_YET.format(self._name))
 
     def assemble(self) -> tuple[nn.Module, Optimizer]:
         trainer = self._trainer
@@ -169,6 +152,9 @@ class _Fit:
 
     def connect(self, controls: Controls) -> None:
         self.controls = controls
+
+    def watched(self) -> Scope:
+        return watched.of_lightning(self._trainer, self._package, self.state.kept)
 
     def _open(self, set_up: Callable[[Any], None], trainer: Any) -> None:
         if trainer.ckpt_path is not None:

@@ -23,11 +23,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
 from evershard._run.opening.driver import Controls
+from evershard._run.position.census import Scope
 from evershard._run.position.loader_traits import length_of
 from evershard._run.position.progress import Progress
 from evershard._run.run import Run
 from evershard._run.stored import saved
-from evershard._run.trainers import transformers_checks, transformers_data
+from evershard._run.trainers import transformers_checks, transformers_data, watched
 from evershard._run.trainers.kept import Kept
 from evershard._run.trainers.sources import Sources
 from evershard._run.trainers.transformers_state import Place, TrainerState
@@ -137,6 +138,9 @@ class _Training:
 
     def connect(self, controls: Controls) -> None:
         self._controls = controls
+
+    def watched(self) -> Scope:
+        return watched.of_transformers(self._trainer, sys.modules["transformers.trainer_callback"], self._kept)
 
     def _open(self, prepare: Callable[..., Any], max_steps: int, loader: Any, checkpoint: object) -> Any:
         trainer = self._trainer

@@ -26,6 +26,9 @@ _OF_CHECKPOINTS = ("current_score", "_last_global_step_saved", "_last_checkpoint
 _OF_LOGGING = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics", "_first_loop_iter", "_current_fx")
 _OF_RESULTS = ("has_reset", "_forward_cache", "_update_count")
 _OF_TENSOR_RESULTS = (*_OF_RESULTS, "value", "cumulated_batch_size")
+#: What Lightning changes in a module and a trainer. A run keeps these, or Lightning sets them before it reads them.
+OWN_OF_MODULE = ("_current_fx_name", "_metric_attributes", "_trainer")
+OWN_OF_TRAINER = ("fit_loop", "validate_loop", "test_loop", "predict_loop", "should_stop")
 
 
 def check_version(lightning: Any) -> None:

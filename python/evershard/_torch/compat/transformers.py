@@ -24,6 +24,12 @@ from evershard._torch.compat.lightning import wrap, wrapping
 TESTED = {"transformers": "5.27", "accelerate": "1.16"}
 #: What the trainer accumulates between two lines of its log. The last is that of sentence-transformers.
 _SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos", "accum_loss_components")
+#: What the trainer changes in itself. A run keeps these attributes, or the trainer sets them before it reads them.
+OWN_OF_TRAINER = (
+    *_SUMS,
+    *("state", "control", "callback_handler", "current_gradient_accumulation_steps", "gather_function"),
+    *("_eval_dataloaders", "_signature_columns", "_mixed_mesh_grads", "model_preparation_time", "push_in_progress"),
+)
 #: The arguments that change the result, apart from the limits, and from the optimizer's, which a run compares itself.
 _ARGUMENTS = (
     "per_device_train_batch_size gradient_accumulation_steps seed data_seed lr_scheduler_type warmup_steps "

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Mapping
 from types import FrameType, FunctionType, GeneratorType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -25,8 +24,6 @@ _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 _LIBRARIES = frozenset({"torch", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning"})
 #: What every module has.
 MODULE_ATTRIBUTES = frozenset({*vars(nn.Module()), *private.NOT_COMPILED})
-#: The generators behind the functions of ``np.random``.
-GLOBAL_NUMPY_GENERATOR: object = vars(np.random.mtrand)["_rand"]
 #: At most about this many elements of a tensor are read.
 _ELEMENTS_MAX = 256
 
