@@ -253,7 +253,7 @@ impl<RT: Runtime, S> Drop for Pipeline<RT, S> {
     }
 }
 
-/// A known bug: no answer is taken for one that says that all up to `last` was kept.
+/// For the test mutant `CommitWithoutQuorum`: turns a failed call into a reply that acknowledges all entries up to `last`.
 fn kept<RT: Runtime>(last: Option<LogId>, reply: ReplyFuture) -> ReplyFuture {
     let answer = encode_append_reply::<RT>(&Ok(last));
     Box::pin(async move { reply.await.or(Ok(answer)) })

@@ -1,3 +1,5 @@
+//! Seats and rounds through takeovers, failures and the reuse of a name.
+
 use std::collections::BTreeMap;
 
 use evershard_proto::v1::HostAction::{Fail, Finished, Leave, Ready, Stay};

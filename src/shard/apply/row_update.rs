@@ -106,7 +106,7 @@ impl<'a> RowUpdate<'a> {
         mut entry: TableEntry<'_>,
     ) -> Option<BadRows> {
         let mut bad_sums = None;
-        // Stays 0, but for a known bug.
+        // Only the test mutant `GradientsShifted` changes this.
         let mut shift = 0;
         scratch.values.clear();
         scratch.values.resize(section.dim as usize, 0.0);

@@ -11,6 +11,7 @@
 use std::time::{Duration, Instant};
 
 use evershard_process::failpoints::scaled;
+use evershard_storage::rocks::merges;
 use evershard_storage::table::Table;
 
 use super::policy::phase;
@@ -142,7 +143,7 @@ pub(super) fn count_merges(machine: &ShardMachine, cleanup: &mut PendingCleanup)
 /// live rows.
 fn count_drop(machine: &ShardMachine, cleanup: &mut PendingCleanup) {
     let is_merged = |at: &mut Instant| {
-        let (is_running, is_pending) = machine.store().merges();
+        let (is_running, is_pending) = merges(machine.store());
         !is_running && (!is_pending || at.elapsed() >= MERGE_STARTS_WITHIN)
     };
     if cleanup.dropped_at.take_if(is_merged).is_some() {

@@ -252,7 +252,7 @@ fn has(operations: &[Operation], is_it: impl Fn(&Action) -> bool) -> bool {
     operations.iter().any(|operation| is_it(&operation.action))
 }
 
-/// Never, but for two known bugs.
+/// False, unless a test has switched on one of these two mutants.
 fn forgets_to_sync(operations: &[Operation]) -> bool {
     let is_vote = |operation: &Operation| matches!(operation.action, Action::Vote(_));
     Mutant::AckBeforeFsync.is_on() || (Mutant::VoteNotSynced.is_on() && operations.iter().all(is_vote))

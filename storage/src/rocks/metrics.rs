@@ -40,3 +40,10 @@ impl StoreMetrics {
 pub fn table_bytes(store: &ReplicaStore, table: u32) -> u64 {
     store.database().table_bytes(table)
 }
+
+/// Whether RocksDB is merging a store's files of its own accord, and whether it has a merge to start.
+#[must_use]
+pub fn merges(store: &ReplicaStore) -> (bool, bool) {
+    let has = |property| store.database().number(property) > 0;
+    (has("rocksdb.num-running-compactions"), has("rocksdb.compaction-pending"))
+}

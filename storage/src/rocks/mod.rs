@@ -41,7 +41,7 @@ pub use error::StoreError;
 pub use folder::set_cluster;
 pub use inspection::StoreInspection;
 pub use install::{Installed, verify_snapshot};
-pub use metrics::{StoreMetrics, table_bytes};
+pub use metrics::{StoreMetrics, merges, table_bytes};
 pub use options::{RocksOptions, RocksShared};
 pub use pause::Pause;
 pub use run::RunWriter;

@@ -372,12 +372,6 @@ impl ReplicaStore {
         self.database().is_compacting()
     }
 
-    /// Whether RocksDB is merging files of its own accord, and whether it has a merge to start.
-    pub fn merges(&self) -> (bool, bool) {
-        let has = |property| self.database().number(property) > 0;
-        (has("rocksdb.num-running-compactions"), has("rocksdb.compaction-pending"))
-    }
-
     /// Deletes files that compaction has replaced and that are no longer in use.
     pub fn delete_obsolete_files(&self) {
         if let Err(error) = self.database().delete_obsolete_files() {

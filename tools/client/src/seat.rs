@@ -1,15 +1,17 @@
 //! The round of a launch to which this process belongs, if torchrun has started it with the rendezvous backend.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use evershard_proto::v1::Seating;
 use evershard_proto::v1::launch_service_client::LaunchServiceClient;
 use parking_lot::Mutex;
 
 use crate::Error;
-use crate::job_call::PATIENCE;
 use crate::unary::Asker;
+
+/// For one attempt.
+const ANSWER_WITHIN: Duration = Duration::from_secs(6);
 
 /// Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -29,6 +31,6 @@ impl Seat {
         let Some(seating) = &self.get() else { return Ok(()) };
         let ask =
             |channel| async move { LaunchServiceClient::new(channel).check_seating(seating.clone()).await };
-        Box::pin(leader.ask("check a seat", deadline, PATIENCE, ask)).await.map(drop)
+        Box::pin(leader.ask("check a seat", deadline, ANSWER_WITHIN, ask)).await.map(drop)
     }
 }
