@@ -91,6 +91,17 @@ def test_a_write_by_another_process_is_found(enter):
     assert settled() == []
 
 
+def test_a_write_through_another_shared_mapping_is_found(enter, tmp_path):
+    """Its page is dirty already, so the file's times stay."""
+    (path := tmp_path / "weights").write_bytes(bytes(SIZE))
+    with path.open("r+b") as file:
+        own, other = (torch.frombuffer(mmap.mmap(file.fileno(), 0), dtype=torch.uint8) for _ in range(2))
+    other[SIZE // 2] = 1
+    settled = watch(enter, one=own)
+    other[SIZE // 2] = 2
+    assert settled() == []
+
+
 def test_a_write_to_a_mapped_file_is_found(enter, tmp_path):
     (path := tmp_path / "weights").write_bytes(bytes(SIZE))
     os.utime(path, (0, 0))
