@@ -80,7 +80,8 @@ fn seats_pass_to_spares_and_nobody_loses_one_to_a_failover() {
 fn tables_follow_rewinds_their_undoing_replays_and_prunes() {
     let go_back =
         |seed: u64| step(1, json!({"unattended": {"recovery": {"go-back": seed}, "expires": false}}));
-    let steps = [go_back(1), go_back(2), step(0, json!({"split": {"shard": 0}})), go_back(3)];
+    // Seed 1 prunes after a rewind, 13 undoes a rewind of a table that was only read, and 3 meets a gap in the archive.
+    let steps = [go_back(1), go_back(13), step(0, json!({"split": {"shard": 0}})), go_back(3)];
     let mut history = history(1, 3, 1, &steps);
     history["setup"]["archive"] = true.into();
     assert_eq!(Run::of(&history).expect_valid()["operations"], json!({"unattended": 3, "split": 1}));
