@@ -33,7 +33,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-growth    rate, CPU and memory by batch size, dim, tables per step and table size
   make bench-storage   restart time by table size, space after removing rows, snapshot transfer
   make bench-failover  the longest step of a worker when a leader is killed (ARGS=calls: checkpoints and other calls)
-  make bench-restart   the time from a rank's fault to the next step, with and without restart_here
+  make bench-restart   the time from a rank's fault or a host's loss to the next step
   make bench-scale     hundreds of shards and workers, killed and silent leaders, checkpoint pauses, BSP memory, TLS
   make bench-scale ARGS="size --job ranks=64 nodes=8"    a job's computed step time, bottleneck, memory and disk (ARGS=--help)
   make bench-elastic   a worker's longest wait in a leader transfer, move and split; its rate during a rebuild
