@@ -42,7 +42,9 @@ def starts_afresh_with_a_lease_during_an_upgrade(script, again):
                 train(run, 1)
         status = json.loads(script.ctl("--output=json", "status", cluster=cluster).stdout)
         script.expect("cluster version", status["cluster"]["cluster_version"], 12)
-        script.expect("lease", cluster.jobs()[0]["lease"], again.get("lease", cluster.jobs()[0]["lease"]))
+        # Release 0.7.0 does not show it.
+        if (lease := cluster.jobs()[0].get("lease")) and again:
+            script.require(lease == again["lease"], f"the lease is {lease}")
         script.expect("steps", run.step, len(BATCHES))
 
 
