@@ -29,6 +29,11 @@ steps. A stall is a gap of more than 2 s and five usual steps, whatever its caus
 Discarded steps count at the run's mean step time. The time after an orderly end does not count, and neither
 does waiting for a stream. Below cluster version 12, the history starts over under each meta leader.
 
+A restart repeats the step that was interrupted. The column `repeated ids` says whether that step looked up the
+same ids again. If they are different, the data did not continue where it was.
+
+For a run that `torchrun --rdzv-backend evershard` has started, it also lists the hosts, spares and takeovers.
+
 Example:
   evershardctl run show ranker")]
     Show {
