@@ -122,7 +122,7 @@ class Handler(rendezvous.RendezvousHandler):
         self._attendance.leave()
 
     def shutdown(self) -> bool:
-        self._attendance.leave()
+        """`supervise` leaves the launch. PyTorch 2.6 calls this whenever the ranks have ended, which is too early."""
         return True
 
     def _connect(self) -> None:
