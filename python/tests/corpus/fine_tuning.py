@@ -46,7 +46,7 @@ def train(script, trainer, resume=None):
     **TRAINER,
     each={
         "after_a_step": {"hook": "on_step_end", "resumes": False, "is_lasting": False},
-        "after_an_epoch": {"hook": "on_epoch_end", "resumes": False, "is_lasting": False},
+        "after_an_epoch": {"hook": "on_epoch_end", "resumes": True, "is_lasting": False},
         "on_metrics": {"hook": "on_evaluate", "resumes": True, "is_lasting": False},
         "by_the_step": {"hook": "on_step_end", "resumes": True, "is_lasting": True},
     },

@@ -15,6 +15,7 @@ from transformers_scripts import RULE, TOKENS, Crash, Unsized, finish, samples, 
 
 import evershard as es
 import evershard.torch as est
+from evershard._run.trainers.transformers_state import TrainerState
 
 pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning")
 
@@ -141,6 +142,25 @@ def test_a_collators_generator_continues(small, name, tmp_path, make, arguments)
     plain = build(None)
     plain.train()
     torch.testing.assert_close(attempt(name, None), plain.model.state_dict(), rtol=1e-4, atol=1e-5)
+
+
+def test_a_collator_continues_from_a_state_without_its_generator(small, name, tmp_path, monkeypatch):
+    """Release 0.8.0 wrote such states, which were exact in the first epoch."""
+
+    def attempt(name, crash_at):
+        trainer = trainer_in(tmp_path, given={"callbacks": [Crash(crash_at)]}, max_steps=8, optim="sgd")
+        trainer.data_collator = masking()
+        return finish(small, name, trainer)
+
+    def older(state):
+        return {key: one for key, one in current(state).items() if key not in ("kept", "sources", "pause", "step_size")}
+
+    current = TrainerState.state_dict
+    with monkeypatch.context() as patch, pytest.raises(MemoryError):
+        patch.setattr(TrainerState, "state_dict", older)
+        patch.setattr("evershard._run.trainers.transformers_data.generators_of_collator", lambda *_: {})
+        attempt(name, 2)
+    assert_restarts_exactly(attempt, name, [4, 6])
 
 
 @pytest.mark.parametrize("option", ["seek=True", "dataloader_persistent_workers"])

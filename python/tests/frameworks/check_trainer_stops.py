@@ -120,6 +120,13 @@ def test_other_stops_are_final(small, name, tmp_path, make, end):
     torch.testing.assert_close(results[0], results[2], rtol=0, atol=0)
 
 
+def test_resuming_from_a_checkpoint_does_not_end_a_stop_after_an_epoch(small, name, tmp_path):
+    for resume in (None, True):
+        trainer = job(tmp_path, Budget(3, "on_epoch_end"))
+        est.run_trainer(small, name, trainer, RULE, directory=tmp_path)
+        assert trainer.train(resume).global_step == 5
+
+
 def test_missing_last_weights_are_reported(small, name, tmp_path):
     finish(small, name, job(tmp_path, Budget(4), **BEST), if_stopped="continue")
     shutil.rmtree(tmp_path / "output" / "checkpoint-4")

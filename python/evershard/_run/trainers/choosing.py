@@ -10,7 +10,7 @@ from evershard.cluster import Cluster
 
 _OPTIONS = (
     "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
-    "checkpoints seek mirror keep data harmless"
+    "checkpoints seek mirror keep data if_stopped harmless"
 )
 
 
@@ -95,16 +95,27 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     A step is committed just before ``on_step_end``. A restart repeats ``on_train_begin``, ``on_epoch_begin``, and all
     since that commit, so an external logger may get a line twice. ``train_runtime`` and ``train_loss`` cover all
-    starts. A run that has trained ignores ``resume_from_checkpoint=``, and a new one refuses it.
+    starts. A run that has trained loads no file for ``resume_from_checkpoint=``, and a new one refuses it.
+
+    A callback's stop finishes the run. To continue after a time limit, pass ``if_stopped="continue"``. The next start
+    then calls the hook that stopped the training once more, and trains on from the next batch unless that stops it
+    again. This covers stops in ``on_step_end``, ``on_epoch_end`` and ``on_save``, except by an ``ExportableState``, so
+    early stopping is final. For ``on_step_end``, ``resume_from_checkpoint=`` has the same effect. After
+    ``load_best_model_at_end``, the run needs the trainer's checkpoint of its last step. Without that, it warns and
+    continues from the best weights.
 
     - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it. After
       ``load_best_model_at_end``, it continues from the best weights.
+    - A restart may change the batch size and the accumulation if their product stays the same.
+    - The rule trains every table that requires a gradient, also one that the trainer's optimizer was not given.
+    - A subclass with a training loop of its own gets no run, and a `LoopWarning`.
     - The trainer's files lack the rows of tables that were never in its memory, and are too large or dynamic. So
       these cannot use ``load_best_model_at_end``.
     - The trainer cannot move a model from the meta device. Before building it, call `convert` with the run's name and
       ``if_exists="resume"``.
 
-    It needs transformers 5.27 and accelerate 1.16, with one device or DDP. It refuses DeepSpeed, FSDP, tensor
+    It needs transformers 5.27 and accelerate 1.16, with one device or DDP. Another version of transformers is tried,
+    with a note, if the methods of its training loop have the same code. It refuses DeepSpeed, FSDP, tensor
     parallelism, ``nn.DataParallel``, ``auto_find_batch_size``, ``enable_jit_checkpoint``, ``ignore_data_skip``, LOMO,
     layer-wise and schedule-free optimizers, ``hyperparameter_search()`` and a second ``train()``.
 
@@ -113,7 +124,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
             ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints`` and
-            ``harmless`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, and ``keep`` and ``data``.
+            ``harmless`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and ``if_stopped``.
             ``step_timeout`` also covers validation, and files except for their server-side checkpoints.
 
     Raises:
@@ -124,11 +135,15 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     if unknown := sorted(options.keys() - set(_OPTIONS.split())):
         raise TypeError(f"run_trainer() has no argument {unknown[0]!r}: it takes {', '.join(_OPTIONS.split())}")
     kept.check_entries(options.get("keep", []))
+    if options.get("if_stopped", "finish") not in ("finish", "continue"):
+        raise ValueError(f"if_stopped must be 'finish' or 'continue', not {options['if_stopped']!r}")
     options["data"] = sources.checksum_of_name(options.get("data"))
     if hasattr(trainer, "_evershard_pipeline"):
         raise ValueError("this trainer has a pipeline already: call only run_trainer(), and once")
     packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
     if (lightning := next((one for one in packages if isinstance(trainer, one.Trainer)), None)) is not None:
+        if "if_stopped" in options:
+            raise TypeError("if_stopped= is for the Trainer of transformers: under Lightning, a stop is final")
         lightning_fit.attach(trainer, lightning, cluster, name, rule, options)
     elif isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ())):
         transformers_train.attach(trainer, cluster, name, rule, options)

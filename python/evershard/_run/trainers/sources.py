@@ -110,7 +110,7 @@ def _sample(data: Any, depth: int = 0) -> list[object]:
     positions: list[int] = np.unique(np.linspace(0, length - 1, _SAMPLES, dtype=np.int64)).tolist()
     if type(data) in (list, tuple, range, np.ndarray, torch.Tensor):
         return [data[at] for at in positions]
-    if isinstance(data, getattr(sys.modules.get("datasets"), "Dataset", ())):
+    if _is_arrow(data):
         # The Arrow table neither decodes files nor applies a transform.
         return list(data.with_format("arrow")[positions].to_pylist())
     if type(data).__module__.startswith("pandas"):
@@ -126,6 +126,10 @@ def _sample(data: Any, depth: int = 0) -> list[object]:
     else:
         parts = [one for _, one in sorted(getattr(data, "__dict__", {}).items()) if _is_column(one, length)]
     return [found for one in parts if (found := _sample(one, depth + 1))]
+
+
+def _is_arrow(data: object) -> bool:
+    return isinstance(data, getattr(sys.modules.get("datasets"), "Dataset", ()))
 
 
 def _is_plain_mapping(value: object) -> bool:

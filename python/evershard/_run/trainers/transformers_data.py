@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from evershard._run.position.generators import KINDS
+from evershard._run.position.generators import KINDS, Generators, set_state, state_of
 from evershard._run.position.loader_traits import batch_size_of, length_of
 from evershard._run.position.position import INSIDE, Position
 from evershard._torch.compat import transformers
@@ -29,6 +30,19 @@ def generators_of_collator(trainer: Any, seeks: bool, say: Callable[[str], None]
         )
     # Workers start each epoch with a copy.
     return {} if seeks or args.dataloader_num_workers else found
+
+
+@contextlib.contextmanager
+def keeping_after_replay(generators: Generators, late: dict[str, object]) -> Iterator[None]:
+    """Surrounds the replay of an epoch whose state lacks these generators. They continue where it leaves them."""
+    initial = {label: state_of(one) for label, one in late.items()}
+    yield
+    for label, generator in late.items():
+        replayed = state_of(generator)
+        set_state(generator, initial[label])
+        generators.add(label, generator)
+        set_state(generator, replayed)
+    late.clear()
 
 
 def regroup(at: Position, loader: object, say: Callable[[str], None]) -> None:

@@ -82,6 +82,11 @@ class TrainerState:
         """A new stage has loops of its own."""
         self.pending = state if state["stage"] == self._stage else None
 
+    @property
+    def is_in_epoch_of_older_release(self) -> bool:
+        """Whether release 0.8.0, which kept no generator of the collator, has stored the pending state in an epoch."""
+        return self.pending is not None and "kept" not in self.pending and self.pending["place"]["is_in_epoch"]
+
     def preview(self) -> None:
         """Shows the stored state to the callbacks that a restart repeats before it has arrived."""
         if self.pending is None:

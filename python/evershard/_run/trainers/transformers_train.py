@@ -79,7 +79,9 @@ class _Training:
         self._reading: dict[str, Any] = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self._to_keep: list[object] = self._options.pop("keep", [])
         self._sources = Sources(name, self._options.pop("data", None))
-        self._continues_pause = self._options.pop("if_stopped", None) == "continue"
+        self._continues_pauses = self._options.pop("if_stopped", None) == "continue"
+        #: The generators of the collator that the run keeps only once a restart has arrived.
+        self._late_generators: dict[str, object] = {}
         self._stops = Stops(trainer)
         self._cleanup = contextlib.ExitStack()
         self._has_begun = False
@@ -99,7 +101,6 @@ class _Training:
             )
         self._has_begun = True
         self._checkpoint = resume_from_checkpoint
-        self._continues_pause |= bool(resume_from_checkpoint)
         has_own_loop = transformers.seems_to_replace_loop(trainer)
         if has_own_loop:
             transformers_checks.warn_of_own_loop(trainer, self._name)
@@ -189,6 +190,9 @@ class _Training:
         trainer = self._trainer
         self._progress = self._controls.load().progress
         of_collator = transformers_data.generators_of_collator(trainer, bool(self._reading.get("seek")), self._say)
+        if self._state.is_in_epoch_of_older_release:
+            self._late_generators = of_collator
+            of_collator = {}
         for label, generator in {**of_collator, **self._kept.generators}.items():
             self._progress.generators.add(label, generator)
         self._state.preview()
@@ -236,12 +240,13 @@ class _Training:
         loader = arguments["train_dataloader"]
         was_cut = state.place.is_in_epoch and not state.place.owes_step_end and trainer.control.should_training_stop
         state.place.is_in_epoch = True
-        if not was_cut or (self._stops.pause is not None and self._continues_pause):
+        if not was_cut or self._may_continue():
             trainer.control = self._begin_epoch(trainer.args, trainer.state, trainer.control)
         transformers.set_epoch(loader, arguments["epoch"])
         if state.pending is not None and state.pending.get("step_size") == transformers.step_size(trainer):
             transformers_data.regroup(self._progress.at, loader, self._say)
-        batches = self._open_batches(loader)
+        with transformers_data.keeping_after_replay(self._progress.generators, self._late_generators):
+            batches = self._open_batches(loader)
         state.apply()
         if was_cut and not self._end_pause():
             return False
@@ -253,6 +258,13 @@ class _Training:
         is_cut = is_paused or trainer.state.global_step >= trainer.state.max_steps
         return not is_cut or self._progress.at.batches == length_of(loader)
 
+    def _may_continue(self) -> bool:
+        """Scripts pass their last checkpoint at every start, also those that stop early in other hooks than this."""
+        pause = self._stops.pause
+        if pause is None:
+            return False
+        return self._continues_pauses or (bool(self._checkpoint) and pause["hook"] == "on_step_end")
+
     def _end_pause(self) -> bool:
         """Follows the arrival of a restart. Returns whether the training continues after a callback's stop."""
         trainer = self._trainer
@@ -260,7 +272,7 @@ class _Training:
         if pause is None or trainer.state.global_step >= trainer.state.max_steps:
             return False
         where = f"at step {trainer.state.global_step} by {pause['callback'].rpartition('.')[0]}"
-        if not self._continues_pause:
+        if not self._may_continue():
             self._say(f"was stopped {where}: if that was a time limit, pass if_stopped='continue' to run_trainer()")
             return False
         # The question and the load must not change what the training continues with.
