@@ -330,6 +330,15 @@ def loops_by_itself(start):
                 learn(run, ids * (size >= 0))
 
 
+def creates_an_attribute(start):
+    log = types.SimpleNamespace()
+    with start() as run:
+        for _ in range(2):
+            for ids in run.batches(BATCHES):
+                learn(run, ids)
+                log.last = run.step
+
+
 def has_leftovers(start):
     model = new_model()
     ids, logged_at = BATCHES[3], time.time()
@@ -380,6 +389,7 @@ def subclasses_an_embedding(start):
         derives_from_the_epoch,
         replays_its_one_loop,
         loops_by_itself,
+        creates_an_attribute,
         has_leftovers,
         normalizes_a_weight,
         shares_its_layers,
@@ -546,3 +556,18 @@ def test_many_short_epochs_get_few_looks(start, monkeypatch):
             for ids in run.batches(BATCHES[:1]):
                 learn(run, ids)
     assert 8 <= len(looks) <= 9
+
+
+def test_a_loop_whose_start_had_no_look_does_not_name_its_temporaries(start, capsys, monkeypatch):
+    monkeypatch.setattr(unkept, "_TIME_SHARE", 0)
+    with start() as run:
+        for _ in range(4):
+            for ids in run.batches(BATCHES[:1]):
+                learn(run, ids)
+        count = 0
+        for ids in run.batches(BATCHES):
+            monkeypatch.setattr(unkept, "_TIME_SHARE", 1)
+            learn(run, ids)
+            doubled = 2 * run.step
+            count += doubled
+    assert names_in(capsys.readouterr().err) == ["count"]

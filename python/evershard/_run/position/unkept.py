@@ -35,6 +35,7 @@ _INTERVAL = 1000
 #: After this many looks of each kind, a look is left out if all so far have taken more than this share of the CPU time.
 _CERTAIN_LOOKS = 4
 _TIME_SHARE = 0.003
+_CREATED_MAX = 10_000
 #: What reading an unusual object may raise. Other errors can be those of the script's signal handlers.
 _OF_READING = (ArithmeticError, AttributeError, LookupError, ReferenceError, RuntimeError, TypeError, ValueError)
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
@@ -65,7 +66,7 @@ class _Outer:
         self.lasting = present - _temporaries
         self.is_epochs = is_epochs
         #: The variables that the looks follow, and the values that count. The first look chooses both.
-        self.roots: set[Root] = set()
+        self.roots = set(self.lasting)
         self.watched: set[Key] | None = None
         #: The number of a loop within its epoch, and the values at its start.
         self.at_epoch: tuple[int, Values] | None = None
@@ -73,6 +74,7 @@ class _Outer:
         self.replayed: set[Key] = set()
         #: The values that equal the number of the epoch, both at its start and its end.
         self.counting_epochs: set[Key] | None = None
+        self.loops = 0
         self.batches = 0
         self.next_look = 1
 
@@ -97,6 +99,8 @@ class Unkept:
         #: The ids of the current batch and its parts, if a look is due.
         self._of_batch: set[int] = set()
         self._excused: set[Key] = set()
+        #: The attributes that a loop has created. Like its temporaries, they do not count in a later one.
+        self._created: set[Key] = set()
         self._looks: collections.Counter[str] = collections.Counter()
         self._seconds = 0.0
         self._cpu_began = time.process_time()
@@ -124,6 +128,7 @@ class Unkept:
         self._loop = loop
         self._at_loop = None
         self._is_first_read = False
+        self._outer.loops += 1
         if self._may_look("loop"):
             with self._looking():
                 self._begin_loop(loop)
@@ -158,6 +163,9 @@ class Unkept:
 
     def _begin_loop(self, loop: Loop) -> None:
         outer = self._outer
+        if outer.loops == 1:
+            # At any later point, the new variables would include the temporaries.
+            outer.roots.update({one[:2] for one in self._variables()} - outer.present)
         now = self._at_loop = self._census()
         _, epoch, number = loop.place
         if outer.at_epoch is None:
@@ -213,7 +221,6 @@ class Unkept:
         opened = [self._variable_of(one, name, present) for name, one in scope.opened]
         data = None if self._loop is None else self._loop.data
         if outer.watched is None:
-            outer.roots = {one[:2] for one in present} - (outer.present - outer.lasting)
             outer.lasting.update(one[:2] for one in (*models, *opened))
             outer.lasting.update([("", "loader")] if self._subject.scope else [])
         for one in models:
@@ -222,7 +229,9 @@ class Unkept:
         census.add([*opened, *(one for one in followed if one[:2] in outer.lasting)], data)
         census.add([*(one for one in followed if one[:2] not in outer.lasting), Variable("", "loader", data)], data)
         if outer.watched is None:
-            outer.watched = {key for key, one in census.values.items() if not one.is_result}
+            outer.watched = {key for key, one in census.values.items() if not one.is_result} - self._created
+        elif len(self._created) < _CREATED_MAX:
+            self._created.update(census.values.keys() - outer.watched)
         return {key: one for key, one in census.values.items() if is_whole or key in outer.watched}
 
     def _variable_of(self, value: object, default: str, present: Sequence[Variable]) -> Variable:
