@@ -152,7 +152,8 @@ define! { describe_jobs:
         "Share of the time since the first step that was not lost to restarts, stalls and discarded steps";
     JOB_SECONDS_SINCE_STEP = gauge("evershard_job_seconds_since_step"),
         "Time without a step, across restarts; 0 for a finished job or a quiet stream";
-    JOB_DIVERGED = gauge("evershard_job_diverged"), "1 if the run has passed an epoch or 1,000 batches without a step, with values that are not finite";
+    JOB_DIVERGED = gauge("evershard_job_diverged"),
+        "1 if the run has passed an epoch or 1,000 batches without a step, with values that overflow, or two without a backward pass";
     JOB_DELAYING_WORKERS = gauge("evershard_job_delaying_workers"), "Slow or hung ranks under DDP";
     JOB_WORKERS = gauge("evershard_job_workers"), "Workers by state: absent, live, dead, done";
     JOB_ABORTED = gauge("evershard_job_aborted"), "1 if the job was aborted";
