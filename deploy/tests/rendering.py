@@ -22,16 +22,17 @@ POD_FLAGS = ("--advertise=https://es-0:7400", "--peers=https://es-0:7400,https:/
 KINDS = {
     "api/v1": ["ConfigMap", "Service"],
     "apis/apps/v1": ["StatefulSet"],
+    "apis/batch/v1": ["Job"],
     "apis/policy/v1": ["PodDisruptionBudget"],
 }
 
 
-def render(*flags: str) -> Objects:
+def render(*flags: str, template: tuple[object, ...] = TEMPLATE) -> Objects:
     """A second chart converts the output to JSON, so that the tests need no YAML parser."""
     with tempfile.TemporaryDirectory() as directory:
         chart = pathlib.Path(directory)
         (chart / "Chart.yaml").write_text("{apiVersion: v2, name: json, version: 1.0.0}")
-        (chart / "input").write_text(run(*TEMPLATE, *flags).stdout)
+        (chart / "input").write_text(run(*template, *flags).stdout)
         (chart / "templates").mkdir()
         (chart / "templates/output.yaml").write_text(
             '{{ range .Files.Get "input" | splitList "\\n---\\n" }}\n---\n{{ fromYaml . | toJson }}\n{{ end }}'
@@ -49,7 +50,7 @@ def settings_map(objects: Objects) -> Any:
 
 def api_replies(objects: Objects) -> dict[str, Any]:
     """The replies, by path, that Helm needs to discover the chart's kinds and to look up `objects`."""
-    names = ("apps", "policy")
+    names = ("apps", "batch", "policy")
     groups = [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in names]
     replies: dict[str, Any] = {
         "version": {"major": "1", "minor": "34", "gitVersion": "v1.34.0"},

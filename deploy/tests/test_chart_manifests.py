@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pathlib
 import re
 from typing import Any
@@ -11,8 +12,12 @@ from rendering import POD_FLAGS, TEMPLATE, Objects, render, settings_map
 from support import BIN, CHART, ROOT, run
 
 
+def pod(objects: Objects) -> Any:
+    return objects["StatefulSet/es"]["spec"]["template"]["spec"]
+
+
 def container(objects: Objects) -> Any:
-    return objects["StatefulSet/es"]["spec"]["template"]["spec"]["containers"][0]
+    return pod(objects)["containers"][0]
 
 
 def threads(directory: pathlib.Path, values: str, *environment: str) -> list[int | None]:
@@ -91,7 +96,72 @@ def test_a_pod_label_of_the_selector_is_refused() -> None:
 
 def test_the_values_of_an_older_chart_are_enough() -> None:
     """With `--reuse-values`, Helm does not add the defaults of newer values."""
-    assert render("--set=podLabels=null,removedNodes=null,monitoring=null,checkpointClaim=null") == render()
+    newer = "podLabels removedNodes monitoring checkpointClaim imagePullPolicy service test affinity env"
+    nulls = [f"--set={key}=null" for key in [*newer.split(), "podSecurityContext", "assignedIds"]]
+    assert render(*nulls) == render()
+
+
+@pytest.mark.parametrize(
+    ("values", "seconds"),
+    [
+        ("nodes=3", 60),
+        ("config.stop_wait_seconds=0", 60),
+        ("config.stop_wait_seconds=25", 60),
+        ("config.stop_wait_seconds=90", 125),
+        ("config.stop_flush_seconds=300", 330),
+        ("config.stop_wait_seconds=0,config.stop_flush_seconds=300", 310),
+        ("config.stop_wait_seconds=90,config.durability=memory", 103),
+    ],
+)
+def test_the_grace_period_covers_the_server_s_stop(values: str, seconds: int) -> None:
+    assert pod(render(f"--set={values}"))["terminationGracePeriodSeconds"] == seconds
+
+
+def test_the_grace_period_assumes_the_server_s_defaults() -> None:
+    printed = run(BIN / "evershard", "server", "--print-config").stdout.splitlines()
+    assert {"stop_wait_seconds = 20", "stop_flush_seconds = 25"} <= set(printed)
+
+
+@pytest.mark.parametrize(
+    ("values", "ids"),
+    [
+        ("nodes=3", [10001, 10001, 10001]),
+        ("podSecurityContext.runAsUser=700000,podSecurityContext.fsGroup=0", [700000, 10001, 0]),
+        ("assignedIds=true", [None, None, None]),
+    ],
+)
+def test_every_pod_gets_the_user_ids_and_the_pull_policy(values: str, ids: list[int | None]) -> None:
+    objects = render(f"--set=example.image=worker:1,imagePullPolicy=Never,{values}")
+    for spec in (pod(objects), objects["Job/es-example"]["spec"]["template"]["spec"], objects["Pod/es-test"]["spec"]):
+        assert [spec["securityContext"].get(key) for key in ("runAsUser", "runAsGroup", "fsGroup")] == ids
+        assert spec["securityContext"]["runAsNonRoot"] and spec["containers"][0]["imagePullPolicy"] == "Never"
+
+
+def test_an_affinity_adds_to_one_node_per_machine() -> None:
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    affinity = {"nodeAffinity": {required: {}}, "podAntiAffinity": {required: [{"topologyKey": "rack"}]}}
+    flag = f"--set-json=affinity={json.dumps(affinity)}"
+    assert pod(render(flag, "--set=oneNodePerMachine=false"))["affinity"] == affinity
+    affinity["podAntiAffinity"][required] += pod(render())["affinity"]["podAntiAffinity"][required]
+    assert pod(render(flag))["affinity"] == affinity
+
+
+def test_variables_follow_the_chart_s_own() -> None:
+    variable = {"name": "EVERSHARD_LOG", "value": "a: {b} # c"}
+    variables = container(render(f"--set-json=env=[{json.dumps(variable)}]"))["env"]
+    assert variables == [*container(render())["env"], variable]
+
+
+def test_only_the_clients_service_changes_its_type() -> None:
+    objects = render("--set=service.type=LoadBalancer,service.annotations.internal=yes")
+    service = objects["Service/es-client"]
+    assert service["spec"]["type"] == "LoadBalancer" and service["metadata"]["annotations"] == {"internal": "yes"}
+    assert objects["Service/es"] == render()["Service/es"]
+
+
+def test_no_service_selects_the_test_s_pod() -> None:
+    objects = render()
+    assert not objects["Service/es"]["spec"]["selector"].items() <= objects["Pod/es-test"]["metadata"]["labels"].items()
 
 
 @pytest.mark.parametrize(

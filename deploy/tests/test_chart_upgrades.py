@@ -57,6 +57,18 @@ def test_an_upgrade_leaves_the_settings_of_old_pods_alone(name: str) -> None:
     assert objects == render("--namespace=default", "--set=config.misspelled=1")
 
 
+def test_an_installed_example_keeps_its_form() -> None:
+    """The API server refuses a change of these fields."""
+    example = "--set=example.image=worker:1"
+    new = render(example)["Job/es-example"]
+    old = render(example, "--kube-version=1.28.0")["Job/es-example"]
+    del old["spec"]["template"]["spec"]["shareProcessNamespace"]
+    assert "backoffLimitPerIndex" in new["spec"] and "backoffLimitPerIndex" not in old["spec"]
+    for job in (old, new):
+        with installed({"job": job}) as cluster:
+            assert render(*cluster, example)["Job/es-example"]["spec"] == job["spec"]
+
+
 def test_a_first_install_is_accepted() -> None:
     assert refusal({}) == ""
 

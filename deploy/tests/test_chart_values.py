@@ -22,6 +22,8 @@ def test_lint_passes_and_the_version_is_the_servers():
         ("config.tls_cert=/other", "config.tls_cert"),
         ("config.node_id=7", "config.node_id"),
         ("zones={a b}", "zones"),
+        ("env[0].name=POD_NAME", "POD_NAME"),
+        ("imagePullPolicy=never", "imagePullPolicy"),
         ("checkpointPrefixes={/checkpoints}", "checkpointPrefixes"),
     ],
 )

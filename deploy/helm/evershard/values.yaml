@@ -1,5 +1,6 @@
 # The server target of deploy/Dockerfile, with its tag. Required.
 image: ""
+imagePullPolicy: ""  # Empty: Kubernetes' default.
 imagePullSecrets: []
 
 # Pod N is node N + 1.
@@ -30,7 +31,17 @@ monitoring:
   alerts: false           # The rules cover every cluster that a Prometheus scrapes, so one release is enough.
   labels: {}              # Those by which your Prometheus selects monitors and rules.
 
+# The Service RELEASE-client. Workers must also reach each pod by its own name, so another type serves the dashboard.
+service:
+  type: ""  # Empty: ClusterIP.
+  annotations: {}
+
+# `helm test` checks the cluster's health with these credentials, and that the pods can write to checkpointClaim.
+test:
+  secret: evershard-train  # ca.crt, token
+
 # More server settings, by their TOML keys, such as `memory_budget: 12GiB`.
+# The pods' grace period is 60 s, or more if stop_wait_seconds and stop_flush_seconds need it here.
 config: {}
 
 # Neither value can change in a plain upgrade. docs/operations/kubernetes.md shows how to grow the volumes.
@@ -52,6 +63,7 @@ zones: []
 zoneSpread: ScheduleAnyway
 # Turn this off only for trials: a machine with two nodes can take a majority down.
 oneNodePerMachine: true
+affinity: {}  # In addition to the rule above.
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
@@ -61,19 +73,26 @@ priorityClassName: ""
 minReadySeconds: 30
 clusterDomain: cluster.local
 
+# Fields that replace the chart's, for all of its pods. By default runAsUser, runAsGroup and fsGroup are 10001.
+podSecurityContext: {}
+# Leaves out those three ids, for a cluster that assigns them itself, such as OpenShift.
+assignedIds: false
+
 # For bucket credentials and further volumes.
 serviceAccountName: ""
+env: []
 envFrom: []
 extraVolumes: []
 extraVolumeMounts: []
 podAnnotations: {}
 podLabels: {}
 
-# A torchrun job, rendered only if it has an image: the worker target of deploy/Dockerfile.
+# A torchrun job in one pod, rendered only if it has an image: the worker target of deploy/Dockerfile.
+# For your own jobs, use the chart evershard-job.
 example:
   image: ""
   secret: evershard-train  # ca.crt, token
   workers: 2
   steps: 100
-  backoffLimit: 100  # Counts container restarts and evictions.
+  backoffLimit: 100  # Counts failures and evictions.
   fresh: false       # Each new Job discards the earlier training, once. The token then needs the admin role.

@@ -90,18 +90,38 @@ argocd.argoproj.io/compare-options: IgnoreExtraneous
 {{- first $targets | default "" | trimSuffix "/" }}
 {{- end }}
 
+{{/* At least 10 s more than a stop may take. The defaults are the server's. */}}
+{{- define "evershard.gracePeriod" -}}
+{{- $config := .Values.config }}
+{{- $flush := eq (toString $config.durability) "memory" | ternary 3 25 }}
+{{- add (dig "stop_wait_seconds" 20 $config) (dig "stop_flush_seconds" $flush $config) 10 | max 60 }}
+{{- end }}
+
+{{/* The user's affinity, with the rule of oneNodePerMachine. */}}
+{{- define "evershard.affinity" -}}
+{{- $affinity := .Values.affinity | default dict | deepCopy }}
+{{- if .Values.oneNodePerMachine }}
+{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $selector := dict "matchLabels" (include "evershard.labels" . | fromYaml) }}
+{{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector }}
+{{- $apart := $affinity.podAntiAffinity | default dict }}
+{{- $_ := set $apart $key (append (get $apart $key | default list) $rule) }}
+{{- $_ := set $affinity "podAntiAffinity" $apart }}
+{{- end }}
+{{- with $affinity }}{{ toJson . }}{{ end }}
+{{- end }}
+
 {{- define "evershard.podSecurity" -}}
 automountServiceAccountToken: false
 # A service named evershard would add EVERSHARD_* variables.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch"
+  "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not .Values.assignedIds }}
+{{- range list "runAsUser" "runAsGroup" "fsGroup" }}{{ $_ := set $context . 10001 }}{{ end }}
+{{- end }}
+{{- range $key, $value := .Values.podSecurityContext }}{{ $_ := set $context $key $value }}{{ end }}
+securityContext: {{ toJson $context }}
 {{- end }}
 
 {{- define "evershard.containerSecurity" -}}

@@ -1,20 +1,38 @@
 {{- if .Values.example.image }}
+{{- /* A Job cannot change, so one that an earlier chart has installed keeps its form. */}}
+{{- $installed := lookup "batch/v1" "Job" .Release.Namespace (print .Release.Name "-example") | dig "spec" dict }}
+{{- $isIndexed := semverCompare ">=1.29.0-0" .Capabilities.KubeVersion.Version }}
+{{- $sharesProcesses := true }}
+{{- with $installed }}
+{{- $isIndexed = hasKey . "backoffLimitPerIndex" }}
+{{- $sharesProcesses = .template.spec.shareProcessNamespace }}
+{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ .Release.Name }}-example
   namespace: {{ .Release.Namespace | quote }}
 spec:
-  # Evictions count too. A podFailurePolicy could exempt them, but it excludes OnFailure.
-  backoffLimit: {{ dig "backoffLimit" 100 .Values.example | int }}
+  {{- $limit := dig "backoffLimit" 100 .Values.example | int }}
+  {{- if $isIndexed }}
+  # The pause before a replacement doubles with the failures of its own index, instead of those of all pods.
+  completionMode: Indexed
+  completions: 1
+  backoffLimitPerIndex: {{ $limit }}
+  {{- else }}
+  backoffLimit: {{ $limit }}
+  {{- end }}
   {{- if semverCompare ">=1.28.0-0" .Capabilities.KubeVersion.Version }}
   # An evicted pod uploads its dense layers before its replacement starts.
   podReplacementPolicy: Failed
   {{- end }}
   template:
     spec:
-      # A killed container restarts in its pod, and finds its dense layers in /dev/shm.
-      restartPolicy: OnFailure
+      restartPolicy: {{ ternary "Never" "OnFailure" $isIndexed }}
+      {{- if $sharesProcesses }}
+      # As process 1, torchrun would miss a SIGTERM that comes while it imports.
+      shareProcessNamespace: true
+      {{- end }}
       terminationGracePeriodSeconds: 60
       {{- include "evershard.podSecurity" . | nindent 6 }}
       {{- with .Values.imagePullSecrets }}
@@ -23,6 +41,9 @@ spec:
       containers:
         - name: torchrun
           image: {{ quote .Values.example.image }}
+          {{- with .Values.imagePullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           command:
             - torchrun
             - --master-addr=127.0.0.1

@@ -19,7 +19,14 @@ kind: Service
 metadata:
   name: {{ .Release.Name }}-client
   labels: {{- include "evershard.labels" . | nindent 4 }}
+  {{- $service := .Values.service | default dict }}
+  {{- with $service.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
+  {{- with $service.type }}
+  type: {{ . }}
+  {{- end }}
   selector: {{- include "evershard.labels" . | nindent 4 }}
   ports:
     - {name: grpc, port: 7400, targetPort: grpc, appProtocol: tls}

@@ -30,24 +30,22 @@ spec:
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: {{ include "evershard.gracePeriod" . }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: {{ .Values.zoneSpread }}
           labelSelector:
             matchLabels: {{- include "evershard.labels" . | nindent 14 }}
-      {{- if .Values.oneNodePerMachine }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "evershard.labels" . | nindent 18 }}
+      {{- with include "evershard.affinity" . }}
+      affinity: {{ . }}
       {{- end }}
       containers:
         - name: server
           image: {{ quote .Values.image }}
+          {{- with .Values.imagePullPolicy }}
+          imagePullPolicy: {{ . }}
+          {{- end }}
           command:
             - sh
             - -euc
@@ -72,6 +70,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- range .Values.env }}
+            {{- if has .name (list "POD_NAME" "DOMAIN" "ZONE") }}
+            {{- fail (printf "env: %s is set by the chart: remove it" .name) }}
+            {{- end }}
+            - {{ toJson . }}
+            {{- end }}
           {{- with .Values.envFrom }}
           envFrom: {{ toJson . }}
           {{- end }}
