@@ -76,8 +76,8 @@ def test_image_tags_and_the_chart_follow_the_version():
     tags = {(file.name, found) for file in files for found in tag.findall(read(file))}
     assert tags
     assert tags == {(name, version) for name, _ in tags}
-    chart = read("deploy/helm/evershard/Chart.yaml")
-    assert re.findall(r'(?m)^(?:version|appVersion): "?([^"\n]+)', chart) == [version] * 2
+    charts = read("deploy/helm/evershard/Chart.yaml") + read("deploy/helm/evershard-job/Chart.yaml")
+    assert re.findall(r'(?m)^(?:version|appVersion): "?([^"\n]+)', charts) == [version] * 4
 
 
 def anchors(page):
