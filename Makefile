@@ -7,7 +7,7 @@
 SHELL := /usr/bin/env bash
 .DEFAULT_GOAL := help
 BENCHMARKS := $(addprefix bench-,peers growth storage failover restart scale elastic large training mirror frozen top-k sharing torch-modules steps slack increments checkpoint-cost text-import stream follow network)
-.PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-versions test-buckets test-gpu test-frameworks test-launchers test-monitoring test-deploy drill one quick demo lint bench bench-compare $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
+.PHONY: help setup build dist docs reference test test-all test-long test-install test-upgrade test-versions test-buckets test-gpu test-frameworks test-launchers test-monitoring test-deploy test-kubernetes drill one quick demo lint bench bench-compare $(BENCHMARKS) chaos explore simulate soak seeds fuzz mutants clean clean-cache
 
 help:
 	@scripts/help.sh
@@ -63,6 +63,9 @@ test-monitoring:
 
 test-deploy:
 	@scripts/test-deploy.sh
+
+test-kubernetes:
+	@scripts/test-kubernetes.sh $(ARGS)
 
 drill:
 	@scripts/drill.sh $(ARGS)

@@ -22,7 +22,8 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make test-frameworks RecBole, PyG, DeepCTR, Lightning, transformers and accelerate against plain PyTorch
   make test-launchers  jobs under a real Slurm and Ray, in private network namespaces (needs root)
   make test-monitoring the alert rules and Grafana queries against a real Prometheus
-  make test-deploy     the Helm chart, the systemd unit, the server image and the Compose file (needs root)
+  make test-deploy     what the Helm charts render, the systemd unit, the server image and the Compose file (needs root)
+  make test-kubernetes the Helm charts and their manual on a real Kubernetes without a route out (needs root, cgroup v1)
   make drill    a job on Docker containers recovers from each fault with no operator (needs root; ARGS=--help)
   make one IN=src/shard ONLY=duplicates    build one test binary, and run the tests whose names contain ONLY
   make one IN=python/tests/test_table.py   the same for a file of Python tests

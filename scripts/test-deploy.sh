@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests deploy/ against a Kubernetes control plane, under systemd and in containers. Needs root. Arguments go to pytest.
+# Tests what the charts render, and deploy/ under systemd and in containers. Needs root. Arguments go to pytest.
 # EVERSHARD_BIN names the server, and Python must then find the evershard package. Without it, both are built.
 # The systemd tests install that server on a minimal Debian, so it must be self-contained, as in a release.
 source "$(dirname "$0")/common.sh"
@@ -9,14 +9,12 @@ for tool in ip unshare pgrep openssl debootstrap buildah crun systemd-nspawn; do
     command -v "$tool" > /dev/null ||
         fail "$tool is missing: install iproute2, util-linux, procps, openssl, debootstrap, buildah, crun and systemd-container"
 done
-kubernetes="$(conda_environment kubernetes-1.34 "130 MB" \
-    kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 etcd)" ||
-    fail "Kubernetes, Helm and etcd come from conda-forge, which needs micromamba"
+helm="$(conda_environment helm-4 "20 MB" kubernetes-helm=4)" || fail "Helm comes from conda-forge, which needs micromamba"
 compose="$(conda_environment compose-5 "10 MB" docker-compose=5)" || fail "could not install Docker Compose from conda-forge"
 "$VENV/bin/python" -c 'import matplotlib, pytest, torch' 2> /dev/null || scripts/setup-python.sh test demo
 [ -n "${EVERSHARD_BIN:-}" ] || scripts/build.sh
 EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"
-export EVERSHARD_BIN PATH="$kubernetes/bin:$compose/bin:$PATH" DEPLOY_ROOTS="${DEPLOY_ROOTS:-$EVERSHARD_CACHE/deploy}"
+export EVERSHARD_BIN PATH="$helm/bin:$compose/bin:$PATH" DEPLOY_ROOTS="${DEPLOY_ROOTS:-$EVERSHARD_CACHE/deploy}"
 "$VENV/bin/python" -c 'from evershard.demo import data; data.ensure_wheel()'
 "$VENV/bin/python" deploy/tests/roots.py
 

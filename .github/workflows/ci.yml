@@ -80,6 +80,19 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: make test-gpu
 
+  # Needs a runner with cgroup v1, whose label is the repository's variable KUBERNETES_RUNNER.
+  kubernetes:
+    if: vars.KUBERNETES_RUNNER != '' && (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
+    runs-on: ${{ vars.KUBERNETES_RUNNER }}
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The upgrade starts from the last release.
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make test-kubernetes
+
   # Licences, sources and bans on every change. Advisories appear without a change, so they are checked weekly.
   dependencies:
     runs-on: ubuntu-24.04

@@ -1,7 +1,6 @@
 import os
 
 import pytest
-from control_plane import control_plane
 from hosts import Network
 
 
@@ -11,9 +10,3 @@ def network(tmp_path_factory):
     for name in [name for name in os.environ if name.lower().endswith("_proxy") or name.startswith("HELM_")]:
         del os.environ[name]
     return Network(tmp_path_factory.mktemp("hosts"))
-
-
-@pytest.fixture(scope="module")
-def api(network, tmp_path_factory):
-    with control_plane(tmp_path_factory.mktemp("kubernetes")) as plane:
-        yield plane

@@ -2,15 +2,12 @@
 
 import itertools
 import pathlib
-import shlex
 import shutil
-import subprocess
 
 from support import run
 
 # scripts/test-deploy.sh mounts the files in here over this process's own in /etc.
 ETC = pathlib.Path("/run/evershard-test")
-SYSTEM = [path for path in ("/usr", "/bin", "/lib", "/lib64") if pathlib.Path(path).exists()]
 
 
 class Network:
@@ -41,9 +38,7 @@ class Host:
         self.name, self.ip, self.link = name, f"10.77.0.{number}", f"host{number}"
         self.root = network.directory / f"{name}.{number}"
         self.log = network.directory / f"{name}.{number}.log"
-        self.mounts = {path: (path, "ro") for path in SYSTEM}
-        self.enter = ["ip", "netns", "exec", self.link]
-        self._network, self._processes = network, []
+        self._network = network
         (self.root / "etc").mkdir(parents=True)
         for file in ("hosts", "nsswitch.conf"):
             shutil.copy(ETC / file, self.root / "etc")
@@ -54,25 +49,9 @@ class Host:
         run("ip", "-netns", self.link, "-batch", "-", stdin=inside)
         network.hosts.append(self)
 
-    def start(self, command, environment, user):
-        """Runs `command` as `user` (UID:GID), who can write only to the mounts marked rw."""
-        steps = [["hostname", self.name]]
-        for target, (source, mode) in sorted({"/dev": ("/dev", "rw"), "/proc": ("/proc", "rw"), **self.mounts}.items()):
-            steps.append(["mount", "--rbind", "-o", f"{mode},X-mount.mkdir", str(source), f"{self.root}{target}"])
-        variables = [f"{name}={value}" for name, value in environment.items()]
-        steps.append(["exec", "chroot", f"--userspec={user}", str(self.root), "env", "-i", *variables, *command])
-        script = "\n".join(map(shlex.join, steps))
-        with open(self.log, "a") as log:
-            enter = [*self.enter, "unshare", "--mount", "--uts", "sh", "-ec", script]
-            self._processes.append(subprocess.Popen(enter, stdout=log, stderr=log))
-        return self._processes[-1]
-
     def destroy(self):
         """Cuts the link first, so that peers see silence instead of closed connections."""
         self._network.hosts.remove(self)
         run("ip", "link", "delete", self.link)
         run("sh", "-c", 'kill -KILL $(ip netns pids "$0")', self.link, check=False)
-        for process in self._processes:
-            process.kill()
-            process.wait(30)
         run("ip", "netns", "delete", self.link)
