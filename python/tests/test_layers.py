@@ -24,7 +24,7 @@ from evershard._torch.compat import patches, private
 PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
 #: The client is the rest of the package, which works without PyTorch.
-ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py"]
+ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py", "_slurm", "slurm.py"]
 RUN_FOLDERS = ["stored", "ranks", "launcher", "position", "weights", "opening", "run", "trainers"]
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
@@ -181,7 +181,7 @@ def layer_intrusions(part, tree):
             continue
         imported.add(name)
         is_exported = other in LAYERS and path == f"_torch/{other}" and name in exports(other)
-        is_open = other in ("compat", "_resume", "_run")
+        is_open = other in ("compat", "_resume", "_run", "_slurm")
         if ORDER.index(other) > ORDER.index(part) or is_private(name) or not (is_exported or is_open):
             yield f"{path}: {name}"
     # The private names in compat are PyTorch's, a collection's are TorchRec's, and `_replace` is a named tuple's.

@@ -24,6 +24,7 @@ from evershard._resume.frozen.uploads import Uploads
 from evershard._resume.keeper import Keeper
 from evershard._resume.mirror import Mirror, check_option, require_support
 from evershard._resume.objects import Objects
+from evershard._resume.rescue import Rescue
 from evershard._resume.snapshot import Snapshot
 from evershard._resume.state import State
 from evershard._resume.store import MIRRORS_FROM, Record, Store
@@ -272,6 +273,7 @@ def _begin(
         strays = store.begin(run, clock, before, worker.job.workers, is_extended, data, needed)
         if uploads is not None:
             uploads.adopt(references, strays, clock)
+        Rescue(copies).prune(before, clock)
     # No rank may upload before the record names this run.
     team.gather_fixed(b"\0")
     writer = team.rank if is_writer else copies.writer_of(run, team.size)
@@ -280,13 +282,13 @@ def _begin(
 
 
 def _find(team: Team, store: Store, copies: Copies, record: Record, clock: int) -> bytes | None:
-    """The state of a clock, from any rank's host or else from the cluster."""
+    """The state of a clock, from any rank's host, or else from where a rank has left it, or from the cluster."""
     run = record.run_of(clock)
     data = team.first(None if run is None else copies.read(run, clock))
     if data:
         return data
     with team.patiently():
-        data = None if team.rank else _download(store, record, clock)
+        data = None if team.rank else Rescue(copies).read(run or "", clock) or _download(store, record, clock)
     return team.first(data)
 
 

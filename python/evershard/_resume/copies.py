@@ -50,7 +50,7 @@ class Copies:
     """
 
     def __init__(self, key: str, directory: str | os.PathLike | None):
-        self._key, directory = key, sandbox.directory("state") or directory
+        self.key, directory = key, sandbox.directory("state") or directory
         defaults = [path for path in (_SHARED_MEMORY, Path(tempfile.gettempdir())) if os.access(path, os.W_OK)]
         parents = defaults if directory is None else [Path(directory).absolute()]
         self._directories = [_private(parent / f"evershard-{os.getuid()}") for parent in parents]
@@ -165,14 +165,14 @@ class Copies:
         )
 
     def _name(self, run: str, slot: int | str) -> str:
-        return f"{self._key}-{run}-{slot}-{self._boot.hex()}"
+        return f"{self.key}-{run}-{slot}-{self._boot.hex()}"
 
     def _owns(self, path: Path) -> bool:
         host = path.name.split("-")[3:]
         return host == [self._boot.hex()] if host else self._bytes(path, 0, 16) in (self._boot, bytes(16), b"")
 
     def _paths(self) -> set[Path]:
-        found = [path for directory in self._directories for path in directory.glob(f"{self._key}-*")]
+        found = [path for directory in self._directories for path in directory.glob(f"{self.key}-*")]
         return {*filter(_is_own_file, found), *self._maps.copy()}
 
     def _find(self, run: str, clock: int) -> Iterator[Path]:

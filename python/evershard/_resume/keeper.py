@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from evershard._resume import sigterm
 from evershard._resume.copies import Copies
 from evershard._resume.mirror import Mirror
+from evershard._resume.rescue import Rescue
 from evershard._resume.store import Store
 from evershard._step.rates import Rates
 from evershard._step.threads import AtExit, Thread
@@ -54,6 +55,7 @@ class Keeper:
         self._rates, self.mirror = rates, mirror
         self._store, self._copies, self.runs, self._turn, self._is_writer = store, copies, runs, turn, is_writer
         self._signal_store = store.another()
+        self._rescue = Rescue(copies)
         self._pid = os.getpid()
         self._stopped = threading.Event()
         self._is_saving = False
@@ -87,7 +89,8 @@ class Keeper:
         try:
             with _reporting():
                 if not is_saved:
-                    self._save_despite_handlers(ahead)
+                    with self._rescuing():
+                        self._save_despite_handlers(ahead)
                     self._require_unfenced()
                 self._remove_copies()
         finally:
@@ -115,16 +118,21 @@ class Keeper:
         self._copies.sealer.halt()
         if not self._stopped.is_set():
             with _reporting():
-                self._save(self._signal_store, math.inf)
+                with self._rescuing():
+                    self._save(self._signal_store, math.inf)
                 self._require_unfenced()
                 self._remove_copies()
 
     def save_before_restart(self, can_upload: bool) -> None:
         """The copies stay, because the main thread may still end a step."""
         self._copies.sealer.halt()
-        if can_upload and not self._stopped.is_set():
-            with _reporting():
+        if self._stopped.is_set():
+            return
+        if can_upload:
+            with _reporting(), self._rescuing():
                 self._save(self._signal_store, math.inf)
+        else:
+            self._rescue.write(self.runs)
 
     def save_if_stuck(self) -> None:
         # The worker reports errors when it stops.
@@ -132,6 +140,19 @@ class Keeper:
             earlier, self._checked_clock = self._checked_clock, self._signal_store.read()[0]
             if earlier == self._checked_clock and not self._is_saving:
                 self._save(self._signal_store, math.inf)
+
+    @contextlib.contextmanager
+    def _rescuing(self) -> Iterator[None]:
+        """For the last upload of this process."""
+        # A DataLoader's signal handler raises RuntimeError in any wait.
+        with contextlib.suppress(RuntimeError):
+            self._rescue.write_unless_reachable(self._store.cluster, self._store.job, self.runs)
+        try:
+            yield
+        except EvershardError as error:
+            if not isinstance(error, _ENDED):
+                self._rescue.write(self.runs)
+            raise
 
     def _save_despite_handlers(self, ahead: float) -> None:
         """A DataLoader's signal handler raises RuntimeError wherever the main thread is when its workers die."""
