@@ -21,7 +21,7 @@ CONTAINERS = (list, tuple, dict, collections.deque, set)
 _ELEMENTS_MAX = 1024
 _ITEMS_MAX = 64
 _TEXT_MAX = 200
-_COUNTED_ITERATORS = (type(iter([])), type(iter(())), type(iter(range(0))))
+_COUNTED_ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
 def of_scalar(value: Any) -> object:
