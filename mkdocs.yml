@@ -56,8 +56,11 @@ nav:
       - CHANGELOG.md
       - CHANGELOG-older.md
   - Reference:
-      - reference/python.md
       - reference/python-torch.md
+      - reference/run-details.md
+      - reference/building-blocks.md
+      - reference/superseded.md
+      - reference/python.md
       - reference/cli.md
       - reference/configuration.md
       - reference/metrics.md

@@ -17,10 +17,8 @@ ROOT = Path(__file__).resolve().parents[1]
 
 def pages(programs: Path) -> dict[Path, str]:
     """The text of each generated page."""
-    client, pytorch = reference_python.pages(ROOT / "python")
     bodies = {
-        "python.md": ("docstrings", client),
-        "python-torch.md": ("docstrings", pytorch),
+        **{name: ("docstrings", body) for name, body in reference_python.pages(ROOT / "python").items()},
         "cli.md": ("help texts", reference_commands.page(programs, ROOT / "python/evershard")),
         "configuration.md": ("the server's `settings!`", reference_server.settings_page(ROOT / "src")),
         "metrics.md": ("the server's `define!`", reference_server.metrics_page(ROOT / "src")),

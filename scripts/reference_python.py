@@ -21,15 +21,36 @@ CLIENT = {
     "Following checkpoints": "follow Change FollowProgress TableReset RowsChanged TensorChanged TableDropped",
     "Errors": "evershard.errors",
 }
-PYTORCH = {
-    "Runs": "Run load run_trainer restart_here",
+RUNS = {
+    "Training": "Run run_trainer",
+    "Around a run": "load restart_here init_process_group",
+}
+BLOCKS = {
     "Converting a model": "convert materialize Optimizer",
     "Checkpoints": "resume include_tables TableCheckpoints",
     "Modules": "Embedding EmbeddingBag DenseParameters EmbeddingBagCollection EmbeddingCollection",
     "Loading data": "pipeline pipeline_trainer timings PartitionDataset",
-    "torchrun": "init_process_group from_environment Launch job_from_environment",
-    "Older style": "EmbeddingGroup Accumulation Prefetch Prefetched",
+    "torchrun": "from_environment Launch job_from_environment",
 }
+SUPERSEDED = {
+    "Groups": "EmbeddingGroup Accumulation",
+    "Prefetching": "Prefetch Prefetched",
+}
+ABOUT_BLOCKS = """`Run` is built from these calls of ``evershard.torch``, which also work in a loop of your own
+(docs/guide/training-modes.md). ``EmbeddingCollection`` and ``EmbeddingBagCollection`` need TorchRec.
+
+With an `Optimizer`, ``backward()`` accumulates gradients and ``step()`` pushes them. Modules without one push in
+``backward()`` (docs/reference/superseded.md).
+
+A push returns when a quorum of replicas has it, or raises an `EvershardError`. If the optimizer, module or group has a
+``worker``, the push is part of that worker's step: it only starts, and ``worker.tick()`` waits for it and raises its
+errors."""
+ABOUT_SUPERSEDED = """These calls of ``evershard.torch`` remain stable and give no warning, but a new program should use
+their successors.
+
+They belong to an older style, which `Optimizer` supersedes. Without an `Optimizer`, each ``backward()`` ends with one
+summed push of the rank's own gradients, except for modules in eval mode or in an ``accumulate()`` block. Gradient
+clipping, schedulers and ``GradScaler`` then skip the tables."""
 #: Not in `__all__`, because they need TorchRec.
 OPTIONAL = ("EmbeddingBagCollection", "EmbeddingCollection")
 #: Protocols, and classes that other calls return. Their constructors are not public.
@@ -138,16 +159,16 @@ def entry(name: str, value: Any, exported: set[str]) -> Iterator[str]:
             yield from markdown(description(method))
 
 
-def page(title: str, module: Any, exports: dict[str, Any], sections: dict[str, str]) -> str:
-    blocks = [f"# {title}", *markdown(description(module))]
-    exported = {value.path for value in exports.values()}
+def page(title: str, introduction: str, exports: dict[str, Any], sections: dict[str, str], exported: set[str]) -> str:
+    """The page of all `exports`. `exported` has the paths of the entries on any page."""
+    blocks = [f"# {title}", *markdown(introduction)]
     named = " ".join(sections.values()).split()
     left = dict(exports)
     for heading, contents in sections.items():
         blocks.append(f"## {heading}")
         names = contents.split()
         if "." in contents:
-            source = module.modules_collection[contents]
+            source = next(iter(exports.values())).modules_collection[contents]
             blocks += markdown(description(source))
             names = [name for name in source.members if name in left and name not in named]
             names = [name for name in names if left[name].module is source]
@@ -167,11 +188,23 @@ def exports_of(module: Any) -> dict[str, Any]:
     return {name: value[name] if value.is_module else value for name, value in found.items()}
 
 
-def pages(directory: Path) -> tuple[str, str]:
-    """The pages of `evershard` and of `evershard.torch`."""
+def take(exports: dict[str, Any], sections: dict[str, str]) -> dict[str, Any]:
+    """Removes the names of `sections` from `exports`, and returns them."""
+    return {name: exports.pop(name) for name in " ".join(sections.values()).split()}
+
+
+def pages(directory: Path) -> dict[str, str]:
+    """The pages of `evershard` and of `evershard.torch`, by file name."""
     package: Any = griffe.load("evershard", search_paths=[directory], allow_inspection=False, resolve_aliases=True)
-    optional = {name: package[f"_torch.model.collections.{name}"] for name in OPTIONAL}
-    return (
-        page("Python API", package, exports_of(package), CLIENT),
-        page("PyTorch API", package["torch"], {**exports_of(package["torch"]), **optional}, PYTORCH),
-    )
+    client = exports_of(package)
+    blocks = exports_of(package["torch"])
+    blocks.update({name: package[f"_torch.model.collections.{name}"] for name in OPTIONAL})
+    exported = {value.path for value in (*client.values(), *blocks.values())}
+    runs = take(blocks, RUNS)
+    superseded = take(blocks, SUPERSEDED)
+    return {
+        "python-torch.md": page("PyTorch API", description(package["torch"]), runs, RUNS, exported),
+        "building-blocks.md": page("PyTorch building blocks", ABOUT_BLOCKS, blocks, BLOCKS, exported),
+        "superseded.md": page("Superseded PyTorch calls", ABOUT_SUPERSEDED, superseded, SUPERSEDED, exported),
+        "python.md": page("Python API", description(package), client, CLIENT, exported),
+    }

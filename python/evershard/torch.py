@@ -1,17 +1,9 @@
 """Trains PyTorch models whose embeddings are on an Evershard cluster: ``import evershard.torch as est``.
 
-Most programs need only :class:`Run` (docs/guide/training-loop.md). It is built from :func:`convert`,
-:class:`Optimizer`, :func:`resume` and :func:`pipeline`, which also work in a loop of your own. Under Lightning, use
-:func:`run_trainer`.
-``EmbeddingCollection`` and ``EmbeddingBagCollection`` need TorchRec.
-
-With an :class:`Optimizer`, ``backward()`` accumulates gradients and ``step()`` pushes them. In the older style without
-one, each ``backward()`` ends with one summed push of the rank's own gradients, except for modules in eval mode or in an
-``accumulate()`` block. Gradient clipping, schedulers and ``GradScaler`` then skip the tables.
-
-A push returns when a quorum of replicas has it, or raises an :class:`evershard.EvershardError`. If the
-optimizer, module or group has a ``worker``, the push is part of that worker's step: it only starts, and
-``worker.tick()`` waits for it and raises its errors.
+Most programs need only :class:`Run` (docs/guide/training-loop.md), or :func:`run_trainer` under Lightning and
+transformers. The calls that they are built from, such as :func:`convert`, :class:`Optimizer`, :func:`resume` and
+:func:`pipeline`, are in docs/reference/building-blocks.md, and older calls are in docs/reference/superseded.md.
+docs/reference/python.md has clusters, tables, update rules and errors.
 """
 
 from __future__ import annotations

@@ -52,81 +52,14 @@ class Run:
                     run.optimizer.step()
                     run.optimizer.zero_grad()
 
-    It keeps the model, the optimizer, its schedulers, the global generators and the position in the data. The first
-    loop loads them, so create schedulers, and call `keep` and `after_step`, before it. By default the ranks step
-    together under DDP, and must run the same loops. docs/guide/restarts.md has the guarantees.
-
-    When it starts:
-
-    - An existing job is joined at the first loop. That fences its earlier workers, and raises the errors of `resume`.
-      A scheduler, `keep` or `after_step` after that point raises ``RuntimeError``.
-    - A restart warns, and continues from its stored state, if the number of ranks has changed, or the initial options
-      of the optimizers, the rule or the schedulers.
-    - ``fresh=True`` resumes if ``TORCHELASTIC_RESTART_COUNT`` or ``SLURM_RESTART_COUNT`` reports a restart, and the
-      same ``SLURM_JOB_ID``, or else ``TORCHELASTIC_RUN_ID``, started the run last. A `launch_id` replaces these
-      variables, and the run remembers the last 400 ids. Under ``torchrun --rdzv-backend evershard``, it defaults to
-      the id of the launch.
-    - Before ``fresh=True`` deletes anything, it checks the token's role, the quotas, the rule and the job's settings.
-      The function in `local` runs afterwards.
-    - With `start_from`, rank 0 copies the rows in pieces, so they need not fit in memory. A table with ``unbounded``,
-      ``admission`` or ``eviction`` gets the rows that exist.
-    - In a new stage, another class of local optimizer starts without state, and another kind of rule raises. A
-      server-side schedule and a stream's offsets continue.
-    - ``if_lost="restore"`` needs only a ``train`` token, and waits up to five minutes for another restore. It raises
-      `LocalStateLost` if the checkpoint lacks one of the tables, another run has one of them, or other independent
-      workers are live or have finished. After restoring a checkpoint of clock 0 it raises, and the next start trains
-      from the beginning.
-
-    The run prints the values that change and are not kept. It looks after batches 2, 5, 15, 45, 135 and 405, then
-    every 1,000, and between epochs. After four looks of each kind, it leaves out those that would raise their share of
-    the CPU time above 0.3 %. Only the first of several ranks that step together looks. It does not find:
-
-    - a change in a loader's workers, or between two outermost loops, as in a ``for`` around `batches`;
-    - an attribute that the first loop creates, or a change to few items of a large list, dict or array;
-    - what a class with ``set_epoch()``, or one that saves its own state, leaves out.
-
-    With ``if_lost="continue"``, no batch is trained twice except in these cases, whose warning names the batches:
-
-    - The loop began after the last upload, and its order came from a random generator, as with ``shuffle=True``. If
-      the order now differs, samples of this loop's trained batches can repeat, and as many are left out. A
-      ``DistributedSampler`` avoids that.
-    - A loader with ``state_dict()`` continues from loop to loop, and a loop has ended since the upload. Its batches
-      repeat from the start of the upload's loop.
-    - Under Lightning, all batches since the upload repeat, and `step` goes back too.
-
-    With several ranks:
-
-    - After a load, an unfreezing or a step that bypassed DDP, the ranks compare their parameters. If some have begun
-      to differ, all ranks raise ``RuntimeError`` instead of committing.
-    - `step_timeout` covers reading a batch, the loop's body, `after_step` and each commit, also at the end of a loop
-      or epoch. If native code holds the GIL, or the process is suspended, the rank exits 10 s later and uploads
-      nothing. That uses the process's only ``faulthandler.dump_traceback_later`` timer.
-    - A rank that is restarted alone after the others have finished waits 20 s for them, if it has the same
-      `launch_id`, or has none and had not finished itself. It then runs without a process group: the loops load the
-      state and yield nothing, and a commit raises. This needs `Run` to initialize the process group, outside torchrun.
-    - For independent workers, the end of an epoch or loop commits a step without gradients, which counts for the
-      staleness and in the divisor of ``aggregate="mean"``. With ``staleness=0`` they refuse a process group of several
-      ranks.
-
-    When the script calls ``run.module.load_state_dict()``:
-
-    - The optimizer's state is kept. Until the next commit, the cluster holds a copy of the overwritten rows, at 4/3 of
-      their size.
-    - A restart ignores a load that comes before the point where it continues. So does a later stage before its first
-      loop.
-    - An independent worker raises ``RuntimeError``, and changes nothing, if the load would change its `dense` layers.
-      Evaluate such a state in the result of `materialize`. With several workers, a load of the run's own
-      ``state_dict()``, or of rows together with layers, also raises once the first loop has begun. Plain rows alone
-      are then written with a `StateWarning`.
-
     Args:
-        name: of the job, and the prefix of the tables.
-        model: not wrapped in DDP. FSDP2 may have sharded it.
+        name: the name of the job, and the prefix of its tables.
+        model: the model, not wrapped in DDP. FSDP2 may have sharded it.
         rule: the tables' update rule. None for a model whose weights are on the cluster already.
         local: makes the optimizer of the other parameters from ``model.parameters()``.
         dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
         fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
-        launch_id: is equal in all restarts of one launch, like a JobSet's uid. `fresh` discards once per id.
+        launch_id: an id that all restarts of one launch share, like a JobSet's uid. `fresh` discards once per id.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
             step later. It needs a `staleness` of 0.
@@ -140,11 +73,24 @@ class Run:
         distributed: as for `Optimizer`. False, the default unless `staleness` is 0, makes workers *independent*: they
             have no process group, restart one at a time, and refuse `local`, `fresh` and `ddp`.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
-        if_lost: as for `resume`, or ``"restore"`` to return to the last complete checkpoint of the job's schedule.
-        directory, mirror: as for `resume`.
+        if_lost: what to do if the local state is lost. ``"error"`` raises, ``"continue"`` warns and loads the newest
+            older state, and ``"restore"`` returns to the last complete checkpoint of the job's schedule.
+        directory: where this host keeps its copies of the local state, by default ``/dev/shm``. See `resume`.
+        mirror: whether each step sends the local state to a server, by default up to 16 MiB. See `resume`.
         harmless: names of values that a restart may reset, as the run prints them. A name covers the value's parts, and
             ``*`` stands for any text. ``["*"]`` turns the search off.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
+
+    The run keeps the model, the optimizer, its schedulers, the global generators and the position in the data. The
+    first loop loads them, so create schedulers, and call `keep` and `after_step`, before it. Put other changing values
+    into `state`. By default the ranks step together under DDP, and must run the same loops.
+
+    `step_timeout` covers reading a batch, the loop's body, `after_step` and each commit, also at the end of a loop or
+    epoch. If native code holds the GIL, or the process is suspended, the rank exits 10 s later and uploads nothing.
+    That exit uses the process's only ``faulthandler.dump_traceback_later`` timer.
+
+    docs/guide/restarts.md has the guarantees. docs/reference/run-details.md has the corner cases of starts, lost state,
+    several ranks and loaded weights.
 
     Raises:
         Conflict: the tables or the job exist with other settings, the job has lost its tables, or `stage` is over.
@@ -336,54 +282,6 @@ class Run:
     ) -> Iterable[Any]:
         """Yields the batches that are not trained yet. A step commits when the next is requested or the loop ends.
 
-        Call ``optimizer.step()`` at most once per batch. Inside `epochs`, this calls ``set_epoch`` of a loader, its
-        sampler and its dataset, unless the script has set another epoch itself. That is known for a
-        ``DistributedSampler``, and for any object that keeps the number in an attribute ``epoch``.
-
-        At the end of a loop the ranks wait for each other and get rank 0's buffers, so
-        evaluation needs no collective. A rank raises ``RuntimeError`` there if another has waited 5 s in an extra pass.
-
-        All ranks must ``break`` at the same step. A script that ends with a ``break``, or with a loop outside `epochs`
-        whose data has grown, continues there when it is started again. If a variable still refers to the iterator
-        after a ``break``, or before Python 3.12 a generator such as tqdm's wraps it, the step commits only at the next
-        loop, the end of the epoch or the end of the run. After Python 3.15, a ``break`` commits at those points or at
-        the next use of the model or the cluster, which all ranks must then reach before their next collective.
-
-        After a restart, a loader with ``state_dict()`` continues from its state. Any other is advanced to its stored
-        position, so it must yield the same batches for the same epoch and generators. The restart warns if the batch
-        size differs, there are fewer batches, or a sampled checksum of the first or last trained batch differs.
-        It prints ``cannot compare`` and the reason if it cannot check, for example if a loader with a state cannot
-        be copied, has over 1 MiB of state, or holds over about 256 MiB outside a map-style dataset.
-        Of a finished loop, it reads both batches of a list or array, and the first of a ``DataLoader`` with PyTorch's
-        samplers or of a loader with a state. The last batch does not count if it is on a device, or if the loader
-        draws from a global generator.
-
-        A replay of trained batches prints its progress, and a run says once, on stderr, when one may take more than
-        five minutes. For a loader with workers, that estimate is the time of the whole loop, which is an upper bound.
-        For other data, it is the time spent waiting for batches.
-
-        A restart is not exact in these cases:
-
-        - The dataset draws random numbers in ``persistent_workers``, or shuffles in the training process with a global
-          generator that the model also uses. `seek` makes both exact.
-        - The script gives its loader's generator the same seed in each epoch, and restarts before the second epoch's
-          first step.
-        - Two runs of one script share a generator or persistent workers, and it restarts before the second run's first
-          step. For a generator, `keep` in both runs avoids that.
-
-        With `seek`:
-
-        - A restart loads at most ``2 + num_workers * (prefetch_factor + 1)`` trained batches. Persistent workers load
-          ``num_workers * prefetch_factor`` more.
-        - The global generators of PyTorch, NumPy and ``random`` are seeded from the script's seed, the loop, the rank
-          and the batch's index. That affects the dataset, ``collate_fn`` and a sampler of your own, but not the model.
-        - If the dataset has a generator or a position of its own, the restart warns that the checksum of the last
-          trained batch differs.
-        - You can add the option at a restart. With PyTorch's samplers, the epoch continues with the same samples.
-        - An ``IterableDataset``, a generator, ``in_order=False`` and the loaders of torchdata and accelerate are
-          refused.
-        - A prefetcher's thread can read the loader only if that has workers and one of PyTorch's samplers.
-
         Args:
             data: a loader or other iterable, :class:`evershard.Partitions`, a :class:`PartitionDataset` or its
                 loader, or an :class:`evershard.Stream`.
@@ -394,6 +292,16 @@ class Run:
                 global generators are seeded for each batch, so the dataset draws other numbers than without this
                 option. It must have no generator or position of its own. Lists, tensor datasets, leased data and
                 streams skip in any case. Other data raises `InvalidArgument`.
+
+        Call ``optimizer.step()`` at most once per batch. All ranks must ``break`` at the same step.
+
+        Inside `epochs`, this calls ``set_epoch`` of a loader, its sampler and its dataset, unless the script has set
+        another epoch itself. The run can see that in a ``DistributedSampler``, and in any object that keeps the number
+        in an attribute ``epoch``.
+
+        After a restart, a loader with ``state_dict()`` continues from its state. Any other is advanced to its stored
+        position, so it must yield the same batches again. docs/reference/run-details.md has the corner cases of
+        ``break``, of loaders and of `seek`.
         """
         for option, value in (("read_ahead", read_ahead), ("seek", seek)):
             if not isinstance(value, bool):

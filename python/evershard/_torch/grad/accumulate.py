@@ -64,6 +64,8 @@ class Accumulating:
     def accumulate(self) -> "Accumulation":
         """A context manager: ``backward()`` in the block pushes nothing, the end of the block pushes the sums.
 
+        Superseded by :class:`Optimizer`, which accumulates gradients until its ``step()``.
+
         The block's end raises what the push raises. When the block ends with an exception, nothing is pushed.
         Nesting raises ``RuntimeError``.
         """
@@ -71,7 +73,10 @@ class Accumulating:
 
 
 class Accumulation:
-    """Made by ``accumulate()``. Its memory is proportional to the distinct ids, and it holds each tensor once."""
+    """Made by ``accumulate()``. Its memory is proportional to the distinct ids, and it holds each tensor once.
+
+    Superseded by :class:`Optimizer`, which accumulates gradients until its ``step()``.
+    """
 
     def __init__(self, owner: Accumulating):
         self._owner = owner

@@ -318,6 +318,9 @@ def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:
 class EmbeddingGroup(Accumulating, nn.Module):
     """Several embeddings pulled at the same time, and their gradients pushed together: tables share messages.
 
+    Superseded by :class:`Optimizer`, which pushes the gradients of all of a model's tables together, and by
+    :func:`pipeline`, which pulls their rows together. A :class:`Run` has both.
+
     A member that is called directly also uses the group's worker and its ``accumulate()`` block.
 
     Args:

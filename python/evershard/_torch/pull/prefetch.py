@@ -46,7 +46,10 @@ __all__ = ["Prefetch", "Prefetched"]
 
 
 class Prefetched:
-    """A batch whose rows were pulled: an :class:`evershard.torch.EmbeddingGroup` takes it in place of inputs."""
+    """A batch whose rows were pulled: an :class:`evershard.torch.EmbeddingGroup` takes it in place of inputs.
+
+    Superseded by :meth:`Run.batches` and :func:`pipeline`, which yield the batches unchanged.
+    """
 
     def __init__(self, group: Any, batch: Any, inputs: Mapping[str, Any], requests: List[Any], rows: List[Any], ahead: bool):
         #: The batch, as the iterable gave it.
@@ -78,8 +81,10 @@ class Prefetched:
 class Prefetch:
     """Pulls the rows of the next batches on a thread, which makes them stale. Yields a :class:`Prefetched` for each.
 
-    In an SSP or ASP job without a `Run`, it can pull through a failover, and ``job.worker(steps_in_flight=)`` can push
-    through one. Their staleness adds up. Size both to cover twice the failover time: with steps of 50 ms, use
+    Superseded by :meth:`Run.batches` and :func:`pipeline`, which pull rows early without making them stale.
+
+    In an SSP or ASP job without a `Run`, this class can pull through a failover, and ``job.worker(steps_in_flight=)``
+    can push through one. Their staleness adds up. Size both to cover twice the failover time: with steps of 50 ms, use
     ``steps_in_flight=14`` and ``depth=15``.
 
     Args:
