@@ -46,6 +46,24 @@ def include_tables(
     or compressing it counts as deleting it. Checkpoints that no file ever named are kept; accelerate, the transformers
     ``Trainer`` and ``torch.distributed.checkpoint`` make one or two of those at each start.
 
+    Take care in these cases:
+
+    - If rank 0 loads alone, call ``torch.distributed.barrier()`` afterwards, or the other ranks read the old rows.
+    - After ``torch.distributed.checkpoint.load()``, pass the state to ``load_state_dict()``, because its rows are a
+      copy.
+    - The tables outlive a run that dies before its first checkpoint. To start afresh, convert with
+      ``if_exists="resume" if checkpoint else "replace"``.
+    - A job's worker cannot save or load this way, because the job's clock would not roll back with the rows. Outside
+      `Run`, its ``state_dict()`` has only the local layers.
+
+    Without this call, a state has the rows of small tables, but not their optimizer state. Only the model that saved
+    it rolls them back. Any other model keeps the cluster's rows and warns, so that it cannot undo training.
+
+    A plain model loads a state that has the rows. Without ``evershard.torch``, it needs ``strict=False``, unless a
+    run's ``save_pretrained()`` or ``save_model()`` wrote the file. ``save_pretrained()`` also writes the rows of most
+    large tables; see `convert`. If a file lacks rows, those that ``from_pretrained()`` draws in their place never
+    replace a table.
+
     Args:
         model: has weights on one cluster.
         url: a directory or bucket for server-side checkpoints, as every server sees it.
