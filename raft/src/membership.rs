@@ -170,6 +170,21 @@ impl<RT: Runtime> Group<RT> {
         matched.is_some_and(|matched| matched.index() + CAUGHT_UP_LAG >= committed)
     }
 
+    /// Whether a majority of these replicas answers a heartbeat that is sent now. The leader counts without one.
+    pub async fn has_live_majority(&self, replicas: &BTreeSet<u64>) -> bool {
+        let asked_at = RT::Instant::now();
+        let has_majority = |metrics: &RaftMetrics<TypeConfig<RT>>| {
+            let answered_at = |replica| *metrics.heartbeat.as_ref()?.get(replica)?;
+            let is_live = |replica| {
+                replica == &self.replica() || answered_at(replica).is_some_and(|at| *at >= asked_at)
+            };
+            replicas.iter().filter(|replica| is_live(replica)).count() > replicas.len() / 2
+        };
+        let wait = self.inner.raft.wait(Some(self.inner.options.timing.append_timeout));
+        self.inner.raft.trigger().heartbeat().await.is_ok()
+            && wait.metrics(has_majority, "a majority's heartbeats").await.is_ok()
+    }
+
     /// Waits until a member has caught up.
     ///
     /// # Errors

@@ -162,9 +162,11 @@ impl VoterReconciler {
             let has_left = |members: &Members| !members.joint && !members.voters.contains_key(&old);
             if !has_left(&members) {
                 let stay = placement.replicas.iter().map(|r| r.replica).filter(|r| *r != old);
-                return self
-                    .set_voters(raft, stay.filter(|r| members.voters.contains_key(r)).collect())
-                    .await;
+                let stay = BTreeSet::from_iter(stay.filter(|r| members.voters.contains_key(r)));
+                // A voter may be gone without anyone knowing yet. If the group would depend on it, its repair comes first.
+                if members.joint || raft.has_live_majority(&stay).await {
+                    return self.set_voters(raft, stay).await;
+                }
             } else if has_left(&raft.committed_members())
                 && !self.is_storing_mirrors(state, placement, old).await
                 && self.may_delete(placement, old, None, raft)
