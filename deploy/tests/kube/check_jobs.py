@@ -69,20 +69,26 @@ def test_an_eviction_preemptions_and_a_lost_machine(cluster, servers, new_traini
     assert_undisturbed(training)
 
 
-def test_kills_for_memory_a_drain_and_an_eviction_during_the_export(cluster, reader, new_training, assert_undisturbed):
+def test_kills_for_memory_and_a_drain(cluster, reader, new_training, assert_undisturbed):
     def drain():
         machine = cluster.machine_of(training.pod_of(1)).name
         reader.shell(manual.inline("kubectl drain").replace("MACHINE", machine))
 
-    training = new_training("export")
-    (training.files / "hold").touch()
+    training = new_training("kills")
     training.install()
     training.wait_for_steps()
     survive(training, "a rank exceeds the memory limit", (training.files / "oversize").touch)
     survive(training, "a container is killed", lambda: cluster.kill(training.pod_of(0)))
     survive(training, "a drain", drain)
-
     training.end_soon()
+    assert_undisturbed(training)
+
+
+def test_an_eviction_during_the_export(new_training, assert_undisturbed):
+    training = new_training("export")
+    (training.files / "hold").touch()
+    training.end_at(5)
+    training.install()
     training.wait("the export", (training.files / "exporting").exists)
     exporter = training.pod_of(0)
     run("kubectl", "delete", "pod", exporter)

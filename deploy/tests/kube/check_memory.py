@@ -1,6 +1,6 @@
 """Servers whose memory limit is too small for a job's steps."""
 
-from support import wait_for
+from support import run, wait_for
 
 from .counter import Counter
 from .rig import images
@@ -20,9 +20,10 @@ def test_servers_that_are_killed_for_memory_lose_nothing_and_take_a_higher_limit
     counter = Counter(cluster, shared, "large", images.WORKER, rows=96_000, restart_policy="OnFailure")
     wait_for("a majority to be killed", lambda: killed() >= 2, 300)
 
-    before = servers.uids()
     servers.upgrade(resources=memory("2Gi"))
-    wait_for("new pods", lambda: not before & servers.uids(), 300)
+    # A rollout would wait for each pod to be ready, while the others are still being killed.
+    run("kubectl", "delete", "pods", *servers.pods())
+    servers.wait_ready()
     counter.finish()
     assert not killed()
     servers.assert_intact()
