@@ -16,6 +16,7 @@ import signal
 import statistics
 import tempfile
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from multiprocessing.synchronize import Event
@@ -118,6 +119,8 @@ def logged(path: pathlib.Path) -> Iterator[None]:
 def repeat(name: str, endpoints: list[str], folder: pathlib.Path, stop: Event) -> None:
     call = next(one for one in CALLS if one.__name__ == name)
     torch.set_num_threads(1)
+    # Taking three more steps at each start is intended.
+    warnings.simplefilter("ignore", es.LoopWarning)
     with es.connect(endpoints, namespace=name.replace("_", "-")) as cluster:
         for _ in call(cluster, (folder / "checkpoints").as_uri(), functools.partial(logged, folder / name)):
             if stop.wait(random.uniform(0, CALLS[call])):
