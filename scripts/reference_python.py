@@ -91,8 +91,9 @@ def inline(text: str) -> str:
 
 
 def markdown(docstring: str) -> Iterator[str]:
-    """The paragraphs of a docstring in Google's style."""
-    for block in re.split(r"\n\n(?=\S)", docstring):
+    """The paragraphs of a docstring in Google's style. The arguments follow the first one."""
+    summary, *rest = re.split(r"\n\n(?=\S)", docstring)
+    for block in [summary, *sorted(rest, key=lambda one: not one.startswith("Args:"))]:
         title, _, body = block.partition(":\n")
         prose, is_code, code = block.partition("::\n\n")
         if is_code or block.startswith("::"):

@@ -24,6 +24,9 @@ def pipeline_trainer(
 
     The trainer keeps its own loader. Call this once, before training. The other arguments are those of `pipeline`.
 
+    With Lightning, the loader needs a preview or no length, and ``ddp_spawn`` does not work. With transformers, an
+    ``IterableDataset`` on several ranks needs ``dispatch_batches=False``.
+
     Raises:
         TypeError: `trainer` is neither of these.
         ValueError: it has a pipeline already, or as in `pipeline`.
