@@ -2,6 +2,7 @@
 
     #!/bin/sh
     #SBATCH --nodes=3 --ntasks-per-node=1 --time=24:00:00 --requeue --open-mode=append
+    #SBATCH --cpus-per-task=32 --mem=256G --gpus-per-node=8
     exec python -m evershard.slurm --dir /shared/ranking -- torchrun --nproc-per-node 8 --max-restarts 3 train.py
 
 The directory identifies the cluster: a later job with the same one continues its runs. Every node must mount it, with
@@ -19,9 +20,14 @@ With --local-disk, the servers keep their data on the nodes, and write a checkpo
 --checkpoint-minutes and when the job stops. Each start restores the newest one. --endpoints uses a running cluster
 instead of --dir, and --srun passes options to the command's srun.
 
-The command gets SIGTERM --stop-seconds before the time limit, and on `scancel --batch --signal=USR1`. The job is
-then requeued, as it is after a preemption or the loss of a node. It is not requeued after `scancel`, or if the command
-fails while all nodes answer. Start this with `exec`, because Slurm signals only the batch script's own process.
+--spares N keeps N of the job's nodes waiting. The ranks continue on one when a node falls silent, and a lost server is
+rebuilt. Submit the job with `sbatch --no-kill`. The command then gets torchrun's rendezvous options in place of the
+addresses, and any other command than torchrun runs under one, as a rank for each task. It needs PyTorch 2.6.
+
+The command gets SIGTERM --stop-seconds before the time limit, and on `scancel --batch --signal=USR1`. A start that ends
+without success is requeued, until three in a row have committed no new step. Preemptions and waits for the directory do
+not count. `scancel` is final, and so is a failure before the job's first commit. Start this with `exec`, because Slurm
+signals only the batch script's own process.
 
 Exit status: the highest of the command's tasks, or 2 if the servers cannot start, or --local-disk cannot save them.
 """
@@ -36,24 +42,37 @@ import shlex
 import sys
 from pathlib import Path
 
+from evershard._resume import rescue
 from evershard._slurm import say
 from evershard._slurm.checkpoints import Checkpoints
+from evershard._slurm.claim import LOCK, Busy, Superseded
+from evershard._slurm.commits import Commits
 from evershard._slurm.directory import Directory
 from evershard._slurm.job import SlurmJob
+from evershard._slurm.requeues import TallyFile
 from evershard._slurm.servers import Servers
 from evershard._slurm.stop import Interrupted, Stop
-from evershard._slurm.training import train
-from evershard.errors import EvershardError
+from evershard._slurm.training import Command, train
+from evershard.cluster import Cluster
+from evershard.errors import EvershardError, InvalidArgument
 
 __all__: list[str] = []
 
 _FAILED = 2
+#: For a question about the clocks, which must not delay the end of a start.
+_POLL_SECONDS = 3.0
 
 
 def _positive(text: str) -> float:
     if not 0 < float(text) < math.inf:
         raise ValueError(text)
     return float(text)
+
+
+def _count(text: str) -> int:
+    if int(text) < 0:
+        raise ValueError(text)
+    return int(text)
 
 
 def _parse() -> argparse.Namespace:
@@ -76,6 +95,13 @@ def _parse() -> argparse.Namespace:
         type=_positive,
         metavar="MINUTES",
         help="the interval of those checkpoints (default: 10)",
+    )
+    parser.add_argument(
+        "--spares",
+        type=_count,
+        default=0,
+        metavar="N",
+        help="this many of the job's nodes wait to replace a lost one (default: 0)",
     )
     parser.add_argument(
         "--stop-seconds",
@@ -104,45 +130,103 @@ def _parse() -> argparse.Namespace:
     return options
 
 
-def _train_on_own_servers(options: argparse.Namespace, job: SlurmJob, stop: Stop) -> int:
-    with contextlib.ExitStack() as stack:
+class _Start:
+    def __init__(self, options: argparse.Namespace):
+        self._options = options
+        self._job = job = SlurmJob()
+        say(job.describe())
+        self._command = Command(options.command, options.srun, options.spares)
+        self._command.check(job)
+        for limit in job.name_limits():
+            say(limit)
+        home = Path(options.dir) if options.dir else Path(os.path.expanduser("~/.cache/evershard/slurm"))
+        path = home / "jobs" / f"{job.start.cluster}-{job.id}.json"
+        self._tally = TallyFile(path, not job.start.restarts, home / LOCK if options.dir else None)
+        if options.spares and self._tally.tally.finished_in == job.start.restarts:
+            raise InvalidArgument(f"job {job.id} has finished a command with --spares: give the next one its own job")
+        self._stop = Stop(job, options.stop_seconds, self._tally)
+        self._servers: Servers | None = None
+
+    def run(self) -> int:
+        is_busy = False
+        try:
+            status = self._train_on_own_servers() if self._options.dir else self._train_on_running_cluster()
+        except Superseded as error:
+            say(str(error))
+            return _FAILED
+        except Interrupted as interrupted:
+            status = 128 + interrupted.signal
+            is_busy = self._options.dir and self._servers is None
+        except (EvershardError, OSError) as error:
+            say(str(error))
+            status = _FAILED
+            is_busy = isinstance(error, Busy)
+        is_cancelled = self._servers is not None and self._servers.have_got_sigterm
+        if self._stop.conclude(status, is_busy, is_cancelled):
+            return status
+        if self._options.spares and not status:
+            # The servers remember that the job's launch has finished, and would not start another command.
+            self._tally.tally.finished_in = self._job.start.restarts
+            self._tally.save()
+        else:
+            self._tally.remove()
+        return status or int(self._stop.has_given_up)
+
+    def _train_on_running_cluster(self) -> int:
+        environment = {**os.environ, "EVERSHARD_ENDPOINTS": self._options.endpoints}
+        with contextlib.ExitStack() as stack:
+            # The script may have credentials of its own, or read the addresses in its own way.
+            with contextlib.suppress(EvershardError, OSError):
+                cluster = Cluster(self._options.endpoints, timeout=_POLL_SECONDS, connect_timeout=_POLL_SECONDS)
+                self._watch_commits(stack, cluster, is_shared=True)
+            return train(self._job, self._command, environment, self._stop)
+
+    def _train_on_own_servers(self) -> int:
+        options = self._options
+        job = self._job
         checkpoints = None
-        with stop.interrupting():
-            directory = stack.enter_context(Directory(Path(options.dir), job, is_local=bool(options.local_disk)))
-            servers = stack.enter_context(Servers(job, directory, options.local_disk))
-            cluster = servers.start()
-            if options.local_disk:
-                checkpoints = Checkpoints(cluster, directory)
-                checkpoints.restore()
-                checkpoints.schedule(options.checkpoint_minutes or 10)
-        status = train(job, options.command, options.srun, servers.client_environment(), stop)
-        if checkpoints is not None:
-            checkpoints.save()
-        return status
+
+        def attend() -> None:
+            directory.claim.require()
+            if options.spares:
+                servers.replace_lost()
+            if checkpoints is not None:
+                checkpoints.save_rewinds(commits.rewound)
+
+        with contextlib.ExitStack() as stack:
+            with self._stop.interrupting():
+                directory = stack.enter_context(Directory(Path(options.dir), job, is_local=bool(options.local_disk)))
+                servers = stack.enter_context(Servers(job, directory, options.local_disk, options.spares))
+                self._servers = servers
+                cluster = servers.start()
+                environment = servers.client_environment()
+                if options.local_disk:
+                    checkpoints = Checkpoints(cluster, directory)
+                    checkpoints.restore()
+                    checkpoints.schedule(options.checkpoint_minutes or 10)
+                else:
+                    environment[rescue.VARIABLE] = str(directory.path / "states")
+                commits = self._watch_commits(stack, servers.connect(_POLL_SECONDS), is_shared=False)
+            status = train(job, self._command, environment, self._stop, directory.claim.path, attend)
+            directory.claim.require()
+            if checkpoints is not None:
+                checkpoints.save()
+            return status
+
+    def _watch_commits(self, stack: contextlib.ExitStack, cluster: Cluster, is_shared: bool) -> Commits:
+        stack.callback(cluster.close)
+        commits = self._stop.commits = stack.enter_context(Commits(cluster, is_shared, self._tally.note_commit))
+        return commits
 
 
 def _main() -> int:
     options = _parse()
     try:
-        job = SlurmJob()
-        say(job.describe())
-        stop = Stop(job, options.stop_seconds)
+        start = _Start(options)
     except (EvershardError, OSError) as error:
         say(str(error))
         return _FAILED
-    try:
-        if options.dir:
-            status = _train_on_own_servers(options, job, stop)
-        else:
-            environment = {**os.environ, "EVERSHARD_ENDPOINTS": options.endpoints}
-            status = train(job, options.command, options.srun, environment, stop)
-    except Interrupted as interrupted:
-        status = 128 + interrupted.signal
-    except (EvershardError, OSError) as error:
-        say(str(error))
-        status = _FAILED
-    stop.requeue_if_due(has_failed=status != 0)
-    return status
+    return start.run()
 
 
 if __name__ == "__main__":

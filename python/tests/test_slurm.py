@@ -13,7 +13,9 @@ import pytest
 
 import evershard as es
 from evershard._slurm.directory import Directory
-from evershard._slurm.job import State, parse_state
+from evershard._slurm.job import Start, State, parse_state
+from evershard._slurm.requeues import Cause, Ending, Tally, TallyFile
+from evershard._slurm.servers import place, settings_for
 
 JOB = """JobId=7 JobName=x JobState=TIMEOUT Requeue=0
    JobState=RUNNING Reason=None Dependency=(null)
@@ -123,12 +125,12 @@ def test_a_server_that_cannot_start_ends_the_job(submit):
     assert (done.returncode, done.requeued) == (2, []) and "plenty" in done.stdout, done.stdout
 
 
-def job(id="7", task=None):
-    return types.SimpleNamespace(id=id, task=task, nodes=["a"])
+def job(id="7", task=None, restarts=0):
+    return types.SimpleNamespace(id=id, task=task, nodes=["a"], start=Start("", id, restarts))
 
 
 def test_a_directory_says_why_a_job_cannot_use_it(tmp_path, monkeypatch):
-    monkeypatch.setattr("evershard._slurm.directory.is_running", {"7"}.__contains__)
+    monkeypatch.setattr("evershard._slurm.directory.state_of", {"7": "RUNNING"}.get)
     (tmp_path / "data").mkdir(mode=0o777)
     with Directory(tmp_path / "data", job(task="0"), False), pytest.raises(es.Conflict, match="job 7 is using"):
         Directory(tmp_path / "data", job("8"), False)
@@ -160,3 +162,87 @@ def test_the_state_ignores_the_users_text_and_survives_garbage():
         with contextlib.suppress(es.Unavailable):
             state = parse_state(JOB[:start] + "".join(draw.choices("0-:= \n", k=3)) + JOB[end:])
             assert state.run_seconds >= 0
+
+
+RUN = """
+import torch, evershard.torch as est
+name, until = os.environ.get("NAME", "run"), int(os.environ["UNTIL"])
+cluster = es.connect(os.environ["EVERSHARD_ENDPOINTS"])
+with est.Run(cluster, name, torch.nn.Embedding(9, 1), es.SGD(lr=1.0)) as run:
+    for ids in run.batches(torch.arange(9)[:, None]):
+        if run.step == until:
+            exit(5)
+        run.model(ids).sum().backward()
+        run.optimizer.step()
+        run.optimizer.zero_grad()
+"""
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["dir", "endpoints"])
+def test_a_failing_job_is_requeued_while_it_commits(submit, small, tmp_path, is_shared):
+    """The last start but one repeats its predecessor's steps under a new name."""
+    where = f"--endpoints={small.endpoints[0]}" if is_shared else "--dir=data"
+    starts = [("a", 2), ("a", 2), ("a", 4), ("a", 4), ("b", 4), ("b", 4)]
+    for restarts, (name, until) in enumerate(starts):
+        variables = {"NAME": name, "UNTIL": str(until), "SLURM_RESTART_COUNT": str(restarts), "HOME": str(tmp_path)}
+        done = submit(where, then=RUN, EVERSHARD_NAMESPACE="requeues", **variables)
+        assert (done.returncode, done.requeued) == (5, ["7"] * (restarts < 5)), done.stdout
+    assert "3 starts in a row" in done.stdout and not list(tmp_path.rglob("jobs/*"))
+
+
+def test_the_rule_for_requeues():
+    def requeues(*endings):
+        tally = Tally()
+        return [tally.count(Ending(*one)) for one in endings]
+
+    failure, stop, turn = (Cause.FAILURE, []), (Cause.STOP, []), (Cause.TURN, [])
+    assert requeues(failure) == [False]
+    assert requeues(stop, turn, turn, stop, stop) == [True] * 4 + [False]
+    assert requeues(stop, stop, (Cause.FAILURE, [3]), failure, stop, failure) == [True] * 5 + [False]
+    assert requeues(*[(Cause.FAILURE, [3])] * 4) == [True] * 3 + [False]
+    assert all(requeues(*[(Cause.STOP, [], True)] * 9))
+
+
+def test_a_commit_counts_even_if_its_start_is_lost(tmp_path):
+    first = TallyFile(tmp_path / "tally", is_first_start=True)
+    first.tally.fruitless = 2
+    first.note_commit()
+    assert TallyFile(tmp_path / "tally", is_first_start=False).tally == Tally(has_committed=True)
+    assert TallyFile(tmp_path / "tally", is_first_start=True).tally == Tally()
+    for text in ("", "[]", '{"fruitless": "2"}', '{"other": 1}'):
+        (tmp_path / "tally").write_text(text)
+        assert TallyFile(tmp_path / "tally", is_first_start=False).tally == Tally()
+
+
+def test_a_start_that_slurm_has_replaced_does_not_requeue_the_next(submit, small):
+    job = JOB.replace("Restarts=0", "Restarts=1").replace("PreemptTime=None", "PreemptTime=2030-01-01T00:00:00")
+    assert submit(f"--endpoints={small.endpoints[0]}", then="exit(1)", job=job).requeued == []
+
+
+def test_corrupt_data_ends_the_job_with_the_reason(submit, tmp_path):
+    assert submit("--dir=data").returncode == 0
+    with open(min(tmp_path.glob("data/server-1/log/*.log")), "r+b") as segment:
+        segment.seek(1000)
+        segment.write(bytes(range(256)) * 4)
+    done = submit("--dir=data")
+    assert (done.returncode, done.requeued) == (2, []) and "their data is corrupt" in done.stdout, done.stdout
+
+
+def test_a_start_removes_what_a_lost_one_has_left_on_a_local_disk(submit, tmp_path):
+    submit("--dir=data", "--local-disk=disk", then="os.kill(os.getppid(), 9)")
+    submit("--dir=other", "--local-disk=disk", then="os.kill(os.getppid(), 9)")
+    assert len(list((tmp_path / "disk").iterdir())) == 2
+    assert submit("--dir=data", "--local-disk=disk").returncode == 0
+    assert len(list((tmp_path / "disk").iterdir())) == 1
+
+
+def test_spares_must_leave_a_node(submit):
+    done = submit("--dir=data", "--spares=2", nodes="a,b")
+    assert done.returncode == 2 and "leaves none of the job's 2 nodes" in done.stdout
+
+
+def test_servers_are_far_apart_and_elect_as_fast_as_the_storage_allows(monkeypatch):
+    assert place(list("abcdefghi"), 3) == list("aei") and place(list("ab"), 3) == list("aba")
+    assert [settings_for(ms)["EVERSHARD_ELECTION_MIN_MS"] for ms in (1, 50, 900)] == ["250", "500", "1000"]
+    monkeypatch.setenv("EVERSHARD_HEARTBEAT_MS", "300")
+    assert settings_for(1)["EVERSHARD_ELECTION_MIN_MS"] == "1000"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
@@ -16,6 +17,9 @@ from evershard.errors import InvalidArgument, Unavailable
 _CONTROLLER_SECONDS = 120.0
 _RETRY_SECONDS = 2.0
 _PROBE_SECONDS = 60.0
+_UNKNOWN_JOB = "Invalid job id"
+#: Before this version, a step with ``--overlap`` keeps the memory from the others.
+_OLDEST_SLURM = (22, 5)
 #: With these, srun would ask for the job's GPUs and its layout of tasks.
 _LAYOUT = ("SLURM_GPU", "SLURM_TRES_", "SLURM_NTASKS", "SLURM_NPROCS", "SLURM_CPU", "SLURM_MEM_PER_GPU", "SRUN_")
 
@@ -28,6 +32,19 @@ class State(NamedTuple):
     run_seconds: int
     #: None without a limit.
     limit_seconds: int | None
+    #: How often the job has been requeued.
+    restarts: int = 0
+    batch_host: str | None = None
+
+
+class Start(NamedTuple):
+    cluster: str
+    job: str
+    restarts: int
+
+    def is_outdated(self) -> bool:
+        """Whether Slurm has requeued the job since."""
+        return parse_state(_ask("scontrol", "show", "job", self.job)).restarts > self.restarts
 
 
 def parse_state(text: str) -> State:
@@ -39,6 +56,8 @@ def parse_state(text: str) -> State:
             raise Unavailable(f"`scontrol show job` has printed no {name}: {text!r}")
         return found[1]
 
+    restarts = re.search(r"\sRestarts=(\d{1,9})", rest)
+    batch_host = re.search(r"\n   BatchHost=(\S+)", rest)
     return State(
         is_running=field("JobState") == "RUNNING",
         is_preempted=re.search(r"\n   Preempt\S+ PreemptTime=\d|\n   PreemptTime=\d", rest) is not None,
@@ -46,6 +65,8 @@ def parse_state(text: str) -> State:
         may_requeue=field("Requeue") == "1" and field("BatchFlag") != "0",
         run_seconds=_seconds(field("RunTime")) or 0,
         limit_seconds=_seconds(field("TimeLimit")),
+        restarts=int(restarts[1]) if restarts else 0,
+        batch_host=batch_host[1] if batch_host else None,
     )
 
 
@@ -77,7 +98,7 @@ def _ask(*command: str, seconds: float = _CONTROLLER_SECONDS) -> str:
             raise Unavailable(f"`{' '.join(command)}` has not ended in {_CONTROLLER_SECONDS:g} s") from None
         if not done.returncode:
             return done.stdout
-        if time.monotonic() > deadline:
+        if time.monotonic() > deadline or _UNKNOWN_JOB in done.stderr:
             raise Unavailable(f"`{' '.join(command)}` has failed: {done.stderr.strip()}")
         time.sleep(_RETRY_SECONDS)
 
@@ -94,9 +115,35 @@ class SlurmJob:
         self.id = f"{os.environ['SLURM_ARRAY_JOB_ID']}_{self.task}" if self.task else os.environ["SLURM_JOB_ID"]
         self._node_list = os.environ["SLURM_JOB_NODELIST"]
         self.nodes = _ask("scontrol", "show", "hostnames", self._node_list).split()
+        restarts = int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+        self.start = Start(os.environ.get("SLURM_CLUSTER_NAME", ""), self.id, restarts)
+
+    @property
+    def tasks_per_node(self) -> int | None:
+        """None if the nodes differ."""
+        if "SLURM_NTASKS" not in os.environ and "SLURM_NTASKS_PER_NODE" not in os.environ:
+            # srun's default. The other variable may count the cores then.
+            return 1
+        counts = set(re.findall(r"(?:^|,)(\d+)", os.environ.get("SLURM_TASKS_PER_NODE", "1")))
+        return int(counts.pop()) if len(counts) == 1 else None
 
     def describe(self) -> str:
-        return f"start {os.environ.get('SLURM_RESTART_COUNT', '0')} of job {self.id} on {self._node_list}"
+        return f"start {self.start.restarts} of job {self.id} on {self._node_list}"
+
+    def name_limits(self) -> list[str]:
+        limits = []
+        if os.environ.get("SLURM_HET_SIZE", "1") != "1":
+            limits.append(
+                "the servers and the command run only in the first component of this heterogeneous job: to give the "
+                "command others, pass --srun=--het-group=LIST and set MASTER_ADDR"
+            )
+        found = re.search(r"(\d+)\.(\d+)", _ask("scontrol", "--version"))
+        if found and (int(found[1]), int(found[2])) < _OLDEST_SLURM:
+            limits.append(
+                f"Slurm {found[0]} may not start the command while the servers have the nodes' memory: use 22.05 or "
+                "later, or --endpoints"
+            )
+        return limits
 
     def address(self, node: str) -> str:
         """Unlike its name, other nodes can always resolve this."""
@@ -106,15 +153,29 @@ class SlurmJob:
     def state(self) -> State:
         return parse_state(_ask("scontrol", "show", "job", self.id))
 
-    def requeue(self) -> None:
-        _ask("scontrol", "requeue", self.id, seconds=10 * _RETRY_SECONDS)
+    def has_kept(self, nodes: Sequence[str]) -> bool:
+        """Under ``--no-kill``, Slurm takes a node that is down out of the job."""
+        found = re.search(r"\n   NodeList=(\S+)", _ask("scontrol", "show", "job", self.id))
+        if found is None or found[1] in (self._node_list, "(null)"):
+            return True
+        return set(nodes) <= set(_ask("scontrol", "show", "hostnames", found[1]).split())
+
+    def requeue(self, retry_seconds: float = 10 * _RETRY_SECONDS) -> None:
+        _ask("scontrol", "requeue", self.id, seconds=retry_seconds)
+
+    def cancel(self) -> None:
+        _ask("scancel", self.id, seconds=10 * _RETRY_SECONDS)
 
     def terminate_step(self, name: str) -> bool:
         """Sends SIGTERM to its tasks, which srun itself would kill. Returns False if there is no such step yet."""
         lines = _ask("squeue", "--noheader", "--steps", f"--jobs={self.id}", "--format=%i %j").splitlines()
         steps = [line.split()[0] for line in lines if line.split()[1:] == [name]]
-        for step in steps:
-            _ask("scancel", "--signal=TERM", step, seconds=0)
+        if len(steps) == 1:
+            _ask("scancel", "--signal=TERM", *steps, seconds=0)
+        elif steps:
+            # One of them may just have ended, and the others must not get a second signal.
+            with contextlib.suppress(Unavailable):
+                _ask("scancel", "--signal=TERM", *steps, seconds=0)
         return bool(steps)
 
     def start_beside(
@@ -122,9 +183,9 @@ class SlurmJob:
     ) -> subprocess.Popen[bytes]:
         """Starts a step with one task on each node, which takes nothing from other steps. It has two pipes."""
         layout = [f"--nodes={len(nodes)}", f"--ntasks={len(nodes)}", "--ntasks-per-node=1"]
-        options = ["--overlap", "--gres=none", "--mpi=none", "--export=ALL", f"--job-name={name}"]
+        options = ["--overlap", "--gres=none", "--mpi=none", "--cpu-bind=none", "--quiet", "--export=ALL"]
         return subprocess.Popen(
-            ["srun", *options, *layout, f"--nodelist={','.join(nodes)}", *command],
+            ["srun", *options, *layout, f"--nodelist={','.join(nodes)}", f"--job-name={name}", *command],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
@@ -137,20 +198,22 @@ class SlurmJob:
         """Slurm itself notices only after its ``SlurmdTimeout``, which is five minutes by default."""
         own = os.environ.get("SLURMD_NODENAME", self.nodes[0])
         # If no step starts on this node either, the cause is another one, and would recur after a requeue.
-        return len(self.nodes) > 1 and not self._answer(self.nodes) and self._answer([own])
+        return len(self.nodes) > 1 and not self.answers(self.nodes) and self.answers([own])
 
-    def _answer(self, nodes: Sequence[str]) -> bool:
+    def answers(self, nodes: Sequence[str], seconds: float = _PROBE_SECONDS) -> bool:
         with self.start_beside(nodes, "evershard-probe", ["true"], os.environ) as probe:
             try:
-                return not probe.wait(_PROBE_SECONDS)
+                return not probe.wait(seconds)
             except subprocess.TimeoutExpired:
                 probe.kill()
                 return False
 
 
-def is_running(job: str) -> bool:
-    """Whether Slurm says so of another job. It forgets those that have ended."""
+def state_of(job: str) -> str:
+    """That of another job, such as RUNNING. Empty once Slurm has forgotten it."""
     try:
-        return _ask("squeue", "--noheader", f"--jobs={job}", "--format=%T", seconds=0).split() == ["RUNNING"]
-    except Unavailable:
-        return False
+        return _ask("squeue", "--noheader", f"--jobs={job}", "--format=%T").strip()
+    except Unavailable as error:
+        if _UNKNOWN_JOB not in str(error):
+            raise
+        return ""

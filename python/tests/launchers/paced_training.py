@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import socket
 import time
 
 import torch
@@ -12,15 +13,18 @@ import evershard.torch as est
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Embedding(100, 4), nn.Dropout(0.1), nn.Linear(4, 1))
-with (
-    es.connect(os.environ["EVERSHARD_ENDPOINTS"], timeout=120) as cluster,
-    est.Run(cluster, "paced", model, es.Adagrad(lr=0.1), local=torch.optim.Adam) as run,
-):
-    batches = torch.randint(100, (150, 8), generator=torch.Generator().manual_seed(run.rank))
+cluster = es.connect(os.environ["EVERSHARD_ENDPOINTS"], timeout=120)
+if os.environ.get("RESTART_HERE"):
+    est.restart_here(cluster, "paced")
+with cluster, est.Run(cluster, "paced", model, es.Adagrad(lr=0.1), local=torch.optim.Adam) as run:
+    steps = int(os.environ.get("STEPS", 150))
+    batches = torch.randint(100, (steps, 8), generator=torch.Generator().manual_seed(run.rank))
     for ids in run.batches(list(batches)):
         if not run.rank:
-            print(f"committed {run.step}.", flush=True)
-        time.sleep(0 if os.path.exists("hurry") else 0.5)
+            os.write(1, f"committed {run.step}. It is {time.time():.3f} on {socket.gethostname()}.\n".encode())
+        if os.path.exists(f"broken-{socket.gethostname()}"):
+            raise RuntimeError("this node is broken")
+        time.sleep(0 if os.path.exists("hurry") else float(os.environ.get("STEP_SECONDS", 0.5)))
         (run.model(ids).squeeze(1) - ids / 100).square().mean().backward()
         run.optimizer.step()
         run.optimizer.zero_grad()

@@ -4,8 +4,10 @@ Each node has its own address, host name, boot id, processes, /dev/shm and `LOCA
 it is switched off. The other files are shared, and so is their page cache, unlike that of a network file system.
 """
 
+import contextlib
 import os
 import re
+import signal
 import subprocess
 import uuid
 from pathlib import Path
@@ -34,6 +36,8 @@ SelectTypeParameters=CR_CPU
 AuthInfo=cred_expire=10
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
 MessageTimeout=20
+# srun kills the other tasks this long after the first has ended, unless it has --wait=0.
+WaitTime=5
 ReturnToService=2
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
@@ -90,6 +94,32 @@ class Cluster:
         self._end(node)
         call("ip", "netns", "delete", node)
 
+    def processes(self, node, pattern=b""):
+        """The ids of a node's processes whose command line has this pattern."""
+        own = os.stat(f"/run/netns/{node}").st_ino
+        found = []
+        for entry in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                if (entry / "ns/net").stat().st_ino == own and re.search(pattern, (entry / "cmdline").read_bytes()):
+                    found.append(int(entry.name))
+        return found
+
+    def send(self, node, number, pattern=b""):
+        for pid in self.processes(node, pattern):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def freeze(self, node):
+        """It keeps its locks. The second round stops what was being forked."""
+        call("ip", "link", "set", node, "down")
+        self.send(node, signal.SIGSTOP)
+        self.send(node, signal.SIGSTOP)
+
+    def restart(self, node):
+        if node in self._processes:
+            self.switch_off(node)
+        self._switch_on(node)
+
     def mark(self, nodes, state):
         call("scontrol", "update", f"NodeName={','.join(nodes)}", f"State={state}", "Reason=test")
 
@@ -97,6 +127,8 @@ class Cluster:
         return "\n".join(f"{path}:\n{path.read_text()[-2000:]}" for path in self._home.glob("*.log"))
 
     def close(self):
+        for node in set(self.nodes) & set(self._processes):
+            self.switch_off(node)
         for name in list(self._processes):
             self._end(name)
 
