@@ -13,12 +13,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._torch.compat import variables
+from evershard._torch.compat import memory, variables
 
 GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 CONTAINERS = (list, tuple, dict, collections.deque, set)
-#: Of larger arrays and containers, only this many parts are read.
-_ELEMENTS_MAX = 1024
+#: Of larger containers, only this many parts are read.
 _ITEMS_MAX = 64
 _TEXT_MAX = 200
 _COUNTED_ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
@@ -54,11 +53,13 @@ def of_generator(generator: Any) -> object:
 
 def of_array(array: Any) -> object:
     """A mapped file is not read, because that could wait for a disk."""
-    if type(array) is not np.ndarray or array.dtype.kind in "OVT" or not array.flags.writeable:
+    if type(array) is not np.ndarray or array.dtype.kind in "OVT":
         return id(array)
-    if issubclass(type(array.base), np.memmap):
+    # For a result of ``broadcast_arrays``, ``flags.writeable`` would give a warning.
+    address, is_read_only = array.__array_interface__["data"]
+    if is_read_only or issubclass(type(array.base), np.memmap):
         return id(array)
-    return array.shape, hash(array.flat[:: array.size // _ELEMENTS_MAX + 1].tobytes())
+    return array.shape, hash(memory.sample(address, array.shape, array.strides, array.itemsize, memory.ELEMENTS_MAX))
 
 
 def of_iterator(iterator: Any, attributes: dict[str, object]) -> object:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from evershard._torch.compat import private
+from evershard._torch.compat import memory, private
 
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
@@ -172,9 +172,8 @@ def describe_tensor(tensor: torch.Tensor) -> tuple[object, bool]:
         if not is_plain or tensor.is_nested or tensor.is_quantized or not tensor.is_contiguous():
             return (id(tensor), version), is_result
         size = tensor.numel()
-        # numpy() would forbid a later resize of the script's own storage.
-        sample = tensor.detach().view(-1)[:: size // _ELEMENTS_MAX + 1].clone(memory_format=torch.contiguous_format)
-        data = sample.view(torch.uint8).numpy().tobytes() if size else b""
+        item_size = tensor.element_size()
+        data = memory.sample(tensor.data_ptr(), [size], [item_size], item_size, _ELEMENTS_MAX)
         return (size, hash(data), version if size >= _ELEMENTS_MAX else 0), is_result
 
 
