@@ -143,7 +143,8 @@ def digest_of(value):
         if isinstance(one, torch.nn.Module):
             add(one.state_dict())
         elif isinstance(one, torch.Tensor):
-            digest.update(one.detach().to_dense().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes())
+            values = one.detach().to_dense().clone(memory_format=torch.contiguous_format)
+            digest.update(values.view(-1).view(torch.uint8).numpy().tobytes())
         elif isinstance(one, (int, float)):
             digest.update(repr(one).encode())
         elif isinstance(one, Mapping):

@@ -199,14 +199,13 @@ class Stalls:
         was_stuck = self._is_stuck
         self._is_stuck = False
         written = [] if span.activity is None else span.activity.written()
-        weights = self._weights(written)
-        has_nan = any(one.isnan().any() for one in weights)
+        has_nan = any(one.isnan().any() for one in self._weights(written))
         if has_nan or span.has_non_finite_pass or not gradients.are_finite(self._optimizer):
             self._is_stuck = True
             self._report(span)
             self._warn(length, _DIVERGED)
         elif span.activity is not None and not (span.has_table_pass or span.activity.has_gradients()):
-            overflows = span.has_forward_pass and any(map(_overflows, weights))
+            overflows = span.has_forward_pass and any(map(_overflows, self._weights(self._statistics(written))))
             if overflows or not written:
                 self._is_stuck = span.has_forward_pass
                 if overflows or (was_stuck and self._is_stuck):
@@ -218,6 +217,12 @@ class Stalls:
         trained = [one for one in self._module.parameters() if not isinstance(one, Remote) and one.requires_grad]
         tensors = [one.detach() for one in (*trained, *written) if not nn.parameter.is_lazy(one)]
         return [gradients.local_values(one) for one in tensors if one.is_floating_point()]
+
+    def _statistics(self, written: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Those of normalization layers. Another buffer may be infinite on purpose, as a running minimum is."""
+        buffers = self._module.named_buffers()
+        wanted = {id(one) for name, one in buffers if name.endswith(("running_mean", "running_var"))}
+        return [one for one in written if id(one) in wanted]
 
     def _report(self, span: _Span) -> None:
         if not self._has_reported:

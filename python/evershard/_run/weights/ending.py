@@ -110,7 +110,9 @@ def _is_same(value: torch.Tensor, other: torch.Tensor | None) -> bool:
 
 
 def _bytes(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().cpu().contiguous().flatten().view(torch.uint8)
+    values = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
+    # With at most one element, a contiguous tensor may have any stride.
+    return values.as_strided([values.numel()], [1]).view(torch.uint8)
 
 
 def _checksum(tensor: torch.Tensor) -> int:
