@@ -221,16 +221,54 @@ def asks_for_its_file_at_each_step(script):
     expect_exact_restart(script, save_beside, load_beside, each_step=True)
 
 
+def save_atomically(trainer, module, checkpoint):
+    checkpoint["path"] = f"../factor-{trainer.global_step}.json"
+    Path("../next").write_text(json.dumps(module.factor))
+    os.replace("../next", checkpoint["path"])
+
+
+def load_if_present(trainer, module, checkpoint):
+    if (path := Path(checkpoint["path"])).exists():
+        module.factor = json.loads(path.read_text())
+
+
+@program(needs=NEEDS, corrections=[LOST])
+def keeps_a_value_in_a_file_of_its_step(script):
+    expect_exact_restart(script, save_atomically, load_if_present)
+
+
+@program(needs=NEEDS, corrections=[EACH_STEP, LOST])
+def keeps_a_value_in_one_file(script):
+    expect_exact_restart(script, save_beside, load_beside)
+    script.expect("factor", round(torch.load("factor.pt"), 6), round(0.9**BEST, 6))
+
+
+@program(needs=NEEDS, corrections=[LOST])
+def keeps_a_value_in_a_file_of_the_first_rank(script):
+    def save(trainer, module, checkpoint):
+        checkpoint["path"] = "../factor.pt"
+        if trainer.is_global_zero:
+            torch.save(module.factor, checkpoint["path"])
+
+    main = functools.partial(expect_exact_restart, script, save, load_beside, ranks=2)
+    group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_ports(1), "GLOO_SOCKET_IFNAME": "lo"}
+    script.expect("exit codes", script.wait(*[script.start(main, LOCAL_RANK=rank, **group) for rank in (0, 1)]), [0, 0])
+
+
 @program(needs=NEEDS, since="0.9.0")
 def never_continues_with_the_file_of_another_step(script):
+    def save(trainer, module, checkpoint):
+        checkpoint["path"] = "factor.pt"
+        if trainer.global_step <= BEST:
+            save_beside(trainer, module, checkpoint)
+
     def load(trainer, module, checkpoint):
         load_beside(trainer, module, checkpoint)
         script.require(False, "the hook has read the best checkpoint's file")
 
     script.expect_warning("StateWarning: a restart has lost the state of the callback")
-    fit(script, save_beside, load, crash_at=BEST + 2)
-    fit(script, save_beside, load)
-    script.expect("factor", round(torch.load("factor.pt"), 6), round(0.9**BEST, 6))
+    fit(script, save, load, crash_at=BEST + 2)
+    fit(script, save, load)
 
 
 @program(needs=NEEDS, corrections=[EACH_STEP])

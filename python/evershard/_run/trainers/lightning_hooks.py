@@ -5,11 +5,13 @@ does not stop the fit, because releases up to 0.7.0 did not call it.
 
 Many such hooks exist to write a file, or to upload one, whenever Lightning saves. So a call for a step replaces no
 file, and a hook that tries that, or reaches outside the process, is not called again unless it adds to the checkpoint.
+In that case its files are kept with the step, and a restart shows them to the hook that loads.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import sys
 import warnings
 from collections.abc import Iterator
@@ -61,7 +63,7 @@ class CallbackHooks:
                 continue
             before = _copy_of_dicts(checkpoint)
             try:
-                with self._containing(key):
+                with self._containing(key, {}):
                     callback.on_save_checkpoint(self._trainer, self._trainer.lightning_module, checkpoint)
                 changes = list(_changes(before, checkpoint, ()))
                 Encoder(lambda tensor: True).encode(changes)
@@ -81,35 +83,43 @@ class CallbackHooks:
             self._judge_effects()
         files = {key: sorted(self._effects[key].files) for key in saved if self._effects.get(key)}
         if files or self._stopped:
-            saved[_EFFECTS] = [((_EFFECTS,), {"files": files, "stopped": sorted(self._stopped)})]
+            contents = {key: self._effects[key].contents for key in files}
+            saved[_EFFECTS] = [((_EFFECTS,), {"files": files, "contents": contents, "stopped": sorted(self._stopped)})]
         return saved
 
     def load(self, checkpoint: dict[str, Any], saved: dict[str, list[Change]]) -> None:
         """All ranks must call this."""
         strategy = self._trainer.strategy
+        records = [saved.get(_EFFECTS, [])]
         # Lightning gives all ranks the first one's file, so a callback may save only there.
-        if strategy.reduce_boolean_decision(bool(self.callbacks.keys() - saved.keys()), all=False):
-            saved = {**strategy.broadcast(saved), **saved}
+        if strategy.reduce_boolean_decision(bool(self.callbacks.keys() ^ saved.keys()), all=False):
+            first = strategy.broadcast(saved)
+            records.insert(0, first.get(_EFFECTS, []))
+            saved = {**first, **saved}
         checkpoint = _copy_of_dicts(checkpoint)
         for changes in saved.values():
             for path, value in changes:
                 _put(checkpoint, path, value)
-        recorded = checkpoint.pop(_EFFECTS, {"files": {}, "stopped": []})
-        for key, effects in self._effects.items():
-            effects.files.update(recorded["files"].get(key, ()))
-            if key in recorded["stopped"]:
-                self._stopped.add(key)
+        checkpoint.pop(_EFFECTS, None)
+        contents: dict[str, dict[str, bytes]] = {key: {} for key in self.callbacks}
+        for _, recorded in itertools.chain(*records):
+            for key, effects in self._effects.items():
+                effects.files.update(recorded["files"].get(key, ()))
+                contents[key].update(recorded["contents"].get(key, {}))
+                if key in recorded["stopped"]:
+                    self._stopped.add(key)
         for key, callback in self.callbacks.items():
             try:
                 if key in saved:
+                    files = self._containing(key, contents[key]) if self._effects.get(key) else contextlib.nullcontext()
                     # The saved states of modules lack the rows too.
-                    with only_local(), self._containing(key) if self._effects.get(key) else contextlib.nullcontext():
+                    with only_local(), files:
                         callback.on_load_checkpoint(self._trainer, self._trainer.lightning_module, checkpoint)
             except Exception as error:
                 _warn("has lost", callback, "on_load_checkpoint", error)
 
-    def _containing(self, key: str) -> contextlib.AbstractContextManager[None]:
-        return self._effects[key].contained() if key in self._effects else contextlib.nullcontext()
+    def _containing(self, key: str, contents: dict[str, bytes]) -> contextlib.AbstractContextManager[None]:
+        return self._effects[key].contained(contents) if key in self._effects else contextlib.nullcontext()
 
     def _judge_effects(self) -> None:
         def on_any_rank(value: bool) -> bool:
@@ -122,9 +132,9 @@ class CallbackHooks:
             name = type(self.callbacks[key]).__name__
             if on_any_rank(key in self._stateful):
                 text = (
-                    f"calls on_save_checkpoint() of {name} at each step, to keep its entries. Such a call replaces no "
-                    f"file, but may log, start processes and use the network. Set {_CHOICE} = True on the callback to "
-                    "allow its files, or False to end these calls"
+                    f"calls on_save_checkpoint() of {name} at each step, to keep its entries and files. Such a call "
+                    f"replaces no file on disk, but may log, start processes and use the network. Set {_CHOICE} = True "
+                    "on the callback to let it write there, or False to end these calls"
                 )
             else:
                 self._stopped.add(key)
