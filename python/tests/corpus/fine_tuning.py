@@ -1,5 +1,6 @@
 """Scripts for the ``Trainer`` of transformers that are close to its known mistakes, and correct."""
 
+import contextlib
 import multiprocessing
 
 import torch
@@ -46,6 +47,7 @@ def train(script, trainer, resume=None):
     **TRAINER,
     each={
         "after_a_step": {"hook": "on_step_end", "resumes": False, "is_lasting": False},
+        "after_a_step_and_resumes": {"hook": "on_step_end", "resumes": True, "is_lasting": False},
         "after_an_epoch": {"hook": "on_epoch_end", "resumes": True, "is_lasting": False},
         "on_metrics": {"hook": "on_evaluate", "resumes": True, "is_lasting": False},
         "by_the_step": {"hook": "on_step_end", "resumes": True, "is_lasting": True},
@@ -68,6 +70,80 @@ def is_started_again_after_its_own_stop(script, hook, resumes, is_lasting):
         script.note("steps", trainer.state.global_step)
     script.expect("weights", results[1], results[0])
     script.expect_stored(new_model(), like=results[0])
+
+
+@program(**TRAINER, each={"list": {"is_stream": False}, "stream": {"is_stream": True}})
+def exports_after_its_own_stop(script, is_stream):
+    """The second start only wants the model. Its data comes in another order, or has been used up."""
+    import transformers
+
+    class Stop(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= state.global_step == 3
+
+    class Rows(torch.utils.data.Dataset):
+        def __init__(self, read):
+            self.read = read
+
+        def __len__(self):
+            return 10
+
+        def __getitem__(self, at):
+            return self.read(at)
+
+    class Queue(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            while waiting:
+                yield waiting.pop()
+
+    results = []
+    waiting = list(new_trainer(script, new_model()).train_dataset)
+    for start in range(2):
+        trainer = new_trainer(script, new_model(), given={"callbacks": [Stop()]}, max_steps=20)
+        trainer.train_dataset = Queue() if is_stream else Rows(lambda at, start=start: waiting[at - start])
+        results.append(train(script, trainer))
+        script.note(f"after start {start}", [trainer.state.global_step, trainer.state.epoch, len(waiting)])
+    script.expect("weights", results[1], results[0])
+    script.expect_stored(new_model(), like=results[0])
+
+
+@program(**TRAINER)
+def exports_on_a_smaller_device(script):
+    first = train(script, new_trainer(script, new_model()))
+    smaller = new_trainer(script, new_model(), per_device_train_batch_size=1, gradient_accumulation_steps=2)
+    script.expect("weights", train(script, smaller), first)
+
+
+@program(**TRAINER)
+def seeds_its_collator_for_each_epoch(script):
+    import transformers
+
+    class Collator(transformers.TrainerCallback):
+        def __init__(self, crash_at):
+            self.crash_at = crash_at
+            self.generator = torch.Generator()
+
+        def __call__(self, samples):
+            ids = torch.stack([one["input_ids"] for one in samples])
+            return {"input_ids": ids - torch.randint(5, ids.shape, generator=self.generator), "labels": ids}
+
+        def on_epoch_begin(self, args, state, control, **_):
+            self.generator.manual_seed(int(state.epoch))
+
+        def on_step_begin(self, args, state, control, **_):
+            if state.global_step == self.crash_at:
+                raise MemoryError
+
+    def start(name, crash_at=None):
+        collator = Collator(crash_at)
+        trainer = new_trainer(script, new_model(), given={"data_collator": collator, "callbacks": [collator]})
+        est.run_trainer(script.cluster, name, trainer, RULE)
+        with contextlib.suppress(MemoryError):
+            trainer.train()
+            return est.materialize(trainer.model)
+
+    start("run", crash_at=7)
+    script.expect("weights", start("run"), start("calm"))
 
 
 @program(**TRAINER)

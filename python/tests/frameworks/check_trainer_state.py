@@ -224,6 +224,8 @@ def test_other_arguments_warn_only_if_nothing_is_trained(small, name, tmp_path, 
     finish(small, name, trainer_in(tmp_path, max_steps=5))
     with pytest.warns(es.DataWarning, match="seed was 42 and is now 7"):
         finish(small, name, trainer_in(tmp_path, max_steps=5, seed=7))
+    with pytest.warns(es.DataWarning, match="batch size times the accumulation was 2 and is now 4"):
+        finish(small, name, trainer_in(tmp_path, max_steps=5, gradient_accumulation_steps=2))
     for _ in range(2):
         finish(small, name, trainer_in(tmp_path, max_steps=7, seed=7))
     assert capsys.readouterr().err.count("continues with other data or arguments") == 1

@@ -44,6 +44,14 @@ class StopAt(transformers.TrainerCallback):
         control.should_training_stop |= state.global_step == 3
 
 
+class Counted(list):
+    reads = 0
+
+    def __getitem__(self, at):
+        self.reads += 1
+        return super().__getitem__(at)
+
+
 def job(directory, *callbacks, data=None, **arguments):
     trainer = trainer_in(directory, data=data, given={"callbacks": list(callbacks)}, **{**SGD, **arguments})
     trainer.compute_metrics = lambda _: {"distance": abs(trainer.state.global_step - 2)}
@@ -87,16 +95,29 @@ def test_jobs_with_a_time_limit_end_as_one_long_job(small, name, tmp_path, budge
 
 
 def test_a_stop_lasts_until_the_script_asks_to_continue(small, name, tmp_path, capsys):
-    def steps_after(*callbacks, resume=None):
+    def steps_after(*callbacks, resume=None, **options):
         trainer = job(tmp_path, *callbacks)
-        est.run_trainer(small, name, trainer, RULE, directory=tmp_path)
+        est.run_trainer(small, name, trainer, RULE, directory=tmp_path, **options)
         return trainer.train(resume).global_step
 
-    assert [steps_after(Budget(3)), steps_after(Budget(3)), steps_after()] == [3, 3, 3]
+    assert [steps_after(Budget(3)), steps_after(Budget(3), resume=True), steps_after()] == [3, 3, 3]
     assert "stopped at step 3 by Budget: if that was a time limit, pass if_stopped=" in capsys.readouterr().err
     with pytest.raises(MemoryError):
-        steps_after(Budget(3), Crash(3), resume=True)
-    assert [steps_after(Budget(3), resume=True), steps_after(resume=True)] == [6, 12]
+        steps_after(Budget(3), Crash(3), if_stopped="continue")
+    assert [steps_after(Budget(3), if_stopped="continue"), steps_after(if_stopped="continue")] == [6, 12]
+
+
+@pytest.mark.parametrize("arguments", [{}, BEST], ids=["plain", "best"])
+def test_a_start_without_the_option_reads_nothing_and_changes_nothing(small, name, tmp_path, arguments):
+    def attempt(name, steps, **options):
+        data = Counted(samples(10))
+        trainer = job(tmp_path / name, Budget(steps), data=data, **arguments)
+        finish(small, name, trainer, **options)
+        return data.reads, losses_of(trainer)
+
+    attempt(name, 8)
+    assert attempt(name, 8)[0] == 0
+    assert attempt(name, 8, if_stopped="continue")[1] == attempt(f"{name}-whole", 20)[1]
 
 
 @pytest.mark.parametrize(

@@ -45,9 +45,10 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     A callback that has both ``on_save_checkpoint()`` and ``on_load_checkpoint()`` gets such a call too, and the entries
     that it adds or replaces are kept. Its checkpoint has only ``epoch``, ``global_step``, ``callbacks`` and a
     ``state_dict`` without rows. If a hook fails with that, the fit continues with a `StateWarning`.
-    Such a call cannot replace files through ``open`` or ``torch.save``. If a hook adds no entry, and writes a file,
-    starts a process or uses the network, the run says so and stops these calls. To decide this yourself, give the
-    callback the attribute ``evershard_each_step``: True allows these calls everything, and False makes none.
+    What such a call writes through ``open`` or ``torch.save`` replaces no file. It is kept with the step, and
+    ``on_load_checkpoint()`` reads it under the same path. If a hook adds no entry, and writes a file, starts a process
+    or uses the network, the run says so and stops these calls. To decide this yourself, give the callback the
+    attribute ``evershard_each_step``: True allows these calls everything, and False makes none.
 
     A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
     A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last
@@ -100,7 +101,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     A callback's stop finishes the run. To continue after a time limit, pass ``if_stopped="continue"``. The next start
     then calls the hook that stopped the training once more, and trains on from the next batch unless that stops it
     again. This covers stops in ``on_step_end``, ``on_epoch_end`` and ``on_save``, except by an ``ExportableState``, so
-    early stopping is final. For ``on_step_end``, ``resume_from_checkpoint=`` has the same effect. After
+    ``EarlyStoppingCallback`` is final. With this option, list the counters of a homemade one in ``keep=``. After
     ``load_best_model_at_end``, the run needs the trainer's checkpoint of its last step. Without that, it warns and
     continues from the best weights.
 

@@ -240,6 +240,11 @@ class _Training:
         loader = arguments["train_dataloader"]
         was_cut = state.place.is_in_epoch and not state.place.owes_step_end and trainer.control.should_training_stop
         state.place.is_in_epoch = True
+        if was_cut and self._stops.pause is not None and not self._may_continue():
+            # The stop is final, so this start may lack the data, and must not read it again.
+            self._progress.arrive()
+            state.apply()
+            return self._end_pause()
         if not was_cut or self._may_continue():
             trainer.control = self._begin_epoch(trainer.args, trainer.state, trainer.control)
         transformers.set_epoch(loader, arguments["epoch"])
@@ -259,11 +264,8 @@ class _Training:
         return not is_cut or self._progress.at.batches == length_of(loader)
 
     def _may_continue(self) -> bool:
-        """Scripts pass their last checkpoint at every start, also those that stop early in other hooks than this."""
-        pause = self._stops.pause
-        if pause is None:
-            return False
-        return self._continues_pauses or (bool(self._checkpoint) and pause["hook"] == "on_step_end")
+        """``resume_from_checkpoint=`` shows no intent, because scripts that stop early pass it at every start too."""
+        return self._continues_pauses and self._stops.pause is not None
 
     def _end_pause(self) -> bool:
         """Follows the arrival of a restart. Returns whether the training continues after a callback's stop."""

@@ -31,10 +31,7 @@ OWN_OF_TRAINER = (
     *("_eval_dataloaders", "_signature_columns", "_mixed_mesh_grads", "model_preparation_time", "push_in_progress"),
 )
 #: The arguments that change the result, apart from the limits, and from the optimizer's, which a run compares itself.
-_ARGUMENTS = (
-    "per_device_train_batch_size gradient_accumulation_steps seed data_seed lr_scheduler_type warmup_steps "
-    "max_grad_norm label_smoothing_factor neftune_noise_alpha"
-)
+_ARGUMENTS = "seed data_seed lr_scheduler_type warmup_steps max_grad_norm label_smoothing_factor neftune_noise_alpha"
 
 
 class Wrappers(NamedTuple):
@@ -111,6 +108,8 @@ def wrap_saving(trainer: Any, wrapper: Callable[..., None]) -> None:
 
 def arguments_of(trainer: Any) -> dict[str, object]:
     values = {name: getattr(trainer.args, name, None) for name in _ARGUMENTS.split()}
+    # A smaller device takes the same step in more batches.
+    values["the batch size times the accumulation"] = step_size(trainer)
     return {name: getattr(value, "value", value) for name, value in values.items()}
 
 
