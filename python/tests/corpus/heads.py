@@ -61,6 +61,24 @@ HEADS = {
             if step == 11:
                 note(has_failed.is_set())
     """,
+    "has_used_other_programs": """
+        import shelve, socket, sqlite3
+        ended = subprocess.Popen(["echo", "a"], stdout=subprocess.PIPE, text=True)
+        note(ended.stdout.read())
+        unbuffered = subprocess.Popen(["cat"], stdin=subprocess.PIPE, bufsize=0)
+        ends = [one.makefile("rb") for one in socket.socketpair()]
+        database, shelf = sqlite3.connect(scratch / "base"), shelve.open(str(scratch / "shelf"))
+        folder, spool = os.open(".", os.O_PATH), tempfile.SpooledTemporaryFile()
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            note(pool.map(abs, [-1]))
+        with tempfile.TemporaryDirectory() as gone:
+            pass
+    """,
+    "asks_a_manager": """
+        seen = multiprocessing.get_context("fork").Manager().dict(start=0)
+        def at(step):
+            seen[step] = len(seen)
+    """,
     "catches_its_own_exit": """
         atexit.register(note, "the end")
         def at(step):
