@@ -65,6 +65,7 @@ pub(super) async fn one(turn: &Turn<'_>, pick: u32, restarts: bool) -> Outcome<b
     let _topology = world.lock(TOPOLOGY).await;
     let Some(node) = choose_victim(turn, Pick::Nth(pick)).await else { return Ok(false) };
     let snapshot = world.cluster.snapshot(&[node], world.dir.join(world.unique_name("snapshot")))?;
+    let in_snapshot = world.look().await.voting_replicas(node);
     if restarts {
         let (_power, _faulty) = (world.lock(POWER).await, Faulty::new(world));
         world.cluster.kill(node).await?;
@@ -77,7 +78,10 @@ pub(super) async fn one(turn: &Turn<'_>, pick: u32, restarts: bool) -> Outcome<b
     let faulty = Faulty::new(world);
     world.cluster.roll_back(snapshot).await?;
     world.log(format_args!("    server {node} is rolled back, with its replicas {old:?}"));
-    world.watch.borrow_mut().wiped.insert(node, before);
+    // A replica that has left its group since the snapshot is not rebuilt. Until it is deleted, it answers "any" with old rows.
+    if in_snapshot.iter().all(|replica| old.contains(replica)) {
+        world.watch.borrow_mut().wiped.insert(node, before);
+    }
     world.note_topology_change();
     drop(faulty);
     let greeting = async {
