@@ -80,6 +80,9 @@ def find(objects: heap.Heap, inherited: Iterable[int]) -> list[Stream]:
             accesses = _Accesses(descriptor)
             streams.append(Stream(name, accesses.count, pipe in given, accesses.is_watched))
     for connection in objects.sockets_being_read():
+        # A Unix socket has no host and no count of bytes, and a library's wrapper may lack even this attribute.
+        if getattr(connection, "family", None) not in (socket.AF_INET, socket.AF_INET6):
+            continue
         with contextlib.suppress(OSError, struct.error):
             streams.append(Stream(f"the connection to {connection.getpeername()[0]}", _Consumed(connection).count))
     ends = [one for one in objects.of(Connection) if not one.closed and one.readable]
