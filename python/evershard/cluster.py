@@ -570,9 +570,9 @@ class Cluster:
     def __deepcopy__(self, memo: Any) -> "Cluster":
         return self
 
-    def _another(self, **options: Any) -> "Cluster":
-        """A separate connection with the same settings except these, made on its first use."""
-        return Cluster(self._endpoints, **{**self._options, **options})
+    def _another(self) -> "Cluster":
+        """A separate connection with the same settings, made on its first use."""
+        return Cluster(self._endpoints, **self._options)
 
     def _connection(self) -> _evershard.Connection:
         """The native connection, once the deferred pushes have ended and the definitions have the scheduled rates."""

@@ -144,11 +144,9 @@ class Keeper:
     @contextlib.contextmanager
     def _rescuing(self) -> Iterator[None]:
         """For the last upload of this process."""
-        # A DataLoader's signal handler raises RuntimeError in any wait.
-        with contextlib.suppress(RuntimeError):
-            self._rescue.write_unless_reachable(self._store.cluster, self._store.job, self.runs)
         try:
-            yield
+            with self._rescue.unless_prompt(self.runs):
+                yield
         except EvershardError as error:
             if not isinstance(error, _ENDED):
                 self._rescue.write(self.runs)

@@ -10,17 +10,18 @@ import contextlib
 import hashlib
 import os
 import secrets
+import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from evershard._check import sandbox
 from evershard._resume.copies import Copies
-from evershard.cluster import Cluster
-from evershard.errors import EvershardError, Unavailable
+from evershard._step.threads import Thread
 
 #: A server refuses variables with the usual prefix.
 VARIABLE = "_EST_RESCUE_DIRECTORY"
-_PROBE_SECONDS = 3.0
+_PROMPT_SECONDS = 5.0
 _DIGEST_BYTES = 16
 _PIECE_BYTES = 16 << 20
 #: A draft that has not grown for this long has lost its writer.
@@ -34,16 +35,26 @@ class Rescue:
         directory = None if os.environ.get(sandbox.VARIABLE) else os.environ.get(VARIABLE)
         self._directory = Path(directory) if directory else None
 
-    def write_unless_reachable(self, cluster: Cluster, job: str, runs: tuple[str, str]) -> None:
-        """Precedes an upload, which would wait for the servers for longer than the process may have."""
-        if self._directory is None:
-            return
-        with contextlib.suppress(EvershardError):
-            try:
-                with cluster._another(timeout=_PROBE_SECONDS, connect_timeout=_PROBE_SECONDS) as probe:
-                    probe._connection().jobs(job)
-            except Unavailable:
+    @contextlib.contextmanager
+    def unless_prompt(self, runs: tuple[str, str]) -> Iterator[None]:
+        """Surrounds an upload, which may wait for the servers for longer than the process has.
+
+        A question to them beforehand would prove nothing, because a server without a quorum can still answer.
+        """
+
+        def write_when_late() -> None:
+            if not is_over.wait(_PROMPT_SECONDS):
                 self.write(runs)
+
+        is_over = threading.Event()
+        if self._directory is not None:
+            # An interpreter that is exiting may refuse a thread.
+            with contextlib.suppress(RuntimeError):
+                Thread("evershard-rescue", write_when_late, is_over.set, may_stay=lambda: True).start()
+        try:
+            yield
+        finally:
+            is_over.set()
 
     def write(self, runs: tuple[str, str]) -> None:
         """Only the servers know which of the last ticks have completed, so it writes each copy that the host has."""

@@ -78,10 +78,6 @@ class Store:
         self._has_mirrored = False
         self._rows: int | None = None
 
-    @property
-    def cluster(self) -> Cluster:
-        return self._cluster
-
     def another(self) -> Store:
         """The same state through a separate connection."""
         other = Store(self._cluster, self.job, self.handle, self.rank, self.is_shared)
