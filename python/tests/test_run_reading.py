@@ -55,12 +55,12 @@ def test_a_checkpoint_becomes_a_plain_model(team, tmp_path, monkeypatch, device,
     url, model = f"file://{tmp_path}", new_model(1, device=device)
     expected = train(team, model=new_model(device=device), **options).materialize()
     team.checkpoint(url, "early"), train(team, [IDS] * 3, model=new_model(device=device), **options)
-    files = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+    files = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*") if path.is_file()}
     monkeypatch.setenv("EVERSHARD_TOKEN", "that-of-another-cluster")
     assert est.load(url, "run", model, checkpoint="early", namespace=team.namespace) is model
     assert type(model[0]) is type(expected[0]) and torch.equal(model(IDS), expected(IDS))
     assert all(one.requires_grad for one in model.parameters()) and not model.training
-    assert files == {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
+    assert files == {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*") if path.is_file()}
 
 
 def test_a_checkpoint_without_the_runs_layers_is_refused(team, tmp_path, monkeypatch):

@@ -124,9 +124,7 @@ pub(crate) async fn run(global: &Global, command: &CheckpointCommand) -> Result<
         CheckpointCommand::Follow(args) => follow::run(global, args).await,
         CheckpointCommand::Changes(args) => changes::run(global, args).await,
         CheckpointCommand::List { from } => list::run(global, &open(global, from)?).await,
-        CheckpointCommand::Show { name, from } => {
-            show::run(global, &open_for(global, from, name).await?, name).await
-        }
+        CheckpointCommand::Show { name, from } => show::run(global, &open(global, from)?, name).await,
         CheckpointCommand::Verify { name, from } => {
             verify::run(global, &open_for(global, from, name).await?, name).await
         }
