@@ -25,7 +25,7 @@ spec:
         - -euc
         - |
           {{- if .Values.checkpointClaim }}
-          if ! file=$(mktemp /checkpoints/.helm-test-XXXXXX); then
+          if ! file=$(mktemp -p /checkpoints); then
             echo "The servers run as $(id), and cannot write to checkpointClaim. Give that user access to the volume."
             exit 1
           fi
