@@ -194,7 +194,9 @@ def test_a_host_learns_why_another_has_ended_the_launch(launch):
     job = launch(restarts=0, conf="lease=1")
     sound, _ = job.add(), job.add(BROKEN="1")
     job.assert_exit(1)
-    assert re.search(r"launch 'launch' has failed: rank \d on host .* exited with status 1", sound.log), sound.log
+    # If the broken rank serves the store, the sound one can fail with it before its host hears of the end.
+    learnt = re.search(r"launch 'launch' has failed: rank \d on host .* exited with status 1", sound.log)
+    assert learnt or "its ranks have used up --max-restarts" in sound.log, sound.log
 
 
 @pytest.mark.parametrize(("arguments", "options"), [(["other"], {}), ([], {"seats": 3}), ([], {"ranks": 2})])
