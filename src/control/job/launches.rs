@@ -143,7 +143,7 @@ impl Launches {
         job.launch = launch.map(|launch| {
             let mut shown = Launch { departed: Vec::new(), jobs: Vec::new(), ..launch.clone() };
             split(&launch.name).1.clone_into(&mut shown.name);
-            // Whoever knows a host's id can act for it.
+            // A caller that knows a host's id can act for it.
             shown.hosts.iter_mut().for_each(|host| host.id = 0);
             shown
         });

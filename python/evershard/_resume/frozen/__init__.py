@@ -4,6 +4,6 @@ The first rank uploads such a tensor once (`uploads`), and the states then have 
 Before each commit, every rank checks that the tensor still has the uploaded bytes (`watching`). One that does not is
 part of that commit's state again, like any other tensor. So no write depends on an upload, and none is lost.
 
-Whoever decodes a state takes a referenced tensor from its own model if that has the same checksum, and otherwise from
+A reader of a state takes a referenced tensor from its own model if that has the same checksum, and otherwise from
 the rows (`fetching`).
 """

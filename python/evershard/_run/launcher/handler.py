@@ -250,7 +250,7 @@ def _describe_wait(standing: Standing) -> str:
         return ""
     hosts = "1 more host" if standing.vacant == 1 else f"{standing.vacant} more hosts"
     if standing.reused and standing.round == 1:
-        return f"begins anew, because it had finished, and waits for {hosts}"
+        return f"begins again, because it had finished, and waits for {hosts}"
     return f"waits for {hosts}, and has no spare: start the same command on another host"
 
 

@@ -1,7 +1,7 @@
 """Prints the values that change and that a restart would reset, before any fault. It changes nothing.
 
 A value counts if it existed when a loop began, has changed since, and is not kept. A temporary such as ``loss`` does
-not exist yet at that point. A restart repeats the code between two outermost loops, so each of them starts anew::
+not exist yet at that point. A restart repeats the code between two outermost loops, so each of them starts over::
 
     for epoch in run.epochs(3):    begin_outer: the variables so far are *lasting*
         total = 0

@@ -60,7 +60,7 @@ class Report:
         return (
             f"does not keep {', '.join(names)}{rest}, so a restart would reset {they}. To keep {they}, "
             + "\n    ".join(remedy)
-            + f"\n  If the script computes {they} anew, or no result depends on {they}, pass "
+            + f"\n  If the script recomputes {they}, or no result depends on {they}, pass "
             + f"harmless={json.dumps(names)} to {call}."
         )
 
