@@ -68,7 +68,8 @@ def main() -> None:
         use_cpu=not torch.cuda.is_available(),
     )
     trainer = Trainer(model, arguments, train_dataset=samples[HELD_OUT:], eval_dataset=samples[:HELD_OUT])
-    est.run_trainer(es.connect(options.endpoints), options.name, trainer, es.Adagrad(lr=1.0), overlap=True)  # 3
+    cluster = es.connect(options.endpoints)
+    est.run_trainer(cluster, options.name, trainer, es.Adagrad(lr=1.0), overlap=True, plain_files=True)  # 3
     trainer.train()
     trainer.save_model()
     if trainer.is_world_process_zero():

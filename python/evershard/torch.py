@@ -17,7 +17,6 @@ from evershard._run.ranks.forking.entry import restart_here
 from evershard._run.ranks.launch import init_process_group
 from evershard._run.reading import load
 from evershard._run.run import Run
-from evershard._run.stored import exports as _exports
 from evershard._run.trainers.choosing import run_trainer
 from evershard._torch.grad import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
@@ -56,7 +55,6 @@ __all__ = [
 ]
 
 patches.install()
-_exports.install()
 
 
 def __getattr__(name: str) -> Any:

@@ -115,6 +115,17 @@ def test_a_run_returns_to_its_export(cluster, name):
     assert_same(est.load(cluster, name, Net()), undisturbed(2))
 
 
+@pytest.mark.parametrize("plain_files", [None, False, True])
+def test_only_plain_files_lack_the_records(cluster, name, capsys, plain_files):
+    with est.Run(cluster, name, Exported(), ADAGRAD, local=torch.optim.Adagrad, plain_files=plain_files) as run:
+        for step in run.batches(range(2)):
+            train(run.model, run.optimizer, [step])
+        saved = run.model.save_pretrained()
+    records = set() if plain_files else {f"{table}._extra_state" for table in ("user", "item", "history")}
+    assert saved.keys() - Net().state_dict().keys() == records
+    assert capsys.readouterr().err.count("Pass plain_files=True") == (plain_files is None)
+
+
 @pytest.mark.parametrize("has_checkpoints", [False, True])
 @pytest.mark.parametrize("kind", ["meta", "admission"])
 def test_an_export_without_rows_says_so(cluster, name, tmp_path, kind, has_checkpoints):

@@ -57,8 +57,6 @@ class Note(enum.IntEnum):
     LEFT = 5
     #: The task of a plain ``srun`` that has opened the run last.
     TASK = 6
-    #: Checksums of the rows that it has exported into files without a record.
-    EXPORTS = 7
 
 
 class Stored(NamedTuple):

@@ -79,6 +79,8 @@ class Run:
         mirror: whether each step sends the local state to a server, by default up to 16 MiB. See `resume`.
         harmless: names of values that a restart may reset, as the run prints them. A name covers the value's parts, and
             ``*`` stands for any text. ``["*"]`` turns the search off.
+        plain_files: True makes ``save_pretrained()`` and ``save_model()`` write files that load strictly without
+            Evershard, with a shared table once. Loading such a file into any converted model overwrites its tables.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     The run keeps the model, the optimizer, its schedulers, the global generators and the position in the data. The
@@ -123,6 +125,7 @@ class Run:
         directory: str | os.PathLike | None = None,
         mirror: bool | None = None,
         harmless: Collection[str] = (),
+        plain_files: bool | None = None,
         _driver: Driver | None = None,
         **job: Any,
     ):

@@ -152,7 +152,8 @@ def test_files_have_the_keys_and_values_of_the_plain_trainers(small, name, tmp_p
     options = {**SGD, "max_steps": 4, "save_strategy": "steps", "save_steps": 2, "eval_strategy": "steps"}
     options.update(eval_steps=2, load_best_model_at_end=True, metric_for_best_model="age", greater_is_better=False)
     trainers = [trainer_in(tmp_path / side, make(), **options) for side in ("plain", "run")]
-    est.run_trainer(small, name, trainers[1], RULE, directory=tmp_path, convert={"max_pull_bytes": max_pull_bytes})
+    convert = {"max_pull_bytes": max_pull_bytes}
+    est.run_trainer(small, name, trainers[1], RULE, directory=tmp_path, convert=convert, plain_files=True)
     for trainer in trainers:
         transformers.set_seed(0)
         trainer.preprocess_logits_for_metrics = lambda _, labels: labels
@@ -168,7 +169,7 @@ def test_files_have_the_keys_and_values_of_the_plain_trainers(small, name, tmp_p
 
 
 @pytest.mark.parametrize("rule", [None, RULE], ids=["reader", "writer"])
-def test_a_plain_file_does_not_roll_back_the_table_of_its_run(small, name, tmp_path, rule):
+def test_a_file_with_records_does_not_roll_back_the_table_of_its_run(small, name, tmp_path, rule):
     trainer = trainer_in(tmp_path, **SGD, save_strategy="steps", save_steps=1)
     last = finish(small, name, trainer)[EMBEDDING]
     older = weights_in(tmp_path / "output" / "checkpoint-1")
@@ -183,15 +184,12 @@ def test_a_plain_file_does_not_roll_back_the_table_of_its_run(small, name, tmp_p
 
 
 @pytest.mark.parametrize("make", [t5, adapted])
-def test_files_with_records_still_load(small, name, tmp_path, monkeypatch, make):
-    """Release 0.8.0 wrote a record beside all rows, and a shared table under each of its keys."""
+def test_files_with_records_name_the_option_and_load_with_it(small, name, tmp_path, capsys, make):
     expected = finish(small, name, trainer := trainer_in(tmp_path, make(), **SGD))
-    with monkeypatch.context() as patch:
-        patch.setattr("evershard._torch.layers.exports.log", None)
-        patch.setattr("evershard._torch.compat.transformers.declared_ties", lambda *_: [])
-        trainer.save_model(tmp_path / "old")
+    trainer.save_model(tmp_path / "old")
     assert [key for key in weights_in(tmp_path / "old") if key.endswith("_extra_state")]
-    finish(small, name, later := trainer_in(tmp_path, trainer.model, **SGD), stage="later")
+    assert capsys.readouterr().err.count("Pass plain_files=True") == 1
+    finish(small, name, later := trainer_in(tmp_path, trainer.model, **SGD), stage="later", plain_files=True)
     later.state.best_model_checkpoint = str(tmp_path / "old")
     later._load_best_model()
     torch.testing.assert_close(est.materialize(later.model).state_dict(), expected, rtol=0, atol=0)
@@ -315,7 +313,7 @@ def test_a_real_model_trains_like_the_plain_one_restarts_exactly_and_saves_plain
 
     def attempt(name, crash_at=None):
         trainer = build(crash_at)
-        est.run_trainer(small, name, trainer, es.SGD(lr=0.05), directory=tmp_path, overlap=True)
+        est.run_trainer(small, name, trainer, es.SGD(lr=0.05), directory=tmp_path, overlap=True, plain_files=True)
         trainer.train()
         trainer.save_model(tmp_path / name)
         return safetensors.torch.load_file(tmp_path / name / "model.safetensors")

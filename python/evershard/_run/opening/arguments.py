@@ -52,6 +52,7 @@ class Arguments:
     directory: str | os.PathLike | None
     mirror: bool | None
     harmless: Collection[str]
+    plain_files: bool | None
     job: Mapping[str, Any]
     driver: Driver | None
 
@@ -77,6 +78,8 @@ class Arguments:
         _check_overlap(self.overlap, self.staleness)
         check_option(self.mirror)
         unkept_report.check_option(self.harmless)
+        if not isinstance(self.plain_files, (bool, type(None))):
+            raise TypeError(f"plain_files must be True, False or None, not {self.plain_files!r}")
         if self.commit not in ("auto", "manual"):
             raise InvalidArgument(f"commit must be 'auto' or 'manual', not {self.commit!r}")
         if self.is_distributed:

@@ -74,6 +74,7 @@ class Parts:
                 member.identify(is_new=True)
                 member.describe(description.describe(name, module))
         self.weights = Weights(member, module, self.optimizer, given.is_distributed)
+        self.weights.plain_files = given.plain_files
         self.peers: Peers | None = None
         self.agreement: Agreement | None = None
         if has_ranks:

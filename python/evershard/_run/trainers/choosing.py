@@ -10,7 +10,7 @@ from evershard.cluster import Cluster
 
 _OPTIONS = (
     "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
-    "checkpoints seek mirror keep data if_stopped harmless"
+    "checkpoints seek mirror keep data if_stopped harmless plain_files"
 )
 
 
@@ -124,8 +124,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         name, rule: as for `Run`.
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
-            ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints`` and
-            ``harmless`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and ``if_stopped``.
+            ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``, ``harmless``
+            and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and ``if_stopped``.
             ``step_timeout`` also covers validation, and files except for their server-side checkpoints.
 
     Raises:

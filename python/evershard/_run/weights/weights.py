@@ -40,6 +40,8 @@ class Weights(local_layers.Listener):
         #: Whether no other independent worker trains the same tables.
         self.is_exclusive = is_distributed or job.size == 1
         self.agreement: Agreement | None = None
+        #: The argument of `Run`. It becomes False once the run has named that option.
+        self.plain_files: bool | None = None
         self._has_layers = bool(layers.shapes_of(layers.state_of(model)))
         self._is_sharded = layers.is_sharded(model)
         self._progress: Progress | None = None
@@ -152,6 +154,16 @@ class Weights(local_layers.Listener):
                 StateWarning,
                 stacklevel=1,
             )
+
+    def omits_record(self, key: str) -> bool:
+        """Whether an export leaves out this entry, which names the table beside its rows."""
+        if self.plain_files is None:
+            self.plain_files = False
+            self._say(
+                f"saves entries such as {key!r}, which a strict load without Evershard refuses. Pass "
+                "plain_files=True to leave them out, or False to keep them without this note"
+            )
+        return self.plain_files
 
     def before_load(self, module: nn.Module, state: Any) -> None:
         if local_only.get() or not isinstance(state, Mapping):

@@ -1,8 +1,4 @@
-"""What makes the file of an exported model plain: no record beside a run's rows, and a shared table only once.
-
-A state's record keeps other models from rolling the table back when they load it. For the file of a run, the cluster
-has that record instead, and finds it by a checksum of the rows.
-"""
+"""Lets the file of a run with ``plain_files=True`` have a shared table only once."""
 
 from __future__ import annotations
 
@@ -10,22 +6,11 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import Protocol
 
 import torch
 
 from evershard._torch.tables import upload
 from evershard.table import Table
-
-
-class Log(Protocol):
-    """The exports of runs. An *origin* identifies the module that has saved the rows."""
-
-    def add(self, table: Table, rows: torch.Tensor, origin: int) -> bool:
-        """Returns whether `origin_of` will find them."""
-
-    def origin_of(self, table: Table, rows: torch.Tensor) -> int | None:
-        """None unless a run has exported these rows from this table."""
 
 
 @dataclasses.dataclass
@@ -36,8 +21,6 @@ class _Sharing:
     rows: dict[int, torch.Tensor | None]
 
 
-#: Set by the package of `Run`, which imports this one.
-log: Log | None = None
 _sharing: ContextVar[_Sharing | None] = ContextVar("sharing", default=None)
 
 

@@ -315,11 +315,7 @@ class Rows(Member, private.OwnWeights):
                 upload.refuse_sharded(weight, self.table.name)
                 if tuple(weight.shape) != shape:
                     raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
-                record = state.get(prefix + "_extra_state")
-                # A state that a module has made has versions, which one from a file of tensors lacks.
-                if record is None and "version" not in rest[0]:
-                    record = torch_state.record_of_export(self, weight)
-                torch_state.load(self, weight, record)
+                torch_state.load(self, weight, state.get(prefix + "_extra_state"))
                 # Leaves nothing for `set_extra_state` to do.
                 state[prefix + "_extra_state"] = self
             inherited(state, prefix, *rest)

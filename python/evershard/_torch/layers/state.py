@@ -7,7 +7,7 @@ The files of a run's trainer refer to the rows of large tables, as file_rows.py 
 
 A model that ``save_pretrained()`` exports is loaded without the cluster, so its state also has the rows of each large
 table that fits in memory, and the save warns of the others. A loader makes up the rows that its file lacks, and those
-never replace a table's: see tables/made_up.py. exports.py says which of its entries have no ``_extra_state``.
+never replace a table's: see tables/made_up.py. A run with ``plain_files=True`` exports rows without ``_extra_state``.
 
 A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
 after `include_tables`.
@@ -27,7 +27,7 @@ import numpy as np
 import torch
 
 from evershard._torch.compat.interpreter import is_exporting
-from evershard._torch.grad import materializing
+from evershard._torch.grad import TableRun, materializing
 from evershard._torch.layers import exports, in_place, restarts
 from evershard._torch.tables import made_up, rules, upload
 from evershard.errors import AlreadyClosed, ModelWarning, StateWarning
@@ -151,7 +151,7 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     has_unsaved_state = module.table_optimizer is None and rules.has_state(table)
     if checkpoints is not None and (not module.saves_rows or has_unsaved_state):
         record.update(checkpoints.reference(checkpoints.save(module, module.table_optimizer), table))
-    if is_export and has_rows and _needs_no_record(module, record, prefix + "weight", state[prefix + "weight"]):
+    if is_export and has_rows and _needs_no_record(run, record, prefix):
         state.pop(prefix + "_extra_state", None)
     elif record:
         record = {**_identity(table), "namespace": table.cluster.namespace, **record}
@@ -169,20 +169,10 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
         table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {remedy}", StateWarning)
 
 
-def _needs_no_record(module: Any, record: dict[str, Any], key: str, rows: torch.Tensor) -> bool:
-    if exports.is_duplicate(key):
+def _needs_no_record(run: TableRun | None, record: dict[str, Any], prefix: str) -> bool:
+    if exports.is_duplicate(prefix + "weight"):
         return True
-    if module.effective_run() is None or record.keys() != {"origin"} or exports.log is None:
-        return False
-    return exports.log.add(module.table, rows, record["origin"])
-
-
-def record_of_export(module: Any, weight: torch.Tensor) -> dict[str, Any] | None:
-    """The ``_extra_state`` that a run has left out of the file with these rows."""
-    if local_only.get() or module.effective_run() is not None or exports.log is None or weight.is_meta:
-        return None
-    origin = exports.log.origin_of(module.table, weight)
-    return None if origin is None else {**_identity(module.table), "origin": origin}
+    return run is not None and record.keys() == {"origin"} and run.omits_record(prefix + "_extra_state")
 
 
 def exports_rows(module: Any) -> bool:

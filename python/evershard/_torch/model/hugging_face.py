@@ -103,7 +103,7 @@ def _save_shared_once(original: Callable[..., Any], model: nn.Module, *args: Any
     _check_given_state(model, kwargs.get("state_dict"))
     users: dict[int, list[tuple[str, Rows]]] = {}
     for path, module in model.named_modules(remove_duplicate=False):
-        if isinstance(module, Rows):
+        if isinstance(module, Rows) and (run := module.effective_run()) is not None and run.plain_files:
             users.setdefault(id(module.weight_handle), []).append((f"{path}.weight", module))
     weights: list[Any] = []
     duplicates: set[str] = set()

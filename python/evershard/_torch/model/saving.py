@@ -60,7 +60,7 @@ def include_tables(
     it rolls them back. Any other model keeps the cluster's rows and warns, so that it cannot undo training.
 
     A plain model loads a state that has the rows. Without ``evershard.torch``, it needs ``strict=False``, unless a
-    run's ``save_pretrained()`` or ``save_model()`` wrote the file. ``save_pretrained()`` also writes the rows of most
+    run with ``plain_files=True`` has saved the file. ``save_pretrained()`` also writes the rows of most
     large tables; see `convert`. If a file lacks rows, those that ``from_pretrained()`` draws in their place never
     replace a table.
 
