@@ -20,6 +20,7 @@ from urllib.parse import unquote, urlparse
 
 import numpy as np
 
+from evershard import _fence
 from evershard._check import sandbox
 from evershard.binary import find_binary
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
@@ -39,6 +40,8 @@ def run(cluster: Any, *words: str, progress: bool = False, namespace: str | None
     environment = {key: value for key, value in os.environ.items() if key not in hidden}
     # The user's contexts may describe another cluster.
     environment.update(given, EVERSHARD_CONFIG=os.devnull, EVERSHARD_NAMESPACE=namespace or cluster.namespace)
+    if (fence := _fence.of(cluster)) is not None:
+        environment["_EST_FENCE"] = fence.ticket
     command = [_program(), "--endpoints", ",".join(cluster.endpoints), "--output", "json", *sandbox.arguments(words)]
     try:
         done = _execute(command, dict(environment, EVERSHARD_PROGRESS_LINES=str(progress).lower()))

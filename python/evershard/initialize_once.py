@@ -6,8 +6,8 @@ the first get `Conflict`. When the owner's lease expires, the next contender cre
 Invariants:
 
 * no caller returns while another has unfinished writes, so training never starts on partial values;
-* the owner ticks before and after each write: a fenced owner stops with `Fenced`, and a dead owner's clock
-  shows whether it wrote anything.
+* the owner ticks before and after each write, so a dead owner's clock shows whether it wrote anything;
+* the writes are fenced: one that a frozen owner was sending is refused once the next owner has joined.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from evershard.errors import Conflict, DeadlineExceeded, UnknownJob
-from evershard.job import step_of
+from evershard.job import fenced_writes, step_of
 
 LEASE_SECONDS = 10.0
 #: How long a caller waits for an owner that is alive and makes no progress.
@@ -44,14 +44,15 @@ def initialize_once(table: Any, is_done: Callable[[], bool], writes: Sequence[Ca
             )
         states = {lock["state"] for lock in locks.values()}
         is_free = "live" not in states and ("absent" not in states or waited > LEASE_SECONDS)
-        if is_free and _try_as_owner(table, max(locks, default=0) + 1, is_done, writes):
+        if is_free and _try_as_owner(table, locks, is_done, writes):
             return
         time.sleep(0.05)
 
 
 def _try_as_owner(
-    table: Any, generation: int, is_done: Callable[[], bool], writes: Sequence[Callable[[], None]]
+    table: Any, before: dict[int, dict[str, Any]], is_done: Callable[[], bool], writes: Sequence[Callable[[], None]]
 ) -> bool:
+    generation = max(before, default=0) + 1
     job = table.cluster.job(f"{_prefix(table)}{generation}", 1, 1 + secrets.randbits(31), lease=LEASE_SECONDS)
     try:
         worker = job.worker(0)
@@ -59,11 +60,13 @@ def _try_as_owner(
         return False
     try:
         others = {number: lock for number, lock in _locks(table).items() if number != generation}
-        is_owner = all(lock["state"] != "live" for lock in others.values())
+        # The join has ended the writes only of the owners that were dead before it.
+        is_owner = all(lock == before.get(number) for number, lock in others.items())
         if is_owner and (any(lock["clock"] for lock in others.values()) or not is_done()):
             worker.tick()
             for write in writes:
-                write()
+                with fenced_writes(worker):
+                    write()
                 worker.tick()
         for number in (*(others if is_owner else ()), generation):
             with contextlib.suppress(UnknownJob):

@@ -15,18 +15,30 @@ Not here: who waits for whom (the servers).
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import os
 import weakref
-from typing import TYPE_CHECKING, Any, Callable, Dict, Optional, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Dict, Iterator, Optional, Sequence
 
 import numpy as np
 
+from evershard import _fence
 from evershard._step.rates import Rate, Rates
 from evershard._step.step import Step
 from evershard.definitions import CheckpointEvery
-from evershard.errors import Fenced, InvalidArgument, NonFiniteGradient, UnknownJob
+from evershard.errors import (
+    DeadlineExceeded,
+    EvershardError,
+    Fenced,
+    InvalidArgument,
+    NonFiniteGradient,
+    PartialPush,
+    SessionExpired,
+    Unavailable,
+    UnknownJob,
+)
 from evershard.tensor import Tensor
 
 if TYPE_CHECKING:
@@ -307,10 +319,35 @@ def push_later(worker: Worker, items: Callable[[], Sequence[tuple]]) -> None:
 
 
 def require_current(worker: Worker) -> None:
-    """Waits for steps in flight, and raises if the worker has lost its rank. Precedes writes that are not fenced."""
+    """Waits for steps in flight, and raises if the worker has lost its rank. Precedes writes outside the steps."""
     worker._step.queue.drain(goes_on=True)
     if not any((w["rank"], w["epoch"], w["state"]) == (worker.rank, worker.epoch, "live") for w in worker.job.describe()["workers"]):
         raise Fenced(f"{worker!r} no longer has its rank: join the job again")
+
+
+@contextlib.contextmanager
+def fenced_writes(worker: Optional[Worker]) -> Iterator[None]:
+    """In this block, ``assign()`` and ``remove()`` end with the worker, if there is one that has not stopped."""
+    if worker is None or worker._step.has_left or worker._step.is_abandoned:
+        yield
+        return
+    worker._step.queue.drain(goes_on=True)
+    try:
+        with _fence.behind(worker.job.cluster, worker._step.fence):
+            yield
+    except (DeadlineExceeded, PartialPush, SessionExpired, Unavailable) as error:
+        if _has_lost_rank(worker):
+            raise Fenced(f"a write has stopped, because {worker!r} was fenced: start this process again") from error
+        raise
+
+
+def _has_lost_rank(worker: Worker) -> bool:
+    """False also if the servers do not answer."""
+    try:
+        require_current(worker)
+    except EvershardError as error:
+        return isinstance(error, (Fenced, UnknownJob))
+    return False
 
 
 def _write_rates(job: Job, rank: int, epoch: int, rates: list[Rate]) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Iterable, Iterator, Optional, Tuple, Unio
 
 import numpy as np
 
-from evershard import ctl
+from evershard import _fence, ctl
 from evershard._evershard import _top_k
 from evershard.arrays import as_ids, as_rows
 from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable, WrongDim
@@ -174,7 +174,7 @@ class Table:
         """Sets the rows' weights to ``values`` ``[*ids.shape, dim]``; optimizer state is kept. Exactly once."""
         native = self.cluster._settled()
         array, rows = self._checked(ids, values)
-        native.assign(self._in(self.cluster, native), array, rows)
+        native.assign(self._fenced(native), array, rows)
 
     def add(self, ids: Any, values: Any) -> None:
         """Adds ``values`` ``[*ids.shape, dim]`` to the rows' weights, past the optimizer. Exactly once.
@@ -189,7 +189,7 @@ class Table:
         """Removes rows, optimizer state included: they read as initial values again."""
         native = self.cluster._settled()
         self.cluster._catalog.written.add(self.name)
-        native.remove(self._in(self.cluster, native), as_ids(ids)[0])
+        native.remove(self._fenced(native), as_ids(ids)[0])
 
     def clear(self) -> None:
         """Removes all rows and their optimizer state, exactly once and atomically per shard.
@@ -436,6 +436,11 @@ class Table:
             self._handle, self._native = handle.with_encoding(self.encoding), native
             self.dtype = handle.dtype
         return self._handle
+
+    def _fenced(self, native: "_evershard.Connection") -> "_evershard.TableHandle":
+        handle = self._in(self.cluster, native)
+        fence = _fence.of(self.cluster)
+        return handle if fence is None else fence.table(handle)
 
     def _encoded(self, native: "_evershard.Connection", encoding: Optional[str]) -> "_evershard.TableHandle":
         handle = self._in(self.cluster, native)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Dict, Optional, Tuple
 
 import numpy as np
 
+from evershard import _fence
 from evershard.arrays import as_rows
 from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable
 
@@ -253,7 +254,10 @@ class Tensor:
     def _store(self, values: Any, start: int, stop: Optional[int], is_added: bool) -> None:
         native = self.cluster._settled()
         span = self._span(start, stop)
-        native.store_tensor(self._in(self.cluster, native), span, self._checked(values, span), is_added)
+        handle = self._in(self.cluster, native)
+        if (fence := _fence.of(self.cluster)) is not None:
+            handle = fence.tensor(handle)
+        native.store_tensor(handle, span, self._checked(values, span), is_added)
 
     def _checked(self, values: Any, span: Tuple[int, int]) -> np.ndarray:
         """Flat values that fit these rows."""

@@ -15,6 +15,7 @@ mod directory;
 mod driver;
 mod early_step;
 mod errors;
+mod fence;
 mod kept_rows;
 mod launch;
 mod local_state;
@@ -74,6 +75,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<mirror::MirrorHandle>()?;
     module.add_class::<pulse::Pulse>()?;
     module.add_class::<reporter::Reporter>()?;
+    module.add_class::<fence::Fence>()?;
     module.add_class::<streams::StreamHandle>()?;
     module.add_class::<directory::Directory>()?;
     module.add_class::<lookups::Lookups>()?;

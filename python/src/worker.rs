@@ -25,6 +25,7 @@ use tokio::sync::Mutex;
 
 use crate::early_step::EarlyStep;
 use crate::errors::{InvalidArgument, exception};
+use crate::fence::Fence;
 use crate::local_state::LocalStateHandle;
 use crate::parts::{OwnedPush, Weights, push_parts};
 use crate::process_bound::ProcessBound;
@@ -237,6 +238,10 @@ impl WorkerHandle {
 
     fn reporter(&self, py: Python<'_>) -> PyResult<Reporter> {
         self.look(py, evershard::report::Reporter::of).map(|reporter| Reporter(ProcessBound::new(reporter)))
+    }
+
+    fn fence(&self, py: Python<'_>) -> PyResult<Fence> {
+        self.look(py, evershard::fence::Fence::of).map(|fence| Fence(ProcessBound::new(fence)))
     }
 
     fn early_step(&self, py: Python<'_>) -> PyResult<Option<EarlyStep>> {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
@@ -14,7 +15,7 @@ from evershard.timing import Span
 if TYPE_CHECKING:
     import numpy as np
 
-    from evershard._evershard import EarlyStep, WorkerHandle
+    from evershard._evershard import EarlyStep, Fence, WorkerHandle
 
 
 class GradientHolder(Protocol):
@@ -75,6 +76,11 @@ class Step:
     def handle(self) -> WorkerHandle:
         """The native worker. Call `drain` before using it."""
         return self.queue.handle
+
+    @functools.cached_property
+    def fence(self) -> Fence:
+        """For writes outside the steps. Call `drain` before its first use."""
+        return self.handle.fence()
 
     @property
     def open_clock(self) -> int:

@@ -110,7 +110,20 @@ impl Inner {
 
     /// A client over the same connections whose pushes are a worker's: they end when it is fenced.
     pub(crate) fn for_worker(self: &Arc<Self>, worker: WorkerIdentity) -> Client {
-        let shared = Shared { stats: Arc::default(), ..self.shared.clone() };
+        self.child(Shared { stats: Arc::default(), ..self.shared.clone() }, worker)
+    }
+
+    /// The same, but its pushes count in this client's statistics.
+    pub(crate) fn fenced_with(self: &Arc<Self>, worker: WorkerIdentity) -> Client {
+        self.child(self.shared.clone(), worker)
+    }
+
+    /// The client that this one was made from, or else itself.
+    pub(crate) fn parent(self: &Arc<Self>) -> Client {
+        Client { inner: self.of.as_ref().unwrap_or(self).clone() }
+    }
+
+    fn child(self: &Arc<Self>, shared: Shared, worker: WorkerIdentity) -> Client {
         let mut own = Inner::new(shared, Some(worker), TaskTracker::new(), self.stop.child_token());
         // The connections are those of the client it was made from, which live as long as it does.
         own.of = Some(self.clone());

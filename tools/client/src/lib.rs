@@ -50,6 +50,8 @@ pub mod definition;
 pub mod early_step;
 mod endpoints;
 mod error;
+#[doc(hidden)]
+pub mod fence;
 mod group_call;
 mod job;
 mod job_call;

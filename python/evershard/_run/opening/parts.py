@@ -69,7 +69,7 @@ class Parts:
             self._move_weights()
             self.model, self.optimizer = self._assemble(has_ranks) if given.driver is None else given.driver.assemble()
             self.local = self.optimizer.local_optimizer
-            self.optimizer.worker = member.join() if member.is_rank_unused else None
+            self.optimizer.worker = member.join() if member.is_rank_unused else member.worker
             if member.worker is not None:
                 member.identify(is_new=True)
                 member.describe(description.describe(name, module))

@@ -100,7 +100,10 @@ def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool
 def start_warm(job: Membership, warm: WarmStart, is_distributed: bool, device: torch.device) -> None:
     warm.load_layers()
     if is_distributed:
-        on_first_rank(warm.write_rows, device)
+        if job.joins_to_write:
+            job.join()
+        with job.writing():
+            on_first_rank(warm.write_rows, device)
     elif not job.has_trained:
         # Another worker may already be in its first step.
         done = functools.partial(job.table.write, Note.WARM, {"is_done": True})
@@ -118,13 +121,21 @@ def leaving_nothing(job: Membership, is_distributed: bool) -> Iterator[None]:
             step_of(job.worker).abandon()
         if job.is_rank_unused and isinstance(error, Exception) and not isinstance(error, Unavailable):
             with contextlib.suppress(EvershardError):
-                if job.worker is not None and is_distributed and not job.rank:
+                if is_distributed and not job.rank and _is_still_unused(job):
                     job.cluster.remove_job(job.name)
                 if not saved.workers_of(job.cluster, job.name):
                     made = _tables_of(job) & job.cluster._catalog.definitions.keys()
                     for table in (made | {job.table.name} & {*job.cluster.tables()}) - before:
                         job.cluster.drop_table(table)
         raise
+
+
+def _is_still_unused(job: Membership) -> bool:
+    """This process may have been frozen while it opened the run, and another may have taken its place."""
+    workers = saved.workers_of(job.cluster, job.name)
+    if job.worker is None or not workers:
+        return False
+    return workers[0]["epoch"] == job.worker.epoch and not any(one["clock"] for one in workers)
 
 
 def _tables_of(job: Membership) -> set[str]:

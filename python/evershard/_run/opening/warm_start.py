@@ -57,8 +57,6 @@ class WarmStart:
             # A handle that has written does not follow a restore by another rank.
             target = self._cluster.table(module.table.name)
             for ids, rows in self._pieces(key, module):
-                # A host that was away during the copy must not overwrite what its replacement has trained.
-                self._cluster._connection().check_seat()
                 target.assign(ids, rows)
         self._require_stopped()
 

@@ -10,11 +10,12 @@ import secrets
 from collections.abc import Iterator
 from typing import Any
 
+from evershard import _seat
 from evershard._resume.call import set_extended
 from evershard._resume.table import Note, StateTable
 from evershard._run.stored import attempt, ownership, saved, slurm_tasks
 from evershard.errors import Conflict, EvershardError, Fenced, JobAborted, PartialPush, SessionExpired, UnknownTable
-from evershard.job import Job, Worker, lease_of, set_lease_rule, silence_seconds, step_of
+from evershard.job import Job, Worker, fenced_writes, lease_of, set_lease_rule, silence_seconds, step_of
 from evershard.launch import from_environment
 
 #: From this cluster version on, release 0.4.0 need not be able to continue a run.
@@ -107,6 +108,15 @@ class Membership:
             attempt.tell_parent(lease=self.lease, worker=[self.name, self.rank, self.worker.epoch])
             attempt.note_restore(is_under_way=False)
         return self.worker
+
+    @property
+    def joins_to_write(self) -> bool:
+        """A spare may replace a rank with a seat while that still runs, and only a worker's writes can be fenced."""
+        return _seat.current() is not None
+
+    def writing(self) -> contextlib.AbstractContextManager[None]:
+        """The block's writes to rows end with the worker, if the rank has joined."""
+        return fenced_writes(self.worker)
 
     def join_restored(self) -> Worker:
         """Follows a restore of the job, which has fenced the worker and brought back an older list of launches."""

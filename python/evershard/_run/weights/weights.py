@@ -105,7 +105,8 @@ class Weights(local_layers.Listener):
         if journal.has_ending and journal.stage != stage:
             journal.adopt_ending(writes=not self._job.rank)
         if not self._job.rank:
-            journal.undo()
+            with self._job.writing():
+                journal.undo()
         return journal.attached
 
     def start(self, progress: Progress, tracker: Tracker | None) -> bool:
@@ -186,7 +187,8 @@ class Weights(local_layers.Listener):
             return version is not None and (rows["run"], rows["version"]) == (self.run_id, version)
 
         def write(_: bool) -> None:
-            from_files.write(needed, self.run_id, all(map(is_current, needed)), self._protect)
+            with self._writing():
+                from_files.write(needed, self.run_id, all(map(is_current, needed)), self._protect)
 
         needed = [one for one in references if one.record["rows"]["place"] or not is_current(one)]
         if needed and not self._skips_load(lambda: not all(map(is_current, needed))):
@@ -212,8 +214,9 @@ class Weights(local_layers.Listener):
             )
 
         def write(_: bool) -> None:
-            self._protect(table, np.arange(len(weight), dtype=np.uint64))
-            assign(table, weight)
+            with self._writing():
+                self._protect(table, np.arange(len(weight), dtype=np.uint64))
+                assign(table, weight)
             # Another worker may have begun since this one opened the run.
             is_early = not self.is_exclusive and progress is None
             if is_early and any(one["clock"] for one in saved.workers_of(job.cluster, job.name)):
@@ -230,6 +233,11 @@ class Weights(local_layers.Listener):
         self._is_discarding = self._progress is not None
         self.has_discarded |= self._is_discarding and differs()
         return True
+
+    def _writing(self) -> contextlib.AbstractContextManager[None]:
+        if self._job.joins_to_write:
+            self.join()
+        return contextlib.nullcontext() if self.is_over else self._job.writing()
 
     def _protect(self, table: Any, ids: np.ndarray) -> None:
         """Precedes a load's write to these rows."""
@@ -311,7 +319,8 @@ class Weights(local_layers.Listener):
         # An earlier start may have stored an ending.
         if differ(merged, (journal.layers(with_pending=True) if journal.has_ending else None) or committed):
             require_current(worker)
-            journal.save_ending(merged, self._stage)
+            with self._job.writing():
+                journal.save_ending(merged, self._stage)
 
     def _say(self, text: str) -> None:
         print(f"run {self._job.name!r} {text}", file=sys.stderr, flush=True)
@@ -351,7 +360,8 @@ class Weights(local_layers.Listener):
         """Restores the rows. Returns their layers, unless another rank has deleted this host's copy."""
         if self.loads and self._journal is not None and not self._job.rank:
             require_current(self._job.join())
-            self._journal.undo()
+            with self._job.writing():
+                self._journal.undo()
         known = (self._journal.layers() if self._journal else None) or self._initial
         if known is not None or self._tracker is None:
             return known

@@ -24,7 +24,7 @@ from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member
 from evershard._torch.device import download, Distinct, Pooling
 from evershard._torch.tables import plain_integer, upload
 from evershard._torch.layers.weight import TableWeight
-from evershard.job import require_current, step_of
+from evershard.job import fenced_writes, require_current, step_of
 
 __all__ = ["Rows", "ids_of"]
 
@@ -278,7 +278,8 @@ class Rows(Member, private.OwnWeights):
         if is_trained and changed.any():
             if worker is not None:
                 require_current(worker)
-            self.table.assign(ids[changed.numpy()], rows.data[changed])
+            with fenced_writes(worker):
+                self.table.assign(ids[changed.numpy()], rows.data[changed])
 
     def get_extra_state(self) -> Any:
         """For ``state_dict()``: which table the weights are in."""

@@ -83,6 +83,9 @@ pub(crate) struct ImportArgs {
     /// Report progress as lines, from which the Python package draws its bar.
     #[arg(long, hide = true, env = "EVERSHARD_PROGRESS_LINES")]
     pub(super) progress_lines: bool,
+    /// The worker with which the writes end. The Python package sets it.
+    #[arg(long, hide = true, env = "_EST_FENCE")]
+    pub(super) fence: Option<evershard::fence::Ticket>,
     /// Do not import exported optimizer state.
     #[arg(long)]
     pub(super) weights_only: bool,

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use evershard::TensorDtype;
+use evershard::fence::{Fence, Ticket};
 use evershard::{Client, PullOptions, PushHandle, ScanOptions, Table, Tensor, definition};
 use evershard_import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
 use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_NAMESPACES};
@@ -104,6 +105,13 @@ enum Destination {
 }
 
 impl Destination {
+    fn behind(&self, fence: &Fence) -> Result<Self, evershard::Error> {
+        match self {
+            Destination::Rows(table) => Ok(Destination::Rows(fence.table(table))),
+            Destination::Blocks(tensor) => fence.tensor(tensor).map(Destination::Blocks),
+        }
+    }
+
     async fn begin(&self, batch: &ImportBatch, has_state: bool) -> Result<PushHandle, evershard::Error> {
         match self {
             Destination::Rows(table) if has_state => table.replace_begin(&batch.ids, &batch.values).await,
@@ -304,7 +312,7 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
     let stored = if dry_run {
         Ok(())
     } else {
-        store(global, &connection, import.clone(), wanted, &view, &progress).await
+        store(global, &connection, import.clone(), wanted, &view, &progress, args.fence).await
     };
     progress.bar.finish_and_clear();
     stored?;
@@ -327,6 +335,7 @@ async fn store(
     table: TableDefinition,
     view: &ImportedView<'_>,
     progress: &Progress,
+    fence: Option<Ticket>,
 ) -> Result<(), CtlError> {
     let definition = table.clone();
     let rows = blocking(move || import.rows_for(&definition)).await?;
@@ -337,6 +346,10 @@ async fn store(
         (false, false) => Destination::Rows(client.table(view.name).await?),
         (true, true) => Destination::Blocks(client.create_tensor(table).await?),
         (true, false) => Destination::Rows(client.create_table(table).await?),
+    };
+    let into = match fence {
+        Some(ticket) => into.behind(&Fence::new(&client, ticket))?,
+        None => into,
     };
     progress.start("writing", progress.bar.length().unwrap_or(0));
     let written = write(rows, &into, view.optimizer_state, progress).await;
