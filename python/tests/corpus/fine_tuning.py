@@ -204,7 +204,7 @@ def loads_an_old_checkpoint_beside_the_run(script, is_direct):
 
 @program(**TRAINER)
 def deletes_the_record_to_roll_a_table_back(script):
-    """The entry beside the rows keeps them from replacing the table, so a script that means to replace it deletes that."""
+    """The entry beside the rows keeps them from replacing the table, so this script deletes it."""
     import safetensors.torch
 
     train(script, new_trainer(script, new_model(), save_strategy="steps", save_steps=2))

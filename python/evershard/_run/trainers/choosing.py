@@ -125,8 +125,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
             ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``, ``harmless``
-            and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and ``if_stopped``.
-            ``step_timeout`` also covers validation, and files except for their server-side checkpoints.
+            and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and
+            ``if_stopped``. ``step_timeout`` also covers validation, and files except for their server-side checkpoints.
 
     Raises:
         TypeError: `trainer` is of another library. Use `include_tables` for those.
