@@ -285,7 +285,7 @@ def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: D
     may_idle = is_overlapped and not grads.copied
     is_small = sum(map(torch.numel, originals)) < HALVED_FLOATS_MIN
     are_pooled = all(one.pooling for one in requests)
-    if may_idle and is_small and are_pooled:
+    if may_idle and is_small and are_pooled and not engine.accumulates:
         sums = _sums(requests, grads)
         return PendingSums(None, None, lambda: sums, are_own=True)
     on_host = [grad for grad in originals if grad.is_cpu] if grads.copied else originals

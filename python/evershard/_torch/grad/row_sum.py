@@ -5,6 +5,7 @@ Each id's rows are added in float32 and in the order of the parts, so the bits d
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Callable, Union, cast
 
@@ -30,15 +31,15 @@ def merged(parts: Sequence[Part]) -> tuple[np.ndarray, torch.Tensor]:
     The ids keep their order if all parts have the same ones, and otherwise ascend. The bits of a norm depend on that.
     """
     (ids, first), *rest = parts
-    if all(np.array_equal(ids, other) for other, _ in rest):
+    if all(len(ids) == len(other) and np.array_equal(ids, other) for other, _ in rest):
         sums = np.concatenate([first, np.zeros((1, first.shape[1]), np.float32)])
         with np.errstate(all="ignore"):
             for _, rows in rest:
                 sums[:-1] += rows
     else:
         ids, sums = Lookups.merge([(as_ids(one)[0], as_rows(rows)[0]) for one, rows in parts], first.shape[1])
-    # A gradient that is first read in inference mode may be clipped later.
-    with torch.inference_mode(False):
+    # A gradient that is first read in inference mode may be clipped later. The context is slow, so it is seldom used.
+    with torch.inference_mode(False) if torch.is_inference_mode_enabled() else contextlib.nullcontext():
         return ids, torch.from_numpy(sums.reshape(-1, first.shape[1]))
 
 

@@ -110,6 +110,11 @@ class Engine:
         for queue in queues:
             queue.wake_markers()
 
+    @property
+    def accumulates(self) -> bool:
+        """Whether one of the last two batches has ended without a step."""
+        return len(set(self._clocks)) < len(self._clocks)
+
     def close(self) -> None:
         self._methods.close()
         self.overlap({})
