@@ -36,7 +36,7 @@ podSecurityContext: {}
 # Leaves out those three ids, for a cluster that assigns them itself, such as OpenShift.
 assignedIds: false
 
-# Empty: the pods prefer different machines, so that a spare is not lost with its host.
+# The pods always prefer different machines, so that a spare is not lost with its host.
 affinity: {}
 nodeSelector: {}
 tolerations: []

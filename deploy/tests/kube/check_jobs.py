@@ -32,6 +32,8 @@ def assert_undisturbed(cluster, new_training):
         step, digest = training.weights()
         steps = [number for number, _ in training.steps()]
         assert steps == sorted(steps), "a committed step was repeated"
+        # Kubernetes may not have noticed a lost machine yet. A pod that it puts there keeps a Job from completing.
+        cluster.power_on_all()
         undisturbed = new_training(f"{training.files.name}-undisturbed")
         undisturbed.end_at(step)
         undisturbed.install(spares=0)
@@ -52,6 +54,10 @@ def test_an_eviction_preemptions_and_a_lost_machine(cluster, servers, new_traini
     def preempt():
         run("kubectl", "delete", "pods", "--wait=false", *training.pods("Running"))
 
+    def assert_apart():
+        training.wait_for_a_spare()
+        assert len({cluster.machine_of(pod) for pod in training.pods("Running")}) == 3
+
     def lose_a_host_and_a_server():
         with_servers = {cluster.machine_of(pod) for pod in servers.pods()}
         hosts = [cluster.machine_of(training.pod_of(rank)) for rank in (0, 1)]
@@ -62,7 +68,9 @@ def test_an_eviction_preemptions_and_a_lost_machine(cluster, servers, new_traini
     training.wait_for_steps()
     survive(training, "an eviction", lambda: cluster.evict(training.pod_of(0)))
     survive(training, "a preemption of all pods", preempt)
+    assert_apart()
     survive(training, "a second preemption", preempt)
+    assert_apart()
     survive(training, "a machine with a host and a server loses power", lose_a_host_and_a_server)
     training.end_soon()
     # The machine stays off, and nothing taints it.

@@ -51,16 +51,14 @@ spec:
       {{- end }}
       {{- with .Values.affinity }}
       affinity: {{ toJson . }}
-      {{- else }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {{- include "evershard-job.labels" . | nindent 20 }}
       {{- end }}
+      # A spare must not share a host's machine. An anti-affinity would also count the pods that a preemption is ending.
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "evershard-job.labels" . | nindent 14 }}
       containers:
         - name: torchrun
           image: {{ quote .Values.image }}
