@@ -49,7 +49,8 @@ fi
 
 if [[ "$parts" = *" client "* ]]; then
     say "the client of $version against new servers"
-    git archive "$commit" python/tests | tar -x -C "$scratch"
+    # The tests also read the release's scripts. Its package's sources would hide the built ones.
+    git archive "$commit" | tar -x -C "$scratch" --exclude=python/evershard
     "$VENV/bin/python" -m pytest -q --basetemp "$scratch/pytest" \
         "$scratch"/python/tests/test_{checkpoints,encodings,failover,job,optimizers,rules,table,tensor}.py
 fi
