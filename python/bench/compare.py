@@ -6,11 +6,12 @@ below 1 is better. They are medians over the turns, with their range.
 step-r1, step-r3  the standard step of bench-peers with one worker, on 1 and 3 replicas
 run               est.Run(overlap=True) on the 26 tables of bench-training
 usual             run with Adam, dense layers, a scheduler and clipping (only on request)
-micro             run with four micro-batches in each step
+micro             run with each batch and its sleep divided into four micro-batches
 micro-ranks       micro on two DDP ranks, with no_sync(); the worker's CPU is that of the first
+micro-long        four whole batches in each step, so that one sleep covers the commit
 hstu, ngram       its BSP steps of 15 and 60 MB
 
-If FBGEMM is installed, it takes turns too in run, micro, hstu and ngram, and a second table compares this tree with it.
+If FBGEMM is installed, it takes turns too in the cases of one trainer, and a second table compares this tree with it.
 
 The servers' CPU includes flushes and compaction. These come in bursts, so each turn is charged their mean over all
 turns. A flush cycle of step-r3 or run is longer than the default turns: to cover one, use --length 5.

@@ -72,19 +72,19 @@ def fused_tables(steps: int, _scale: float) -> Step:
 
 
 @contextmanager
-def accumulated(ranks: int, cluster: es.LocalCluster, steps: int, _scale: float) -> Iterator[Step]:
+def accumulated(ranks: int, length: int, cluster: es.LocalCluster, steps: int, _scale: float) -> Iterator[Step]:
     import micro_batches
 
-    with micro_batches.started(cluster, steps, ranks) as loop:
+    with micro_batches.started(cluster, steps, length, ranks) as loop:
         yield Step(loop.__next__)
 
 
-def fused_accumulated(steps: int, _scale: float) -> Step:
+def fused_accumulated(length: int, steps: int, _scale: float) -> Step:
     import micro_batches
     import training
 
     prepare_torch()
-    loader = training.batches(steps * micro_batches.PASSES)
+    loader = micro_batches.batches(steps, length)
     return Step(micro_batches.stepping(training.fused_kernel(), loader).__next__)
 
 
@@ -124,8 +124,9 @@ ALL = {
     "step-r1": Headline(standard, 1, 100, 300),
     "step-r3": Headline(standard, 3, 50, 150),
     "run": Headline(partial(tables, "run-overlap"), 3, 10, 20, fused_tables),
-    "micro": Headline(partial(accumulated, 1), 3, 3, 6, fused_accumulated),
-    "micro-ranks": Headline(partial(accumulated, 2), 3, 3, 5),
+    "micro": Headline(partial(accumulated, 1, 1), 3, 10, 15, partial(fused_accumulated, 1)),
+    "micro-ranks": Headline(partial(accumulated, 2, 1), 3, 10, 10),
+    "micro-long": Headline(partial(accumulated, 1, 4), 3, 3, 6, partial(fused_accumulated, 4)),
     "usual": Headline(partial(tables, "usual-overlap"), 3, 10, 12),
     "hstu": Headline(partial(large, "hstu"), 3, 3, 6, partial(fused_large, "hstu")),
     "ngram": Headline(partial(large, "ngram"), 3, 3, 3, partial(fused_large, "ngram")),

@@ -1,7 +1,7 @@
-"""Two cases of `make bench-compare`: the 26 tables with gradient accumulation, on one and two ranks.
+"""The cases of `make bench-compare` in which the 26 tables accumulate gradients, on one and two ranks.
 
-Each micro-batch has the size and the sleep of one step of `run`. The first rank is the caller. The others run this
-file, and pause with it, because each step has a collective.
+A step has `length` times the batch and the sleep of `run`, in four micro-batches. The first rank is the caller. The
+others run this file, and pause with it, because each step has a collective.
 """
 
 from __future__ import annotations
@@ -30,6 +30,10 @@ SLEEP_SECONDS = 0.05
 PAUSE_MAX = datetime.timedelta(minutes=30)
 
 
+def batches(steps: int, length: int) -> list[torch.Tensor]:
+    return [part for ids in training.batches(steps * length) for part in ids.chunk(PASSES // length)]
+
+
 def stepping(
     model: Callable[[torch.Tensor], torch.Tensor],
     loader: Iterable[torch.Tensor],
@@ -41,7 +45,7 @@ def stepping(
         is_last = at % PASSES == 0
         with nullcontext() if is_last else no_sync():
             rows = model(ids)
-            time.sleep(SLEEP_SECONDS)
+            time.sleep(SLEEP_SECONDS * len(ids) / training.BATCH)
             rows.mean(1).square().mean().backward()
         if is_last:
             yield
@@ -51,12 +55,12 @@ def stepping(
 
 
 @contextmanager
-def rank(cluster: es.Cluster, steps: int) -> Iterator[Iterator[None]]:
+def rank(cluster: es.Cluster, steps: int, length: int) -> Iterator[Iterator[None]]:
     """One rank's loop. It runs to its end, so that all ranks leave together."""
     torch.set_num_threads(1)
     with est.Run(cluster, "micro", training.Model(layers=0), es.Adagrad(lr=training.RATE), overlap=True) as job:
         no_sync = job.model.no_sync if dist.is_initialized() else nullcontext
-        loop = stepping(job.model, job.batches(training.batches(steps * PASSES)), job.optimizer, no_sync)
+        loop = stepping(job.model, job.batches(batches(steps, length)), job.optimizer, no_sync)
         yield loop
         for _ in loop:
             pass
@@ -68,28 +72,29 @@ def join_group(store: str, number: int, size: int) -> None:
 
 
 @contextmanager
-def started(cluster: es.LocalCluster, steps: int, size: int) -> Iterator[Iterator[None]]:
+def started(cluster: es.LocalCluster, steps: int, length: int, size: int) -> Iterator[Iterator[None]]:
     """The loop of the first of `size` ranks."""
     with ExitStack() as stack:
         store = Path(stack.enter_context(tempfile.TemporaryDirectory()), "group").as_uri()
         others = []
         for number in range(1, size):
-            arguments = [",".join(cluster.endpoints), store, str(number), str(size), str(steps)]
+            arguments = [",".join(cluster.endpoints), store, str(number), str(size), str(steps), str(length)]
             other = stack.enter_context(subprocess.Popen([sys.executable, __file__, *arguments]))
             stack.callback(other.kill)
             others.append(other)
         if others:
             join_group(store, 0, size)
             stack.callback(dist.destroy_process_group)
-        with rank(cluster, steps) as loop:
+        with rank(cluster, steps, length) as loop:
             yield loop
         for other in others:
             other.wait(runner.TIMEOUT_SECONDS)
 
 
-def follow(endpoints: str, store: str, number: str, size: str, steps: str) -> None:
+def follow(endpoints: str, store: str, number: str, size: str, steps: str, length: str) -> None:
     join_group(store, int(number), int(size))
-    with es.connect(endpoints.split(","), timeout=runner.TIMEOUT_SECONDS) as cluster, rank(cluster, int(steps)):
+    cluster = es.connect(endpoints.split(","), timeout=runner.TIMEOUT_SECONDS)
+    with cluster, rank(cluster, int(steps), int(length)):
         pass
     dist.destroy_process_group()
 
