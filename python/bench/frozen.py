@@ -17,6 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 from typing import NamedTuple
 
 import cli
+import recording
 import report
 import system_evershard as system
 import torch
@@ -66,7 +67,7 @@ def train_in_loop(cluster: es.Cluster | None, name: str, model: Model, ids: torc
         for batch in ids.split(BATCH):
             step(optimizer, batch)
         return
-    with est.Run(cluster, name, model, RULE, local=torch.optim.AdamW, overlap=True) as run:
+    with est.Run(cluster, name, model, RULE, local=torch.optim.AdamW, overlap=True, harmless=["*.times"]) as run:
         for batch in run.batches(ids.split(BATCH)):
             step(run.optimizer, batch)
 
@@ -82,7 +83,7 @@ def train_in_trainer(cluster: es.Cluster | None, name: str, model: Model, ids: t
         trainer = transformers.Trainer(model, given, train_dataset=[{"ids": one} for one in ids])
         trainer.remove_callback(transformers.PrinterCallback)
         if cluster is not None:
-            est.run_trainer(cluster, name, trainer, RULE, overlap=True)
+            est.run_trainer(cluster, name, trainer, RULE, overlap=True, harmless=["model.times"])
         trainer.train()
 
 
@@ -121,6 +122,10 @@ def run(args: cli.Args) -> None:
         endpoints = list(cluster.endpoints)
         sides = [(endpoints, 0), (endpoints, args.frozen_mib), (None, args.frozen_mib)]
         without, frozen, plain = turns.alternate(in_process, sides, args.turns)
+    for ours, bare, theirs in zip(frozen, without, plain):
+        recording.add("frozen cpu", ours.step_cpu_ms / bare.step_cpu_ms)
+        recording.add("frozen memory", ours.peak_gib - theirs.peak_gib)
+        recording.add("frozen start", ours.start_seconds - bare.start_seconds)
     rows = []
     for label, found in (("run without frozen layers", without), ("run", frozen), ("plain PyTorch", plain)):
         rows.append([label, *(f"{statistics.median(column):.2f}" for column in zip(*found))])

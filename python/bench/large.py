@@ -31,6 +31,7 @@ import job_model
 import monitor
 import numpy as np
 import operations
+import recording
 import runner
 import slices
 import system_evershard as system
@@ -228,6 +229,7 @@ def print_calculator_error(large: Workload, replicas: int, reads: float, written
         ("cold rows", job.shards * job_model.cold_rows(job), reads),
         ("kB flushed and compacted", step_log * cycle_writes / cycle_log / 1e3, written / 1e3),
     ):
+        recording.add(f"large {name}", computed / measured)
         print(f"  {name} per step: {measured:.0f}; the calculator has {computed:.0f} ({computed / measured - 1:+.0%})")
 
 
@@ -244,6 +246,10 @@ def measure_cycle(
     rate = steps.rate(start, end)
     count = rate * (end - start)
     cpu_ms, stored = 1e3 * cpu / count, slices.written(grown, "flush", "compaction")
+    recording.add("large rate", rate / small["batches_per_s"])
+    recording.add("large cpu", cpu_ms / small["server_cpu_ms"])
+    recording.add("large written", stored / slices.written(grown, "log"))
+    recording.add("large peak", peak / large.live_bytes)
     print(
         f"R={replicas}, a whole cycle of {end - start:.0f} s: {rate / small['batches_per_s']:.2f} of the rate in "
         f"memory ({rate:.0f} against {small['batches_per_s']:.0f} steps/s), and "
@@ -264,7 +270,9 @@ def cycle(args: cli.Args) -> None:
             with runner.running(partial(system.client, cluster.endpoints, large, "step")) as steps:
                 for _ in range(args.cycles):
                     measure_cycle(cluster, steps, large, replicas, small)
-            print(f"restart after SIGKILL: {system.restart(cluster, large):.1f} s")
+            seconds = system.restart(cluster, large)
+            recording.add("large restart", seconds)
+            print(f"restart after SIGKILL: {seconds:.1f} s")
 
 
 @contextmanager

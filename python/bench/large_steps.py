@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import monitor
 import numpy as np
+import recording
 import report
 import system_evershard as system
 import torch
@@ -167,6 +168,9 @@ def run(scale: float, steps: int, count: int) -> None:
         cases = ["fbgemm", "run-overlap"] if has_peer else ["run-overlap"]
         found = np.array(turns.alternate(partial(times_of, loader, scaled), cases, count))
         for case, times in zip(cases, found):
+            for field, values in zip(("step", "thread_cpu", "worker_cpu", "server_cpu"), times.T):
+                recording.add(f"{name} {case} {field}", *values)
+            recording.add_ratios(f"{name} {case} ratio", times[:, 0], found[0, :, 0])
             ratios = [turns.ratio(times[:, at], found[0, :, at]) if case != cases[0] else "" for at in (0, 1)]
             figures = (4e-6 * DIM * distinct, 1e3 * scaled.seconds, *np.median(times, axis=0))
             rows.append([name, case, *(f"{one:.0f}" if one else "" for one in figures), *ratios])

@@ -14,6 +14,7 @@ import cli
 import habits
 import monitor
 import numpy as np
+import recording
 import report
 import system_evershard as system
 import torch
@@ -23,8 +24,6 @@ import usage
 
 import evershard as es
 import evershard.torch as est
-
-TURNS = 2
 
 
 def measure(cluster: Any, model: torch.nn.Module, mirror: bool, loader: Any, args: cli.Args) -> list[float]:
@@ -40,7 +39,8 @@ def measure(cluster: Any, model: torch.nn.Module, mirror: bool, loader: Any, arg
 
 def options(add: cli.Add) -> None:
     add("--accelerator-ms", type=float, default=50, help="length of the sleep in each step")
-    add("--steps", type=cli.count, default=50, help="timed steps of each run; each side has two")
+    add("--steps", type=cli.count, default=50, help="timed steps of each run")
+    add("--turns", type=cli.count, default=2, help="runs of each side")
     add("--state-mib", type=int, nargs="+", default=[0, 16, 120], help="local state besides that of the loop")
     add("--no-overlap", action="store_true", help="wait for each commit")
 
@@ -58,7 +58,11 @@ def run(args: cli.Args) -> None:
         measure(cluster, model, True, loader, args)
         for size in args.state_mib:
             model.register_buffer("state", torch.rand(size * usage.MIB // 4))
-            runs = turns.alternate(lambda mirror: measure(cluster, model, mirror, loader, args), [False, True], TURNS)
+            runs = turns.alternate(lambda on: measure(cluster, model, on, loader, args), [False, True], args.turns)
+            without, mirrored = np.array(runs)
+            recording.add_ratios(f"mirror {size} ratio", mirrored[:, 0], without[:, 0])
+            for field, values in zip(("step", "worker_cpu", "server_cpu"), (mirrored - without).T):
+                recording.add(f"mirror {size} {field}", *values)
             bare, mirrored = np.mean(runs, axis=1)
             figures = (bare[0], mirrored[0], *(mirrored - bare)[1:])
             rows.append([str(size), *(f"{one:.1f}" for one in figures), f"{mirrored[0] / bare[0]:.2f}"])

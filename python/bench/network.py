@@ -31,6 +31,7 @@ from pathlib import Path
 import cli
 import monitor
 import numpy as np
+import recording
 import report
 import runner
 import system_evershard as system
@@ -182,10 +183,13 @@ def measure(args: cli.Args, directory: Path) -> None:
 
             runs[kind] = stack.enter_context(network_run.start(cluster, kind, args.dim, kind == "run-overlap"))
         # In turns, so that a change in the machine's speed affects all cases.
+        #: By kind: the median step and the mean RTT of this round's first turn.
+        first: dict[str, np.ndarray] = {}
         for _, added in itertools.product(range(args.rounds), args.rtt):
             for link in links:
                 link.set_rtt(added)
             for kind in args.kinds:
+                earlier_pings = len(rtts[kind, added])
                 if kind in runs:
                     with pinging(rtts[kind, added]):
                         times, waited = network_run.measure(runs[kind], args.batch, compute_ms(args), args.seconds)
@@ -195,6 +199,12 @@ def measure(args: cli.Args, directory: Path) -> None:
                     with pinging(rtts[kind, added]):
                         times = list(1e3 * runner.repeat(operations[kind], args.seconds))
                 steps[kind, added] += times
+                turn = np.array([statistics.median(times), statistics.mean(rtts[kind, added][earlier_pings:])])
+                recording.add(f"network {kind} {added}", turn[0])
+                if added == args.rtt[0]:
+                    first[kind] = turn
+                else:
+                    recording.add(f"network {kind} {added} trips", np.divide(*(turn - first[kind])))
     print(summary(rtts, steps, waits))
 
 

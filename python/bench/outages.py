@@ -23,6 +23,7 @@ from multiprocessing.synchronize import Event
 
 import cli
 import numpy as np
+import recording
 import torch
 from monitor import wait_caught_up
 from system_evershard import local
@@ -164,9 +165,13 @@ def run(args: cli.Args) -> None:
         for name, caller in zip(names, callers):
             spans = np.loadtxt(folder / name)
             usual = statistics.median(end - start for start, end in spans if end < calm_until)
-            longest = [
-                max(end - start for start, end in spans if any(start < up and end > down for down, up in times))
-                for times in outages.values()
-            ]
+            longest = []
+            for fault, times in outages.items():
+                during = [[end - start for start, end in spans if start < up and end > down] for down, up in times]
+                each = [max(some) for some in during if some]
+                recording.add(f"{name} in a {fault}", *each)
+                longest.append(max(each))
             failure = "  FAILED" if caller.exitcode else ""
             print(f"{name:16}{usual:8.2f}{longest[0]:20.2f}{longest[1]:20.2f}{failure}")
+    if any(caller.exitcode for caller in callers):
+        raise SystemExit("a call has failed")

@@ -26,6 +26,7 @@ from pathlib import Path
 import cli
 import job_model
 import monitor
+import recording
 import report
 import system_evershard
 import system_openembedding
@@ -126,6 +127,17 @@ def run_turn(args: cli.Args, workload: Workload, system: str, case: str, shards:
         yield from run_baseline(args, shards, case)
 
 
+def record(results: list[Result]) -> None:
+    peer_rates = {one["round"]: one[report.RATE] for one in results if one["system"] == "openembedding"}
+    for result in results:
+        name = f"{result['system']} {result['case']}"
+        for field, value in result.items():
+            if isinstance(value, (int, float)):
+                recording.add(f"{name} {field}", value / 2**20 if field.endswith("bytes") else value)
+        if result["round"] in peer_rates and report.RATE in result:
+            recording.add(f"{name} ratio", result[report.RATE] / peer_rates[result["round"]])
+
+
 def parse_shards(text: str) -> list[int | None]:
     return [None if word == "recommended" else cli.count(word) for word in text.split(",")]
 
@@ -173,6 +185,7 @@ def run(args: cli.Args) -> None:
         except (es.EvershardError, OSError, RuntimeError, subprocess.CalledProcessError) as error:
             print(f"{system} {case} failed: {error}", file=sys.stderr)
             status = 1
+    record(results)
     print(f"\n{report.summary(results, args.memory_percent)}")
     sys.exit(status)
 

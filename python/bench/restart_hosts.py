@@ -23,6 +23,7 @@ from pathlib import Path
 
 import cli
 import monitor
+import recording
 import report
 
 import evershard as es
@@ -182,6 +183,8 @@ def measure(args: cli.Args, directory: Path, memory: Path) -> None:
             exits.append(job.finish(last_wait, total))
             if job.bits() != expected:
                 sys.exit("the weights differ from those of the undisturbed job")
+    for name, values in {**seconds, "exit": exits}.items():
+        recording.add(f"hosts {name}", *values)
     unit = statistics.median(seconds["kill"])
     rows = [[TITLES[fault], *summary(some), f"{statistics.median(some) / unit:.2f}"] for fault, some in seconds.items()]
     rows.append(["the last step, until all launchers have exited", *summary(exits), ""])

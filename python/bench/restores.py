@@ -16,6 +16,7 @@ from pathlib import Path
 import cli
 import monitor
 import numpy as np
+import recording
 import runner
 import system_evershard as system
 import usage
@@ -40,6 +41,8 @@ def measure(case: str, size: int, cluster: es.LocalCluster | None, call: Callabl
     before = settled_usage(cluster)
     _, seconds = runner.timed(call)
     cpu, written = settled_usage(cluster) - before
+    for field, value in {"seconds": seconds, "cpu": cpu / size * 1e9, "written": written / size}.items():
+        recording.add(f"{case} {field}", value)
     print(
         f"restore: {case}: {seconds:.2f} s, {size / seconds / 1e6:.0f} MB/s, {cpu / size * 1e9:.1f} CPU s per GB, "
         f"{written / size:.2f} bytes written per byte"

@@ -46,6 +46,7 @@ import cli
 import job_shape
 import monitor
 import numpy as np
+import recording
 import runner
 import sizing
 import system_evershard as system
@@ -168,6 +169,7 @@ def fail_leaders(fault: signal.Signals, kills: int) -> None:
             if fault == signal.SIGKILL:
                 cluster.start_node(node)
             time.sleep(1.5)
+    recording.add(f"failover {fault.name}", *gaps)
     print(f"failover: {fault.name} x {kills}: longest step {spread(gaps)}, sums exact")
 
 

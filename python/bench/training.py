@@ -40,6 +40,7 @@ import large_steps
 import monitor
 import numpy as np
 import ranks
+import recording
 import report
 import system_evershard as system
 import torch
@@ -129,7 +130,7 @@ def fused_kernel() -> Callable[[torch.Tensor], torch.Tensor]:
     rule = ops.OptimType.EXACT_ADAGRAD
     kernel = ops.SplitTableBatchedEmbeddingBagsCodegen(tables, optimizer=rule, learning_rate=RATE)
     offsets = torch.arange(len(SIZES) * BATCH + 1)
-    return lambda ids: kernel(ids.T.flatten(), offsets)
+    return lambda ids: kernel(ids.T.flatten(), offsets[: ids.numel() + 1])
 
 
 def stepping(model: Any, loader: Iterable[torch.Tensor], endings: list[Any], args: cli.Args) -> Iterator[None]:
@@ -243,6 +244,10 @@ def speed(args: cli.Args) -> None:
         print(f"{case}: {measured[case][-1].step:.1f} ms")
     found = {case: Times._make(np.median(runs, axis=0)) for case, runs in measured.items()}
     peer = measured.get("fbgemm")
+    for case, runs in measured.items():
+        for field in Times._fields:
+            recording.add(f"tables {case} {field}", *(getattr(run, field) for run in runs))
+        recording.add_ratios(f"tables {case} ratio", (run.step for run in runs), (run.step for run in peer or ()))
     for case, run in found.items():
         bare = found.get(case.removesuffix("-state")) if "state" in case else None
         row = [case, *(f"{one:.1f}" if one else "" for one in run[:4])]
