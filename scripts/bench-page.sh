@@ -29,4 +29,4 @@ if [ -z "${EVERSHARD_BIN:-}" ]; then
     with_progress "building this tree as pip install does" build_with_pip "$PWD" "$VENV/pip-build"
     export PYTHONPATH="$VENV/pip-build" EVERSHARD_BIN="$VENV/pip-build/bin/evershard"
 fi
-exec "$VENV/bin/python" python/bench page --progress "$VENV/progress" "$@"
+exec "$VENV/bin/python" python/bench page "$@"

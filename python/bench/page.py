@@ -111,7 +111,7 @@ def write(files: list[Path]) -> None:
 
 
 def options(add: cli.Add) -> None:
-    add("--progress", type=Path, required=True, metavar="DIR", help="keeps the figures so far; make passes it")
+    add("--progress", type=Path, default=Path(sys.prefix, "progress"), metavar="DIR", help="keeps the figures so far")
     add("--only", type=cli.names(list(BENCHMARKS)), help="measure these, comma-separated, and write nothing")
     add("--again", type=cli.names(list(BENCHMARKS)), default=[], help="discard the figures of these first")
 
