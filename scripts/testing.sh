@@ -34,7 +34,7 @@ python_tests() {
     local files
     mapfile -t files < <(tiers files "$1")
     use_development_package "$scratch"
-    TMPDIR="$memory" "$VENV/bin/python" -m pytest -q -rfEs -n 3 --dist loadfile --tier "$1" --junitxml "$scratch/python.xml" \
+    TMPDIR="$memory" "$VENV/bin/python" -m pytest -q -rfEs -n 3 --dist loadfile --tier="$1" --junitxml "$scratch/python.xml" \
         "${@:2}" "${files[@]}"
 }
 

@@ -60,10 +60,20 @@ def weights(*models):
 
 
 def plain(script):
+    class Counting(torch.optim.SGD):
+        """PyTorch 1.13 has no step hooks."""
+
+        def step(self):
+            super().step()
+            run.step += 1
+            for hook in hooks:
+                hook()
+
     model, hooks = new_model(), []
-    run = types.SimpleNamespace(model=model, optimizer=sgd(model.parameters()), step=0, after_step=hooks.append)
+    optimizer = sgd(model.parameters())
+    optimizer.__class__ = Counting
+    run = types.SimpleNamespace(model=model, optimizer=optimizer, step=0, after_step=hooks.append)
     vars(run).update(keep=lambda one: one, batches=lambda one: one, materialize=lambda: model, epochs=range)
-    run.optimizer.register_step_post_hook(lambda *_: setattr(run, "step", run.step + 1) or [hook() for hook in hooks])
     return script(run, lambda: None)
 
 

@@ -5,13 +5,14 @@ The keys of a line are the parts of _check/verdict.py, and _check/plan.py lists 
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import os
 import signal
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from evershard._run.position.checksums import checksum
 from evershard._run.position.progress import Progress
 from evershard._run.position.unkept_report import Report
 from evershard._step.threads import AtExit
+from evershard._torch.compat import private
 from evershard._torch.grad import Remote, SparseRows
 from evershard.job import step_of
 from evershard.table import Table
@@ -35,13 +37,29 @@ def record(parts: Parts, progress: Progress, objects: Sequence[Any], unkept: Rep
     """Does nothing outside a check."""
     if (plan := plans.read()) is not None:
         recorder = _Recorder(plan, parts, progress, [one for one in objects if isinstance(one, nn.Module)])
-        parts.optimizer.register_step_pre_hook(recorder.before_step)
-        parts.optimizer.register_step_post_hook(recorder.after_step)
+        _surround_step(parts.optimizer, recorder)
         progress.on_batch.append(recorder.on_batch)
         progress.before_commit.append(recorder.before_commit)
         progress.after_commit.append(recorder.after_commit)
         progress.on_finish.append(recorder.on_finish)
         unkept.on_names.append(recorder.on_unkept)
+
+
+def _surround_step(optimizer: torch.optim.Optimizer, recorder: _Recorder) -> None:
+    if private.has_step_hooks(optimizer):
+        optimizer.register_step_pre_hook(recorder.before_step)
+        optimizer.register_step_post_hook(recorder.after_step)
+        return
+    original = optimizer.step
+
+    @functools.wraps(original)
+    def step(closure: Callable[[], float] | None = None) -> float | None:
+        recorder.before_step(optimizer)
+        loss = original(closure)
+        recorder.after_step(optimizer)
+        return loss
+
+    vars(optimizer)["step"] = step
 
 
 class _Recorder:

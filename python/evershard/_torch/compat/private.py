@@ -231,6 +231,9 @@ def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
 def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
     """Keeps a scheduler from warning that it steps before its optimizer."""
     optimizer._opt_called = True
+    # Before PyTorch 2.4, a scheduler counts the optimizer's steps there instead.
+    if vars(optimizer).get("_step_count") == 0:
+        optimizer._step_count = 1
 
 
 # Ranks, checkpoints and loaders.
