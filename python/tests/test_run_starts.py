@@ -27,6 +27,7 @@ import evershard as es
 import evershard.torch as est
 from evershard._resume import keeper
 from evershard._resume.store import Store
+from evershard._resume.table import StateTable
 from evershard._run.ranks import launch, links, meeting, processes, start_watch
 from evershard._run.stored import slurm_tasks
 from evershard._run.stored.channel import Channel
@@ -219,6 +220,17 @@ def test_the_tasks_of_srun_are_refused_or_become_ranks(start, team):
     ranks = start(is_a_task, tasks(TOGETHER="1"))
     assert_succeed(ranks)
     assert "rank 1 of 2" in ranks[1].log
+
+
+def test_a_refused_task_does_not_bring_back_the_table_that_another_has_dropped(team, monkeypatch):
+    monkeypatch.setattr(os, "environ", tasks()[1])
+    table = StateTable(team, "run")
+    table.create()
+    clock = types.SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: team.drop_table(table.name))
+    monkeypatch.setattr(slurm_tasks, "time", clock)
+    with pytest.raises(es.InvalidArgument, match="several tasks of this srun"):
+        slurm_tasks.require_only_task(table, "run", list)
+    assert not team.tables()
 
 
 def test_a_late_task_is_refused_and_a_sweep_is_not(start, team, tmp_path):

@@ -20,6 +20,7 @@ from evershard.errors import UnknownTable
 
 if TYPE_CHECKING:
     from evershard.cluster import Cluster
+    from evershard.table import Table
 
 _DIM = 4096
 #: Each float holds three bytes as an integer, which is exact and finite.
@@ -86,7 +87,7 @@ class StateTable:
 
     def put(self, rank: int, run: str, clock: int, data: bytes) -> Stored:
         stored = Stored.of(run, clock, data)
-        self._assign(_ids(rank, stored), data)
+        _assign(self.create(), _ids(rank, stored), data)
         return stored
 
     def get(self, rank: int, stored: Stored) -> bytes | None:
@@ -99,7 +100,7 @@ class StateTable:
 
     def put_frozen(self, first_id: int, offset: int, piece: np.ndarray) -> None:
         """Writes the bytes of a tensor from `offset`, which is a multiple of `PIECE_BYTES`."""
-        self._assign(frozen_ids(first_id + offset // _ROW_BYTES, len(piece)), piece.data)
+        _assign(self.create(), frozen_ids(first_id + offset // _ROW_BYTES, len(piece)), piece.data)
 
     def get_frozen(self, first_id: int, target: np.ndarray) -> None:
         """Fills the bytes of a tensor. Missing rows read as zeros."""
@@ -158,8 +159,15 @@ class StateTable:
             return {}
 
     def write(self, note: Note, fields: dict[str, Any]) -> None:
+        self._write(self.create(), note, fields)
+
+    def overwrite(self, note: Note, fields: dict[str, object]) -> None:
+        """Like `write`, but raises `UnknownTable` instead of creating the table."""
+        self._write(self._cluster.table(self.name), note, fields)
+
+    def _write(self, table: Table, note: Note, fields: dict[str, object]) -> None:
         text = json.dumps(fields).encode()
-        self._assign(_note_ids(note)[: len(text) // _ROW_BYTES + 1], text)
+        _assign(table, _note_ids(note)[: len(text) // _ROW_BYTES + 1], text)
 
     def _text(self, note: Note) -> bytes:
         text = b""
@@ -168,17 +176,6 @@ class StateTable:
             if text.endswith(b"\0"):
                 break
         return text.rstrip(b"\0")
-
-    def _assign(self, ids: np.ndarray, data: bytes | memoryview) -> None:
-        table, view = self.create(), np.frombuffer(data, np.uint8)
-        for start in range(0, len(ids), _ROWS_PER_CALL):
-            some = ids[start : start + _ROWS_PER_CALL]
-            triples = np.zeros(len(some) * _ROW_BYTES, np.uint8)
-            part = view[start * _ROW_BYTES :][: len(triples)]
-            triples[: len(part)] = part
-            words = np.zeros((len(triples) // 3, 4), np.uint8)
-            words[:, :3] = triples.reshape(-1, 3)
-            table.assign(some, words.view("<u4").astype(np.float32).reshape(-1, _DIM))
 
     def _pull(self, ids: np.ndarray) -> bytes:
         parts = []
@@ -199,6 +196,18 @@ def new_frozen_id() -> int:
 
 def frozen_ids(first_id: int, size: int) -> np.ndarray:
     return np.uint64(first_id) + np.arange(-(-size // _ROW_BYTES), dtype=np.uint64)
+
+
+def _assign(table: Table, ids: np.ndarray, data: bytes | memoryview) -> None:
+    view = np.frombuffer(data, np.uint8)
+    for start in range(0, len(ids), _ROWS_PER_CALL):
+        some = ids[start : start + _ROWS_PER_CALL]
+        triples = np.zeros(len(some) * _ROW_BYTES, np.uint8)
+        part = view[start * _ROW_BYTES :][: len(triples)]
+        triples[: len(part)] = part
+        words = np.zeros((len(triples) // 3, 4), np.uint8)
+        words[:, :3] = triples.reshape(-1, 3)
+        table.assign(some, words.view("<u4").astype(np.float32).reshape(-1, _DIM))
 
 
 def _ids(rank: int, stored: Stored) -> np.ndarray:

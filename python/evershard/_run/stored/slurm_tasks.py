@@ -50,8 +50,9 @@ def require_only_task(table: StateTable, name: str, workers: Callable[[], list[d
             if _stays_alone(table):
                 return
             found = {}
-        # This tells a task that still waits, and refuses later ones while the run is open.
-        table.write(Note.TASK, {"step": _own()["step"], "epoch": found.get("epoch")})
+        # This tells a task that still waits, and refuses later ones while the run is open. Another refused task may
+        # have dropped the table of a new run, and would not drop it a second time.
+        table.overwrite(Note.TASK, {"step": _own()["step"], "epoch": found.get("epoch")})
     raise InvalidArgument(f"several tasks of this srun have opened run {name!r}, each as rank 0 of 1. {REMEDY}")
 
 
