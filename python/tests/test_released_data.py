@@ -31,9 +31,9 @@ import evershard as es
 import evershard.torch as est
 
 FIXTURES = Path(__file__).parent / "released"
-RELEASES = ["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"]
+RELEASES = ["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"]
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 17300  # The nodes of earlier releases start at 17600 to 19700, in steps of 300.
+BASE_PORT = 17000  # The nodes of earlier releases start at 17300 to 19700, in steps of 300.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
 TABLES = {
