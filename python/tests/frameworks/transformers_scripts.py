@@ -145,6 +145,11 @@ def weights_in(folder):
     return {key: one for tensors in files for key, one in tensors.items()}
 
 
+def parameters_in(folder):
+    """Leaves out the records that name the tables, which differ between runs."""
+    return {key: one for key, one in weights_in(folder).items() if not key.endswith("_extra_state")}
+
+
 def train(case, directory, endpoints=None, point=None, number=signal.SIGKILL):
     """Without `endpoints`, this is the plain trainer."""
     trainer = case.get("build", language_model)(case, directory)
@@ -162,8 +167,8 @@ def train(case, directory, endpoints=None, point=None, number=signal.SIGKILL):
     counters = [one.state() for one in trainer.callback_handler.callbacks if isinstance(one, ExportableState)]
     return {
         "weights": (trainer.model if endpoints is None else est.materialize(trainer.model)).state_dict(),
-        "saved": weights_in(directory / "final"),
-        "files": {path.name: weights_in(path) for path in (directory / "output").glob("checkpoint-*")},
+        "saved": parameters_in(directory / "final"),
+        "files": {path.name: parameters_in(path) for path in (directory / "output").glob("checkpoint-*")},
         "best": int((state.best_model_checkpoint or "-0").rpartition("-")[2]),
         "log": [{key: one for key, one in line.items() if not key.endswith(timed)} for line in state.log_history],
         "counts": [state.global_step, state.epoch, state.num_input_tokens_seen, output.training_loss, counters],
