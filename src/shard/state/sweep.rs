@@ -114,12 +114,15 @@ fn yield_some(mut entry: TableEntry<'_>, seen: u32) -> bool {
     let number = entry.number;
     // A table's only piece goes with its last row. So a few used rows go too, as they would from a last piece.
     let is_nearly_empty = slots <= piece && entry.table.resident() <= u64::from(slots / 8);
+    // Not `free_slots`, which leaves out a piece from the first step of giving it back.
+    let other_slots = slots.saturating_sub(1) / piece * piece;
+    let fits_other_pieces = other_slots > 0 && entry.table.resident() <= u64::from(other_slots);
     if is_nearly_empty {
         entry.evict(EVICTED_AT_ONCE, SWEPT_AT_ONCE);
     }
     let TableEntry { scans, table, .. } = entry;
     let leaving = |slot, key, row: RowRef<'_>| scans.before_leave(number, slot, key, row);
-    if is_nearly_empty || table.free_slots() > piece {
+    if is_nearly_empty || fits_other_pieces {
         return slots == 0 || table.give_back(GIVEN_BACK_AT_ONCE, leaving);
     }
     table.evict_unused(EVICTED_AT_ONCE, leaving);

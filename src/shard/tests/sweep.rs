@@ -3,6 +3,8 @@
 use evershard_model::KeyRange;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::Operation;
+use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1;
 
 use super::harness::{Replica, apply, command, flush, pull};
 use super::script::{one, schema};
@@ -83,4 +85,44 @@ fn an_idle_table_yields_its_memory_at_once_unless_its_rows_are_used() {
         sweep::yield_spare_memory(rows, sweep::demand(rows));
         assert_eq!(resident(&replica, OLD), if is_used { before } else { 0 });
     }
+}
+
+/// Creates a table of `dim` columns with ids 0 to `count`, flushed.
+fn fill_wide(replica: &Replica, table: u32, dim: usize, count: u64) {
+    let machine = replica.machine();
+    let next =
+        |body| apply(machine, command(machine.applied().map_or(0, |position| position.index) + 1, body));
+    let definition =
+        v1::TableDefinition { name: format!("wide{table}"), dim: dim as u32, ..Default::default() };
+    let description =
+        v1::TableDescription { number: table, definition: Some(definition), ..Default::default() };
+    next(ShardCommand::Schema { table: description, dropped: false }.encode());
+    let row = vec![1.0; dim];
+    for batch in 0..count / BATCH {
+        let rows = Vec::from_iter((batch * BATCH..(batch + 1) * BATCH).map(|id| (id, row.as_slice())));
+        next(one(u64::from(table), batch + 1, table, Operation::Set, &rows));
+    }
+    flush(machine);
+}
+
+/// A piece's slots stop counting as free once it is being given back, which takes several steps.
+#[test]
+fn a_table_of_two_pieces_with_few_used_rows_yields_its_memory() {
+    const DIM: usize = 128;
+    const COUNT: u64 = 27_000;
+    let replica = Replica::with_budget(1, KeyRange::ALL, 64 << 20);
+    let rows = replica.machine().rows();
+    let slots = || rows.read().table(OLD).expect("a table").slots();
+    fill_wide(&replica, OLD, DIM, COUNT);
+    let piece = rows.read().table(OLD).expect("a table").slots_per_piece();
+    assert_eq!(slots().div_ceil(piece), 2);
+    (0..COUNT).step_by(50).for_each(|id| drop(pull(replica.machine(), OLD, id)));
+    (0..1000).for_each(|_| rows.write().table_mut(OLD).expect("a table").table.age_arrivals());
+    fill_wide(&replica, NEW, DIM, BATCH);
+
+    sweep::yield_spare_memory(rows, sweep::demand(rows));
+    assert_eq!(slots(), piece);
+    sweep::yield_spare_memory(rows, sweep::demand(rows));
+    assert_eq!(slots(), 0);
+    assert_eq!(pull(replica.machine(), OLD, 50), (vec![1.0; DIM], true));
 }
