@@ -1,19 +1,14 @@
 //! The result of a BSP step whose tick is in flight.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-
-use evershard::early_step;
+use evershard::early_step::{self, LogEnds};
 use numpy::PyArray1;
 use pyo3::prelude::*;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::parts::{Ids, Rows};
 use crate::process_bound::ProcessBound;
-use crate::rows_ahead::RowsAhead;
-use crate::runtime::wait;
+use crate::rows_ahead::{Fetched, RowsAhead};
+use crate::runtime::{wait, wait_after};
 use crate::table_handle::TableHandle;
 
 #[derive(FromPyObject)]
@@ -22,23 +17,28 @@ enum Wanted<'py> {
     New(Py<TableHandle>, Ids<'py>),
 }
 
+impl Wanted<'_> {
+    fn into_ahead(self, py: Python<'_>) -> PyResult<Py<RowsAhead>> {
+        match self {
+            Wanted::Started(ahead) => Ok(ahead),
+            Wanted::New(table, ids) => {
+                Py::new(py, RowsAhead::unstarted(table.get().table()?, ids.as_slice()?))
+            }
+        }
+    }
+}
+
 /// See the module.
 #[pyclass(frozen, module = "evershard._evershard")]
 #[derive(Debug)]
 pub(crate) struct EarlyStep {
     step: ProcessBound<early_step::EarlyStep>,
     is_cancelled: watch::Sender<bool>,
-    /// Set once rows are pulled ahead, to whether a shard has waited for the commit.
-    ahead: OnceLock<Arc<AtomicBool>>,
 }
 
 impl EarlyStep {
     pub(crate) fn new(step: early_step::EarlyStep) -> Self {
-        EarlyStep {
-            step: ProcessBound::new(step),
-            is_cancelled: watch::Sender::new(false),
-            ahead: OnceLock::new(),
-        }
+        EarlyStep { step: ProcessBound::new(step), is_cancelled: watch::Sender::new(false) }
     }
 
     /// Yields `None` if the step is cancelled first.
@@ -67,29 +67,43 @@ impl EarlyStep {
         self.is_cancelled.send_replace(true);
     }
 
-    /// Returns at once. Has these pulls continue with the result of the step.
-    fn pull_ahead(&self, py: Python<'_>, started: Vec<Py<RowsAhead>>) -> PyResult<()> {
-        let (step, waited) = (self.step.get()?.clone(), Arc::clone(self.ahead.get_or_init(Arc::default)));
-        let pulls = started.iter().map(|ahead| ahead.get().extend()).collect::<PyResult<Vec<_>>>()?;
+    /// Follows a tick that has succeeded.
+    fn confirm(&self) -> PyResult<()> {
+        self.step.get()?.confirm();
+        Ok(())
+    }
+
+    /// Returns at once, with pulls of the step's result. They replace those among the requests.
+    fn pull_ahead(&self, py: Python<'_>, requests: Vec<Wanted<'_>>) -> PyResult<Vec<RowsAhead>> {
+        let step = self.step.get()?.clone();
+        let mut pulls = Vec::with_capacity(requests.len());
+        let mut successors = Vec::with_capacity(requests.len());
+        for request in requests {
+            let earlier = request.into_ahead(py)?;
+            let (successor, sender) = earlier.get().successor(&step)?;
+            pulls.push((earlier.get().take_pull()?, sender));
+            successors.push(successor);
+        }
         let cancelled = self.unless_cancelled(std::future::pending::<()>());
         let pull = async move {
             let (mut copies, mut senders) = (Vec::new(), Vec::new());
             for (pull, sender) in pulls {
-                if let Ok((copy, _)) = pull.await {
-                    copies.push(copy);
+                if let Ok(fetched) = pull.await {
+                    copies.push(fetched.copy);
                     senders.push(sender);
                 }
             }
-            tokio::select! {
-                has_waited = step.pull_ahead(&mut copies) => waited.store(has_waited, Ordering::Relaxed),
-                _ = cancelled => {}
-            }
+            let has_waited = tokio::select! {
+                has_waited = step.pull_ahead(&mut copies) => has_waited,
+                _ = cancelled => false,
+            };
             for (sender, copy) in senders.into_iter().zip(copies) {
                 // Nobody may want these rows any more.
-                let _ = sender.send((copy, false));
+                let _ = sender.send(Fetched::new(copy, false, has_waited));
             }
         };
-        wait(py, async { drop(tokio::spawn(pull)) })
+        wait(py, async { drop(tokio::spawn(pull)) })?;
+        Ok(successors)
     }
 
     /// The rows of each request, and whether they waited for the commit. After `None`, the caller waits for the tick and pulls
@@ -104,40 +118,36 @@ impl EarlyStep {
         let (step, mut pulls) = (self.step.get()?.clone(), Vec::with_capacity(requests.len()));
         let mut probed = None;
         for request in requests {
-            pulls.push(match request {
-                Wanted::Started(ahead) => {
-                    if probed.is_none() && ahead.get().is_extended() {
-                        probed = Some(ahead.get().table()?.clone());
-                    }
-                    ahead.get().take_pull()?
-                }
-                Wanted::New(table, ids) => RowsAhead::unstarted(table.get().table()?, ids.as_slice()?),
-            });
+            let ahead = request.into_ahead(py)?;
+            let ahead = ahead.get();
+            if probed.is_none() && ahead.after()?.is_some_and(|own| own.identity() == step.identity()) {
+                probed = Some(ahead.table()?.clone());
+            }
+            pulls.push(ahead.take_pull()?);
         }
-        // The later micro-batches of a step were not pulled ahead.
-        let ahead = self.ahead.get().filter(|_| probed.is_some()).cloned();
         let pull = async move {
             // Another client may have written since the rows were pulled ahead.
-            let indexes = match &probed {
-                Some(table) => step.indexes(table).await.ok()?,
-                None => BTreeMap::new(),
+            let ends = match &probed {
+                Some(table) => LogEnds::of(table, Some(step.identity())).await.ok()?,
+                None => LogEnds::default(),
             };
             let mut copies = Vec::with_capacity(pulls.len());
+            let mut has_waited = false;
             for pull in pulls {
-                copies.push(pull.await.ok()?.0);
+                let mut fetched = pull.await.ok()?;
+                if step.is_current(&fetched.copy, &ends) {
+                    fetched.release_output();
+                }
+                has_waited |= fetched.has_waited && probed.is_some();
+                copies.push(fetched.copy);
             }
-            let (rows, waited) = step.pull(copies, &indexes).await.ok()?;
-            Some((rows, waited || ahead.is_some_and(|waited| waited.load(Ordering::Relaxed))))
+            let (rows, waited) = step.pull(copies, &ends).await.ok()?;
+            Some((rows, waited || has_waited))
         };
         let pull = self.unless_cancelled(pull);
-        let pulled = if let Some(meanwhile) = meanwhile {
-            // Dropping the set ends the pull, as after an exception.
-            let mut tasks = JoinSet::new();
-            wait(py, async { drop(tasks.spawn(pull)) })?;
-            meanwhile.call0()?;
-            wait(py, tasks.join_next())?.and_then(Result::ok).flatten().flatten()
-        } else {
-            wait(py, pull)?.flatten()
+        let pulled = match meanwhile {
+            Some(meanwhile) => wait_after(py, &meanwhile, pull)?.flatten(),
+            None => wait(py, pull)?.flatten(),
         };
         let array = |rows| PyArray1::from_vec(py, rows);
         Ok(pulled.map(|(rows, waited)| (rows.into_iter().map(array).collect(), waited)))

@@ -14,12 +14,14 @@ use crate::parts::{Floats, Ids, Rows};
 /// That of PyTorch's own tensors. The rounding of a matrix product can depend on it.
 const ALIGNMENT: usize = 64;
 
+/// A buffer, and where the outputs start in it.
+pub(crate) type Pooled = (Vec<f32>, usize);
 type Integers<'py> = Bound<'py, PyArray1<i64>>;
 type Sum<'py> = (Bound<'py, PyArray1<u64>>, Rows<'py>);
 
 /// How the outputs of one lookup are made from its distinct rows.
 #[derive(FromPyObject)]
-struct OwnedPooling<'py> {
+pub(crate) struct OwnedPooling<'py> {
     inverse: PyReadonlyArray1<'py, i64>,
     bounds: Option<PyReadonlyArray1<'py, i64>>,
     is_mean: bool,
@@ -33,6 +35,15 @@ impl OwnedPooling<'_> {
         let OwnedPooling { is_mean, skipped, dim, rows, .. } = *self;
         let bounds = self.bounds.as_ref().map(PyReadonlyArray1::as_slice).transpose()?;
         Ok(Pooling { inverse: self.inverse.as_slice()?, bounds, is_mean, skipped, dim, rows })
+    }
+
+    /// [`Pooling::pool`] for another thread. The lookup must have no bags.
+    pub(crate) fn detached(&self) -> PyResult<impl FnOnce(&[f32]) -> Pooled + Send + use<>> {
+        let OwnedPooling { skipped, dim, rows, .. } = *self;
+        let inverse = self.inverse.as_slice()?.to_vec();
+        Ok(move |values: &[f32]| {
+            Pooling { inverse: &inverse, bounds: None, is_mean: false, skipped, dim, rows }.pool(values)
+        })
     }
 }
 
@@ -64,8 +75,7 @@ impl Pooling<'_> {
         self.is_mean.then(|| self.places(output).count().max(1) as f32)
     }
 
-    /// Returns a buffer and where the outputs start in it.
-    fn pool(&self, rows: &[f32]) -> (Vec<f32>, usize) {
+    fn pool(&self, rows: &[f32]) -> Pooled {
         let count = self.bounds.map_or(self.inverse.len(), |bounds| bounds.len() - 1);
         let mut outputs = Vec::<f32>::with_capacity(count * self.dim + ALIGNMENT / 4);
         let start = outputs.as_ptr().align_offset(ALIGNMENT);

@@ -17,6 +17,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
 
 use crate::driver::{Driver, Io};
 
@@ -76,6 +77,19 @@ where
     F::Output: Send,
 {
     wait_with(py, Io::Background, future)
+}
+
+/// As [`wait`], but calls `meanwhile` first, while the future runs in the background.
+pub(crate) fn wait_after<F>(py: Python<'_>, meanwhile: &Bound<'_, PyAny>, future: F) -> PyResult<F::Output>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    // Dropping the set ends the future, as after an exception.
+    let mut tasks = JoinSet::new();
+    wait(py, async { drop(tasks.spawn(future)) })?;
+    meanwhile.call0()?;
+    let output = wait(py, tasks.join_next())?.and_then(Result::ok);
+    output.ok_or_else(|| PyRuntimeError::new_err("a background task of the client has panicked"))
 }
 
 /// As [`wait`], for a call that moves this many floats and is complete when the future is.

@@ -24,6 +24,8 @@ from torch_models import ADAGRAD, Net, adagrad, batch
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
+from evershard._step.queue import StepQueue
+from evershard._torch.device import pooling
 from evershard._torch.grad import exchange
 from evershard._torch.pull import ahead
 from evershard.job import step_of
@@ -33,8 +35,9 @@ ROWS = 12
 
 
 @pytest.fixture(autouse=True)
-def sums_are_in_the_background(monkeypatch):
+def sums_and_outputs_are_in_the_background(monkeypatch):
     monkeypatch.setattr(exchange, "HALVED_FLOATS_MIN", 0)
+    monkeypatch.setattr(pooling, "BACKGROUND_FLOATS_MIN", 0)
     est.timings(reset=True)
 
 
@@ -106,6 +109,79 @@ def test_lookups_have_the_uncommitted_step_and_every_write_of_another_client(tea
     commit()
     assert team.table(name).pull(range(ROWS)).ravel().tolist() == stored.tolist()
     assert waits() == 1
+
+
+def until_pulled(cluster, count):
+    deadline = time.monotonic() + 60
+    while cluster.stats()["rows_pulled"] < count:
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+@pytest.mark.parametrize("is_reply_late", [False, True])
+@pytest.mark.parametrize("events", ["", "commit", "write", "write commit", "commit write"])
+def test_a_micro_batch_pulls_its_rows_again_only_after_another_write(
+    private, name, tmp_path, held, monkeypatch, events, is_reply_late
+):
+    """The events come between a pull and its lookup. With a late reply, the worker does not know of the commit."""
+    few = torch.arange(2000, 2010)
+    many = torch.arange(1000)
+    loader = [few] * 5 + [many] + [few] * 3 + [many] + [few] * 2
+    module = counter(private, name)
+    with est.Run(private, name, module, overlap=True, directory=tmp_path) as run, private._another() as other:
+        actions = {
+            "write": lambda: other.table(name).add([1], [[100.0]]),
+            "commit": lambda: step_of(run.optimizer.worker).queue.drain(),
+        }
+        for at, ids in enumerate(in_step(run, loader, itertools.cycle([False] * 3 + [True]))):
+            if at == 8:
+                before = private.stats()["rows_pulled"]
+            with monkeypatch.context() as patch:
+                if at == 9:
+                    until_pulled(private, before + 1000)
+                    for event in events.split():
+                        actions[event]()
+                    if is_reply_late:
+                        patch.setattr(StepQueue, "is_committing", True)
+                rows = run.model(ids)
+            if at == 9:
+                assert rows.flatten().tolist() == [1, 101 if "write" in events else 1] + [1] * 998
+                assert (private.stats()["rows_pulled"] - before >= 2000) == ("write" in events)
+            (-rows).sum().backward()
+
+
+@pytest.fixture
+def private(binary):
+    """No other test's jobs or tables write to its logs."""
+    with es.local(1, 2, durability="memory") as cluster:
+        yield cluster
+
+
+def test_a_lookup_after_a_failed_commit_has_none_of_its_rows(small, name):
+    module = counter(small, name)
+    # Rows that do not exist would be pulled again anyway.
+    ids = torch.arange(1000)
+    module.table.assign(ids, torch.zeros(1000, 1))
+    gate = threading.Event()
+    before = 0
+    with pytest.raises(ZeroDivisionError), small.job(name, 1).worker(0) as worker:
+        BeforeSending(worker, lambda: gate.wait(60) / 0)
+        optimizer = est.Optimizer(module, worker)
+        for at, _ in enumerate(est.pipeline(module, [ids] * 9, overlap=True)):
+            if at == 7:
+                until_pulled(small, before + 1500)
+                gate.set()
+                with pytest.raises(ZeroDivisionError):
+                    step_of(worker).queue.drain()
+                seen = module(ids).unique().tolist()
+                raise ZeroDivisionError
+            before = small.stats()["rows_pulled"]
+            (-module(ids)).sum().backward()
+            if at % 3 == 2:
+                optimizer.step()
+                optimizer.zero_grad()
+                worker.tick()
+    assert seen == [3]
 
 
 @pytest.fixture
@@ -247,6 +323,7 @@ def test_bits_survive_server_kills_splits_and_checkpoints(binary, tmp_path, seed
 
 def train_ranks(cluster, home, runs):
     exchange.HALVED_FLOATS_MIN = 0
+    pooling.BACKGROUND_FLOATS_MIN = 0
     held = HeldCommits(setattr)
     ends = [*itertools.islice(step_ends(1), 23), True]
     for label, options, fatal_batch in runs:

@@ -31,7 +31,7 @@ use crate::apply::{Applier, PushRefusal, ShardScope, Target, validate_push};
 use crate::read::{Marks, ReadError, Reader};
 use crate::state::{
     AppliedState, AwaitedCuts, NonFiniteJournal, Prefetches, Rows, ScanId, ScrubResult, ShardError,
-    scan_begin, scan_run,
+    StepEntries, scan_begin, scan_run,
 };
 
 /// A replica's state machine.
@@ -51,6 +51,7 @@ pub struct ShardMachine {
     pub(crate) backlog: Mutex<Backlog>,
     pub(crate) work: Work,
     pub overlap: Overlap,
+    pub step_entries: StepEntries,
     non_finite_events: NonFiniteJournal,
     pub(super) awaited_cuts: AwaitedCuts,
     pub(super) local_scans: AtomicU64,
@@ -106,6 +107,7 @@ impl ShardMachine {
             backlog: Mutex::default(),
             work: Work::default(),
             overlap: Overlap::default(),
+            step_entries: StepEntries::default(),
             non_finite_events: NonFiniteJournal::default(),
             awaited_cuts: AwaitedCuts::default(),
             local_scans: AtomicU64::new(0),
@@ -371,6 +373,7 @@ impl ShardMachine {
                     rows: &self.rows,
                     non_finite_events: &self.non_finite_events,
                     cuts: &self.awaited_cuts,
+                    step_entries: &self.step_entries,
                     index,
                     term: entry.position.term,
                     time_ms: *time_ms,

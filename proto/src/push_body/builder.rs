@@ -77,6 +77,8 @@ pub struct PushBodyBuilder {
     bytes: BytesMut,
     /// Of its sections, ascending.
     tables: Vec<u32>,
+    /// The checksum of the first sections, and where they end.
+    hashed: Option<(crc32fast::Hasher, usize)>,
 }
 
 impl PushBodyBuilder {
@@ -97,7 +99,7 @@ impl PushBodyBuilder {
         bytes.put_bytes(0, HEADER_BYTES);
         bytes[0] = KIND_PUSH;
         bytes[1] = PUSH_VERSION;
-        PushBodyBuilder { headroom, bytes, tables: Vec::new() }
+        PushBodyBuilder { headroom, bytes, tables: Vec::new(), hashed: None }
     }
 
     /// Adds a section of `keys` and gives the place for its payload (`keys.len() x encoding.row_bytes(dim)` bytes, to
@@ -203,6 +205,13 @@ impl PushBodyBuilder {
         self.section(table, Operation::Clear, Encoding::F32, 0, None, &[]);
     }
 
+    /// Computes the checksum of the sections so far, while they are in the processor's cache. Sealing then skips them.
+    pub fn hash_sections(&mut self) {
+        let (hasher, end) = self.hashed.get_or_insert_with(|| (crc32fast::Hasher::new(), HEADER_BYTES));
+        hasher.update(&self.bytes[*end..]);
+        *end = self.bytes.len();
+    }
+
     /// Bytes so far.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -251,6 +260,11 @@ impl PushBodyBuilder {
         self.bytes[24..32].copy_from_slice(&clock.to_le_bytes());
         let mark = if self.bytes[1] == PUSH_VERSION_IDS { SECTIONS_OF_IDS } else { 0 };
         self.bytes[32..36].copy_from_slice(&(self.tables.len() as u32 | mark).to_le_bytes());
-        set_checksum(&mut self.bytes);
+        let Some((mut sections, end)) = self.hashed.take() else { return set_checksum(&mut self.bytes) };
+        sections.update(&self.bytes[end..]);
+        let mut whole = crc32fast::Hasher::new();
+        whole.update(&self.bytes[8..HEADER_BYTES]);
+        whole.combine(&sections);
+        self.bytes[4..8].copy_from_slice(&whole.finalize().to_le_bytes());
     }
 }

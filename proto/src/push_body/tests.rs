@@ -35,6 +35,23 @@ fn sample() -> Bytes {
 }
 
 #[test]
+fn hashing_sections_early_changes_no_byte() {
+    let body = |hashed_after: &[u32]| {
+        let mut builder = PushBodyBuilder::new(0);
+        for table in 1..4 {
+            builder.section(table, Operation::Gradient, Encoding::F32, 2, None, &[7, 8]).fill(table as u8);
+            if hashed_after.contains(&table) {
+                builder.hash_sections();
+            }
+        }
+        builder.finish(4, 5, 6)
+    };
+    for hashed_after in [&[1][..], &[3], &[1, 2], &[1, 2, 3]] {
+        assert_eq!(body(hashed_after), body(&[]), "{hashed_after:?}");
+    }
+}
+
+#[test]
 fn round_trip() {
     let bytes = sample();
     let body = PushBody::parse(&bytes).expect("a body of our own");

@@ -174,6 +174,8 @@ class StepQueue:
             for call in calls:
                 call()
             handle.tick(cursor, progress)
+            if early is not None:
+                early.confirm()
 
         self._release_holds()
         if self._add(send, cursor) and early is not None and announced is None:

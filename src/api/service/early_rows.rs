@@ -73,7 +73,7 @@ impl Changes {
         }
         let (marks, rows) = (if is_partial { merge.marks.into() } else { Bytes::new() }, merge.rows.freeze());
         let index = stored.index.min(self.index);
-        ShardRows { rows_crc32: crc32fast::hash(&rows), rows, marks, index, ..stored }
+        ShardRows { rows_crc32: crc32fast::hash(&rows), rows, marks, index, step_entries: 0, ..stored }
     }
 }
 

@@ -9,7 +9,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use evershard_node::replica::Replicas;
 use evershard_proto::limits::{PULL_REPLY_BYTES_MAX, PULL_SECTIONS_MAX, PULL_SHARDS_MAX};
-use evershard_proto::v1::{ErrorKind, PullManyReply, PullReply, PullRequest, ShardPull, ShardRows};
+use evershard_proto::v1::{
+    ErrorKind, PullManyReply, PullReply, PullRequest, ShardPull, ShardRows, StepIdentity,
+};
 use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::join_all;
 use tokio_util::task::AbortOnDropHandle;
@@ -75,6 +77,7 @@ impl Puller {
             keys: request.keys,
             newer_than: if since > 0 { vec![since] } else { Vec::new() },
             absent_is_newer: request.changed_since > 0,
+            counted_step: None,
         };
         let ShardRows { index, rows, rows_crc32, marks, encodings, .. } =
             self.pull_shard(tenant, pull, request.accepts_half).await?;
@@ -135,6 +138,7 @@ impl Puller {
         accepts_half: bool,
     ) -> Result<ShardRows, RequestError> {
         let group = pull.group;
+        let counted_step = pull.counted_step;
         let replica = self.replicas.shard(group)?;
         let terms = ReadTerms::new(group, pull.consistency, pull.max_staleness_ms, pull.min_index)?;
         check_sections(&pull)?;
@@ -162,7 +166,9 @@ impl Puller {
             finished.await.map_err(lost)?.map_err(|error| read_error(group, &error))?
         };
         self.consistency.after_read(&replica, &terms, reply.index)?;
-        Ok(reply)
+        let count = |of: StepIdentity| replica.machine.step_entries.count_up_to(of.job, of.step, reply.index);
+        let step_entries = counted_step.map_or(0, count);
+        Ok(ShardRows { step_entries, ..reply })
     }
 }
 

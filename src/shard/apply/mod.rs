@@ -56,7 +56,7 @@ pub use step_parts::{Division, StepParts};
 pub use step_sum::{EqualRanges, NonFiniteStepEvent, PartBody, StepSum};
 
 pub use crate::state::ShardScope;
-use crate::state::{AppliedState, AwaitedCuts, NonFiniteJournal, Rows, ShardError};
+use crate::state::{AppliedState, AwaitedCuts, NonFiniteJournal, Rows, ShardError, StepEntries};
 
 /// Applies one shard's commands; keeps the buffers that pushes need.
 #[derive(Debug, Default)]
@@ -75,6 +75,8 @@ pub struct Target<'a> {
     pub(crate) non_finite_events: &'a NonFiniteJournal,
     /// Who waits for cuts: no state, and nothing depends on it.
     pub(crate) cuts: &'a AwaitedCuts,
+    /// Not replicated, and no entry's result depends on it.
+    pub(crate) step_entries: &'a StepEntries,
     /// As in the shard metadata before the entry.
     pub(crate) arithmetic: Arithmetic,
     /// The entry's index.
@@ -158,10 +160,14 @@ impl Applier {
             ShardCommand::Schema { table, dropped } => Ok(schema::apply(target, &table, dropped)),
             ShardCommand::Scrub { scrub_id } => Ok(scrub::apply(target, scrub_id)),
             ShardCommand::Step { job, step, part, of, body } => {
+                target.step_entries.note(job, step, target.index);
                 let part = step::StepPart { job, step, part, of, body };
                 step::apply(target, &mut self.push, &part)
             }
-            ShardCommand::Prepared(entry) => step::apply_prepared(target, &mut self.push, entry),
+            ShardCommand::Prepared(entry) => {
+                target.step_entries.note(entry.job, entry.step, target.index);
+                step::apply_prepared(target, &mut self.push, entry)
+            }
             ShardCommand::Evict { table, rows, .. } => evict::apply(target, &mut self.push, table, &rows),
             ShardCommand::Cut { checkpoint, above, is_recorded } => {
                 Ok(cut::apply(target, cut::Cut { checkpoint, above, is_recorded }))

@@ -19,6 +19,7 @@ pub(crate) mod scan_begin;
 mod scan_outcome;
 pub(crate) mod scan_run;
 mod scans;
+mod step_entries;
 pub(crate) mod sweep;
 mod table_entry;
 
@@ -47,5 +48,6 @@ pub use rows::Schemas;
 pub use rows::{Rows, ShardScope};
 pub(crate) use scan_outcome::ScanId;
 pub use scan_outcome::{ScrubResult, SkipReason};
+pub use step_entries::StepEntries;
 pub(crate) use sweep::Demand;
 pub(crate) use table_entry::TableEntry;

@@ -2,14 +2,43 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use evershard_proto::v1::{StepIdentity, WorkerIdentity};
 use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 
 use crate::batch::get_row;
 use crate::bound::Bound;
-use crate::pull::{AfterStep, PullOptions, Pulled, Wanted, pull_each};
+use crate::log_ends::LogEnds;
+use crate::pull::{PullOptions, Pulled, Wanted, pull_each};
 use crate::{Error, Table};
+
+/// One attempt of a worker at a BSP step. A repeated step may have other gradients, so attempts are compared by address.
+#[derive(Debug)]
+pub(crate) struct Attempt {
+    pub(crate) worker: WorkerIdentity,
+    pub(crate) step: u64,
+    is_committed: AtomicBool,
+}
+
+impl Attempt {
+    pub(crate) fn new(worker: WorkerIdentity, step: u64) -> Self {
+        Attempt { worker, step, is_committed: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn confirm(&self) {
+        self.is_committed.store(true, Ordering::Release);
+    }
+
+    fn is_committed(&self) -> bool {
+        self.is_committed.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn identity(&self) -> StepIdentity {
+        StepIdentity { job: self.worker.job, step: self.step }
+    }
+}
 
 /// A local copy of the rows for a fixed list of ids. Refresh it early to overlap the pull with other work,
 /// and again just before use to fetch the rows that have changed.
@@ -22,15 +51,25 @@ pub struct CachedRows {
     /// only for one recovery epoch and table number.
     indexes: Arc<BTreeMap<u64, u64>>,
     valid_for: (u64, u32),
-    /// If `rows` have the result of a step that may not have committed: its number, and the indexes that it was computed from.
-    pub(crate) early: Option<(u64, Arc<BTreeMap<u64, u64>>)>,
+    /// Whether the last refresh has succeeded.
+    is_complete: bool,
+    /// The step whose result `rows` may have, although it may not have committed.
+    early: Option<Arc<Attempt>>,
 }
 
 impl CachedRows {
     /// Creates an empty copy. Call [`CachedRows::refresh`] to fill it.
     #[must_use]
     pub fn new(table: Table, ids: Vec<u64>) -> Self {
-        CachedRows { table, ids, rows: Vec::new(), indexes: Arc::default(), valid_for: (0, 0), early: None }
+        CachedRows {
+            table,
+            ids,
+            rows: Vec::new(),
+            indexes: Arc::default(),
+            valid_for: (0, 0),
+            is_complete: false,
+            early: None,
+        }
     }
 
     /// Makes the rows equal to what [`Table::pull`] would return now, and returns how many were transferred. Rows that do
@@ -65,22 +104,51 @@ impl CachedRows {
     pub fn into_rows(self) -> Vec<f32> {
         self.rows
     }
+
+    /// Whether a refresh at the time of `ends` would have changed nothing. `ends` must be of the same client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_current(&self, ends: &LogEnds) -> bool {
+        match &self.early {
+            None => self.has_entries(ends, &ends.last),
+            Some(attempt) => attempt.is_committed() && self.is_current_after(attempt, ends),
+        }
+    }
+
+    /// Whether the rows have the result of `attempt`, and every other write up to `ends`.
+    pub(crate) fn is_current_after(&self, attempt: &Arc<Attempt>, ends: &LogEnds) -> bool {
+        self.early.as_ref().is_some_and(|own| Arc::ptr_eq(own, attempt))
+            && ends.step == Some(attempt.identity())
+            && self.has_entries(ends, &ends.last_outside_step)
+    }
+
+    fn has_entries(&self, ends: &LogEnds, last: &BTreeMap<u64, u64>) -> bool {
+        self.is_complete
+            && self.valid_for == (ends.recovery_epoch, self.table.number())
+            && self.indexes.iter().all(|(group, own)| last.get(group).is_some_and(|last| last <= own))
+    }
 }
 
-/// `copies` are of one client, and not empty. A call with `after_step` keeps their indexes, so the next one
-/// transfers the step's rows again.
+/// `copies` are of one client, and not empty. With `after`, they get the result of that step.
 pub(crate) fn refresh_together<'a>(
     copies: &'a mut [&mut CachedRows],
-    after_step: AfterStep,
+    after: Option<&'a Arc<Attempt>>,
 ) -> BoxFuture<'a, Result<Pulled, Error>> {
     Box::pin(async move {
         let inner = Arc::clone(&copies[0].table.bound.inner);
+        let after_step = after.map(|attempt| (attempt.worker, attempt.step));
         loop {
             let epoch = inner.routing.recovery_epoch();
             let (mut used, mut wanted, mut outputs) = (Vec::new(), Vec::new(), Vec::new());
             for copy in copies.iter_mut() {
-                let CachedRows { table, ids, rows, indexes, valid_for, early } = &mut **copy;
-                *early = None;
+                let CachedRows { table, ids, rows, indexes, valid_for, is_complete, early } = &mut **copy;
+                *is_complete = false;
+                // No log entry replaces the early rows of a step that has failed.
+                let is_other = |own: &Arc<Attempt>| after.is_none_or(|after| !Arc::ptr_eq(own, after));
+                if early.as_ref().is_some_and(|own| is_other(own) && !own.is_committed()) {
+                    *indexes = Arc::default();
+                }
+                *early = after.cloned();
                 let number = table.number();
                 if std::mem::replace(valid_for, (epoch, number)) != (epoch, number) {
                     *indexes = Arc::default();
@@ -102,10 +170,9 @@ pub(crate) fn refresh_together<'a>(
             if inner.routing.recovery_epoch() == epoch {
                 let indexes = Arc::new(std::mem::take(&mut pulled.indexes));
                 for copy in copies {
-                    match after_step {
-                        Some((_, step)) => copy.early = Some((step, Arc::clone(&indexes))),
-                        None => copy.indexes = Arc::clone(&indexes),
-                    }
+                    // The commit of early rows comes after these indexes, so a later refresh transfers them again.
+                    copy.indexes = Arc::clone(&indexes);
+                    copy.is_complete = true;
                 }
                 return Ok(pulled);
             }

@@ -4,19 +4,19 @@
 //! workers of the job must restart if one does.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_proto::key::id_of;
 use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{AnnounceStepRequest, AnnouncedParts, WorkerIdentity};
+use evershard_proto::v1::{AnnounceStepRequest, AnnouncedParts, StepIdentity};
 use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 
-use crate::cached_rows::refresh_together;
+use crate::cached_rows::{Attempt, refresh_together};
 use crate::group_call::{GroupCall, To};
-use crate::pull::{PullOptions, Wanted, pull_each};
-use crate::{CachedRows, Client, Error, Table, Worker};
+pub use crate::log_ends::LogEnds;
+use crate::{CachedRows, Client, Error, Worker};
 
 /// A shard that has not heard the announcement by then answers pulls after the commit.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
@@ -25,8 +25,7 @@ const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 pub struct EarlyStep {
     client: Client,
-    worker: WorkerIdentity,
-    step: u64,
+    attempt: Arc<Attempt>,
     shards: Vec<AnnouncedParts>,
 }
 
@@ -39,7 +38,19 @@ impl EarlyStep {
         let table =
             routing.known().filter(|known| known.routing.cluster_version >= CLUSTER_VERSION_IDENTITY)?;
         let shards = worker.contribution.as_ref()?.announcement(routing, &table)?;
-        Some(EarlyStep { client, worker: worker.identity(), step: worker.clock(), shards })
+        let attempt = Arc::new(Attempt::new(worker.identity(), worker.clock()));
+        Some(EarlyStep { client, attempt, shards })
+    }
+
+    /// For [`LogEnds::of`].
+    #[must_use]
+    pub fn identity(&self) -> StepIdentity {
+        self.attempt.identity()
+    }
+
+    /// Records that the step's tick has succeeded. Rows that were pulled early then count as stored rows.
+    pub fn confirm(&self) {
+        self.attempt.confirm();
     }
 
     /// Tells every shard that this worker pushes no more in the step. Pulls are answered early once all workers have.
@@ -59,8 +70,8 @@ impl EarlyStep {
             let call = |group| GroupCall { operation: "announce a step to", group, to: To::Leader, deadline };
             let request = |shards| {
                 Request::AnnounceStep(AnnounceStepRequest {
-                    worker: Some(self.worker),
-                    step: self.step,
+                    worker: Some(self.attempt.worker),
+                    step: self.attempt.step,
                     shards,
                 })
             };
@@ -83,42 +94,32 @@ impl EarlyStep {
     /// Starts on the work of [`EarlyStep::pull`] before the rows are needed. That call reports any error that lasts.
     /// Returns whether a shard has waited for the commit.
     pub async fn pull_ahead(&self, copies: &mut [CachedRows]) -> bool {
-        let after = Some((self.worker, self.step));
+        let after = Some(&self.attempt);
         !copies.is_empty()
             && refresh_together(&mut Vec::from_iter(copies), after).await.is_ok_and(|pulled| pulled.waited)
     }
 
-    /// The log index of each shard now, which it reports with one row of `table`.
-    ///
-    /// # Errors
-    /// As [`crate::Table::pull`].
-    pub async fn indexes(&self, table: &Table) -> Result<BTreeMap<u64, u64>, Error> {
-        let inner = &self.client.inner;
-        let routing = inner.routing.table(inner.deadline()).await?;
-        let ids = Vec::from_iter(routing.shards.iter().map(|shard| id_of(table.number(), shard.range_start)));
-        let wanted = [Wanted::all((table.number(), table.name()), table.dim(), &ids)];
-        Ok(pull_each(inner, &wanted, PullOptions::default(), |_, _, _| {}).await?.indexes)
+    /// Whether [`EarlyStep::pull`] would leave the copy as it is.
+    #[must_use]
+    pub fn is_current(&self, copy: &CachedRows, ends: &LogEnds) -> bool {
+        copy.is_current_after(&self.attempt, ends)
     }
 
     /// Returns the rows of each copy after the step, and whether a shard has waited for the commit. It transfers only what the
     /// copies lack. The worker must tick meanwhile, because shards that cannot know the result answer when they have applied it.
     ///
-    /// What was pulled ahead for this step is used if it misses no write up to the `indexes`.
+    /// What was pulled ahead for this step is used if it misses no write up to `ends`.
     ///
     /// # Errors
     /// As [`crate::Table::pull`]; FENCED. The copies must be of one client.
     pub async fn pull(
         &self,
         mut copies: Vec<CachedRows>,
-        indexes: &BTreeMap<u64, u64>,
+        ends: &LogEnds,
     ) -> Result<(Vec<Vec<f32>>, bool), Error> {
-        let is_current = |(group, index): (&u64, &u64)| indexes.get(group).is_some_and(|now| now <= index);
-        let is_due = |copy: &&mut CachedRows| {
-            copy.early.as_ref().is_none_or(|(step, then)| *step != self.step || !then.iter().all(is_current))
-        };
+        let is_due = |copy: &&mut CachedRows| !self.is_current(copy, ends);
         let mut due = Vec::from_iter(copies.iter_mut().filter(is_due));
-        let waited =
-            !due.is_empty() && refresh_together(&mut due, Some((self.worker, self.step))).await?.waited;
+        let waited = !due.is_empty() && refresh_together(&mut due, Some(&self.attempt)).await?.waited;
         Ok((copies.into_iter().map(CachedRows::into_rows).collect(), waited))
     }
 }

@@ -59,6 +59,7 @@ mod job_call;
 pub mod launch;
 #[doc(hidden)]
 pub mod local_state;
+mod log_ends;
 pub mod metrics;
 #[doc(hidden)]
 pub mod mirror;

@@ -17,6 +17,8 @@ from evershard._torch.device.pooling import (
     gather,
     pool,
     pool_ahead,
+    pool_on_arrival,
     private_memory,
+    receive_output,
     sum_gradients,
 )

@@ -15,6 +15,9 @@ from evershard._torch.compat import private
 from evershard._torch.device.bus import Shipment
 from evershard.arrays import as_ids
 
+#: A smaller output is made at its lookup, in less time than another thread would cost.
+BACKGROUND_FLOATS_MIN = 1 << 18
+
 
 class Embedder(Protocol):
     """What this layer needs of an embedding module."""
@@ -44,6 +47,8 @@ class Distinct:
     terms: dict[str, Any] | None = None
     #: Their pull, if an exact pipeline has started it.
     ahead: RowsAhead | None = None
+    #: That pull, if it also makes the lookup's output.
+    pooled_by: RowsAhead | None = None
     #: Their values, if a stale pipeline has pulled them. The first use takes them.
     rows: np.ndarray | None = None
     #: The push that sent these rows in its first stage.
@@ -130,6 +135,23 @@ def pool_ahead(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> None:
     """Makes the outputs now, and keeps each for the next `pool` of its lookup."""
     for (pooling, _), output in zip(lookups, pool(lookups)):
         pooling.found.gathered = output
+
+
+def pool_on_arrival(module: Embedder, found: Distinct) -> None:
+    """Has the pull of a large lookup make its output too. `receive_output` gets that, unless the rows change."""
+    is_large = len(found.inverse) * found.table.dim >= BACKGROUND_FLOATS_MIN
+    if found.ahead is not None and is_large and module.pools_natively() and not module.has_bags:
+        found.ahead.pool(Pooling(found, found.inverse.shape))
+        found.pooled_by = found.ahead
+
+
+def receive_output(found: Distinct) -> None:
+    """Follows the read of the lookup's rows."""
+    output = None if found.pooled_by is None else found.pooled_by.take_output()
+    found.pooled_by = None
+    if output is not None:
+        buffer, start = output
+        found.gathered = torch.from_numpy(buffer[start:].reshape(len(found.inverse), found.table.dim))
 
 
 def gather(lookups: Iterable[tuple[Embedder, Distinct, np.ndarray]]) -> None:

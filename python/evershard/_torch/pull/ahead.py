@@ -3,7 +3,8 @@
 One thread finds the next batch's distinct ids, and pulls and pools their rows. Another sums gradients and starts their
 pushes. A stale pull of a BSP job runs after one tick and before the next, so it lacks exactly one step.
 With ``overlap=True`` the moment of that pull changes no result: its rows carry their log indexes, and the lookup pulls
-what has changed since, including a step that is still committing (early.py). Only one batch's rows are held ahead.
+what has changed since, including a step that is still committing (early.py). Between the micro-batches of a step,
+nothing else changes as a rule, so the lookup first asks whether anything has. Only one batch's rows are held ahead.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import torch
 
 from evershard._evershard import EarlyStep, PendingPush, RowsAhead
 from evershard._step.threads import Lane, Local, Task
-from evershard._torch.device import Distinct, find_distinct, gather
+from evershard._torch.device import Distinct, find_distinct, gather, pool_on_arrival, receive_output
 from evershard._torch.pull.early import Meanwhile, Part
 from evershard._torch.pull.early import read as read_early
 from evershard._torch.pull.methods import Methods
@@ -51,6 +52,15 @@ class _Carried(NamedTuple):
     call: object
     writes: int | None
     progress: tuple
+
+
+class _Terms(NamedTuple):
+    """How the reader thread pulls a batch."""
+
+    staleness: int
+    #: The committing step, if the rows are wanted with its result.
+    step: EarlyStep | None
+    expects_same_rows: bool
 
 
 class Batch:
@@ -114,6 +124,11 @@ class Engine:
     def accumulates(self) -> bool:
         """Whether one of the last two batches has ended without a step."""
         return len(set(self._clocks)) < len(self._clocks)
+
+    @property
+    def expects_same_rows(self) -> bool:
+        """Whether rows that were pulled ahead are probably current at their lookup. It affects only speed."""
+        return any(self.workers.values()) and self.accumulates
 
     def close(self) -> None:
         self._methods.close()
@@ -180,10 +195,18 @@ class Engine:
         ticks = self._ticks_before(batch)
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
-        batch.task = self._reader.submit(_fetch, batch.prediction, self.staleness, pushes, ticks, pulled)
+        terms = _Terms(self.staleness, self._committing_step(), self.expects_same_rows)
+        batch.task = self._reader.submit(_fetch, batch.prediction, terms, pushes, ticks, pulled)
         for worker in self.workers if self.staleness else ():
             step_of(worker).queue.hold(pulled)
             worker.job.cluster._deferred.add_queue(step_of(worker).queue)
+
+    def _committing_step(self) -> EarlyStep | None:
+        """The step whose result the next micro-batch needs, if it is still committing."""
+        if not self.expects_same_rows or len(self.clusters) != 1:
+            return None
+        queues = next(iter(self.clusters))._deferred.committing()
+        return queues[0].early_step if len(queues) == 1 else None
 
     def _ticks_before(self, batch: Batch) -> list[Callable[[], bool]]:
         """What the pull of the next batch waits for."""
@@ -247,7 +270,7 @@ def summed(items: list[tuple]) -> list[tuple]:
 
 def _fetch(
     prediction: Prediction,
-    staleness: int,
+    terms: _Terms,
     pushes: list[PendingPush],
     ticks: list[Callable[[], bool]],
     pulled: threading.Event,
@@ -264,22 +287,26 @@ def _fetch(
             return {}
         for cluster in {one.table.cluster for one in found}:
             # The lookup repeats a pull that failed, unless the fresher rows would change the bits of a BSP job.
-            with contextlib.suppress(*(() if ticks and staleness else (EvershardError,))):
-                _pull(cluster, [one for one in found if one.table.cluster is cluster and not one.terms], staleness)
+            with contextlib.suppress(*(() if ticks and terms.staleness else (EvershardError,))):
+                wanted = [one for one in found if one.table.cluster is cluster and not one.terms]
+                _pull(cluster, wanted, terms.staleness, terms.step)
     finally:
         pulled.set()
     gather([(module, one, one.rows) for (module, _), one in zip(keys, found) if one.rows is not None])
+    for (module, _), one in zip(keys, found) if terms.expects_same_rows else ():
+        pool_on_arrival(module, one)
     return dict(zip(keys, found))
 
 
-def _pull(cluster: Any, wanted: list[Distinct], staleness: int) -> None:
+def _pull(cluster: Any, wanted: list[Distinct], staleness: int, step: EarlyStep | None) -> None:
     native = cluster._unsettled()
     requests = [(found.table._in(cluster, native), found.ids) for found in wanted]
     if staleness:
         for found, rows in zip(wanted, native.pull_many(requests)):
             found.rows = rows.reshape(-1, found.table.dim)
     else:
-        for found, pull in zip(wanted, RowsAhead.start(requests, [])):
+        pulls = RowsAhead.start(requests, []) if step is None else step.pull_ahead(requests)
+        for found, pull in zip(wanted, pulls):
             found.ahead = pull
 
 
@@ -356,6 +383,9 @@ def read(cluster: Any, parts: Sequence[Part]) -> list[torch.Tensor]:
 def read_settled(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | None = None) -> list[np.ndarray]:
     """As `read`, after `settle`. It may call `meanwhile` while the rows are on their way."""
     rows: list[Any] = [None] * len(parts)
+    pooled = [found for _, _, found in parts if found is not None and found.pooled_by is not None]
+    # `meanwhile` would allocate outputs that are on their way already.
+    meanwhile = None if pooled else meanwhile
     early, late, uncommitted = {}, [], read_early(cluster, parts, meanwhile)
     for at, (table, ids, found) in enumerate(parts):
         if at in uncommitted:
@@ -371,21 +401,35 @@ def read_settled(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | Non
             late.append(at)
     if early or late:
         with Span("pull"):
-            for at, flat in zip(early, RowsAhead.take(list(early.values()), True) if early else ()):
+            for at, flat in zip(early, _take(cluster, list(early.values()), meanwhile) if early else ()):
                 rows[at] = flat.reshape(-1, parts[at][0].dim)
             for at, values in zip(late, cluster.pull_many([parts[at][:2] for at in late]) if late else ()):
                 rows[at] = values
+    for found in pooled:
+        receive_output(found)
     return rows
+
+
+def _take(cluster: object, pulls: list[RowsAhead], meanwhile: Meanwhile | None) -> list[np.ndarray]:
+    engine = engine_of(cluster)
+    if engine is not None and engine.expects_same_rows:
+        return RowsAhead.take_unchanged(pulls, meanwhile)
+    return RowsAhead.take(pulls, True)
 
 
 def pull_ahead(step: EarlyStep) -> None:
     """Asks for the next batch's rows as this step leaves them."""
     batch = state.engines[-1].upcoming if state.engines else None
     if batch is not None and batch.task is not None and batch.task.done() and batch.task.exception() is None:
-        started = [found.ahead for found in batch.found.values() if found.ahead is not None]
+        started = [(found, found.ahead) for found in batch.found.values() if found.ahead is not None]
         # A pull after a step goes to one cluster.
         if started and len(state.engines[-1].clusters) == 1:
-            step.pull_ahead(started)
+            # After an interrupt, the lookups pull anew.
+            for found, _ in started:
+                found.ahead = None
+                found.pooled_by = None
+            for (found, _), pull in zip(started, step.pull_ahead([pull for _, pull in started])):
+                found.ahead = pull
 
 
 def discard_carried() -> None:

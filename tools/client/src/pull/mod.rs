@@ -13,7 +13,7 @@ use bytes::Bytes;
 use evershard_proto::limits::PULL_PART_BYTES;
 use evershard_proto::precision::Precision;
 use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
-use evershard_proto::v1::{Consistency, ErrorKind, PullReply, WorkerIdentity};
+use evershard_proto::v1::{Consistency, ErrorKind, PullReply, StepIdentity, WorkerIdentity};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -79,12 +79,23 @@ pub(crate) struct Wanted<'a> {
     pub(crate) may_be_removed: bool,
     /// The same for all tables of a pull.
     pub(crate) after_step: AfterStep,
+    /// For [`Pulled::last_outside_step`]. The same for all tables of a pull.
+    pub(crate) counted_step: Option<StepIdentity>,
 }
 
 impl<'a> Wanted<'a> {
     /// All rows of these ids.
     pub(crate) fn all((table, name): (u32, &'a str), dim: usize, ids: &'a [u64]) -> Self {
-        Wanted { table, name, dim, ids, newer_than: None, may_be_removed: false, after_step: None }
+        Wanted {
+            table,
+            name,
+            dim,
+            ids,
+            newer_than: None,
+            may_be_removed: false,
+            after_step: None,
+            counted_step: None,
+        }
     }
 }
 
@@ -95,6 +106,8 @@ pub(crate) struct Pulled {
     pub(crate) exists: Vec<Vec<u8>>,
     /// By group: every row of the group reflects at least this log index.
     pub(crate) indexes: BTreeMap<u64, u64>,
+    /// By group: the last log entry that may not belong to [`Wanted::counted_step`].
+    pub(crate) last_outside_step: BTreeMap<u64, u64>,
     /// Distinct rows that travelled.
     pub(crate) rows: usize,
     /// Whether a shard has waited for the commit of [`Wanted::after_step`].
@@ -190,6 +203,7 @@ async fn pull_once(
     let marking = Marking {
         want_exists: options.want_exists || options.absent == Absent::Zeros,
         absent_is_newer: wanted.iter().any(|table| table.may_be_removed),
+        counted_step: wanted[0].counted_step,
     };
     let mut asking = Asking { inner, terms, marking, deadline: *deadline, after_step: wanted[0].after_step };
     let (mut pieces, mut asked) = (cutter.finish().into_iter(), FuturesUnordered::new());
@@ -226,6 +240,10 @@ async fn pull_once(
             let index = pulled.indexes.entry(piece.group).or_insert(answer.index);
             *index = answer.index.min(*index);
             pulled.waited |= answer.waited;
+            if marking.counted_step.is_some() {
+                let last = pulled.last_outside_step.entry(piece.group).or_default();
+                *last = answer.index.saturating_sub(answer.step_entries).max(*last);
+            }
             runs.extend(piece.runs(answer));
         }
         // One table's output fits the processor's cache, while those of all tables do not.

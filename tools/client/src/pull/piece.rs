@@ -4,7 +4,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use evershard_proto::limits::{PULL_PART_BYTES, PULL_SECTIONS_MAX};
 use evershard_proto::precision::Precision;
-use evershard_proto::v1::{PullReply, PullRequest, ShardPull, ShardRows};
+use evershard_proto::v1::{PullReply, PullRequest, ShardPull, ShardRows, StepIdentity};
 
 use crate::batch::Batch;
 use crate::routing_cache::RoutingTable;
@@ -32,11 +32,12 @@ pub(super) struct Piece {
     pub(super) bytes: usize,
 }
 
-/// Which marks a pull asks for beside the rows.
+/// What a pull asks for beside the rows.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Marking {
     pub(super) want_exists: bool,
     pub(super) absent_is_newer: bool,
+    pub(super) counted_step: Option<StepIdentity>,
 }
 
 /// Collects the keys of one table after another into pieces.
@@ -127,13 +128,17 @@ impl Piece {
             keys: self.keys.clone(),
             newer_than: if self.may_be_partial() { indexes.collect() } else { Vec::new() },
             absent_is_newer: marking.absent_is_newer,
+            counted_step: marking.counted_step,
             ..ShardPull::default()
         }
     }
 
-    /// The request that every release understands, if the piece has only one section.
+    /// The request that every release understands, if the piece has only one section and counts no step.
     pub(super) fn plain_request(&self, marking: Marking) -> Option<PullRequest> {
         let [Section { table, newer_than, .. }] = self.sections[..] else { return None };
+        if marking.counted_step.is_some() {
+            return None;
+        }
         let (newer_than, changed_since) =
             if marking.absent_is_newer { (0, newer_than) } else { (newer_than, 0) };
         Some(PullRequest {
@@ -173,8 +178,8 @@ impl Piece {
         if answer.rows_crc32 != crc32fast::hash(&answer.rows) {
             return Err("rows were corrupted in transit".into());
         }
-        let ShardRows { index, rows, marks, waited, .. } = answer;
-        Ok(Answer { index, rows, marks, is_partial, sections, waited })
+        let ShardRows { index, rows, marks, waited, step_entries, .. } = answer;
+        Ok(Answer { index, rows, marks, is_partial, sections, waited, step_entries })
     }
 
     /// Divides its checked answer by section.
@@ -202,6 +207,7 @@ pub(super) struct Answer {
     /// How each section's rows are encoded, and their bytes.
     pub(super) sections: Vec<(Precision, usize)>,
     pub(super) waited: bool,
+    pub(super) step_entries: u64,
 }
 
 /// The part of a [`Piece`] and of its [`Answer`] that belongs to one section.
@@ -231,7 +237,7 @@ mod tests {
     use super::*;
     use crate::routing_cache::table_for_tests;
 
-    const PLAIN: Marking = Marking { want_exists: false, absent_is_newer: false };
+    const PLAIN: Marking = Marking { want_exists: false, absent_is_newer: false, counted_step: None };
 
     fn cut(tables: &[(usize, Vec<u64>)], routing: &RoutingTable, joins_tables: bool) -> Vec<Piece> {
         let mut cutter = Cutter::new(routing, joins_tables);

@@ -35,6 +35,9 @@ use crate::routing_cache::RoutingTable;
 /// much of the servers' memory as others, and servers make room between two messages.
 const REMOVED_BYTES_MAX: usize = 16 << 20;
 
+/// From this size on, hashing a message while it is in the cache saves more than joining two checksums costs.
+const HASHED_BYTES_MIN: usize = 64 << 10;
+
 /// A message to be, and the ids in it.
 #[derive(Debug)]
 pub(super) struct Packed {
@@ -68,6 +71,9 @@ impl Packed {
         fill(&mut self.builder, encoder, batch, (&part.distinct, ids.as_deref()), lr)?;
         self.ids.extend(part.distinct.iter().map(|d| id_of(*d)));
         self.sections += 1;
+        if self.builder.len() >= HASHED_BYTES_MIN {
+            self.builder.hash_sections();
+        }
         Ok(())
     }
 

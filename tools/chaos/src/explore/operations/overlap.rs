@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use evershard::early_step::EarlyStep;
+use evershard::early_step::{EarlyStep, LogEnds};
 use evershard::{CachedRows, Table};
 use tokio::time::sleep;
 
@@ -25,8 +25,10 @@ pub(super) async fn beside<T>(
         let rows = async {
             if number % 7 < 4 {
                 step.pull_ahead(&mut copies).await;
+                // As a later micro-batch, which may find the step partly applied.
+                sleep(Duration::from_millis(number % 11 * 2)).await;
             }
-            step.pull(copies, &step.indexes(table).await?).await
+            step.pull(copies, &LogEnds::of(table, Some(step.identity())).await?).await
         };
         tokio::join!(step.announce(), rows).1.ok()?.0.pop()
     };
