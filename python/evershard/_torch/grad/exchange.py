@@ -281,11 +281,12 @@ def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: D
     is_overlapped = any(engine.workers.values())
     if world_size() and not is_overlapped:
         return None
-    # After the last pass of an overlapped step, the training thread has nothing else to do.
+    # After the last pass of an overlapped step, the training thread has nothing else to do. After the others, small
+    # sums cost it less than sharing the GIL would.
     may_idle = is_overlapped and not grads.copied
     is_small = sum(map(torch.numel, originals)) < HALVED_FLOATS_MIN
     are_pooled = all(one.pooling for one in requests)
-    if may_idle and is_small and are_pooled and not engine.accumulates:
+    if may_idle and is_small and are_pooled:
         sums = _sums(requests, grads)
         return PendingSums(None, None, lambda: sums, are_own=True)
     on_host = [grad for grad in originals if grad.is_cpu] if grads.copied else originals
