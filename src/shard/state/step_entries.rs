@@ -1,7 +1,7 @@
 //! Remembers the last consecutive log entries that belong to one BSP step.
 //!
-//! A worker that has pulled the step's result early can then tell the commit from other writes. This is not replicated state:
-//! a replica that has forgotten it only makes workers pull again.
+//! A worker that has pulled the step's result early can then distinguish the commit from other writes.
+//! This is not replicated state: without it, workers only pull their rows again.
 
 use parking_lot::Mutex;
 

@@ -4,7 +4,7 @@ One thread finds the next batch's distinct ids, and pulls and pools their rows. 
 pushes. A stale pull of a BSP job runs after one tick and before the next, so it lacks exactly one step.
 With ``overlap=True`` the moment of that pull changes no result: its rows carry their log indexes, and the lookup pulls
 what has changed since, including a step that is still committing (early.py). Between the micro-batches of a step,
-nothing else changes as a rule, so the lookup first asks whether anything has. Only one batch's rows are held ahead.
+other writes are rare, so the lookup first checks the shards' logs for any. Only one batch's rows are held ahead.
 """
 
 from __future__ import annotations
@@ -424,7 +424,7 @@ def pull_ahead(step: EarlyStep) -> None:
         started = [(found, found.ahead) for found in batch.found.values() if found.ahead is not None]
         # A pull after a step goes to one cluster.
         if started and len(state.engines[-1].clusters) == 1:
-            # After an interrupt, the lookups pull anew.
+            # If this call is interrupted, the lookups pull their rows again.
             for found, _ in started:
                 found.ahead = None
                 found.pooled_by = None
