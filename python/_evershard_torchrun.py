@@ -18,6 +18,6 @@ def handler_factory() -> Callable[[RendezvousParameters], RendezvousHandler]:
 
 
 def _create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
-    from evershard._run.launcher.handler import Handler
+    from evershard._launch.launcher.handler import Handler
 
     return Handler(parameters)

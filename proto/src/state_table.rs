@@ -1,6 +1,6 @@
 //! The layout of the table that holds a job's local state as bytes. It is a stored format.
 //!
-//! Each float holds three bytes as an integer, which is exact and finite. `python/evershard/_resume/table.py` writes the same
+//! Each float holds three bytes as an integer, which is exact and finite. `python/evershard/_local_state/table.py` writes the same
 //! layout, and both are tested against `proto/golden/state-table.txt`.
 //!
 //! ```text

@@ -25,8 +25,8 @@ _LAYERS = {
     "layers": "buffers compiled_layers dense dense_layer in_place lookahead members modules restarts rows state "
     "weight",
     "model": "collections convert mapped materialize opening plain_models pruning saving",
-    "optim": "kept_state mistakes optimizer optimizer_state patches rebuilding schedulers",
-    "data": "batches dataset lockstep pipeline stand_in trainers",
+    "optim": "kept_state optimizer optimizer_state patches rebuilding schedulers",
+    "data": "batches dataset lockstep pipeline stand_in",
 }
 _RENAMED = {"convert": "conversion", "materialize": "materialization", "pipeline": "pipelining"}
 MOVED = {

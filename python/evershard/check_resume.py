@@ -35,10 +35,11 @@ import signal
 import sys
 import traceback
 
-from evershard._check import sandbox, servers
-from evershard._check.comparison import Comparison
-from evershard._check.starts import STOP_SIGNALS, Failed, Script
-from evershard._check.startup import evershard_test_files as files
+from evershard._sandbox import sandbox
+from evershard._sandbox.startup import evershard_test_files as files
+from evershard._tools.check import servers
+from evershard._tools.check.comparison import Comparison
+from evershard._tools.check.starts import STOP_SIGNALS, Failed, Script
 from evershard.errors import EvershardError
 
 __all__: list[str] = []

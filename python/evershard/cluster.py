@@ -22,7 +22,7 @@ from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 import numpy as np
 
 from evershard import _evershard, _seat, ctl
-from evershard._check import sandbox
+from evershard._sandbox import sandbox
 from evershard.arrays import CountedIds, as_ids
 from evershard._step import restores
 from evershard._step.queue import Backlog

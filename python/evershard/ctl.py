@@ -21,7 +21,7 @@ from urllib.parse import unquote, urlparse
 import numpy as np
 
 from evershard import _fence
-from evershard._check import sandbox
+from evershard._sandbox import sandbox
 from evershard.binary import find_binary
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
 

@@ -33,7 +33,7 @@ import inspect
 from numbers import Integral
 from typing import Any, Optional, Sequence, Tuple, TypeVar, Union
 
-from evershard._check import sandbox
+from evershard._sandbox import sandbox
 from evershard.errors import InvalidArgument
 from evershard.schedules import Schedule
 

@@ -17,7 +17,7 @@ import tempfile
 import time
 from typing import Any, Optional, Sequence
 
-from evershard._check import sandbox
+from evershard._sandbox import sandbox
 from evershard.binary import find_binary, find_server
 from evershard.cluster import Cluster, _unpickle
 from evershard.errors import EvershardError, InvalidArgument, Unavailable

@@ -42,17 +42,17 @@ import shlex
 import sys
 from pathlib import Path
 
-from evershard._resume import rescue
-from evershard._slurm import say
-from evershard._slurm.checkpoints import Checkpoints
-from evershard._slurm.claim import LOCK, Busy, Superseded
-from evershard._slurm.commits import Commits
-from evershard._slurm.directory import Directory
-from evershard._slurm.job import SlurmJob
-from evershard._slurm.requeues import TallyFile
-from evershard._slurm.servers import Servers
-from evershard._slurm.stop import Interrupted, Stop
-from evershard._slurm.training import Command, train
+from evershard._local_state import rescue
+from evershard._tools.slurm import say
+from evershard._tools.slurm.checkpoints import Checkpoints
+from evershard._tools.slurm.claim import LOCK, Busy, Superseded
+from evershard._tools.slurm.commits import Commits
+from evershard._tools.slurm.directory import Directory
+from evershard._tools.slurm.job import SlurmJob
+from evershard._tools.slurm.requeues import TallyFile
+from evershard._tools.slurm.servers import Servers
+from evershard._tools.slurm.stop import Interrupted, Stop
+from evershard._tools.slurm.training import Command, train
 from evershard.cluster import Cluster
 from evershard.errors import EvershardError, InvalidArgument
 

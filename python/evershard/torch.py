@@ -12,15 +12,16 @@ from typing import Any
 
 from evershard._torch.optim import patches, Optimizer
 from evershard.launch import Launch, from_environment, job_from_environment
-from evershard._resume.call import resume
-from evershard._run.ranks.forking.entry import restart_here
+from evershard._local_state.call import resume
+from evershard._launch.forking.entry import restart_here
 from evershard._run.ranks.launch import init_process_group
 from evershard._run.reading import load
 from evershard._run.run import Run
-from evershard._run.trainers.choosing import run_trainer
+from evershard._frameworks.choosing import run_trainer
 from evershard._torch.grad import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
-from evershard._torch.data import PartitionDataset, pipeline, pipeline_trainer
+from evershard._torch.data import PartitionDataset, pipeline
+from evershard._frameworks.pipelines import pipeline_trainer
 from evershard._torch.layers import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup
 from evershard._torch.pull import Prefetch, Prefetched
 from evershard._torch.layers import Rows, ids_of  # noqa: F401 - existing import paths

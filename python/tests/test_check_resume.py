@@ -79,7 +79,7 @@ with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
 #: Runs the check with a `Popen` that forks the script.
 RELAY = """
 import multiprocessing, os, runpy, signal, sys, types
-from evershard._check import starts
+from evershard._tools.check import starts
 
 class Forked:
     def __init__(self, command, env, stdout, **_):

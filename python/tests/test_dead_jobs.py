@@ -25,8 +25,8 @@ from test_torch_resume import Box, crash
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
-from evershard._resume import call
-from evershard._resume.store import Record
+from evershard._local_state import call
+from evershard._local_state.store import Record
 from evershard._run.ranks import peers, watchdog
 from evershard._run.stored.membership import Membership
 from evershard.job import step_of

@@ -21,10 +21,10 @@ from torch import nn
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
-from evershard._resume import call
-from evershard._resume.frozen import keeping, pages, uploads
-from evershard._resume.snapshot import Snapshot
-from evershard._resume.table import StateTable
+from evershard._local_state import call
+from evershard._local_state.frozen import keeping, pages, uploads
+from evershard._local_state.snapshot import Snapshot
+from evershard._local_state.table import StateTable
 from evershard._step.hooks import Slot
 from evershard.job import step_of
 

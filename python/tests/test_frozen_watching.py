@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
-from evershard._resume.frozen import pages, watching
-from evershard._resume.frozen.checksums import checksums_of
-from evershard._resume.frozen.watching import Watcher
+from evershard._local_state.frozen import pages, watching
+from evershard._local_state.frozen.checksums import checksums_of
+from evershard._local_state.frozen.watching import Watcher
 
 SIZE = 1 << 18
 needs_pages = pytest.mark.skipif(pages.of_process() is None, reason="this kernel does not report written pages")

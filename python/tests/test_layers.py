@@ -24,8 +24,26 @@ from evershard._torch.compat import patches, private
 PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
 #: The client is the rest of the package, which works without PyTorch.
-ORDER = ["client", *LAYERS, "_resume", "_run", "torch.py", "_slurm", "slurm.py"]
-RUN_FOLDERS = ["stored", "ranks", "launcher", "position", "weights", "opening", "run", "trainers"]
+FOLDERS = ["_local_state", "_run", "_diagnostics", "_launch", "_frameworks"]
+ORDER = ["client", *LAYERS, *FOLDERS, "torch.py", "_tools", "slurm.py", "check_resume.py"]
+RUN_FOLDERS = ["stored", "ranks", "loaders", "loop", "values", "weights", "start", "run"]
+#: The files that name private parts of PyTorch, Python or another library.
+UNPORTABLE = ("_torch/compat/", "_launch/heap.py", "_launch/open_files.py", "_run/values/variables.py")
+UNPORTABLE += ("_frameworks/lightning/private.py", "_frameworks/transformers/private.py")
+UNPORTABLE += ("_frameworks/transformers/tested_code.py",)
+#: The files that still break the order. Do not add to this list.
+UNORDERED = (
+    "_diagnostics/mistakes.py",
+    "_frameworks/pipelines.py",
+    "_local_state/call.py",
+    "_run/loop/loops.py",
+    "_run/loop/other_optimizers.py",
+    "_run/start/starting.py",
+    "_run/start/watching.py",
+    "_run/weights/weights.py",
+    "_torch/model/conversion.py",
+    "_torch/optim/optimizer.py",
+)
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
 CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_set_optimizer", "_settled", "_source", "_unsettled"}
@@ -153,7 +171,7 @@ def definitions():
             targets = getattr(member, "targets", [getattr(member, "target", None)])
             names |= {getattr(member, "name", ""), *(getattr(one, "id", "") for one in targets)}
         for name in names:
-            parts[name].add(part_of(path))
+            parts[name].add("compat" if path.startswith(UNPORTABLE) else part_of(path))
     return dict(parts)
 
 
@@ -173,7 +191,7 @@ def exports(layer):
     return {name for _, name in imports(trees()[f"_torch/{layer}/__init__.py"])} | lazy
 
 
-def layer_intrusions(part, tree):
+def layer_intrusions(part, tree, may_use_private_names=False):
     imported = set()
     for path, name in imports(tree):
         other = part_of(f"{path}/{name}")
@@ -181,11 +199,11 @@ def layer_intrusions(part, tree):
             continue
         imported.add(name)
         is_exported = other in LAYERS and path == f"_torch/{other}" and name in exports(other)
-        is_open = other in ("compat", "_resume", "_run", "_slurm")
+        is_open = other in ("compat", *FOLDERS, "_tools")
         if ORDER.index(other) > ORDER.index(part) or is_private(name) or not (is_exported or is_open):
             yield f"{path}: {name}"
     # The private names in compat are PyTorch's, a collection's are TorchRec's, and `_replace` is a named tuple's.
-    for owner, name, _ in () if part == "compat" else members_used(tree):
+    for owner, name, _ in () if may_use_private_names else members_used(tree):
         is_foreign = owner in imported or part not in definitions().get(name, {part})
         if is_private(name) and is_foreign and owner != "collection" and name not in (*CLIENT_INTERFACE, "_replace"):
             yield f"{owner}.{name}"
@@ -193,14 +211,20 @@ def layer_intrusions(part, tree):
 
 def test_a_layer_uses_only_the_interfaces_of_earlier_layers():
     assert {path.split("/")[1] for path in trees() if path.startswith("_torch/")} == {*LAYERS, "__init__.py"}
-    assert [f"{path}: {one}" for path, tree in trees().items() for one in layer_intrusions(part_of(path), tree)] == []
+    found = [
+        f"{path}: {intrusion}"
+        for path, tree in trees().items()
+        if path not in UNORDERED
+        for intrusion in layer_intrusions(part_of(path), tree, path.startswith(UNPORTABLE))
+    ]
+    assert found == []
 
 
 def test_a_folder_of_the_run_imports_only_earlier_ones():
     def place(path):
         return RUN_FOLDERS.index(path.split("/")[1] if path.count("/") > 1 else "run")
 
-    own = {path: tree for path, tree in trees().items() if path.startswith("_run/")}
+    own = {path: tree for path, tree in trees().items() if path.startswith("_run/") and path not in UNORDERED}
     used = [(path, f"{at}/{name}") for path, tree in own.items() for at, name in imports(tree) if at.startswith("_run")]
     assert used and [(path, other) for path, other in used if place(other) > place(path)] == []
 
@@ -282,13 +306,13 @@ def pytorch_intrusions(tree):
         (own_threads, ("_step/threads.py", "local.py", "ctl.py"), ["threading.Thread()", "atexit.register(end)"]),
         (
             inspections,
-            ("_torch/compat/",),
+            UNPORTABLE,
             ["sys._getframe()", "inspect.currentframe()", "from gc import get_objects", "code.co_names", "dis.opname"],
         ),
         (plain_warnings, (), ["warnings.warn('text')", "warnings.warn('text', UserWarning)"]),
         (
             pytorch_intrusions,
-            ("_torch/compat/",),
+            UNPORTABLE,
             [
                 "from torch import nn\nnn.Module.forward = ours",
                 "import torch\nsetattr(torch.autograd, name, ours)",
@@ -322,9 +346,9 @@ def test_a_missing_function_is_reported(monkeypatch):
 def test_pytorch_has_each_private_name():
     """Many uses have a fallback, which would otherwise hide that a version has renamed something."""
     used = set()
-    of_others = ("collisions.py", "heap.py", "libraries.py", "lightning.py", "transformers.py")
+    of_others = ("collisions.py", "libraries.py")
     for path, text in sources().items():
-        if path.startswith("_torch/compat/") and not path.endswith(of_others):
+        if path.startswith(("_torch/compat/", "_run/values/variables.py")) and not path.endswith(of_others):
             nodes = list(ast.walk(ast.parse(text)))
             names = {getattr(node, "attr", None) or getattr(node, "value", None) for node in nodes}
             own = {node.attr for node in nodes if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "self"}

@@ -24,8 +24,8 @@ from test_torch_resume import Box, count, crash, team  # noqa: F401
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
-from evershard._resume import call, mirror, store
-from evershard._resume.table import StateTable
+from evershard._local_state import call, mirror, store
+from evershard._local_state.table import StateTable
 from evershard._step.hooks import Slot, Tick
 from evershard.job import step_of
 

@@ -21,8 +21,8 @@ from test_whole_job import SEEDS
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import call
-from evershard._resume.store import Store
+from evershard._local_state import call
+from evershard._local_state.store import Store
 from evershard.job import step_of
 
 HOST_POINTS = ("after begin", "before mirror", "after mirror", "after tick", "before upload")

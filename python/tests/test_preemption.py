@@ -22,10 +22,10 @@ from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import objects, seals
-from evershard._resume.copies import Copies
-from evershard._resume.snapshot import Snapshot
-from evershard._resume.state import State
+from evershard._local_state import objects, seals
+from evershard._local_state.copies import Copies
+from evershard._local_state.snapshot import Snapshot
+from evershard._local_state.state import State
 from evershard._step.hooks import Slot
 from evershard.job import step_of
 

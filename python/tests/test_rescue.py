@@ -16,9 +16,9 @@ from teams import eventually
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import rescue
-from evershard._resume.copies import Copies
-from evershard._resume.state import State
+from evershard._local_state import rescue
+from evershard._local_state.copies import Copies
+from evershard._local_state.state import State
 
 
 def train(endpoints, home, stop_at):

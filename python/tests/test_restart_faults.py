@@ -26,10 +26,10 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import call
-from evershard._run.opening import tables
+from evershard._local_state import call
 from evershard._run.ranks import meeting
 from evershard._run.ranks.roll_call import RollCall
+from evershard._run.start import tables
 
 LEASE = 3
 #: In their order. Before "arrived", the others cannot tell a frozen rank from one that is still on its way.

@@ -14,8 +14,8 @@ import pytest
 from teams import eventually
 from test_run import team  # noqa: F401
 
-from evershard._run.ranks.forking import orders
-from evershard._run.ranks.forking.orders import Action, Finding, Order, Report
+from evershard._launch.forking import orders
+from evershard._launch.forking.orders import Action, Finding, Order, Report
 from evershard._torch.compat import exit_status
 
 # ruff: noqa: F811
@@ -295,7 +295,7 @@ def test_deleted_temporary_files_are_made_again(job):
 def test_native_threads_are_named_at_the_first_start(job):
     job.run("""
         import ctypes
-        from evershard._run.ranks.forking import parent
+        from evershard._launch.forking import parent
         libc, threads = ctypes.CDLL(None), [ctypes.c_ulong(), ctypes.c_ulong()]
         for thread in threads:
             libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)

@@ -27,9 +27,9 @@ from test_run_life import loop, open_run, stored
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
+from evershard._launch.forking import head, head_threads, orders
+from evershard._launch.forking.orders import Action, Order, Report
 from evershard._run.ranks import processes
-from evershard._run.ranks.forking import head, head_threads, orders
-from evershard._run.ranks.forking.orders import Action, Order, Report
 
 # ruff: noqa: F811
 

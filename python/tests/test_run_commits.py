@@ -28,7 +28,7 @@ from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
-from evershard._run.position import loop
+from evershard._run.loop import loop
 
 # ruff: noqa: F811
 

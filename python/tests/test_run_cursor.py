@@ -20,9 +20,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import call
-from evershard._run.opening import catching_up
-from evershard._run.position.cursor import Cursor, decode
+from evershard._local_state import call
+from evershard._run.start import catching_up
+from evershard._run.stored.cursor import Cursor, decode
 
 # ruff: noqa: F811
 

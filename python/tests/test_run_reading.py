@@ -12,7 +12,7 @@ from test_run_life import loop, new_model, open_run, stored, train
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
-from evershard._resume.store import Store
+from evershard._local_state.store import Store
 
 # ruff: noqa: F811
 

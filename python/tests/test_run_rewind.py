@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
-from evershard._check import sandbox
+from evershard._sandbox import sandbox
 
 # ruff: noqa: F811
 

@@ -15,7 +15,8 @@ from torch.utils import data
 from torch.utils.data import DataLoader
 
 import evershard as es
-from evershard._run.position import kept_iterator, loop, replays, seeking
+from evershard._run.loaders import kept_iterator, replays, seeking
+from evershard._run.loop import loop
 from evershard._torch.data import batches
 
 # ruff: noqa: F811

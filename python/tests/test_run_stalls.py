@@ -12,7 +12,7 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard._run.position import stalls
+from evershard._diagnostics import stalls
 from evershard._run.ranks.reports import Reports
 
 # ruff: noqa: F811

@@ -25,9 +25,9 @@ from test_run_life import loop, open_run, stored
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import keeper
-from evershard._resume.store import Store
-from evershard._resume.table import StateTable
+from evershard._local_state import keeper
+from evershard._local_state.store import Store
+from evershard._local_state.table import StateTable
 from evershard._run.ranks import launch, links, meeting, processes, start_watch
 from evershard._run.stored import slurm_tasks
 from evershard._run.stored.channel import Channel

@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LambdaLR, SequentialLR, StepLR
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Sampler, Subset
 
 import evershard.torch as est
-from evershard._run.position import census, unkept
+from evershard._run.values import census, unkept
 
 # ruff: noqa: F811
 BATCHES = IDS.split(4)

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import evershard as es
-from evershard._check import sandbox
-from evershard._check.startup import evershard_test_files as files
+from evershard._sandbox import sandbox
+from evershard._sandbox.startup import evershard_test_files as files
 
 NAMES = ["a", "b", "link", "twin", "d", "d/a", "d/e", "d/e/a", "new", "new/a"]
 OPERATIONS = [

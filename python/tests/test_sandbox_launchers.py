@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from evershard._check import sandbox
-from evershard._check.startup import evershard_test_launchers as launchers
+from evershard._sandbox import sandbox
+from evershard._sandbox.startup import evershard_test_launchers as launchers
 
 PROGRAMS = ["docker", "kubectl", "ray", "sbatch", "srun", "ssh"]
 #: It has the entry points of Ray, and says which address it would join.

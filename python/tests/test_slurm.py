@@ -12,10 +12,10 @@ import types
 import pytest
 
 import evershard as es
-from evershard._slurm.directory import Directory
-from evershard._slurm.job import Start, State, parse_state
-from evershard._slurm.requeues import Cause, Ending, Tally, TallyFile
-from evershard._slurm.servers import place, settings_for
+from evershard._tools.slurm.directory import Directory
+from evershard._tools.slurm.job import Start, State, parse_state
+from evershard._tools.slurm.requeues import Cause, Ending, Tally, TallyFile
+from evershard._tools.slurm.servers import place, settings_for
 
 JOB = """JobId=7 JobName=x JobState=TIMEOUT Requeue=0
    JobState=RUNNING Reason=None Dependency=(null)
@@ -130,7 +130,7 @@ def job(id="7", task=None, restarts=0):
 
 
 def test_a_directory_says_why_a_job_cannot_use_it(tmp_path, monkeypatch):
-    monkeypatch.setattr("evershard._slurm.directory.state_of", {"7": "RUNNING"}.get)
+    monkeypatch.setattr("evershard._tools.slurm.directory.state_of", {"7": "RUNNING"}.get)
     (tmp_path / "data").mkdir(mode=0o777)
     with Directory(tmp_path / "data", job(task="0"), False), pytest.raises(es.Conflict, match="job 7 is using"):
         Directory(tmp_path / "data", job("8"), False)

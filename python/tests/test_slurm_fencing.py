@@ -16,10 +16,10 @@ import pytest
 from teams import eventually
 
 import evershard as es
-from evershard._slurm import takeover
-from evershard._slurm.claim import Busy, Claim, Superseded
-from evershard._slurm.directory import Directory
-from evershard._slurm.job import Start
+from evershard._tools.slurm import takeover
+from evershard._tools.slurm.claim import Busy, Claim, Superseded
+from evershard._tools.slurm.directory import Directory
+from evershard._tools.slurm.job import Start
 from evershard.binary import find_server
 from evershard.local import free_ports
 

@@ -3,8 +3,8 @@
 from pathlib import Path
 from types import SimpleNamespace
 
-from evershard._resume import table
-from evershard._resume.table import Note, StateTable, Stored
+from evershard._local_state import table
+from evershard._local_state.table import Note, StateTable, Stored
 
 GOLDEN = Path(__file__).parents[2] / "proto/golden/state-table.txt"
 

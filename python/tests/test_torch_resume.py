@@ -19,10 +19,10 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard._resume import call, codec, copier, copies, digests, seals
-from evershard._resume.keeper import Keeper
-from evershard._resume.state import State
-from evershard._resume.store import Store
+from evershard._local_state import call, codec, copier, copies, digests, seals
+from evershard._local_state.keeper import Keeper
+from evershard._local_state.state import State
+from evershard._local_state.store import Store
 from evershard._step.hooks import Slot, Tick
 from evershard.job import step_of
 

@@ -17,7 +17,8 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch.compat import lightning, transformers
+from evershard._frameworks.lightning import private as lightning
+from evershard._frameworks.transformers import private as transformers
 
 ROOT = Path(__file__).parents[2]
 RULE = es.SGD(lr=0.1)

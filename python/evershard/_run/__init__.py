@@ -4,11 +4,11 @@ A restarted script runs from its first line again. The loops that it had finishe
 place when the script *arrives* where that state was saved. So the code before that place may run twice, but counts
 once::
 
-    Run(...)                      opening/parts.py converts the model, and joins the ranks
-    for epoch in run.epochs(3):   opening/starting.py loads the state; position/loops.py skips finished epochs
+    Run(...)                      start/parts.py converts the model, and joins the ranks
+    for epoch in run.epochs(3):   start/starting.py loads the state; loop/loops.py skips finished epochs
         ...                       a restart repeats this code, and then undoes its changes
-        for b in run.batches(x):  position/loop.py continues the loader, and the script has arrived
-            ...                   position/progress.py commits the step together with the position
+        for b in run.batches(x):  loop/loop.py continues the loader, and the script has arrived
+            ...                   loop/progress.py commits the step together with the position
 
 Each folder imports only from those above it:
 
@@ -20,5 +20,5 @@ Each folder imports only from those above it:
 * `opening`: from the arguments of `Run` to a loaded state.
 
 run.py and reading.py have the public interface. `trainers` builds on `Run`, for frameworks that own the loop, through
-opening/driver.py.
+start/driver.py.
 """

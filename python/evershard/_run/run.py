@@ -15,20 +15,20 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from evershard._resume.table import Note
-from evershard._run.opening.arguments import Arguments
-from evershard._run.opening.driver import Controls, Driver
-from evershard._run.opening.parts import Parts
-from evershard._run.opening.starting import Start
-from evershard._run.position import generators, seeking
-from evershard._run.position.kept_iterator import ItemCount, KeptIterator
-from evershard._run.position.loader_traits import is_stateful
-from evershard._run.position.loop import RunBatches, Source, leased_data
-from evershard._run.position.loops import Loops
-from evershard._run.position.position import BROKEN, INSIDE
-from evershard._run.position.progress import Progress
+from evershard._local_state.table import Note
+from evershard._run.loaders import generators, seeking
+from evershard._run.loaders.kept_iterator import ItemCount, KeptIterator
+from evershard._run.loaders.loader_traits import is_stateful
+from evershard._run.loop.loop import RunBatches, Source, leased_data
+from evershard._run.loop.loops import Loops
+from evershard._run.loop.progress import Progress
 from evershard._run.ranks import launch
+from evershard._run.start.arguments import Arguments
+from evershard._run.start.driver import Controls, Driver
+from evershard._run.start.parts import Parts
+from evershard._run.start.starting import Start
 from evershard._run.stored import description
+from evershard._run.stored.position import BROKEN, INSIDE
 from evershard._step.threads import AtExit
 from evershard._torch.data import Settings
 from evershard._torch.layers import DenseParameters

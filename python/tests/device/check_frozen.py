@@ -5,7 +5,7 @@ from on_device import DEVICE
 from test_frozen import MIB, Model, assert_same, layers, loaded, state_size, train
 
 import evershard as es
-from evershard._resume.frozen.checksums import checksums_of
+from evershard._local_state.frozen.checksums import checksums_of
 
 
 def on_host(model):

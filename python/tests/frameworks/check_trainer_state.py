@@ -15,7 +15,7 @@ from transformers_scripts import RULE, TOKENS, Crash, Unsized, finish, samples, 
 
 import evershard as es
 import evershard.torch as est
-from evershard._run.trainers.transformers_state import TrainerState
+from evershard._frameworks.transformers.state import TrainerState
 
 pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning")
 
@@ -158,7 +158,7 @@ def test_a_collator_continues_from_a_state_without_its_generator(small, name, tm
     current = TrainerState.state_dict
     with monkeypatch.context() as patch, pytest.raises(MemoryError):
         patch.setattr(TrainerState, "state_dict", older)
-        patch.setattr("evershard._run.trainers.transformers_data.generators_of_collator", lambda *_: {})
+        patch.setattr("evershard._frameworks.transformers.data.generators_of_collator", lambda *_: {})
         attempt(name, 2)
     assert_restarts_exactly(attempt, name, [4, 6])
 

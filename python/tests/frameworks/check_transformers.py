@@ -36,7 +36,7 @@ from transformers_scripts import (
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch.compat import transformers_code
+from evershard._frameworks.transformers import tested_code as transformers_code
 
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "distance", "greater_is_better": False}
 EACH_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
@@ -310,7 +310,7 @@ def test_the_log_has_the_trainers_rate_and_the_time_of_all_starts(small, name, t
 
     with monkeypatch.context() as patch, pytest.raises(MemoryError):
         clock = iter(range(0, 10**9, 1000))
-        patch.setattr("evershard._run.trainers.transformers_state.monotonic", lambda: next(clock))
+        patch.setattr("evershard._frameworks.transformers.state.monotonic", lambda: next(clock))
         attempt(2)
     *steps, summary = attempt(None)
     assert [line["learning_rate"] for line in steps] == pytest.approx([0.03, 0.02, 0.01])

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from transformers_scripts import RULE, TOKENS, trainer_in
 
 import evershard.torch as est
-from evershard._run.position import unkept
+from evershard._run.values import unkept
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,6 @@
 //! The part of a job's record of local state that the meta group does not read.
 //!
-//! This is a stored format, shared with `python/evershard/_resume/store.py`.
+//! This is a stored format, shared with `python/evershard/_local_state/store.py`.
 
 use std::cmp::Ordering;
 use std::ops::Range;

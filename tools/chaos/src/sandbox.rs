@@ -1,6 +1,6 @@
 //! Keeps the command of `--train` from its own cluster and checkpoint targets, and restores the files that it changes.
 //!
-//! `check_resume` uses the same directory, which `python/evershard/_check/sandbox.py` describes.
+//! `check_resume` uses the same directory, which `python/evershard/_sandbox/sandbox.py` describes.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -19,7 +19,7 @@ use crate::view::say;
 
 macro_rules! startup {
     ($name:literal) => {
-        ($name, include_str!(concat!("../../../python/evershard/_check/startup/", $name)))
+        ($name, include_str!(concat!("../../../python/evershard/_sandbox/startup/", $name)))
     };
 }
 

@@ -1,6 +1,6 @@
 //! Redirects a command under `check_resume` or `evershard-chaos run --train` to the test's cluster and directory.
 //!
-//! `python/evershard/_check/sandbox.py` describes that directory.
+//! `python/evershard/_sandbox/sandbox.py` describes that directory.
 
 use std::path::PathBuf;
 use std::{fs, io};

@@ -20,8 +20,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._resume.objects import Objects
-from evershard._resume.team import Team
+from evershard._local_state.objects import Objects
+from evershard._local_state.team import Team
 from evershard._run.ranks.divergence import Divergence
 from evershard._torch.compat import local_state, private
 from evershard._torch.grad import Remote, local_layers

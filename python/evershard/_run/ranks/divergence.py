@@ -6,8 +6,8 @@ import hashlib
 import json
 from typing import Any
 
-from evershard._resume.codec import Encoder
-from evershard._resume.team import Team
+from evershard._local_state.codec import Encoder
+from evershard._local_state.team import Team
 from evershard._run.stored.layers import plain_key
 from evershard._torch.grad import Remote
 

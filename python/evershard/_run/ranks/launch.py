@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from evershard._resume.team import Team
+from evershard._local_state.team import Team
 from evershard._run.ranks import meeting, start_watch
 from evershard._run.ranks.links import DEFAULT_SECONDS
 from evershard._run.stored import slurm_tasks

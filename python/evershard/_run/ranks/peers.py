@@ -10,8 +10,8 @@ import socket
 import threading
 from typing import Any
 
-from evershard._resume.table import Note, StateTable
-from evershard._resume.team import Team
+from evershard._local_state.table import Note, StateTable
+from evershard._local_state.team import Team
 from evershard._run.ranks import processes, start_watch
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.saved import workers_of

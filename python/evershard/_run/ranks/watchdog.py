@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable
 from typing import NoReturn
 
-from evershard._resume import sigterm
-from evershard._resume.keeper import Keeper
+from evershard._local_state import sigterm
+from evershard._local_state.keeper import Keeper
 from evershard._run.ranks import backstop
 from evershard._run.ranks.peers import Peers
 from evershard._run.ranks.reports import Reports, describe

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from evershard import ctl
-from evershard._resume.table import Note, StateTable
+from evershard._local_state.table import Note, StateTable
 from evershard.cluster import Cluster, connect
 from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, UnknownJob
 from evershard.local import local

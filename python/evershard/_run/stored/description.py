@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-from evershard._resume.table import Note, StateTable
+from evershard._local_state.table import Note, StateTable
 from evershard._run.stored.layers import key_of, plain_key
 from evershard._torch.layers import DenseParameters, Rows, counters, find_members
 from evershard._torch.tables import plain_integer

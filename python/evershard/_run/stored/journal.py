@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from evershard._resume.snapshot import pack, unpack
-from evershard._resume.table import ATTACHED, Note, StateTable, Stored
+from evershard._local_state.snapshot import pack, unpack
+from evershard._local_state.table import ATTACHED, Note, StateTable, Stored
 from evershard._torch.tables import upload
 from evershard.cluster import Cluster
 from evershard.errors import LocalStateLost

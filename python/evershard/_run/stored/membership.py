@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from evershard import _seat
-from evershard._resume.call import set_extended
-from evershard._resume.table import Note, StateTable
+from evershard._local_state.call import set_extended
+from evershard._local_state.table import Note, StateTable
 from evershard._run.stored import attempt, ownership, saved, slurm_tasks
 from evershard.errors import Conflict, EvershardError, Fenced, JobAborted, PartialPush, SessionExpired, UnknownTable
 from evershard.job import Job, Worker, fenced_writes, lease_of, set_lease_rule, silence_seconds, step_of

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from evershard import _evershard
-from evershard._resume.table import Note, StateTable
+from evershard._local_state.table import Note, StateTable
 from evershard.cluster import Cluster
 from evershard.errors import InvalidArgument
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 
-from evershard._resume.codec import decode
-from evershard._resume.frozen.fetching import Fetcher
-from evershard._resume.snapshot import Snapshot
-from evershard._resume.store import Record, unstored
-from evershard._resume.table import Note, StateTable, Stored
+from evershard._local_state.codec import decode
+from evershard._local_state.frozen.fetching import Fetcher
+from evershard._local_state.snapshot import Snapshot
+from evershard._local_state.store import Record, unstored
+from evershard._local_state.table import Note, StateTable, Stored
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.layers import plain_key
 from evershard.cluster import Cluster

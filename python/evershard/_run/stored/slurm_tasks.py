@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from evershard._resume.table import Note, StateTable
+from evershard._local_state.table import Note, StateTable
 from evershard.errors import EvershardError, InvalidArgument, UnknownTable
 
 #: How long a task waits for a second one, so that neither trains. A later one is still refused.

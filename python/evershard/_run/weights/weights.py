@@ -13,9 +13,10 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._resume.table import Note, Stored
-from evershard._resume.tracker import Tracker
-from evershard._run.position.progress import Progress
+from evershard._frameworks.transformers import other_trainers
+from evershard._local_state.table import Note, Stored
+from evershard._local_state.tracker import Tracker
+from evershard._run.loop.progress import Progress
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored import layers, saved
 from evershard._run.stored.journal import Journal
@@ -25,7 +26,7 @@ from evershard._run.weights.ending import Ending, differ
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
 from evershard._torch.layers import state as module_state
-from evershard._torch.optim import Optimizer, other_trainers
+from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import upload
 from evershard.errors import AlreadyClosed, EvershardError, Fenced, LoopWarning, StateWarning, Unavailable

@@ -8,4 +8,3 @@ from evershard._torch.data.batches import Batches
 from evershard._torch.data.dataset import PartitionDataset, partitions_of
 from evershard._torch.data.pipelining import Feed, Settings, pipeline
 from evershard._torch.data.stand_in import stand_in
-from evershard._torch.data.trainers import pipeline_trainer

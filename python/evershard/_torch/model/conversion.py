@@ -17,6 +17,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._frameworks.transformers import hugging_face
 from evershard._torch.compat import private
 from evershard._torch.grad import MAX_PULL_BYTES, Handle, local_layers, local_optimizers
 from evershard._torch.layers import (
@@ -31,7 +32,7 @@ from evershard._torch.layers import (
     restarts,
     ties,
 )
-from evershard._torch.model import hugging_face, plain_models
+from evershard._torch.model import plain_models
 from evershard._torch.model import subclasses as derived
 from evershard._torch.model.opening import Dynamic, check_initializer, has_generated_rows, open_table
 from evershard._torch.ranks import on_first_rank

@@ -16,6 +16,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._frameworks.lightning import rate_monitor
+from evershard._frameworks.transformers import other_trainers
 from evershard._step.rates import Rate
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
@@ -32,7 +34,7 @@ from evershard._torch.grad import (
 )
 from evershard._torch.layers import members_of
 from evershard._torch.optim import groups as script_groups
-from evershard._torch.optim import kept_state, optimizer_state, other_trainers, rate_monitor, schedulers
+from evershard._torch.optim import kept_state, optimizer_state, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
 from evershard._torch.ranks import Ranks, pace, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts

@@ -1,0 +1,156 @@
+"""`run_trainer`: the public entry."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from evershard._frameworks import kept, sources
+from evershard._frameworks.lightning import fit as lightning_fit
+from evershard._frameworks.transformers import train as transformers_train
+from evershard.cluster import Cluster
+
+_OPTIONS = (
+    "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
+    "checkpoints seek mirror keep data if_stopped harmless plain_files"
+)
+
+
+def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **options: Any) -> None:
+    """Makes the ``Trainer`` of Lightning or transformers train in a `Run`, so it continues exactly after a restart::
+
+        est.run_trainer(cluster, "ranking", trainer, es.Adagrad(lr=0.05), overlap=True)
+        trainer.fit(model, train_loader, val_loader)  # or trainer.train()
+
+    ``keep=`` lists more state for a restart to restore. A string names an attribute of the trainer, and a tuple names
+    attributes of another object. An entry may also be a dict, a list, a random generator, or an object with
+    ``state_dict()``::
+
+        est.run_trainer(cluster, "grpo", trainer, rule, keep=["_step", "_buffered_inputs", (callback, "best"), rng])
+
+    You can add plain values and generators at a restart, and a new stage starts them as the script sets them. Objects
+    with ``state_dict()`` follow the rules of `Run.keep`: each start needs the same ones in the same order.
+
+    A start that finds its run finished gives a `DataWarning` if its data or its trainer's arguments differ, as in the
+    next fold of a cross-validation. It compares the dataset's length and 16 samples, which it reads from the dataset's
+    lists, arrays or Arrow table. For other data, such as a stream, pass a name or a list of files, as in
+    ``data="fold-2"``, or a dataset to compare in its place.
+
+    **Lightning.** ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
+    ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers.
+
+    Besides what `Run` keeps, this keeps the trainer's counters, the values of ``self.log()``, and the ``state_dict()``
+    of the callbacks, the data module and the precision plugin. It also calls the module's ``on_save_checkpoint()`` at
+    each step, and keeps the keys that this adds. It keeps all metrics of torchmetrics in the module, so one that
+    collects an epoch's training samples, such as ``AUROC`` without ``thresholds``, makes each commit slower.
+
+    A callback that has both ``on_save_checkpoint()`` and ``on_load_checkpoint()`` gets such a call too, and the entries
+    that it adds or replaces are kept. Its checkpoint has only ``epoch``, ``global_step``, ``callbacks`` and a
+    ``state_dict`` without rows. If a hook fails with that, the fit continues with a `StateWarning`.
+    What such a call writes through ``open`` or ``torch.save`` replaces no file. It is kept with the step, and
+    ``on_load_checkpoint()`` reads it under the same path. If a hook adds no entry, and writes a file, starts a process
+    or uses the network, the run says so and stops these calls. To decide this yourself, give the callback the
+    attribute ``evershard_each_step``: True allows these calls everything, and False makes none.
+
+    A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
+    A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last
+    commit. So ``ModelCheckpoint`` may write a file again, as ``-v1``. With ``dirpath=None`` it keeps the directory of
+    the first start. With a new ``dirpath`` it writes there, and remembers its best files if the best one still exists.
+
+    Lightning's files have the rows of tables up to ``max_pull_bytes``. For larger or dynamic tables, each file names a
+    server-side checkpoint at the URL of ``checkpoints=``, which is deleted when Lightning removes or overwrites the
+    file. Without one, loading the file raises ``RuntimeError``, unless the run's tables are still at its step.
+
+    - Such a checkpoint is incremental, and named ``lightning-STEP-...``. If it fails, the fit warns and continues.
+      ``keep_last`` spares it, and ``checkpoint prune`` does not.
+    - The loading process reads the URL that the file names, with its own credentials, and needs space for the rows in
+      ``TMPDIR``. During ``ckpt_path=``, the cluster also holds a copy of the rows that change.
+    - ``load_from_checkpoint`` needs ``import evershard.torch``, memory for twice the tables, and no cluster. For
+      untrained rows from the meta device, it starts a temporary server. For an ``unbounded`` table, its error gives
+      the call of `load` to use instead.
+    - A module that opens its tables itself, outside a run, keeps the cluster's rows and warns.
+
+    Some of Lightning's callbacks need a change:
+
+    - To unfreeze an embedding with ``BaseFinetuning``, set its rate in ``optimizer.table_groups`` in
+      ``configure_optimizers()``. Tables with one rate share a group. Or keep it local, with
+      ``convert={"exclude": [...]}``, which ``BackboneFinetuning`` needs.
+    - For ``EMAWeightAveraging`` or ``StochasticWeightAveraging``, use `include_tables` instead of this function, and
+      convert in the module's ``setup()``. Each update of the average reads whole tables, so they must fit
+      ``max_pull_bytes``.
+    - ``LearningRateMonitor`` logs the tables' rate under ``pg1``.
+
+    A Slurm requeue writes no file, and the trainer loads none that Lightning finds by itself. After SIGTERM, the exit
+    status is 143. A deep copy of the trainer fits the same run.
+
+    It needs Lightning 2.5 or 2.6, one device or ``strategy="ddp"``, and one training loader, which is not of leased
+    data. It refuses ``ckpt_path=``, the ``Tuner``, ``fast_dev_run``, ``reload_dataloaders_every_n_epochs`` above 1, a
+    ``training_step(dataloader_iter)`` and a second ``fit()``. It refuses or warns of callbacks that average weights.
+
+    **transformers.** ``train()`` moves the embeddings to the cluster, and wraps the trainer's optimizer. The tables
+    take their rate and decay from `rule`, and follow the trainer's scheduler. One that the script passes in
+    ``optimizers=`` must be a new ``LambdaLR``.
+
+    Besides what `Run` keeps, this keeps ``trainer.state`` with its log, the running loss, the gradient scaler, the
+    ``state()`` of each ``ExportableState`` callback, and optimized parameters outside the model, such as those of a
+    loss. It also keeps the collator's random generators. Other attributes of callbacks and subclasses need ``keep=``.
+    Later edits to old entries of the log are not kept.
+
+    A step is committed just before ``on_step_end``. A restart repeats ``on_train_begin``, ``on_epoch_begin``, and all
+    since that commit, so an external logger may get a line twice. ``train_runtime`` and ``train_loss`` cover all
+    starts. A run that has trained loads no file for ``resume_from_checkpoint=``, and a new one refuses it.
+
+    A callback's stop finishes the run. To continue after a time limit, pass ``if_stopped="continue"``. The next start
+    then calls the hook that stopped the training once more, and trains on from the next batch unless that stops it
+    again. This covers stops in ``on_step_end``, ``on_epoch_end`` and ``on_save``, except by an ``ExportableState``, so
+    ``EarlyStoppingCallback`` is final. With this option, list the counters of a homemade one in ``keep=``. After
+    ``load_best_model_at_end``, the run needs the trainer's checkpoint of its last step. Without that, it warns and
+    continues from the best weights.
+
+    - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it. After
+      ``load_best_model_at_end``, it continues from the best weights.
+    - A restart may change the batch size and the accumulation if their product stays the same.
+    - The rule trains every table that requires a gradient, also one that the trainer's optimizer was not given.
+    - A subclass with a training loop of its own gets no run, and a `LoopWarning`.
+    - The trainer's files lack the rows of tables that were never in its memory, and are too large or dynamic. So
+      these cannot use ``load_best_model_at_end``.
+    - The trainer cannot move a model from the meta device. Before building it, call `convert` with the run's name and
+      ``if_exists="resume"``.
+
+    It needs transformers 5.27 and accelerate 1.16, with one device or DDP. Another version of transformers is tried,
+    with a note, if the methods of its training loop have the same code. It refuses DeepSpeed, FSDP, tensor
+    parallelism, ``nn.DataParallel``, ``auto_find_batch_size``, ``enable_jit_checkpoint``, ``ignore_data_skip``, LOMO,
+    layer-wise and schedule-free optimizers, ``hyperparameter_search()`` and a second ``train()``.
+
+    Args:
+        name, rule: as for `Run`.
+        trainer: has not started its training. It may be of a subclass.
+        options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
+            ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``, ``harmless``
+            and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and
+            ``if_stopped``. ``step_timeout`` also covers validation, and files except for their server-side checkpoints.
+
+    Raises:
+        TypeError: `trainer` is of another library. Use `include_tables` for those.
+        RuntimeError: the library's version is not supported.
+        ValueError: it has a setting that is refused, or has been given to this function or `pipeline_trainer` before.
+    """
+    if unknown := sorted(options.keys() - set(_OPTIONS.split())):
+        raise TypeError(f"run_trainer() has no argument {unknown[0]!r}: it takes {', '.join(_OPTIONS.split())}")
+    kept.check_entries(options.get("keep", []))
+    if options.get("if_stopped", "finish") not in ("finish", "continue"):
+        raise ValueError(f"if_stopped must be 'finish' or 'continue', not {options['if_stopped']!r}")
+    options["data"] = sources.checksum_of_name(options.get("data"))
+    if hasattr(trainer, "_evershard_pipeline"):
+        raise ValueError("this trainer has a pipeline already: call only run_trainer(), and once")
+    packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
+    if (lightning := next((one for one in packages if isinstance(trainer, one.Trainer)), None)) is not None:
+        if "if_stopped" in options:
+            raise TypeError("if_stopped= is for the Trainer of transformers: under Lightning, a stop is final")
+        lightning_fit.attach(trainer, lightning, cluster, name, rule, options)
+    elif isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ())):
+        transformers_train.attach(trainer, cluster, name, rule, options)
+    else:
+        kind = type(trainer).__name__
+        raise TypeError(f"run_trainer() needs a Trainer of Lightning or transformers, not a {kind}: use Run")
+    trainer._evershard_pipeline = True

@@ -1,0 +1,89 @@
+"""Refuses or reports, before training starts, what cannot work for the ``Trainer`` of transformers in a run."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+from evershard._frameworks.transformers import private as transformers
+from evershard._run.loaders import seeking
+from evershard._torch.compat import libraries
+from evershard._torch.grad import Handle, local_optimizers
+from evershard._torch.layers import Rows, state
+from evershard.errors import InvalidArgument, LoopWarning, OptimizerWarning
+
+_USE_DDP = "start one process for each device with torchrun, which uses DDP"
+#: Words in the names of optimizers that step during the backward pass, or swap the weights for an evaluation.
+_OTHER_OPTIMIZERS = ("layerwise", "lomo", "schedule_free")
+
+
+def check_trainer(trainer: Any) -> None:
+    args = trainer.args
+    kind = trainer.accelerator.distributed_type.value
+    is_split = args.parallelism_config is not None or trainer.is_distributed_loading_by_transformers
+    optim = str(getattr(args.optim, "value", args.optim))
+    for is_refused, what, remedy in (
+        (trainer.is_deepspeed_enabled or args.deepspeed, "DeepSpeed", f"remove deepspeed=, and {_USE_DDP}"),
+        (trainer.is_fsdp_enabled or args.fsdp, "FSDP", "remove fsdp=, or use FSDP2 in a loop of your own with Run"),
+        (is_split, "tensor, context or sequence parallelism", _USE_DDP),
+        (kind != "NO" and not kind.startswith("MULTI_"), f"accelerate's {kind}", _USE_DDP),
+        (args.n_gpu > 1, "nn.DataParallel", f"{_USE_DDP}, or list one GPU in CUDA_VISIBLE_DEVICES"),
+        (args.auto_find_batch_size, "auto_find_batch_size", "find the size with a plain Trainer, and set it"),
+        (args.enable_jit_checkpoint, "enable_jit_checkpoint", "remove it, because the run keeps each step"),
+        (args.ignore_data_skip, "ignore_data_skip", "remove it, and pass seek=True for a quick restart"),
+        (any(word in optim for word in _OTHER_OPTIMIZERS), f"optim={optim!r}", "use one such as 'adamw_torch'"),
+        (trainer.hp_search_backend, "hyperparameter_search()", "give each trial a Trainer and a name of its own"),
+    ):
+        if is_refused:
+            raise ValueError(f"run_trainer() does not support {what}: {remedy}")
+
+
+def check_tables(trainer: Any) -> None:
+    """Follows the conversion."""
+    tables = (one for one in trainer.model.modules() if isinstance(one, Rows) and one.weight_handle.is_trained)
+    unsaved = [one.table.name for one in tables if not state.exports_rows(one)]
+    if unsaved and trainer.args.load_best_model_at_end:
+        raise ValueError(
+            f"run_trainer() does not support load_best_model_at_end, because the trainer's files cannot hold the rows "
+            f"of {unsaved}: remove it, pass checkpoints= to run_trainer(), and return to the best step with "
+            "`evershardctl run rewind`"
+        )
+
+
+def check_optimizer(trainer: Any, say: Callable[[str], None]) -> None:
+    """The rule also trains the tables that the trainer's optimizer was not given, unlike the plain ``Trainer``."""
+    given = {id(one) for group in local_optimizers.plain_groups(trainer.optimizer) for one in group}
+    left_out = [one for one in trainer.model.parameters() if id(one) not in given]
+    tables = sorted(one.source.table.name for one in left_out if isinstance(one, Handle) and one.is_trained)
+    if not tables:
+        return
+    remedy = "call requires_grad_(False) of those that must not change, or give their weights to the optimizer"
+    # A script that leaves out only the tables probably means to leave them to their rule.
+    if any(one.requires_grad and not isinstance(one, Handle) for one in left_out):
+        message = f"the trainer's optimizer has only a part of the model, but the rule still trains {tables}: {remedy}"
+        warnings.warn(message, OptimizerWarning, stacklevel=1)
+    else:
+        say(f"trains {tables} by the rule, although the trainer's optimizer lacks them: {remedy}")
+
+
+def warn_of_own_loop(trainer: Any, name: str) -> None:
+    warnings.warn(
+        f"{type(trainer).__name__} has a training loop of its own, which run_trainer() cannot drive, so run {name!r} "
+        "gets no tables and no steps, and a failure loses the training: override training_step() or compute_loss() "
+        "instead, or write that loop with Run",
+        LoopWarning,
+        stacklevel=3,
+    )
+
+
+def seekable(loader: Any) -> Any:
+    """The loader that makes the batches. The one that accelerate puts around it cannot skip any."""
+    base = libraries.base_of(loader)
+    seeking.require_support(base)
+    if libraries.is_prepared(loader) and transformers.joins_ranks(loader):
+        raise InvalidArgument(
+            "seek=True needs ranks that each read and shuffle by themselves: remove dispatch_batches=True and "
+            "use_seedable_sampler=False from accelerator_config"
+        )
+    return base

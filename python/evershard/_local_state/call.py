@@ -1,0 +1,335 @@
+"""``resume()``: finds the local state of the job's clock, loads it, and starts a run that keeps it."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import secrets
+import warnings
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch.distributed as dist
+
+from evershard._diagnostics import mistakes
+from evershard._local_state.codec import Reference
+from evershard._local_state.copier import Copier
+from evershard._local_state.copies import Copies
+from evershard._local_state.frozen import keeping
+from evershard._local_state.frozen.fetching import Fetcher
+from evershard._local_state.frozen.uploads import Uploads
+from evershard._local_state.keeper import Keeper
+from evershard._local_state.mirror import Mirror, check_option, require_support
+from evershard._local_state.objects import Objects
+from evershard._local_state.rescue import Rescue
+from evershard._local_state.snapshot import Snapshot
+from evershard._local_state.state import State
+from evershard._local_state.store import MIRRORS_FROM, Record, Store
+from evershard._local_state.table import Stored, frozen_ids
+from evershard._local_state.team import Team, TickRanks
+from evershard._local_state.tracker import Tracker
+from evershard._step.hooks import Slot
+from evershard._torch.compat import local_state
+from evershard._torch.ranks import pace, world_size
+from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
+from evershard.job import Worker, step_of
+
+#: From this cluster version on, a fenced worker can upload its state.
+_HANDOVER_FROM = 10
+#: How long a worker that lacks the state waits for that upload to begin, and how long if its predecessor was live.
+HANDOVER_SECONDS, LIVE_HANDOVER_SECONDS = 1.0, 5.0
+
+
+def resume(
+    worker: Worker,
+    *objects: Any,
+    if_lost: str = "error",
+    directory: str | os.PathLike | None = None,
+    mirror: bool | None = None,
+) -> int:
+    """Loads the state that `objects` had at the job's clock, and keeps it at every ``worker.tick()`` from then on.
+
+    Call it on every rank, after the objects are built and before the first step. Returns the clock.
+    It discards the gradients of an interrupted step, and from then on warns of mistakes in the loop.
+
+    Under DDP, the job must sum or average its BSP steps, with one worker for each rank. The ranks must tick equally
+    often, and ``on_dead_worker="continue"`` acts as ``"wait"``. With three or more ranks, DDP's buckets are fixed in
+    parameter order, which makes sums reproducible and delays their all-reduce. Buffers and generators return to their
+    own rank. After a resize from n ranks whose states differed, rank r gets that of rank r mod n, with a warning. In a
+    job without a process group, an added worker starts with the state of worker 0.
+
+    With a ``StatefulDataLoader``, keep the epoch too, and restart in that epoch. After an epoch's last tick, the loaded
+    loader yields nothing once.
+
+    A state holds only tensors, arrays, numbers and strings, in dicts, lists and tuples. Loading runs no pickle. A
+    DTensor must be laid out like one of the parameters, and loads only on the same ranks.
+
+    Each host keeps two copies of the state, and one more per step in flight. The files have checksums, and a running
+    rank writes them again if something like systemd's ``RemoveIPC`` deletes them. They are removed once the worker has
+    stopped and the cluster has the state. The table ``evershard.state.<job>`` gets the state every three minutes, when
+    the workers stop, for a checkpoint, and for `load`. It takes 4/3 of the state's size, and twice that during an
+    upload.
+
+    From cluster version 14, frozen parameters of at least 64 KiB, and 4 MiB together, are uploaded once by this call,
+    and are in no copy or mirror while they stay unchanged. That excludes DTensors and the jobs of several independent
+    workers. A restart downloads only those whose values the objects lack.
+
+    If no server has space for a mirror, the default tries again each minute. Independent workers have a mirror each.
+    If the mirror's server fails, the rank sends the state to another at its next step, or within about five seconds of
+    the cluster answering again. A restart waits while a server stores the mirror. If that keeps failing, it raises
+    `DeadlineExceeded` with the cause, whatever `if_lost` is: fix the cause, and start again. A restart does not wait
+    for a server that has been silent for 3.5 s. By default it then raises, and a later start finds the state if that
+    server has returned with its memory.
+
+    On SIGTERM or SIGUSR1 one rank uploads the state. The others do so only if no upload arrives for a second, or it
+    takes longer than 1 s plus 1 s per 20 MB. If the program has its own handler, the upload happens when the worker
+    leaves, or when the job's clock stands still for a second within five minutes of the signal. SIGUSR1 is left to
+    Lightning, if that is imported. An event loop that later calls ``signal.set_wakeup_fd``, as asyncio's
+    ``add_signal_handler`` does, delays the upload until a collective returns. A worker that was replaced or has lost
+    its lease uploads too. Its successor waits 1 s for that (5 s in a `Run`, if the old lease had not ended), and then
+    up to 30 minutes while rows arrive.
+
+    Args:
+        worker: has not ticked yet.
+        objects: models, optimizers, schedulers or anything else with ``state_dict()`` and ``load_state_dict()``, and
+            ``torch.Generator`` objects. Pass the same ones in the same order in every run.
+        if_lost: ``"continue"`` warns instead of raising, and loads the newest older state if there is one.
+        directory: holds this host's copies of the state, and must outlive the process. By default ``/dev/shm``, or
+            the temporary directory if that would leave too little of it. Hosts may share a directory.
+        mirror: whether each tick first sends the state to a server's memory, so that it survives the loss of all hosts.
+            By default it does up to 16 MiB, if the cluster can take it. With True, a start's first tick raises
+            `TooLarge` if no server has space. A later tick says so, and the next one tries again. Unless it is False,
+            the state is also uploaded every three minutes.
+
+    Raises:
+        LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
+        InvalidArgument: the job's settings do not suit DDP, or ``mirror=True`` lacks cluster version 12.
+        DeadlineExceeded: a server has the state in memory, but cannot store it, for example because of a quota.
+        TypeError: an object has no state, or one that cannot be saved. An object other than a model, an optimizer or a
+            scheduler is first saved, and checked, by the first tick.
+        ValueError: another number of objects was saved.
+        RuntimeError: the worker has already resumed or trained.
+    """
+    if not isinstance(worker, Worker):
+        raise TypeError(f"resume() takes the job's worker first, not a {type(worker).__name__}")
+    if if_lost == "restore":
+        raise InvalidArgument("if_lost='restore' needs to know the job's tables: use Run, or call cluster.restore()")
+    if if_lost not in ("error", "continue"):
+        raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
+    check_option(mirror)
+    if mirror:
+        require_support(worker.job.cluster.routing()["cluster_version"])
+    clock = start(worker, Objects(objects), None, if_lost=if_lost, directory=directory, mirror=mirror).clock
+    mistakes.watch(worker, objects)
+    return clock
+
+
+def start(
+    worker: Worker,
+    kept: Objects,
+    attached: Sequence[Stored] | None,
+    if_lost: str,
+    directory: str | os.PathLike | None,
+    replaces_live: bool = False,
+    mirror: bool | None = None,
+) -> Tracker:
+    """As `resume`. Only a `Run` passes `attached`. It repeats what it changes after a tick when it restarts."""
+    clock, step = worker.clock, step_of(worker)
+    if step.hooks.get(Slot.STATE) or clock != step.first_clock or step.needs_tick:
+        raise RuntimeError("call resume() once for each worker, with all objects, before its first step")
+    team = _team_of(worker, kept)
+    for ddp in kept.ddps:
+        _fix_buckets(ddp)
+    cluster, is_shared = worker.job.cluster, team.size > 1
+    store = Store(cluster, worker.job.name, step.handle.local_states(), 0 if is_shared else worker.rank, is_shared)
+    store.attached = attached
+    try:
+        identity = [cluster.routing()["cluster_id"], cluster.namespace, worker.job.name, store.rank]
+        copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
+        wait = LIVE_HANDOVER_SECONDS if replaces_live else HANDOVER_SECONDS
+        run, before, copier = _begin(worker, kept, team, store, copies, if_lost, wait)
+        if kept.cluster_version >= _HANDOVER_FROM:
+            store.outlast_fencing()
+        store.has_mirrors = kept.cluster_version >= MIRRORS_FROM
+        sender = None if team.rank else Mirror(store, copies, mirror)
+        if sender is not None and clock:
+            sender.replenish()
+    except BaseException:
+        if kept.frozen is not None:
+            kept.frozen.close()
+        store.close()
+        raise
+    keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates, sender)
+    slots = worker.steps_in_flight + 2
+    tracker = Tracker(kept, team, copier, keeper, clock, slots, attached is None)
+    step.hooks.add(Slot.STATE, tracker)
+    step.tick_ranks = TickRanks(team) if is_shared else None
+    if is_shared:
+        pace.report(worker, team.group, kept.ddps)
+    weakref.finalize(worker, keeper.stop).atexit = False
+    if kept.frozen is not None:
+        # This may take minutes, so the keeper must already serve checkpoints and signals.
+        kept.frozen.start(kept.module_states())
+    return tracker
+
+
+def load_alone(worker: Worker, kept: Objects) -> None:
+    """Loads one rank's part of a shared state from the cluster. The worker must not tick."""
+    with _first_store(worker) as store:
+        data = _download(store, store.read()[1], worker.clock)
+    if data is None:
+        raise LocalStateLost(f"the cluster lacks the local state of job {worker.job.name!r}: start all of its ranks")
+    with Fetcher(worker.job.cluster, worker.job.name, kept.parameters) as fetch:
+        kept.load(Snapshot(data), worker.rank, worker.job.workers, fetch)
+
+
+def set_extended(worker: Worker, is_extended: bool) -> None:
+    """Sets whether release 0.4.0 refuses a state that all of the job's workers share."""
+    with _first_store(worker) as store:
+        store.set_extended(is_extended)
+
+
+def _first_store(worker: Worker) -> contextlib.closing[Store]:
+    job = worker.job
+    return contextlib.closing(Store(job.cluster, job.name, step_of(worker).handle.local_states(), 0, job.workers > 1))
+
+
+def _fix_buckets(ddp: Any) -> None:
+    """Makes DDP lay out its buckets now, and not after a run's first step.
+
+    The layout decides the order in which three or more ranks' gradients are summed, and so their rounding.
+    """
+    if dist.get_world_size(ddp.process_group) > 2 and hasattr(ddp, "reducer"):
+        local_state.rebuild_buckets(ddp)
+
+
+def _team_of(worker: Worker, kept: Objects) -> Team:
+    """The process group whose ranks are the job's workers, if they step together."""
+    job = worker.job
+    groups = [ddp.process_group for ddp in kept.ddps] or [dist.group.WORLD] * (world_size() > 1)
+    group = next((one for one in groups if dist.get_world_size(one) > 1), None)
+    if group is not None and step_of(worker).is_summed and dist.get_world_size(group) == job.workers:
+        return Team(group, kept.device)
+    if group is not None and kept.ddps:
+        raise InvalidArgument(
+            "under DDP, resume() needs a job with one worker for each rank and staleness=0, because the ranks must "
+            "come back at the same clock: use job_from_environment(cluster, name)"
+        )
+    return Team(None, kept.device)
+
+
+def _begin(
+    worker: Worker, kept: Objects, team: Team, store: Store, copies: Copies, if_lost: str, wait: float
+) -> tuple[str, str, Copier]:
+    """Loads the state. Returns the new run, the run of the loaded copy, and what writes the next copies."""
+    clock = worker.clock
+    run, unused = secrets.token_hex(8), secrets.token_hex(8)
+    if team.rank == 0:
+        # The rank that uploads first must be a writer, which can read its copies even if they are deleted.
+        copies.claim(run, 0)
+    # All ranks have joined after this exchange, so an earlier worker can only add an upload to the record.
+    own = [clock, run, unused, worker.job.cluster.routing()["cluster_version"]]
+    starts = [json.loads(one) for one in team.gather(json.dumps(own).encode())]
+    if any(start[0] != clock for start in starts):
+        raise RuntimeError(f"the ranks are at the clocks {[start[0] for start in starts]}: restart all of them")
+    _, run, unused, kept.cluster_version = starts[0]
+    record = store.read()[1]
+    before = record.run_of(clock) or unused
+    data = _find(team, store, copies, record, clock) if clock else None
+    if clock and data is None and kept.cluster_version >= _HANDOVER_FROM:
+        with team.patiently():
+            record = record if team.rank else store.await_upload(clock, wait)
+            data = _download(store, record, clock) if record.version and not team.rank else None
+        data = team.first(data)
+    if clock and data is None:
+        before, data = unused, _older(worker, team, store, copies, record, if_lost)
+    references: list[Reference] = []
+    if data is not None:
+        snapshot = Snapshot(data)
+        references = snapshot.references()
+        # Some ranks may have to download frozen tensors.
+        waiting = team.patiently() if references else contextlib.nullcontext()
+        with waiting, Fetcher(worker.job.cluster, worker.job.name, kept.parameters) as fetch:
+            kept.load(snapshot, team.rank, team.size, fetch)
+    kept.check()
+    is_writer = team.rank == 0 or copies.claim(run, team.rank)
+    if clock:
+        state = kept.save(team, is_writer) if data is None else State([np.frombuffer(data, np.uint8)])
+        if is_writer and not copies.adopt(before, clock):
+            copies.write(before, "loaded", clock, state)
+    if is_writer:
+        copies.prune(run, before)
+    # Independent workers have a record each, so none of them would know when the rows of a tensor can be removed.
+    has_references = kept.cluster_version >= keeping.REFERENCES_FROM and team.size == worker.job.workers
+    uploads = Uploads(worker.job.cluster, store) if has_references and team.rank == 0 else None
+    if has_references:
+        kept.frozen = keeping.Frozen(team, kept.parameters, uploads, clock)
+    if team.rank == 0:
+        needed = [frozen_ids(*one) for one in {(one.first_id, one.size) for one in references}]
+        is_extended = kept.is_extended or bool(store.attached)
+        strays = store.begin(run, clock, before, worker.job.workers, is_extended, data, needed)
+        if uploads is not None:
+            uploads.adopt(references, strays, clock)
+        Rescue(copies).prune(before, clock)
+    # No rank may upload before the record names this run.
+    team.gather_fixed(b"\0")
+    writer = team.rank if is_writer else copies.writer_of(run, team.size)
+    writers = [int.from_bytes(one, "little") for one in team.gather_fixed(writer.to_bytes(4, "little"))]
+    return run, before, Copier(copies, team, writers)
+
+
+def _find(team: Team, store: Store, copies: Copies, record: Record, clock: int) -> bytes | None:
+    """The state of a clock, from any rank's host, or else from where a rank has left it, or from the cluster."""
+    run = record.run_of(clock)
+    data = team.first(None if run is None else copies.read(run, clock))
+    if data:
+        return data
+    with team.patiently():
+        data = None if team.rank else Rescue(copies).read(run or "", clock) or _download(store, record, clock)
+    return team.first(data)
+
+
+def _download(store: Store, record: Record, clock: int) -> bytes | None:
+    rank = store.rank
+    if not record.version and rank:
+        # A rank that a resize has added starts like the first.
+        rank, record = 0, store.await_mirror(0)
+        if record.find(clock) and not record.is_shared:
+            warnings.warn(
+                f"worker {store.rank} has no local state, and starts with that of worker 0", StateWarning, stacklevel=6
+            )
+    elif not record.find(clock):
+        record = store.await_mirror(rank)
+    stored = record.find(clock)
+    return None if stored is None else store.download(rank, stored)
+
+
+def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Record, if_lost: str) -> bytes | None:
+    clock, job, is_run = worker.clock, worker.job.name, store.attached is not None
+    on_host = [at for run, at in copies.list(on_all_hosts=True) if at < clock and run == record.run_of(at)]
+    in_cluster = [one for one in record.stored if one.clock < clock]
+    newest = max([0, *on_host, *(one.clock for one in in_cluster)])
+    newest = max(int(one) for one in team.gather(str(newest).encode()))
+    fallback = f"the state of clock {newest}" if newest else "the objects as they are"
+    if if_lost != "continue":
+        damage = "".join(f". The copy {path} is damaged or incomplete" for path in sorted(copies.rejected))
+        means = f"`evershardctl run rewind {job} --before-step N`, if_lost='restore' or " * is_run + "cluster.restore()"
+        raise LocalStateLost(
+            f"job {job!r} is at clock {clock}, but neither its hosts nor the cluster have the local state of that "
+            f"clock. Return to a complete checkpoint from before it with {means}, or pass if_lost='continue' to go on "
+            f"with the trained tables and {fallback}{damage}"
+        )
+    data = team.first(copies.read(record.run_of(newest) or "", newest))
+    stored = next((one for one in in_cluster if one.clock == newest), None)
+    data = data or team.first(None if team.rank or stored is None else store.download(store.rank, stored))
+    fallback = fallback if data else "the objects as they are"
+    # A run continues at its cursor, which is empty up to release 0.6.0.
+    if not (is_run and worker.cursor):
+        since = newest if data else 0
+        fallback += f". If that includes a loader's position, the tables get the batches since clock {since} twice"
+    warnings.warn(f"job {job!r} continues at clock {clock} with {fallback}", StateWarning, stacklevel=5)
+    return data

@@ -1,0 +1,315 @@
+"""The objects given to ``resume()``, and the state of all ranks as one sequence of bytes.
+
+The bytes are a JSON header, the tensors that are equal on all ranks, and each distinct version of the rest. DDP keeps
+its parameters equal. Ranks compare everything else at every step, so buffers, samplers and generators come back to
+their own rank.
+
+Ranks compare DDP's parameters and their optimizer state in full at ticks 1, 2, 4, 8 and so on after each start. With
+``overlap=True`` a thread hashes a copy, and the next tick compares. From the first difference on, each rank keeps its
+own; a restart before that gives all ranks the same values. Any other tensor of at least 8 KiB is hashed at every tick,
+and stored once if it is equal on all ranks.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from evershard._local_state import devices, placement
+from evershard._local_state.codec import Encoder, Fetch, decode, layouts_of
+from evershard._local_state.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
+from evershard._local_state.frozen.keeping import Frozen, States
+from evershard._local_state.layout import Layout
+from evershard._local_state.snapshot import Snapshot, framed
+from evershard._local_state.state import State
+from evershard._local_state.team import Team
+from evershard._step.hooks import Tick
+from evershard._torch.compat import local_state, private
+from evershard._torch.device import generators_of
+from evershard._torch.grad import Remote
+from evershard._torch.layers import DenseParameters, find_members, hidden_state, local_only
+from evershard._torch.optim import own_state
+from evershard.errors import StateWarning
+
+#: A smaller tensor is not worth the exchange that finds out whether it is equal on all ranks.
+_COMPARED_BYTES_MIN = 8192
+#: Sharing a copy takes two more exchanges. It pays from this size, and from this much for each rank.
+_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK = 16 << 20, 1 << 20
+#: From this cluster version on, a state may have common NumPy arrays and the generators of devices.
+_EXTENDED_FROM = 9
+_MODULE_STATES = (dict, collections.OrderedDict)
+
+
+class Objects:
+    """Saves and loads the user's objects."""
+
+    def __init__(self, objects: Sequence[Any]):
+        for one in objects:
+            has_state = hasattr(one, "state_dict") and hasattr(one, "load_state_dict")
+            if not has_state and not isinstance(one, torch.Generator):
+                kind = type(one).__name__
+                raise TypeError(f"resume() takes objects with state_dict() and load_state_dict(), not a {kind}")
+        hidden_state.watch()
+        modules = [one for one in objects if isinstance(one, nn.Module)]
+        members = [member for module in modules for member in find_members(module)]
+        optimizers = [*objects, *(member.table_optimizer for member in members)]
+        wrappers = [
+            *(m for module in modules for m in module.modules()),
+            *(getattr(one, "ddp_wrapper", None) for one in optimizers),
+        ]
+        self.ddps = list(dict.fromkeys(one for one in wrappers if isinstance(one, DistributedDataParallel)))
+        self._dense = [member for member in members if isinstance(member, DenseParameters)]
+        # The state of a `DenseParameters` is on the cluster.
+        self._objects = [_unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
+        self.parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
+        self.device = next((one.device for one in self.parameters), torch.device("cpu"))
+        #: Decides the format. All ranks must have the same.
+        self.cluster_version = 0
+        #: Replaces the pairing by position: turns the saved states into pairs of an object and its state.
+        self.fit: Callable[[list[Any]], list[Any]] | None = None
+        #: False once the parameters under DDP were found to differ between the ranks.
+        self.trusts_ddp = True
+        #: Whether release 0.4.0 would misread the state.
+        self.is_extended = False
+        #: If any rank has a doubt that those parameters are equal, all call `on_doubt` in `save`. That may raise, and
+        #: returns whether a difference is temporary, so that one version is still enough.
+        self.has_doubt = False
+        self.on_doubt: Callable[[], bool] = bool
+        #: None while all tensors are part of each state.
+        self.frozen: Frozen | None = None
+        #: Whether a frozen tensor has changed, perhaps only on some ranks.
+        self._has_thawed = False
+        self._saves = 0
+        self._late_digest: Callable[[], bytes] | None = None
+        self._layout: Layout = {}
+        self._common_staging, self._rest_staging = devices.Staging(), devices.Staging()
+        groups = (group for one in objects if isinstance(one, torch.optim.Optimizer) for group in one.param_groups)
+        tensors = [*(p for module in modules for p in module.parameters()), *(p for g in groups for p in g["params"])]
+        self._layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
+        self._of_devices = generators_of(tensors)
+        self._home = next((one.device for one in tensors if one.device.type not in ("cpu", "meta")), None)
+
+    def check(self) -> None:
+        """Raises if a model, optimizer or scheduler cannot be saved.
+
+        Other objects wait for the first tick, because ``state_dict()`` starts a loader, before its ``set_epoch()``.
+        """
+        with _local():
+            for one in self._objects:
+                if isinstance(one, (nn.Module, torch.optim.Optimizer)) or hasattr(one, "last_epoch"):
+                    Encoder(lambda tensor: True).encode(_state_of(one))
+
+    def module_states(self) -> States:
+        with _local():
+            return _of_modules(self._objects, [isinstance(one, nn.Module) and _state_of(one) for one in self._objects])
+
+    def save(self, team: Team, is_writer: bool, can_share: bool = False, tick: Tick | None = None) -> State:
+        """The state, which is empty unless this rank has a part in its copy. All ranks must call this.
+
+        For a tick in the background, it may have late buffers, which last until the next call.
+        """
+        self._saves += 1
+        tick = tick or Tick()
+        is_behind = tick.is_behind
+        replicated = self._replicated() if team.size > 1 else None
+        encoder = Encoder(None if replicated is None else lambda tensor: tensor.data_ptr() in replicated, self._layout)
+        tree, self._layout = self._encode(encoder), encoder.layout
+        common, rest = encoder.sections
+        # DDP overwrites buffers with those of its first rank, so they do not matter for a resize.
+        sent = {buffer.data_ptr() for ddp in self.ddps if ddp.broadcast_buffers for buffer in ddp.buffers()}
+        are_sent = [isinstance(one, torch.Tensor) and one.data_ptr() in sent for one in rest.parts]
+        # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
+        is_due = team.size > 1 and not self._saves & (self._saves - 1)
+        is_checked = (is_due and not tick.is_overlapped) or self._has_thawed
+        earlier, self._late_digest, self._has_thawed = self._late_digest, None, False
+        is_large = common.size + rest.size >= max(_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK * team.size)
+        shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
+        self._rest_staging.start(rest.parts)
+        self._common_staging.start(common.parts if is_checked or (is_writer and not is_behind) else [])
+        devices.wait(self._rest_staging, self._common_staging)
+        rest.parts[:] = buffers = rest.buffers()
+        is_equal, differ = True, False
+        if team.size > 1:
+            text, digests = framed(tree), [digest_of([buffer]) for buffer in buffers]
+            takes_arrays = self.cluster_version >= _EXTENDED_FROM
+            large = {
+                at: digests[at]
+                for at, buffer in enumerate(buffers)
+                if len(buffer) >= _COMPARED_BYTES_MIN and (takes_arrays or rest.values[at][0] == "tensor")
+            }
+            if shares:
+                common.parts[:] = common.buffers()
+            own = [
+                common.size.to_bytes(DIGEST_BYTES, "little"),
+                digest_of(common.buffers() if is_checked else []),
+                digest_of([text, *(digest for digest, is_sent in zip(digests, are_sent) if not is_sent)]),
+                digest_of([text, *digests]),
+                bytes(DIGEST_BYTES) if earlier is None else earlier(),
+                bytes([bool(large)]) * DIGEST_BYTES,
+                bytes([self.has_doubt]) * DIGEST_BYTES,
+                sample_of(common.buffers()) if shares else bytes(DIGEST_BYTES),
+                bytes(DIGEST_BYTES) if self.frozen is None else self.frozen.summary,
+            ]
+            gathered = map(set, zip(*map(split, team.gather_fixed(b"".join(own)))))
+            lengths, trusted, lasting, whole, earlier_trusted, has_large, doubts, samples, summaries = gathered
+            if self.frozen is not None and not self.frozen.is_agreed(summaries):
+                # The ranks may have replaced different tensors by references, so this attempt does not count.
+                self._has_thawed = self.frozen.agree(summaries)
+                self._saves -= 1
+                self._late_digest = earlier
+                return self.save(team, is_writer, can_share, tick)
+            is_temporary = any(map(any, doubts)) and self.on_doubt()
+            if len(lengths) > 1 or len(earlier_trusted) > 1 or (len(trusted) > 1 and not is_temporary):
+                self.trusts_ddp = False
+                return self.save(team, is_writer, can_share, tick)
+            if is_due and not is_checked and not is_temporary:
+                self._late_digest = digest_later(common)
+            # The shares of ranks that differ would add up to a state that none of them has.
+            shares = shares and len(samples) == 1 and not any(map(any, doubts))
+            is_equal, differ = len(whole) == 1, len(lasting) > 1
+            if not is_equal and all(map(any, has_large)):
+                everywhere = set.intersection(*(set(split(one)) for one in team.gather(b"".join(large.values()))))
+                encoder.make_common({at: digest for at, digest in large.items() if digest in everywhere})
+        if is_equal and not (is_writer or shares):
+            return State()
+        parts: list[Any] = [framed(tree), *(buffer.data for buffer in encoder.sections[1].buffers())]
+        versions = [b"".join(parts)] * team.size if is_equal else team.gather(b"".join(parts))
+        if not (is_writer or shares):
+            return State()
+        is_late = is_behind and any(view is None for view in common.views)
+        late = self._common_staging.start(common.parts, takes_snapshot=True) if is_late else []
+        distinct = {version: at for at, version in enumerate(dict.fromkeys(versions))}
+        sizes = [common.size, *map(len, distinct)]
+        header = {"ranks": [distinct[one] for one in versions], "differ": differ, "sizes": sizes}
+        buffers = [
+            np.frombuffer(framed(header), np.uint8),
+            *common.buffers(),
+            *(np.frombuffer(one, np.uint8) for one in distinct),
+        ]
+        return State(buffers, {1 + at for at in late}, functools.partial(devices.wait, self._common_staging), shares)
+
+    def load(self, snapshot: Snapshot, rank: int, ranks: int, fetch: Fetch) -> None:
+        tree, sections = snapshot.encoded(rank)
+        if len(tree) != len(self._objects) and self.fit is None:
+            raise ValueError(
+                f"the job's state is of {len(tree)} objects, but resume() got {len(self._objects)}: pass the same "
+                "ones in the same order"
+            )
+        if snapshot.do_ranks_differ and snapshot.ranks != ranks:
+            warnings.warn(
+                f"the job's {snapshot.ranks} ranks differed in their state, such as a generator: each of the "
+                f"{ranks} now continues with that of its rank modulo {snapshot.ranks}",
+                StateWarning,
+                stacklevel=5,
+            )
+        places = placement.Placement(self._home)
+        states = (decode(encoded, sections, self._layouts, places.place, fetch=fetch) for encoded in tree)
+        generators = [one for one in self._objects if isinstance(one, torch.Generator)]
+        # These buffers are pulled from the cluster, and a change to them would be pushed.
+        pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
+        with _local():
+            for one, state in zip(self._objects, states) if self.fit is None else self.fit(list(states)):
+                if not isinstance(one, torch.Generator):
+                    placement.load(_unwrapped(one), places.for_loading(_unwrapped(one), state))
+                    local_state.spare_generators(one, generators)
+        for one, encoded in zip(self._objects, tree):
+            if isinstance(one, torch.Generator):
+                self._set_generator(one, decode(encoded, sections))
+        for buffer, before in pulled:
+            buffer.copy_(before)
+
+    def differing_ranks(self, team: Team) -> list[int]:
+        """Those whose parameters under DDP differ from the first one's. All ranks must call this."""
+        encoder = Encoder(lambda tensor: True)
+        encoder.encode(self._under_ddp())
+        digests = team.gather_fixed(digest_of(encoder.sections[0].buffers()))
+        return [rank for rank, digest in enumerate(digests) if digest != digests[0]]
+
+    def fingerprint(self) -> list[Any]:
+        """Changes when a scheduler steps or a parameter is written."""
+        return [
+            *(getattr(one, "last_epoch", None) for one in self._objects),
+            *map(private.version_of, self.parameters),
+        ]
+
+    def _encode(self, encoder: Encoder) -> list[Any]:
+        """Generators come last, because another object's ``state_dict()`` may draw from them."""
+        with _local():
+            states = [None if isinstance(one, torch.Generator) else _state_of(one) for one in self._objects]
+            replaced: States = {}
+            if self.frozen is not None:
+                of_modules = _of_modules(self._objects, states)
+                self.frozen.inspect(of_modules)
+                replaced = self.frozen.with_references(of_modules)
+            tree = [encoder.encode(replaced.get(at, state)) for at, state in enumerate(states)]
+        for at, one in enumerate(self._objects):
+            if isinstance(one, torch.Generator):
+                tree[at] = encoder.encode(self._get_generator(one))
+        return tree
+
+    def _get_generator(self, generator: torch.Generator) -> Any:
+        """PyTorch's default generator stands for those of the model's devices too."""
+        if generator is not torch.default_generator or not self._of_devices or self.cluster_version < _EXTENDED_FROM:
+            return generator.get_state()
+        return [generator.get_state(), *(one.get_state() for one in self._of_devices)]
+
+    def _set_generator(self, generator: torch.Generator, state: Any) -> None:
+        own, *others = state if isinstance(state, list) else [state]
+        generator.set_state(own)
+        for one, saved in zip(self._of_devices, others):
+            one.set_state(saved)
+
+    def _under_ddp(self) -> list[torch.Tensor]:
+        return [
+            parameter
+            for ddp in self.ddps
+            for name, parameter in ddp.module.named_parameters()
+            if name not in ddp.parameters_to_ignore and not isinstance(parameter, Remote)
+        ]
+
+    def _replicated(self) -> set[int]:
+        """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""
+        parameters = self._under_ddp() if self.trusts_ddp else []
+        states = [one.state for one in self._objects if isinstance(one, torch.optim.Optimizer)]
+        slots = [slot for state in states for one in parameters for slot in state.get(one, {}).values()]
+        dense = (one for one in (*parameters, *slots) if isinstance(one, torch.Tensor) and one.layout == torch.strided)
+        return {tensor.data_ptr() for tensor in dense}
+
+
+def _unwrapped(one: Any) -> Any:
+    """Wrappers change the keys of a state, and may differ between runs."""
+    if isinstance(one, DistributedDataParallel):
+        return _unwrapped(one.module)
+    if isinstance(one, nn.Module) and private.COMPILED in private.children_of(one):
+        return _unwrapped(getattr(one, private.COMPILED))
+    return one
+
+
+def _of_modules(objects: Sequence[Any], states: Sequence[Any]) -> States:
+    pairs = enumerate(zip(objects, states))
+    return {at: state for at, (one, state) in pairs if isinstance(one, nn.Module) and type(state) in _MODULE_STATES}
+
+
+def _state_of(one: Any) -> Any:
+    if getattr(type(one), "state_dict", None) is nn.Module.state_dict:
+        # Detaching the tables' handles would cost more than everything else but the copy.
+        return one.state_dict(keep_vars=True)
+    return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else one.state_dict()
+
+
+@contextmanager
+def _local() -> Iterator[None]:
+    token = local_only.set(True)
+    try:
+        yield
+    finally:
+        local_only.reset(token)

@@ -1,0 +1,44 @@
+"""``epochs(data=)``: recognizes other data although a restart skips the epochs that would show it.
+
+Each start samples the data at the same point of the script, so it does not matter what the epochs do to it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from evershard._run.loaders.loaders import Loaders
+from evershard._run.loop.loop import leased_data
+from evershard._run.loop.progress import Progress
+
+
+class EpochData:
+    """Keeps samples for the script's first loop and its latest. A restart repeats the draws before only these two."""
+
+    def __init__(self, progress: Progress, loaders: Loaders):
+        self._progress, self._loaders = progress, loaders
+        self._previous: Any = None
+        self._is_compared = False
+        #: Whether this start has skipped epochs without a look at their data.
+        self.has_gap = False
+
+    def check(self, data: Any, outer: int) -> None:
+        """Precedes the loop over epochs of this number."""
+        target = self._progress.target
+        if data is not self._previous:
+            is_repeated = target is None or not 0 < outer < target[0]
+            is_readable = data is not None and leased_data(data) is None
+            self._previous, self._is_compared = data, is_repeated and is_readable and self._compare(data, outer)
+        self.has_gap |= target is not None and not self._is_compared
+
+    def _compare(self, data: Any, outer: int) -> bool:
+        """Returns whether there was a sample. A new one lasts only if the run trains on."""
+        samples = self._progress.at.samples
+        stored = samples.get(outer)
+        self._loaders.epochs.set(data, 0, {})
+        if stored is None or self._loaders.compare_finished(data, stored, may_grow=False):
+            if outer:
+                for old in samples.keys() - {0}:
+                    del samples[old]
+            samples[outer] = self._loaders.sample(data)
+        return stored is not None

@@ -1,0 +1,72 @@
+"""Notices commits that a script with ``commit="manual"`` has forgotten, or has made too early."""
+
+from __future__ import annotations
+
+import warnings
+from typing import Any
+
+from evershard._run.loop.loop import Loop
+from evershard.errors import LoopWarning
+
+
+class ManualChecks:
+    """Those of one loop."""
+
+    def __init__(self, loop: Loop, name: str):
+        self._loop, self._name, self._passes = loop, name, loop.progress.backward_passes
+        #: How many batches were open after the first commit, which is how far the script reads ahead.
+        self._depth: int | None = None
+        #: The most batches of one commit, and whether more were open at the end of the data than that explains.
+        self._largest, self._has_excess = 1, False
+        #: The schedulers' counts at the last commit, until the next batch is read.
+        self._at_commit: list[Any] | None = None
+
+    def before_commit(self, batches: int, is_last: bool) -> None:
+        loop = self._loop
+        if batches > loop.open_batches:
+            raise RuntimeError(
+                f"run.commit() was called for {batches} of {loop.open_batches} open batches: commit each batch once"
+            )
+        self._largest = max(self._largest, batches)
+        if loop.is_read and self._depth is not None:
+            self._has_excess |= loop.open_batches >= self._depth + self._largest
+        if not batches and not is_last and loop.progress.open_steps:
+            raise RuntimeError("the optimizer has stepped, so run.commit() must count the batches of that step, not 0")
+
+    def after_commit(self, batches: int) -> None:
+        self._at_commit = self._loop.progress.scheduler_steps
+        if batches and self._depth is None:
+            self._depth = self._loop.open_batches
+
+    def after_read(self) -> None:
+        at_commit, self._at_commit = None if self._loop.progress.is_driven else self._at_commit, None
+        if at_commit is not None and not self._loop.is_threaded and at_commit != self._loop.progress.scheduler_steps:
+            warnings.warn(
+                f"a scheduler of run {self._name!r} has stepped after run.commit(), and a restart would lose that "
+                "step: call run.commit() last",
+                LoopWarning,
+                stacklevel=1,
+            )
+
+    def after_leaving(self, is_at_end_of_run: bool) -> None:
+        """The script has gone on, and the loop is still open."""
+        loop, progress = self._loop, self._loop.progress
+        if self._depth is None:
+            lacks_commit = progress.backward_passes > self._passes
+        else:
+            has_excess = self._has_excess or loop.open_batches > self._depth
+            lacks_commit = loop.is_read and not loop.is_threaded and has_excess
+        if progress.open_steps or lacks_commit:
+            raise RuntimeError(
+                f"run {self._name!r} has left a loop with {loop.open_batches} open batches, and a commit is missing: "
+                "with commit='manual', call run.commit() after each batch, also one that is skipped"
+            )
+        # A script that leaves before it trains a batch decides that again after a restart.
+        is_unclear = loop.open_batches if loop.is_read else self._at_commit is not None
+        if is_unclear and not is_at_end_of_run:
+            warnings.warn(
+                f"run {self._name!r} has left a loop without saying so, and a restart before the next commit would "
+                "continue that loop: end it with run.commit(last=True), or pass limit= to run.batches()",
+                LoopWarning,
+                stacklevel=1,
+            )

@@ -1,0 +1,139 @@
+"""Warns of a PyTorch optimizer in the run's loops that takes the place of the run's own, or is not kept."""
+
+from __future__ import annotations
+
+import functools
+import warnings
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from evershard._diagnostics import mistakes
+from evershard._torch.compat import private
+from evershard._torch.grad import local_optimizers
+from evershard._torch.optim import Optimizer, schedulers
+from evershard.errors import LoopWarning, StateWarning
+
+_REMEDY = "use run.rebuild_optimizer(lr=...), or pass a new stage= for another kind of optimizer"
+#: One for each open run of this process.
+_open: weakref.WeakSet[OtherOptimizers] = weakref.WeakSet()
+
+
+class OtherOptimizers:
+    """It needs the step hooks of PyTorch 2. `objects` are those that the run keeps, and `values` is ``run.state``."""
+
+    def __init__(self, name: str, main: Optimizer, objects: Sequence[Any], values: Mapping[Any, Any]):
+        self._name, self._main, self._objects, self._values = name, main, objects, values
+        self._at_start = weakref.WeakSet(local_optimizers.existing())
+        self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._hooks: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+        #: Those that have stepped since the last batch, and those that had stepped in an earlier one.
+        self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._earlier: weakref.WeakSet[Any] = weakref.WeakSet()
+        #: The class of one that has changed the layers of `main` since the last commit.
+        self._uncommitted = ""
+        #: In how many batches or gaps between loops any of them has stepped.
+        self.steps = 0
+        self._committed_steps = 0
+        _open.add(self)
+
+    def after_batch(self, has_stepped: bool) -> None:
+        """`has_stepped` tells whether the run's own optimizer has."""
+        for optimizer in list(self._stepped):
+            has_warned = not has_stepped and self._warn_of_replacement(optimizer)
+            if has_warned or (optimizer in self._earlier and self._warn_of_state(optimizer)):
+                self._hooks.pop(optimizer).remove()
+            self._earlier.add(optimizer)
+        self.between_batches()
+
+    def between_batches(self) -> None:
+        self.steps += bool(self._stepped)
+        self._stepped.clear()
+        for optimizer in local_optimizers.existing():
+            if optimizer not in self._seen:
+                self._seen.add(optimizer)
+                is_own = isinstance(optimizer, Optimizer) or optimizer is self._main.local_optimizer
+                if private.has_step_hooks(optimizer) and not is_own:
+                    note = functools.partial(_note_step, weakref.ref(self._main), self._stepped)
+                    self._hooks[optimizer] = optimizer.register_step_post_hook(note)
+
+    def has_stepped(self) -> bool:
+        """Since the last commit."""
+        return self.steps != self._committed_steps
+
+    def after_commit(self) -> None:
+        self._uncommitted = ""
+        self._committed_steps = self.steps
+
+    def finish(self) -> None:
+        """Follows the run's last commit."""
+        if self._uncommitted:
+            warnings.warn(
+                f"a {self._uncommitted} has changed the layers of run {self._name!r} after its last commit, so its "
+                f"tables did not take those steps, and a restart starts without them: {_REMEDY}",
+                LoopWarning,
+                stacklevel=1,
+            )
+
+    def close(self) -> None:
+        _open.discard(self)
+        for hook in list(self._hooks.values()):
+            hook.remove()
+
+    def _keeps(self, optimizer: Any, with_main: bool) -> bool:
+        """Also if it is inside one that is kept."""
+        kept = [one for one in self._objects if isinstance(one, torch.optim.Optimizer)]
+        kept = [one for one in kept if with_main or one is not self._main]
+        return any(one is optimizer for one in kept) or any(_ids_in(optimizer) <= _ids_in(one) for one in kept)
+
+    def _warn_of_replacement(self, optimizer: Any) -> bool:
+        """It has stepped in a batch in which the run's optimizer has not."""
+        given = {id(one) for group in local_optimizers.plain_groups(optimizer) for one in group}
+        if not given & _ids_in(self._main):
+            return False
+        kind, handles = type(optimizer).__name__, [one.handle for one in self._main.table_weights]
+        # PyTorch would have trained these tables. One with only other layers than the run's complements that.
+        misses_tables = any(one.is_trained and id(one) in given for one in handles)
+        misses_tables &= self._main.has_unpushed_gradients
+        is_complement = _ids_in(optimizer) and not _ids_in(optimizer) & _ids_in(self._main)
+        is_new = optimizer not in self._at_start and optimizer in self._earlier and not self._keeps(optimizer, False)
+        if not is_new and (is_complement or not misses_tables):
+            self._uncommitted = kind
+            return False
+        self._uncommitted = ""
+        warnings.warn(
+            f"another {kind} trains the model of run {self._name!r} in place of run.optimizer, so the tables have "
+            f"stopped training and nothing is committed: {_REMEDY}",
+            LoopWarning,
+            stacklevel=1,
+        )
+        return True
+
+    def _warn_of_state(self, optimizer: Any) -> bool:
+        if any(one._keeps(optimizer, with_main=one is not self) for one in list(_open)):
+            return False
+        kind = type(optimizer).__name__
+        has_state = any(optimizer.state.values()) or schedulers.of(optimizer)
+        # The script may save it in an object of its own.
+        is_elsewhere = any(isinstance(one, dict) and "param_groups" in one for one in self._values.values())
+        if has_state and not is_elsewhere and all(map(mistakes.is_transparent, self._objects)):
+            warnings.warn(
+                f"the script steps a {kind} that run {self._name!r} does not keep, so a restart would lose its state: "
+                "create it before the first loop, and pass it and any module outside the model to run.keep()",
+                StateWarning,
+                stacklevel=1,
+            )
+            return True
+        return False
+
+
+def _note_step(main: weakref.ref[Optimizer], stepped: weakref.WeakSet[Any], optimizer: Any, *_: Any) -> None:
+    """A step inside that of the run's optimizer belongs to a wrapper."""
+    if not getattr(main(), "is_half_stepped", True):
+        stepped.add(optimizer)
+
+
+def _ids_in(optimizer: Any) -> set[int]:
+    return {id(one) for group in optimizer.param_groups for one in group["params"]}

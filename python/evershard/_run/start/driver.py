@@ -1,0 +1,34 @@
+"""The interface between a `Run` and a framework's trainer that owns its loops."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from torch import nn
+
+from evershard._run.loop.loops import Started
+from evershard._run.values.census import Scope
+from evershard._run.weights.weights import Weights
+from evershard._torch.optim import Optimizer
+
+
+class Controls(NamedTuple):
+    """What a driver may use besides the public methods of its run."""
+
+    #: Loads the run's state before its first loop. Later calls load nothing.
+    load: Callable[[], Started]
+    weights: Weights
+
+
+class Driver(Protocol):
+    """Commits manually. After a restart, it must repeat whatever it does between a commit and the next batch."""
+
+    def assemble(self) -> tuple[nn.Module, Optimizer]:
+        """Wraps the converted model and makes its optimizer, in place of ``ddp=`` and ``local=``."""
+
+    def connect(self, controls: Controls) -> None:
+        """Called once the run is constructed."""
+
+    def watched(self) -> Scope:
+        """What the search for unkept values covers of the trainer, as it is now."""

@@ -1,0 +1,124 @@
+"""The first phase of opening a run: its ranks, tables, model and optimizer."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from evershard import _seat
+from evershard._local_state import mirror
+from evershard._local_state.table import Note
+from evershard._local_state.team import Team
+from evershard._run.loop.progress import OpenSteps
+from evershard._run.ranks import launch, start_watch
+from evershard._run.ranks.agreement import Agreement
+from evershard._run.ranks.peers import Peers
+from evershard._run.ranks.watchdog import Watchdog
+from evershard._run.start import arguments, restoring, stages, tables
+from evershard._run.start.warm_start import WarmStart
+from evershard._run.stored import attempt, description, layers
+from evershard._run.stored.membership import Membership
+from evershard._run.weights.weights import Weights
+from evershard._torch.layers import DenseParameters, find_members
+from evershard._torch.optim import Optimizer
+from evershard._torch.ranks import world_size
+from evershard.catalog import Retunable
+from evershard.cluster import Cluster
+
+
+class Parts:
+    """What a run consists of before it has loaded its state. All ranks create one together."""
+
+    def __init__(self, cluster: Cluster, name: str, module: nn.Module, given: arguments.Arguments):
+        given.check(name, module)
+        if given.if_lost == "restore":
+            restoring.require_support(cluster)
+        if given.mirror:
+            mirror.require_support(cluster.routing()["cluster_version"])
+        self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
+        rank, workers = launch.find_rank(given.rank, given.workers)
+        options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}
+        seat = _seat.current()
+        if seat is not None:
+            options = {"lease": seat.lease, **given.job}
+        job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **options)
+        launch_id = given.launch_id or (None if seat is None else seat.launch_id)
+        member = self.member = Membership(job, rank, launch_id, given.stage, "lease" in given.job)
+        if seat is not None and not seat.is_known_to(cluster._connection(), cluster.namespace):
+            self.say(
+                f"is in another cluster or namespace than launch {seat.name!r}, so a host that has lost its seat can "
+                "still join it: give torchrun the run's endpoints and $EVERSHARD_NAMESPACE"
+            )
+        if given.fresh:
+            arguments.check_fresh(given.ddp if workers > 1 else None, given.directory)
+        lacks_group = given.is_distributed and launch.lacks_group()
+        #: Whether the run has initialized the process group.
+        self.owns_group = lacks_group and tables.meet_ranks(member, given.stage, given.fresh, self.device)
+        has_ranks = given.is_distributed and workers > 1 and not member.is_alone
+        team = self.team = Team(torch.distributed.group.WORLD if has_ranks else None, self.device)
+        watching = start_watch.ending_on_error() if has_ranks else contextlib.nullcontext()
+        with tables.leaving_nothing(member, given.is_distributed), member.closing_on_error(), watching:
+            if has_ranks and not self.owns_group:
+                launch.watch_start(team, member.lease)
+            elif given.rank is None and not world_size():
+                member.require_only_task()
+            self._move_weights()
+            self.model, self.optimizer = self._assemble(has_ranks) if given.driver is None else given.driver.assemble()
+            self.local = self.optimizer.local_optimizer
+            self.optimizer.worker = member.join() if member.is_rank_unused else member.worker
+            if member.worker is not None:
+                member.identify(is_new=True)
+                member.describe(description.describe(name, module))
+        self.weights = Weights(member, module, self.optimizer, given.is_distributed)
+        self.weights.plain_files = given.plain_files
+        self.peers: Peers | None = None
+        self.agreement: Agreement | None = None
+        if has_ranks:
+            peers = self.peers = Peers(member, team)
+            self.agreement = self.weights.agreement = Agreement(name, self.model, self.local, team, lambda: peers.lost)
+        self.watchdog = Watchdog(member, self.peers, given.step_timeout)
+        self.steps = OpenSteps(self.optimizer, is_summed=given.staleness == 0)
+
+    def say(self, text: str) -> None:
+        """Prints once for ranks that step together."""
+        if self.member.is_alone or not (self.given.is_distributed and self.member.rank):
+            print(f"run {self.member.name!r} {text}", file=sys.stderr, flush=True)
+
+    def _assemble(self, has_ranks: bool) -> tuple[nn.Module, Optimizer]:
+        module, given = self.module, self.given
+        uses_ddp = has_ranks and not layers.is_sharded(module)
+        model = DistributedDataParallel(module, **(given.ddp or {})) if uses_ddp else module
+        local = None if given.local is None else given.local(list(module.parameters()))
+        return model, Optimizer(model, local=local, distributed=given.averaging)
+
+    def _move_weights(self) -> None:
+        """Moves the model's weights to the cluster, and its layers to their device."""
+        member, model, given = self.member, self.module, self.given
+        fresh = given.fresh and tables.starts_afresh(member, self.device)
+        if fresh and given.launch_id is None:
+            tables.require_new_launch(member)
+        if member.found and not fresh:
+            stages.require_open(member.name, given.stage, member.table.read(Note.DESCRIPTION).get("stages", []))
+        own = member.found if given.is_distributed else member.found[member.rank :][:1] or member.found
+        is_new = fresh or not any(worker["clock"] for worker in own)
+        warm = WarmStart(member.cluster, given.start_from, model) if given.start_from is not None and is_new else None
+        if member.is_rank_unused and given.is_distributed and not fresh:
+            # If the job is refused, no table is left, even for a token that cannot drop one.
+            member.join()
+        if given.rule is not None:
+            tables.open_tables(member, model, given, fresh, warm is not None)
+        if warm is not None:
+            tables.start_warm(member, warm, given.is_distributed, self.device)
+        if given.device is not None:
+            model.to(self.device)
+        if given.dense is not None:
+            rule = given.dense if given.stage is None else Retunable(given.dense)
+            DenseParameters(model, member.cluster, f"{member.name}.dense", optimizer=rule)
+        for one in find_members(model):
+            one.list_handles()
+        if not given.has_local_optimizer:
+            arguments.require_trained(model, not given.is_distributed, is_converted=True)

@@ -1,0 +1,142 @@
+"""Makes the tables and the job of a run start or resume together."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import warnings
+from collections.abc import Iterator
+
+import torch
+from torch import nn
+
+from evershard import _seat
+from evershard._local_state.table import Note
+from evershard._run.ranks import launch
+from evershard._run.start.arguments import Arguments
+from evershard._run.start.fresh import discard
+from evershard._run.start.warm_start import WarmStart
+from evershard._run.stored import saved
+from evershard._run.stored.membership import Membership
+from evershard._torch.model import CONVERT_AGAIN, Caller, convert_for
+from evershard._torch.ranks import on_first_rank
+from evershard.errors import Conflict, EvershardError, StateWarning, Unavailable
+from evershard.initialize_once import initialize_once
+from evershard.job import step_of
+
+
+def meet_ranks(job: Membership, stage: str | None, fresh: bool, device: torch.device) -> bool:
+    """Initializes the process group and returns True, unless the other ranks have finished and do not come back."""
+    # torchrun starts all ranks or none.
+    has_ended = "TORCHELASTIC_RUN_ID" not in os.environ and job.has_trained and (not fresh or job.is_own_restart())
+    has_ended &= any(one["state"] == "done" for one in job.found[: job.size] if one["rank"] != job.rank)
+    has_ended = has_ended and job.table.read(Note.DESCRIPTION).get("stage") == stage
+    # Otherwise this may be a new launch with more epochs, whose other ranks are slow to start.
+    may_be_alone = has_ended and (job.is_own_restart() if job.launch_id else not job.had_finished)
+    if has_ended:
+        limit = f"for {launch.ALONE_SECONDS:g} s" if may_be_alone else "as a new launch; see launch_id="
+        text = f"run {job.name!r} had finished, and rank {job.rank} waits for the other ranks {limit}"
+        print(text, file=sys.stderr, flush=True)
+    job.note_meeting(is_alone=not launch.join_ranks(device, may_be_alone, job.lease))
+    return not job.is_alone
+
+
+def starts_afresh(job: Membership, device: torch.device) -> bool:
+    """For ``fresh=True``. No rank joins before all have answered."""
+    if "KUBERNETES_SERVICE_HOST" in os.environ and not (job.launch_id or job.rank or "SLURM_JOB_ID" in os.environ):
+        warnings.warn(
+            f"fresh=True will discard run {job.name!r} again if Kubernetes replaces or restarts this pod: pass "
+            "launch_id=, such as the uid of the Job. JobSet and Kubeflow Trainer replace their Jobs, so there pass "
+            "the pod's label jobset.sigs.k8s.io/jobset-uid",
+            StateWarning,
+            stacklevel=5,
+        )
+    elif "ray.train" in sys.modules and not (job.launch_id or job.rank):
+        warnings.warn(
+            f"fresh=True will discard run {job.name!r} again if Ray Train restarts its workers: pass launch_id= with "
+            "a value that the driver makes once, such as uuid.uuid4().hex in train_loop_config",
+            StateWarning,
+            stacklevel=5,
+        )
+    return not launch.on_any_rank(job.is_own_restart(), device)
+
+
+def require_new_launch(job: Membership) -> None:
+    """Precedes the discarding of a run. A spare that arrives after its job has finished looks like a new job."""
+    seat = _seat.current()
+    if seat is not None and seat.is_reused and job.has_trained:
+        raise Conflict(
+            f"fresh=True has left run {job.name!r} unchanged, because a launch with --rdzv-id {seat.name} has "
+            "finished before, and this host may be one of its spares. To discard the run, pass another --rdzv-id, or "
+            "--rdzv-conf launch=ID with a new ID for each submission"
+        )
+
+
+def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool, is_warm: bool) -> None:
+    """Converts the model. With `fresh`, it removes the job just before the tables."""
+    if not fresh and job.has_trained and not _tables_of(job):
+        raise Conflict(
+            f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
+            "start again with fresh=True"
+        )
+    rule, options = given.rule, given.convert or {}
+    before_replacing = functools.partial(discard, job, model, given, is_warm)
+    caller = Caller(before_replacing, may_retune=given.stage is not None)
+    if_exists = "replace" if fresh else "resume"
+    try:
+        convert_for(caller, model, job.cluster, rule, name=job.name, if_exists=if_exists, **options)
+    except Conflict as error:
+        remedy = (
+            "Give Run the table's settings, another name or fresh=True. A new stage= can change the rule's options, "
+            "but starts the data and the schedulers again: to change only a rate, set it inside the loop"
+        )
+        raise Conflict(str(error).replace(CONVERT_AGAIN, remedy)) from None
+    if fresh:
+        job.found.clear()
+
+
+def start_warm(job: Membership, warm: WarmStart, is_distributed: bool, device: torch.device) -> None:
+    warm.load_layers()
+    if is_distributed:
+        if job.joins_to_write:
+            job.join()
+        with job.writing():
+            on_first_rank(warm.write_rows, device)
+    elif not job.has_trained:
+        # Another worker may already be in its first step.
+        done = functools.partial(job.table.write, Note.WARM, {"is_done": True})
+        initialize_once(job.table.create(), lambda: bool(job.table.read(Note.WARM)), [warm.write_rows, done])
+
+
+@contextlib.contextmanager
+def leaving_nothing(job: Membership, is_distributed: bool) -> Iterator[None]:
+    """If a new run is refused, this removes the job and the tables that it has made, as far as its token may."""
+    before = set(job.cluster.tables())
+    try:
+        yield
+    except BaseException as error:
+        if job.worker is not None:
+            step_of(job.worker).abandon()
+        if job.is_rank_unused and isinstance(error, Exception) and not isinstance(error, Unavailable):
+            with contextlib.suppress(EvershardError):
+                if is_distributed and not job.rank and _is_still_unused(job):
+                    job.cluster.remove_job(job.name)
+                if not saved.workers_of(job.cluster, job.name):
+                    made = _tables_of(job) & job.cluster._catalog.definitions.keys()
+                    for table in (made | {job.table.name} & {*job.cluster.tables()}) - before:
+                        job.cluster.drop_table(table)
+        raise
+
+
+def _is_still_unused(job: Membership) -> bool:
+    """This process may have been frozen while it opened the run, and another may have taken its place."""
+    workers = saved.workers_of(job.cluster, job.name)
+    if job.worker is None or not workers:
+        return False
+    return workers[0]["epoch"] == job.worker.epoch and not any(one["clock"] for one in workers)
+
+
+def _tables_of(job: Membership) -> set[str]:
+    return {table for table in job.cluster.tables() if table == job.name or table.startswith(f"{job.name}.")}
