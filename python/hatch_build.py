@@ -130,7 +130,7 @@ class CargoHook(interface.BuildHookInterface):  # type: ignore[misc, type-arg, u
             script.chmod(0o755)
             build_data["shared_scripts"][str(script)] = name
         # scripts/dist.sh replaces the platform with the manylinux tag that the binaries qualify for.
-        build_data.update(pure_python=False, tag=f"cp39-abi3-linux_{platform.machine()}")
+        build_data.update(pure_python=False, tag=f"cp310-abi3-linux_{platform.machine()}")
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         self._staging.cleanup()

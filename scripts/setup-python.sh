@@ -55,12 +55,10 @@ for purpose in "$@"; do
             need mypy
             need griffe "griffe==1.14.0"
             need selenium
-            # The extras transformers and lightning. pip keeps the PyTorch that is there. They need Python 3.10.
-            if "$VENV/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 10))'; then
-                need_pinned transformers
-                need_pinned accelerate
-                need_pinned pytorch-lightning
-            fi
+            # The extras transformers and lightning. pip keeps the PyTorch that is there.
+            need_pinned transformers
+            need_pinned accelerate
+            need_pinned pytorch-lightning
             ;;
     esac
 done

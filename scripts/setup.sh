@@ -37,7 +37,7 @@ if command -v dpkg-query > /dev/null && command -v apt-get > /dev/null; then
     fi
 else
     "${PYTHON:-python3}" -c 'import venv, ensurepip' 2> /dev/null ||
-        fail "please install Python 3.9 or newer with venv and pip, or set PYTHON"
+        fail "please install Python 3.10 or newer with venv and pip, or set PYTHON"
 fi
 
 scripts/check-tools.sh

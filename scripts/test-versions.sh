@@ -8,10 +8,9 @@ for end in "$@"; do
 done
 command -v micromamba > /dev/null || fail "these tests need micromamba, which installs the versions of Python"
 
-# The lower bounds of pyproject.toml. torchdata's loaders need PyTorch 2, so their tests are skipped.
+# The lower bounds of pyproject.toml.
 use_oldest() {
-    VENV="$(conda_environment python-oldest "300 MB" python=3.9 pytorch-cpu=1.13 numpy=1.21 pip)"
-    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-deps torchdata==0.5.1
+    VENV="$(conda_environment python-oldest-3.10 "300 MB" python=3.10 pytorch-cpu=2.6 numpy=1.21 pip)"
 }
 
 # Whatever pip installs today, on conda-forge's latest Python.

@@ -13,7 +13,7 @@ Neither the package nor evershardctl uses the cluster, credentials, checkpoint t
 the command names. The throwaway cluster starts empty. A file that the script overwrites, renames or deletes through
 Python or torch.save is restored, also after Ctrl-C. New files stay. Both kinds are listed. What other programs and
 native libraries write is not protected, nor is a file that a real run writes at the same time as the script.
-The command must use this installation of Evershard, with PyTorch 2 or later.
+The command must use this installation of Evershard.
 
 The command must also stay on this host, and pass its environment on. The check refuses launchers such as ssh, srun,
 sbatch, kubectl and docker, unless EVERSHARD_TEST_ALLOW lists them, as in "ssh,docker". Run it inside them instead.

@@ -22,7 +22,7 @@ instead of --dir, and --srun passes options to the command's srun.
 
 --spares N keeps N of the job's nodes waiting. The ranks continue on one when a node falls silent, and a lost server is
 rebuilt. Submit the job with `sbatch --no-kill`. The command then gets torchrun's rendezvous options in place of the
-addresses, and any other command than torchrun runs under one, as a rank for each task. It needs PyTorch 2.6.
+addresses, and any other command than torchrun runs under one, as a rank for each task.
 
 The command gets SIGTERM --stop-seconds before the time limit, and on `scancel --batch --signal=USR1`. A start that ends
 without success is requeued, until three in a row have committed no new step. Preemptions and waits for the directory do

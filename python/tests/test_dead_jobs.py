@@ -19,7 +19,6 @@ import torch.distributed as dist
 from teams import eventually
 from test_run import APART, IDS, RULE, Crash, team, weights  # noqa: F401
 from test_run_life import new_model, open_run
-from test_stream_faults import one_node
 from test_torch_resume import Box, crash
 
 import evershard as es
@@ -185,17 +184,6 @@ def start_job(cluster, home, name="job", **options):
     est.resume(worker, Box(), directory=home / "host", mirror=False)
     worker.tick()
     return worker
-
-
-def test_an_older_cluster_refuses_the_option_and_awaits_a_dead_job(binary, tmp_path):
-    with one_node(binary, tmp_path, 9) as servers, es.connect(servers.endpoints) as cluster:
-        with pytest.raises(es.InvalidArgument, match="needs cluster version 10"):
-            train(cluster, tmp_path, "a")
-        assert not cluster.tables()
-        crash(start_job(cluster, tmp_path))
-        step_of(cluster.job("job", 1).worker(0)).abandon()
-        with pytest.raises(es.EvershardError, match="local state of worker 0"):
-            ctl.run(cluster, "checkpoint", "create", f"--to=file://{tmp_path}/to", "--name=a", "--hold-within=1")
 
 
 def test_a_dead_job_is_marked_and_keeps_its_last_complete_checkpoint(binary, tmp_path):

@@ -15,15 +15,13 @@ import pytest
 import torch
 import torch.distributed as dist
 from test_run import IDS, ROWS, RULE, Crash, sgd, team  # noqa: F401
-from test_stream_faults import one_node
 from torch import nn
 
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
 from evershard._local_state import call
-from evershard._local_state.frozen import keeping, pages, uploads
-from evershard._local_state.snapshot import Snapshot
+from evershard._local_state.frozen import pages, uploads
 from evershard._local_state.table import StateTable
 from evershard._step.hooks import Slot
 from evershard.job import step_of
@@ -361,21 +359,6 @@ def test_resume_has_them_too(team):
     assert frozen_rows(team, "job") == LARGE_ROWS + 11
     assert_same(start(Model(base=7), 1), expected)
     assert_same(start(Model(base=8), 0), expected)
-
-
-def test_an_older_cluster_version_gets_whole_states_until_it_is_raised(binary, tmp_path):
-    def note(run):
-        references.append(len(Snapshot(tracker(run).last_copy()).references()) if run.step > 1 else 0)
-
-    references = []
-    with one_node(binary, tmp_path, keeping.REFERENCES_FROM - 1) as servers, es.connect(servers.endpoints) as cluster:
-        train(cluster, 2, in_step=note)
-        assert frozen_rows(cluster) == 0
-        servers.ctl(Path(binary), "cluster", "raise-version", "--yes")
-        with es.connect(servers.endpoints) as raised:
-            train(raised, 4, Model(base=7), note)
-            assert references == [0, 0, 0, 3]
-            assert torch.equal(loaded(raised)["large"], Model().large)
 
 
 def main(endpoints, namespace, home, name, kill_at, overlap):

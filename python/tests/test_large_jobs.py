@@ -6,14 +6,12 @@ import re
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import grpc
 import numpy as np
 import pytest
 import torch
 from conftest import CALM
-from rolling_upgrade import Servers
 
 import evershard as es
 from evershard import ctl
@@ -90,19 +88,6 @@ def test_a_pull_of_many_tables_reads_each_shard_once_and_survives_a_node(binary)
         cluster.drop_table("t3")
         with pytest.raises(es.UnknownTable):
             check_pull(cluster, tables, 4, 100)
-
-
-def test_an_older_cluster_version_serves_such_pulls_and_is_raised_for_bf16_sums(binary, tmp_path):
-    with contextlib.closing(Servers(tmp_path)) as servers:
-        servers.start(1, Path(binary))
-        servers.endpoints = servers.urls[1]
-        options = ["--shards=3", "--replicas=1", "--cluster-version=8", f"--node=1={servers.urls[1]}"]
-        servers.ctl(Path(binary), "cluster", "init", *options)
-        with es.connect(servers.endpoints) as cluster:
-            check_pull(cluster, filled_tables(cluster), 0, 2000)
-            assert cluster.routing()["cluster_version"] == 8
-            with cluster.job("rounded", 1, sums="bf16").worker(0):
-                assert servers.ctl(Path(binary), "status")["cluster"]["cluster_version"] == 9
 
 
 def test_a_shard_of_a_request_fails_alone_and_a_request_past_the_limits_as_a_whole(small, name, v1):

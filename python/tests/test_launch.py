@@ -71,7 +71,6 @@ def test_torchrun_restarts_a_worker_that_dies_and_every_step_counts_once(cluster
     script.write_text(textwrap.dedent(SCRIPT))
     command = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node", "2"]
     command += ["--max_restarts", "2", "--monitor_interval", "0.2", "--run_path", str(script), ",".join(cluster.endpoints), sgd.name]
-    # Said, because torch 1.13 under Python 3.11 cannot read its own defaults of these: Std(0) is no member to it.
     command[2:2] = ["--redirects", "1", "--tee", "1", "--log_dir", str(tmp_path / "logs")]
     done = forks.run(*command, timeout=120, forks=True)
     assert done.returncode == 0, done.stderr

@@ -20,11 +20,9 @@ from test_run import team  # noqa: F401
 
 import evershard as es
 from evershard import _seat
-from evershard._torch.compat import patches
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.skipif(patches.VERSION < (2, 6), reason="the backend needs PyTorch 2.6")
 ROOT = Path(__file__).parents[2]
 #: No lease ends during a test, so only a launcher's own request can free its seat.
 LASTING = "lease=600"

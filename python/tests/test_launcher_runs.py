@@ -18,12 +18,10 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard._torch.compat import patches
 from evershard._torch.tables import upload
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.skipif(patches.VERSION < (2, 6), reason="the backend needs PyTorch 2.6")
 STEPS = 12
 POINTS = ["head", "opening", "opened", "step-3", "step-8", "trained", "export"]
 FAULTS = {"freeze": hosts.Host.freeze, "kill": lambda host: host.send(signal.SIGKILL), "terminate": terminate}

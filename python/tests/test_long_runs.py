@@ -17,11 +17,11 @@ NO_TIMER = "--flush-interval-ms=600000"
 
 @pytest.fixture
 def node(binary, tmp_path):
-    """One server at the previous cluster version, which flushes nothing by age."""
+    """One server, which flushes nothing by age."""
     with contextlib.closing(Servers(tmp_path)) as servers:
         servers.start(1, Path(binary), NO_TIMER, "--restart-seconds=3600")
         servers.endpoints = servers.urls[1]
-        options = ["--shards=1", "--replicas=1", "--cluster-version=9", f"--node=1={servers.urls[1]}"]
+        options = ["--shards=1", "--replicas=1", f"--node=1={servers.urls[1]}"]
         servers.ctl(Path(binary), "cluster", "init", *options)
         yield servers
 
@@ -60,7 +60,7 @@ def test_eviction_scans_do_not_keep_a_paused_shard_from_its_flush(binary):
         until(lambda: 0 < metrics(*cluster.endpoints)["unflushed_log_bytes"] < 2**20)
 
 
-def test_old_half_rows_learn_once_the_version_is_raised_and_after_splits_and_restores(node, binary, tmp_path):
+def test_old_half_rows_learn_also_after_splits_and_restores(node, binary, tmp_path):
     ones, file, url = np.ones((1, 512), np.float32), tmp_path / "old.npz", (tmp_path / "backups").as_uri()
     np.savez(file, **{"t.ids": np.array([1], np.uint64), "t.vectors": ones, "t.steps": np.array([2**32 - 3])})
 
@@ -74,9 +74,6 @@ def test_old_half_rows_learn_once_the_version_is_raised_and_after_splits_and_res
 
     with es.connect(node.endpoints) as cluster:
         sgd(cluster, "t", 512, dtype="bf16")
-        assert np.median(trained()) == 1
-        node.ctl(Path(binary), "cluster", "raise-version", "--yes")
-        until(lambda: np.median(trained()) < 1)
         row = trained()
         assert np.median(row) == pytest.approx(1 - 64 / 2048, abs=0.005)
 

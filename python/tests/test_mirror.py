@@ -18,7 +18,6 @@ from teams import eventually
 from test_large_jobs import metrics
 from test_run import IDS, new_model, weights
 from test_run_life import open_run, stored, train
-from test_stream_faults import one_node
 from test_torch_resume import Box, count, crash, team  # noqa: F401
 
 import evershard as es
@@ -282,17 +281,6 @@ def test_past_the_nodes_limit_the_default_falls_back_and_returns(client, tmp_pat
     worker.tick(), crash(worker)
     assert loaded(client, tmp_path / "c") == "small"
     eventually(lambda: metrics(*client.endpoints)["mirror_bytes"] == 0)
-
-
-def test_an_older_cluster_falls_back_or_refuses(binary, tmp_path, capsys):
-    with one_node(binary, tmp_path, 11) as servers, es.connect(servers.endpoints) as cluster:
-        for start in (lambda: open_run(cluster, mirror=True), lambda: count(cluster, tmp_path, 1, mirror=True)):
-            with pytest.raises(es.InvalidArgument, match="needs cluster version 12"):
-                start()
-        assert not cluster.tables()
-        expected = weights(train(cluster).materialize())
-        assert capsys.readouterr().err.count("needs cluster version 12") == 1
-        assert torch.equal(stored(cluster), expected)
 
 
 def test_the_option_is_a_bool(team, tmp_path):

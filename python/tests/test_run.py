@@ -61,8 +61,6 @@ def weights(*models):
 
 def plain(script):
     class Counting(torch.optim.SGD):
-        """PyTorch 1.13 has no step hooks."""
-
         def step(self):
             super().step()
             run.step += 1

@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import functools
-import json
 import random
 import sys
 import threading
@@ -12,7 +11,6 @@ import warnings
 import pytest
 import torch
 from test_run import APART, IDS, ROWS, RULE, Crash, sgd, team, weights  # noqa: F401
-from test_stream_faults import one_node
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -20,7 +18,6 @@ import evershard as es
 import evershard.torch as est
 from evershard import ctl
 from evershard._run.stored.journal import Journal
-from evershard.job import step_of
 
 # ruff: noqa: F811
 
@@ -260,27 +257,6 @@ def test_the_last_load_is_kept(team, ending):
     if ending == "outside":
         run.model.load_state_dict(first)
     assert torch.equal(weights(train(team).materialize()), weights(new_model()))
-
-
-def test_release_0_4_is_refused_only_a_state_that_it_would_misread(binary, tmp_path):
-    def record_format():
-        with cluster.job("run", 1, on_dead_worker="wait").worker(0) as worker:
-            return json.loads(step_of(worker).handle.local_states().get(0)[1][2])["format"]
-
-    other = new_model(1).state_dict()
-    with one_node(binary, tmp_path, 9) as servers, es.connect(servers.endpoints) as cluster:
-        with open_run(cluster) as run:
-            loop(run), run.model.load_state_dict(other)
-        assert record_format() == 2
-        train(cluster)
-        assert record_format() == 2
-        run = train(cluster, [IDS] * 3)
-        assert record_format() == 1
-        run.model.load_state_dict(other)
-        assert record_format() == 2 and torch.equal(stored(cluster), weights(new_model(1)))
-        ctl.run(cluster, "cluster", "raise-version", "--yes")
-        train(cluster, [IDS] * 4)
-        assert record_format() == 2
 
 
 @pytest.mark.parametrize("workers", [1, 2])

@@ -54,9 +54,7 @@ def main(endpoints, namespace, home):
 
 def test_torchrun_restarts_end_with_the_same_bits(small, name, tmp_path):
     launcher = ["-m", "torch.distributed.run", "--nproc_per_node=2", "--max_restarts=1"]
-    launcher += ["--rdzv_backend=c10d", "--rdzv_endpoint=127.0.0.1:0"]
-    if torch.__version__ >= "2":
-        launcher.append("--local-addr=127.0.0.1")
+    launcher += ["--rdzv_backend=c10d", "--rdzv_endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
     command = [*launcher, __file__, ",".join(small.endpoints), name, tmp_path]
     # These ranks are new interpreters, so the test also covers how they exit.
     (done,) = forks.run_together(command, [{"GLOO_SOCKET_IFNAME": "lo"}])

@@ -7,7 +7,6 @@ import pytest
 import torch
 from teams import eventually
 from test_run import IDS, RULE, backward, new_model, sgd, step, team, train  # noqa: F401
-from test_run_warnings import needs_hooks
 from torch import nn
 
 import evershard as es
@@ -145,7 +144,7 @@ def test_skipped_batches_only_warn(team, reports, span):
         update_by_hand,
         evaluate,
         estimate_statistics,
-        pytest.param(differentiate, marks=needs_hooks),
+        differentiate,
     ],
 )
 def test_other_uses_of_batches_are_no_divergence(team, reports, span, body):
@@ -166,7 +165,6 @@ def test_one_overflow_is_no_divergence_even_if_it_is_an_epoch(team, tmp_path):
     assert train(team, tmp_path, "run", script) == 2
 
 
-@needs_hooks
 def test_evaluation_accumulation_and_other_optimizers_are_no_stall(team, tmp_path, monkeypatch):
     def script(run, point):
         second = run.keep(sgd([run.module[2].bias]))

@@ -20,8 +20,6 @@ from evershard._torch.compat import interpreter
 
 # ruff: noqa: F811
 
-needs_hooks = pytest.mark.skipif(torch.__version__.startswith("1."), reason="PyTorch 1 has no step hooks")
-
 
 def looping(batches, epochs=1, ids_of=lambda ids: ids):
     def script(run, point):
@@ -161,14 +159,13 @@ def rebuilding(rebuild):
 
 @pytest.mark.parametrize(
     "rebuild",
-    [pytest.param(lambda run: sgd(run.model.parameters()), marks=needs_hooks), lambda run: est.Optimizer(run.model)],
+    [lambda run: sgd(run.model.parameters()), lambda run: est.Optimizer(run.model)],
 )
 def test_a_new_optimizer_is_reported(team, tmp_path, rebuild):
     with pytest.raises(es.LoopWarning, match="rebuild_optimizer"):
         train(team, tmp_path, "run", rebuilding(rebuild))
 
 
-@needs_hooks
 @pytest.mark.parametrize("keeps", [False, True])
 @pytest.mark.parametrize("first, match", [(0, "tables have stopped training"), (1, "after its last commit")])
 def test_a_late_change_to_an_early_optimizer_is_reported(team, tmp_path, keeps, first, match):
@@ -212,7 +209,6 @@ def test_the_optimizer_can_be_rebuilt(team, tmp_path):
             run.rebuild_optimizer(rate=0.1)
 
 
-@needs_hooks
 @pytest.mark.parametrize("kind, keeps", [(torch.optim.Adam, False), (torch.optim.Adam, True), (torch.optim.SGD, False)])
 def test_a_second_optimizer_with_a_state_must_be_kept(team, tmp_path, kind, keeps):
     def script(run, point):

@@ -1,11 +1,9 @@
 """A worker's steps carry the scheduled learning rate, with the results of writing it into the tables' definitions."""
 
 import contextlib
-from pathlib import Path
 
 import pytest
 import torch
-from rolling_upgrade import Servers
 from test_identity import until
 from test_run import team  # noqa: F401
 from test_torch_overlap import OPTIMIZERS, ROW, add_one, patient  # noqa: F401
@@ -167,20 +165,3 @@ def test_a_replaced_worker_leaves_the_definition_to_its_successor(team, name):  
     with team._another() as other, other.job(name, 1).worker(0):
         team.routing()
     assert defined(team, name) == (1, 0)
-
-
-def test_an_older_cluster_version_gets_each_rate_in_the_definition(binary, tmp_path):
-    with contextlib.closing(Servers(tmp_path)) as servers:
-        servers.start(1, Path(binary))
-        servers.endpoints = servers.urls[1]
-        options = ["--shards=1", "--replicas=1", "--cluster-version=10", f"--node=1={servers.urls[1]}"]
-        servers.ctl(Path(binary), "cluster", "init", *options)
-        with es.connect(servers.endpoints) as cluster, cluster.job("job", 1).worker(0) as worker:
-            module = counter(cluster, "items")
-            optimizer = est.Optimizer(module, worker)
-            scheduler = halving(optimizer)
-            for _ in range(3):
-                add_one(module, optimizer, ROW)
-                scheduler.step()
-                worker.tick()
-            assert (defined(cluster, "items"), module.table.pull([0]).item()) == ((0.25, 2), 1.75)

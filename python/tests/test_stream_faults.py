@@ -1,20 +1,16 @@
 """A stream's job through faults and changes of its source. Event i adds 1 to row i."""
 
-import contextlib
 import ctypes
 import itertools
-from pathlib import Path
 
 import pytest
 from brokers import QUICK, Broker, FaultyBroker
-from rolling_upgrade import Servers
 from test_partitions import counter, push
 from test_streams import (
     Log,
     LogReader,
     Stoppable,
     Team,
-    clocks,
     counts,
     frequent_syncs,  # noqa: F401
     is_trained,
@@ -37,17 +33,6 @@ def train(job, source, events):
             worker.tick()
             if (events := events - len(batch)) <= 0:
                 return
-
-
-@contextlib.contextmanager
-def one_node(binary, directory, version):
-    """A cluster at this cluster version."""
-    with contextlib.closing(Servers(directory)) as servers:
-        servers.start(1, Path(binary))
-        servers.endpoints = servers.urls[1]
-        options = ["--shards=1", "--replicas=1", f"--cluster-version={version}", f"--node=1={servers.urls[1]}"]
-        servers.ctl(Path(binary), "cluster", "init", *options)
-        yield servers
 
 
 @pytest.fixture
@@ -103,23 +88,6 @@ def test_a_replaced_file_raises_after_a_restart_and_a_restore_until_a_seek(binar
         train(job, source, 1)
         assert is_trained(job, 1)
         assert counts(cluster.table("job"), 22)[10:] == [1] * 5 + [0] * 5 + [1, 0]
-
-
-def test_offsets_of_an_older_cluster_version_get_fingerprints_once_it_is_raised(binary, tmp_path, syncs):
-    (directory := tmp_path / "events").mkdir()
-    write(directory / "a", [0, 1])
-    with one_node(binary, tmp_path, 8) as servers, es.connect(servers.endpoints) as cluster:
-        table, job, source = counter(cluster, "job"), cluster.job("job", 1), es.Files(directory, int)
-        with Team(job, source).start(0) as team:
-            team.until(lambda: is_trained(job, 1))
-            syncs(team)
-            assert clocks(job) == [1]
-        servers.ctl(Path(binary), "cluster", "raise-version", "--yes")
-        with Team(job, source).start(0) as team:
-            team.until(lambda: clocks(job) == [2])
-        (directory / "a").write_text("2\n3\n")
-        assert "replaced" in str(train_until_error(job, source))
-        assert counts(table, 4) == [1, 1, 0, 0]
 
 
 def test_a_file_that_lost_untrained_lines_raises(small, name, tmp_path):
@@ -213,15 +181,14 @@ def test_a_directory_may_be_away_for_a_while(small, name, tmp_path, syncs):
         team.until(lambda: counts(table, 2) == [1, 1])
 
 
-@pytest.mark.parametrize("version", [8, 9])
-def test_a_full_stream_resumes_after_its_partitions_were_replaced(binary, tmp_path, monkeypatch, version):
+def test_a_full_stream_resumes_after_its_partitions_were_replaced(binary, monkeypatch):
     def read(reader, count):
         names = [name for name, offset in reader.offsets.items() if not offset][:count]
         reader.offsets.update(dict.fromkeys(names, 10))
         return names, dict.fromkeys(names, 10)
 
     monkeypatch.setattr(LogReader, "read", read)
-    with one_node(binary, tmp_path, version) as servers, es.connect(servers.endpoints) as cluster:
+    with es.local(1, 1, durability="memory") as cluster:
         for prefix, count in [("old", 400), ("new", watch.PARTITIONS_MAX)]:
             log, seen = Log(**{f"{prefix}{at}": [0] for at in range(count)}), []
             with cluster.job("job", 1).worker(0) as worker:

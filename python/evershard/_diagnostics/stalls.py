@@ -247,7 +247,7 @@ def _overflows(weight: torch.Tensor) -> bool:
 
 
 def _new_pass_number() -> int:
-    """Runs a backward pass of its own. PyTorch 2 numbers all those of a process, and PyTorch 1 gives 0."""
+    """Runs a backward pass of its own. PyTorch numbers all those of a process."""
     numbers: list[int | None] = []
     with torch.inference_mode(False), torch.enable_grad():
         leaf = torch.zeros((), device="cpu", requires_grad=True)

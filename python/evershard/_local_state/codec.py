@@ -269,10 +269,7 @@ def decode(
         build, mesh, placements = layouts[layout]
         return build(inner(local), mesh, placements, run_check=False, shape=torch.Size(shape), stride=tuple(stride))
     if kind == "sparse":
-        checks: dict[str, Any] = (
-            {"check_invariants": True} if hasattr(torch.sparse, "check_sparse_tensor_invariants") else {}
-        )
-        tensor = torch.sparse_coo_tensor(*(inner(one) for one in fields[:2]), fields[2], **checks)
+        tensor = torch.sparse_coo_tensor(*(inner(one) for one in fields[:2]), fields[2], check_invariants=True)
         return tensor.coalesce() if fields[3] else tensor
     if kind in ("dtype", "device"):
         return dtype_of(fields[0]) if kind == "dtype" else torch.device(fields[0])

@@ -21,7 +21,7 @@ _FREE_SHARE = 0.25
 
 def accelerator() -> str | None:
     """The type of this host's accelerator."""
-    if hasattr(torch, "accelerator") and torch.accelerator.is_available():
+    if torch.accelerator.is_available():
         return getattr(torch.accelerator.current_accelerator(), "type", None)
     return "cuda" if torch.cuda.is_available() else None
 

@@ -133,7 +133,7 @@ def _use_threads_and_device(answers: int) -> None:
     signal.alarm(_DEVICE_SECONDS)
     error = "none"
     try:
-        accelerator = torch.accelerator.current_accelerator() if hasattr(torch, "accelerator") else None
+        accelerator = torch.accelerator.current_accelerator()
         if torch.cuda.device_count():
             torch.cuda.init()
         elif accelerator is not None and torch.get_device_module(accelerator).is_available():

@@ -13,11 +13,8 @@ from torch.distributed.elastic.agent.server.api import WorkerSpec
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from evershard._sandbox import sandbox
-from evershard._torch.compat import patches
 from evershard.errors import InvalidArgument
 
-#: 2.5 has the entry point, but its launchers need a shared store to number their ranks.
-OLDEST_PYTORCH = (2, 6)
 _LEASE_SECONDS = 4.0
 _LEASE_SECONDS_MIN = 1.0
 _LEASE_SECONDS_MAX = 3600.0
@@ -52,8 +49,6 @@ class Options(NamedTuple):
 
 
 def read(given: RendezvousParameters) -> Options:
-    if patches.VERSION < OLDEST_PYTORCH:
-        raise InvalidArgument("--rdzv-backend evershard needs PyTorch 2.6 or later: upgrade it, or use --node-rank")
     if given.min_nodes != given.max_nodes:
         raise InvalidArgument(
             f"--rdzv-backend evershard refuses --nnodes {given.min_nodes}:{given.max_nodes}, because another number "

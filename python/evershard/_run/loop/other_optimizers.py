@@ -22,7 +22,7 @@ _open: weakref.WeakSet[OtherOptimizers] = weakref.WeakSet()
 
 
 class OtherOptimizers:
-    """It needs the step hooks of PyTorch 2. `objects` are those that the run keeps, and `values` is ``run.state``."""
+    """`objects` are those that the run keeps, and `values` is ``run.state``."""
 
     def __init__(self, name: str, main: Optimizer, objects: Sequence[Any], values: Mapping[Any, Any]):
         self._name, self._main, self._objects, self._values = name, main, objects, values

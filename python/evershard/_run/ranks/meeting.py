@@ -141,7 +141,7 @@ def _await_store(host: str, port: int, watch: StartWatch) -> None:
             try:
                 connection.recv(1)
                 return
-            except socket.timeout:
+            except TimeoutError:
                 watch.report_absence(Loss(f"{_STORE} has not answered for {seconds:g} s", (0, "")))
     raise TimeoutError(f"no store answers at {host}:{port}: check $MASTER_ADDR, and the errors of rank 0")
 

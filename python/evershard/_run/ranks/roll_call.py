@@ -55,7 +55,7 @@ class RollCall:
 
     def _read(self, rank: int) -> None:
         links = self._links
-        # `get` would wait for a missing key, and the stores of older PyTorch versions lack `check`.
+        # `get` would wait for a missing key.
         record = self._store.compare_set(_key(rank), "", _NO_RECORD)
         if rank not in self._seen or self._seen[rank][0] != record:
             self._seen[rank] = (record, links.clock)
