@@ -12,11 +12,13 @@ from typing import Any
 
 from evershard._torch.optim import patches, Optimizer
 from evershard.launch import Launch, from_environment, job_from_environment
-from evershard._local_state.call import resume
+from evershard._diagnostics.observers import observers_of
+from evershard._resume import resume
 from evershard._launch.forking.entry import restart_here
 from evershard._run.ranks.launch import init_process_group
 from evershard._run.reading import load
 from evershard._run.run import Run
+from evershard._run.start.starting import Start
 from evershard._frameworks.choosing import run_trainer
 from evershard._torch.grad import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
@@ -56,6 +58,7 @@ __all__ = [
 ]
 
 patches.install()
+Start.make_observers = observers_of
 
 
 def __getattr__(name: str) -> Any:

@@ -25,7 +25,7 @@ PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
 #: The client is the rest of the package, which works without PyTorch.
 FOLDERS = ["_local_state", "_run", "_diagnostics", "_launch", "_frameworks"]
-ORDER = ["client", *LAYERS, *FOLDERS, "torch.py", "_tools", "slurm.py", "check_resume.py"]
+ORDER = ["client", *LAYERS, *FOLDERS, "_resume.py", "torch.py", "_tools", "slurm.py", "check_resume.py"]
 RUN_FOLDERS = ["stored", "ranks", "loaders", "loop", "values", "weights", "start", "run"]
 #: The files that name private parts of PyTorch, Python or another library.
 UNPORTABLE = ("_torch/compat/", "_launch/heap.py", "_launch/open_files.py", "_run/values/variables.py")
@@ -35,11 +35,7 @@ UNPORTABLE += ("_frameworks/transformers/tested_code.py",)
 UNORDERED = (
     "_diagnostics/mistakes.py",
     "_frameworks/pipelines.py",
-    "_local_state/call.py",
-    "_run/loop/loops.py",
     "_run/loop/other_optimizers.py",
-    "_run/start/starting.py",
-    "_run/start/watching.py",
     "_run/weights/weights.py",
     "_torch/model/conversion.py",
     "_torch/optim/optimizer.py",
@@ -153,7 +149,7 @@ def plain_warnings(tree):
 
 def part_of(path):
     first = path.removeprefix("_torch/").partition("/")[0]
-    return first if first in ORDER else "client"
+    return next((part for part in (first, f"{first}.py") if part in ORDER), "client")
 
 
 @functools.cache
@@ -199,7 +195,7 @@ def layer_intrusions(part, tree, may_use_private_names=False):
             continue
         imported.add(name)
         is_exported = other in LAYERS and path == f"_torch/{other}" and name in exports(other)
-        is_open = other in ("compat", *FOLDERS, "_tools")
+        is_open = other in ("compat", *FOLDERS, "_resume.py", "_tools")
         if ORDER.index(other) > ORDER.index(part) or is_private(name) or not (is_exported or is_open):
             yield f"{path}: {name}"
     # The private names in compat are PyTorch's, a collection's are TorchRec's, and `_replace` is a named tuple's.

@@ -127,11 +127,10 @@ def shuffling(keeps):
     return script
 
 
-@pytest.mark.parametrize("make, crash_at", [(streaming, 3), (streaming, 6), (streaming, 7), (shuffling, 3)])
-def test_data_that_outlives_an_epoch_is_reported(team, tmp_path, make, crash_at):
-    assert train(team, tmp_path, "run", make(keeps=False), crash_at) is None
-    with pytest.raises(es.DataWarning, match=r"stream = run.keep\(stream\).* into run.state"):
-        train(team, tmp_path, "run", make(keeps=False))
+@pytest.mark.parametrize("make, variable", [(streaming, "stream"), (shuffling, "batches")])
+def test_data_that_outlives_an_epoch_is_named_before_any_restart(team, tmp_path, capsys, make, variable):
+    train(team, tmp_path, "run", make(keeps=False))
+    assert f"does not keep {variable}," in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("script", [streaming(True), streaming(True, limit=3, read_ahead=True), shuffling(True)])

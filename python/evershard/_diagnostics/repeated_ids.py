@@ -15,14 +15,16 @@ import mmap
 import os
 import sys
 import zlib
-from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 
 from evershard._run.loop.loop import Loop
+from evershard._run.loop.observer import Observer
 from evershard._run.loop.progress import Progress
+from evershard._run.ranks.reports import Reports
 from evershard._run.stored.membership import Membership
+from evershard.job import step_of
 
 _WORDS = 1024
 _BYTES = 8 * _WORDS
@@ -32,13 +34,13 @@ _LOOKUPS_MAX = 32
 _IDS_MAX = 256
 
 
-class RepeatedIds:
-    """`directory` is private to this user. `report` gets whether the ids were equal, at most once."""
+class RepeatedIds(Observer):
+    """`directory` is private to this user. `reports` gets whether the ids were equal, at most once."""
 
-    def __init__(self, member: Membership, progress: Progress, directory: Path, report: Callable[[bool], None]):
+    def __init__(self, member: Membership, progress: Progress, directory: Path, reports: Reports):
         self._member = member
         self._at = progress.at
-        self._report = report
+        self._reports = reports
         self._directory = directory
         identity = [member.cluster.routing()["cluster_id"], member.cluster.namespace, member.name, member.rank]
         self._prefix = "ids-" + hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest()
@@ -54,6 +56,7 @@ class RepeatedIds:
         self._batch: tuple[object, ...] = ()
         self._lookups = 0
         self._commit = 0
+        step_of(member.join()).on_lookup = self.note_lookup
 
     def begin_loop(self, loop: Loop) -> None:
         """Leased batches depend on timing, so they need not repeat."""
@@ -84,15 +87,15 @@ class RepeatedIds:
         if self._earlier and self._at.steps != self._loaded[1]:
             self._earlier = {}
             if self._is_equal:
-                self._report(True)
+                self._reports.repeated(True)
 
     def close(self) -> None:
         """The worker may outlive the run, and must not keep its loader's workers alive."""
         self._loop = None
         self._words = None
 
-    def remove(self) -> None:
-        """For a run that has finished. It also removes the files of this rank's earlier hosts."""
+    def finish(self) -> None:
+        """Removes the file, and those of this rank's earlier hosts."""
         self.close()
         with contextlib.suppress(OSError):
             for path in self._directory.glob(f"{self._prefix}-*"):
@@ -113,7 +116,7 @@ class RepeatedIds:
                 file=sys.stderr,
                 flush=True,
             )
-            self._report(False)
+            self._reports.repeated(False)
 
     def _read(self) -> dict[int, int]:
         """Hosts may share the directory. The file of the latest start comes last."""

@@ -22,7 +22,6 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import warnings
-from collections.abc import Callable
 
 import torch
 from torch import nn
@@ -30,7 +29,10 @@ from torch import nn
 from evershard._run.loaders.carried import remember
 from evershard._run.loop import gradients
 from evershard._run.loop.loop import Loop
+from evershard._run.loop.observer import Observer
+from evershard._run.loop.other_optimizers import OtherOptimizers
 from evershard._run.loop.progress import Progress
+from evershard._run.ranks.reports import Reports
 from evershard._torch.compat import private
 from evershard._torch.grad import Remote
 from evershard._torch.optim import Optimizer
@@ -79,19 +81,24 @@ class _Span:
     activity: _Activity | None = None
 
 
-class Stalls:
-    """Those of one start. `other_steps` counts the batches in which other optimizers have stepped."""
+class Stalls(Observer):
+    """A step of one of the `others` also counts as training. `reports` tells the servers of a divergence."""
 
     def __init__(
-        self, name: str, progress: Progress, module: nn.Module, optimizer: Optimizer, other_steps: Callable[[], int]
+        self,
+        name: str,
+        progress: Progress,
+        module: nn.Module,
+        optimizer: Optimizer,
+        others: OtherOptimizers,
+        reports: Reports,
     ):
         self._name = name
         self._progress = progress
         self._module = module
         self._optimizer = optimizer
-        self._other_steps = other_steps
-        #: Gets the number of batches that a diverged run has dropped.
-        self.on_divergence: Callable[[int], None] = lambda _: None
+        self._others = others
+        self._reports = reports
         #: The counts at the last batch.
         self._seen_steps = self._steps()
         self._seen_passes = optimizer.table_passes
@@ -113,7 +120,6 @@ class Stalls:
         optimizer.after_table_pass = self._after_pass
 
     def after_batches(self, loop: Loop, count: int) -> None:
-        """Precedes their commit."""
         has_pass = self._optimizer.table_passes != self._seen_passes
         self._seen_passes = self._optimizer.table_passes
         lookups = self._seen_lookups
@@ -145,12 +151,7 @@ class Stalls:
         self._steps_at_epoch = self._seen_steps
         self._has_epoch_batches = False
 
-    @property
-    def may_have_stepped(self) -> bool:
-        """Whether the run's optimizer has, in this epoch. Ranks that step together agree on this."""
-        return self._at_epoch is None or self._steps_at_epoch[0] != self._steps()[0]
-
-    def end_epoch(self) -> bool:
+    def end_epoch(self, epoch: int) -> bool:
         """Returns whether it has failed to train. A ``GradScaler`` may drop all batches before a run's first step."""
         self._note_steps()
         if self._at_epoch is None or not self._progress.at.steps:
@@ -190,7 +191,7 @@ class Stalls:
         return True
 
     def _steps(self) -> tuple[int, int]:
-        return self._progress.at.steps + self._progress.open_steps, self._other_steps()
+        return self._progress.at.steps + self._progress.open_steps, self._others.steps
 
     def _judge(self, length: str) -> None:
         """Ends the span."""
@@ -227,7 +228,7 @@ class Stalls:
     def _report(self, span: _Span) -> None:
         if not self._has_reported:
             self._has_reported = True
-            self.on_divergence(span.batches)
+            self._reports.skipping(span.batches)
 
     def _warn(self, length: str, advice: str) -> None:
         if self._warned.isdisjoint((advice, _DIVERGED)):

@@ -8,17 +8,18 @@ once::
     for epoch in run.epochs(3):   start/starting.py loads the state; loop/loops.py skips finished epochs
         ...                       a restart repeats this code, and then undoes its changes
         for b in run.batches(x):  loop/loop.py continues the loader, and the script has arrived
-            ...                   loop/progress.py commits the step together with the position
+            ...                   loop/commit.py commits the step together with the position
 
 Each folder imports only from those above it:
 
 * `stored`: what a run keeps on the cluster besides its state, and this process's worker.
 * `ranks`: the process group, and what keeps its ranks together or ends them.
-* `launcher`: torchrun's rendezvous backend, which starts the ranks on hosts that come and go.
-* `position`: where the script is in its loops and its data, and the commits.
+* `loaders`: returns a loop's data to a stored position.
+* `loop`: where the script is in its loops, and the commits.
+* `values`: the search for values that change and are not kept.
 * `weights`: keeps rows and layers together through loads and exceptions.
-* `opening`: from the arguments of `Run` to a loaded state.
+* `start`: from the arguments of `Run` to a loaded state.
 
-run.py and reading.py have the public interface. `trainers` builds on `Run`, for frameworks that own the loop, through
-start/driver.py.
+run.py and reading.py have the public interface. The checks in _diagnostics/ follow a run through loop/observer.py, and
+the trainers in _frameworks/ drive it through start/driver.py.
 """

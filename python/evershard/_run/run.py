@@ -159,9 +159,10 @@ class Run:
         It raises ``RuntimeError`` before the first loop. Test a limit on it before the step, or a finished script
         takes one more step when it is started again.
         """
-        if self._loops.started is not None:
-            self._loops.started.habits.note_counter(is_between_loops=self._loops.open_loop is None)
-        return int(self._started("step").at.steps + self._parts.steps.count())
+        progress = self._started("step")
+        progress.counter_reads += 1
+        progress.step_reads_between_loops += self._loops.open_loop is None
+        return int(progress.at.steps + self._parts.steps.count())
 
     @property
     def batch(self) -> int:
@@ -170,9 +171,9 @@ class Run:
         With ``commit="manual"``, the current batch is the oldest one that is not committed.
         """
         loop = self._loops.open_loop
-        if self._loops.started is not None:
-            self._loops.started.habits.note_counter(is_between_loops=False)
-        return self._started("batch").at.batches - (loop is None or not loop.open_batches)
+        progress = self._started("batch")
+        progress.counter_reads += 1
+        return progress.at.batches - (loop is None or not loop.open_batches)
 
     def keep(self, one: T) -> T:
         """Adds an object to the run's state, and returns it.
@@ -432,17 +433,19 @@ class Run:
             )
         # A script that ends with a break continues there when it is started again.
         is_broken = progress.at.moment == BROKEN
-        progress.commit(None, INSIDE if is_broken else progress.at.moment, is_broken and progress.has_saved_break)
+        moment = INSIDE if is_broken else progress.at.moment
+        started.committer.commit(None, moment, is_forced=is_broken and progress.has_saved_break)
         step_of(member.join()).drain()
         parts.weights.confirm()
-        for function in progress.on_finish:
-            function()
+        started.committer.writes.record()
+        for observer in started.observers:
+            observer.finish()
         if parts.agreement is not None:
             parts.agreement.pass_boundary()
         elif not is_distributed:
             # A counter may have gained a tensor.
             member.describe(description.describe(member.name, self.module))
-        if self._start.is_resumed and not self._start.has_committed:
+        if self._start.is_resumed and not started.committer.has_ever_committed:
             gap = ". The data of finished epochs was not compared, which needs run.epochs(data=loader) in each start"
             gap *= started.epoch_data.has_gap and parts.given.driver is None
             parts.say(f"has nothing left to train at step {self.step}{gap}: for new data, pass a new stage=")

@@ -33,6 +33,7 @@ from evershard._frameworks.transformers import private as transformers
 from evershard._frameworks.transformers.state import Place, TrainerState
 from evershard._frameworks.transformers.stops import Stops
 from evershard._run.loaders.loader_traits import length_of
+from evershard._run.loop.commit import Committer
 from evershard._run.loop.progress import Progress
 from evershard._run.run import Run
 from evershard._run.start.driver import Controls
@@ -65,6 +66,7 @@ class _Training:
     _run: Run
     _controls: Controls
     _progress: Progress
+    _committer: Committer
     _state: TrainerState
     _kept: Kept
     #: The trainer's own preparation, with its arguments.
@@ -191,7 +193,9 @@ class _Training:
 
     def _begin_training(self, begin: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        self._progress = self._controls.load().progress
+        started = self._controls.load()
+        self._progress = started.progress
+        self._committer = started.committer
         of_collator = transformers_data.generators_of_collator(trainer, bool(self._reading.get("seek")), self._say)
         if self._state.is_in_epoch_of_older_release:
             self._late_generators = of_collator
@@ -283,7 +287,7 @@ class _Training:
         # The question and the load must not change what the training continues with.
         draws = self._progress.generators.get()
         values = self._kept.save()
-        continues = not self._progress.on_any_rank(self._stops.still_stops(pause))
+        continues = not self._committer.on_any_rank(self._stops.still_stops(pause))
         if continues and pause["has_other_weights"]:
             self._load_last_weights()
         self._kept.load(values)
@@ -298,7 +302,7 @@ class _Training:
     def _load_last_weights(self) -> None:
         trainer = self._trainer
         path = transformers.checkpoint_of_step(trainer)
-        if not self._progress.on_any_rank(not os.path.isdir(path)):
+        if not self._committer.on_any_rank(not os.path.isdir(path)):
             transformers.load_weights(trainer, path)
         elif trainer.is_world_process_zero():
             warnings.warn(
@@ -380,7 +384,7 @@ class _Training:
         output = finalize(trial, samples, start_time - self._state.earlier_seconds)
         if trainer.args.load_best_model_at_end:
             # Even if the tables count commits: a restart must not evaluate the best weights as those of the last step.
-            self._progress.commit(None, self._progress.at.moment, is_forced=True)
+            self._committer.commit(None, self._progress.at.moment, is_forced=True)
         return output
 
 

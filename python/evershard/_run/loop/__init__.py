@@ -1,6 +1,5 @@
 """Where a script is in its loops and its data.
 
-`position` is the stored value, and `progress` commits it with each step. `loops` numbers the script's loops and decides
-which of them a restart skips. `loop` runs one of them, and `loaders` returns its data to the stored position, by
-`seeking` where it can.
+`loops` numbers the script's loops, and decides which of them a restart skips. `loop` runs one of them. `commit` ends
+each step, `progress` is the position within the local state, and `observer` is the interface of the checks.
 """

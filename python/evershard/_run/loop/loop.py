@@ -23,13 +23,13 @@ from evershard._data.leased_batches import LeasedBatches
 from evershard._run.loaders import loaders, seeking
 from evershard._run.loaders.loader_copies import take
 from evershard._run.loaders.loader_traits import is_stateful
-from evershard._run.loop.generator_states import GeneratorStates
 from evershard._run.loop.progress import Gap, Progress
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.cursor import Cursor, cursor_of
-from evershard._run.stored.position import BEFORE, INSIDE, Draws, LoopStart, Place
+from evershard._run.stored.position import Draws, LoopStart, Place
 from evershard._torch.compat.libraries import is_prepared
 from evershard._torch.data import Batches, Feed, PartitionDataset, Settings, partitions_of
+from evershard._torch.ranks import pace
 from evershard.job import Worker
 from evershard.partitions import Partitions
 from evershard.streams import Stream
@@ -66,15 +66,19 @@ class Loop:
         self,
         progress: Progress,
         memory: loaders.Loaders,
-        marks: GeneratorStates,
+        measured: pace.Pace | None,
         watchdog: Watchdog,
         source: Source,
         place: Place,
+        is_in_epoch: bool,
         is_manual: bool,
     ):
         self.progress, self.place, self.is_open = progress, place, True
-        self._loaders, self._marks, self._watchdog = memory, marks, watchdog
+        self._loaders = memory
+        self._pace = measured
+        self._watchdog = watchdog
         self._source, self._data, self.is_manual = source, source.data, is_manual
+        self.is_in_epoch = is_in_epoch
         self.is_leased = leased_data(self._data) is not None
         self.is_stateful = not self.is_leased and is_stateful(self._data)
         #: Whether reading a batch makes the next one.
@@ -126,9 +130,9 @@ class Loop:
         return threading.get_ident() != self._source.thread
 
     @property
-    def first_checksum(self) -> int:
-        """Of the oldest open batch."""
-        return self._open[0].checksum
+    def last_index(self) -> int:
+        """The index in the loop of the batch that was read last."""
+        return self._yielded - 1
 
     def has_looked_up(self, batch: Any) -> bool:
         """Whether the lookups since the last read took their ids from this earlier batch."""
@@ -138,14 +142,11 @@ class Loop:
     def awaits_events(self) -> bool:
         return self._is_reading and isinstance(self._data, Stream)
 
-    def start(self, worker: Worker, epoch: int | None) -> None:
-        progress, at, data = self.progress, self.progress.at, self._data
-        self._watchdog.note_loop(is_open=True)
-        is_resumed = progress.target == self.place and at.moment == INSIDE
-        if not is_resumed or self.is_leased:
-            progress.arrive()
-            self._marks.before_loop(self.place[2])
-            progress.commit(self.place, BEFORE)
+    def start(self, worker: Worker, is_resumed: bool) -> None:
+        """Begins a pass over the data. If it `is_resumed`, that pass continues at the stored position."""
+        at = self.progress.at
+        data = self._data
+        epoch = self.place[1] if self.is_in_epoch else None
         if not is_resumed:
             at.begin_loop()
             self._steps_before = at.steps
@@ -177,8 +178,9 @@ class Loop:
             return []
         self._require_room()
         self.is_threaded |= self.is_manual and self.is_on_other_thread
-        around_read = bool if self.is_on_other_thread else self.progress.around_read
-        around_read(False)
+        measured = None if self.is_on_other_thread else self._pace
+        if measured is not None:
+            measured.mark(has_waited=False)
         self._is_reading = True
         try:
             batch = next(feed.batches) if self.is_threaded else self._read(feed)
@@ -187,12 +189,11 @@ class Loop:
             return []
         finally:
             self._is_reading = False
-        around_read(self.is_leased)
+        if measured is not None:
+            measured.mark(has_waited=self.is_leased)
         self._yielded += 1
         if self._remedy:
             self._loaders.replays.foresee(self._replay_seconds(feed), self._remedy)
-        for function in self.progress.on_batch:
-            function(index, batch)
         with Span(None if self.is_threaded else OTHER):
             if self.is_threaded:
                 self._save_state()

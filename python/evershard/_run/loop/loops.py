@@ -6,46 +6,40 @@ import contextlib
 import functools
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from evershard._diagnostics.habits import Habits
-from evershard._diagnostics.repeated_ids import RepeatedIds
-from evershard._diagnostics.stalls import Stalls
 from evershard._run.loaders.loaders import Loaders, has_grown
 from evershard._run.loop.automatic import BreakDetection
 from evershard._run.loop.checkpoint_waits import CheckpointWaits
+from evershard._run.loop.commit import Committer
 from evershard._run.loop.epoch_data import EpochData
 from evershard._run.loop.generator_states import GeneratorStates
 from evershard._run.loop.loop import Loop, Source
 from evershard._run.loop.manual import ManualChecks
+from evershard._run.loop.observer import Observer
 from evershard._run.loop.pausing import paused
 from evershard._run.loop.progress import Progress
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import AFTER, BEFORE, BROKEN, EPOCH_START, INSIDE, Place
-from evershard._run.values.unkept import Unkept
 from evershard._torch.compat.libraries import is_prepared
 from evershard._torch.pull import ahead
+from evershard._torch.ranks import pace
 from evershard.job import step_of
-from evershard.timing import OTHER, timed
 
 
 class Started(NamedTuple):
     """What exists once a run has loaded its state."""
 
     progress: Progress
+    committer: Committer
+    observers: Sequence[Observer]
     marks: GeneratorStates
     loaders: Loaders
     epoch_data: EpochData
-    habits: Habits
-    stalls: Stalls
-    unkept: Unkept
-    repeated_ids: RepeatedIds
     checkpoint_waits: CheckpointWaits
-    #: Raises or warns if the script does something that a restart would lose. It is told whether a batch ends.
-    check_script: Callable[[bool], None]
 
 
 class Loops:
@@ -67,8 +61,8 @@ class Loops:
         self.error: BaseException | None = None
         self._loop: Loop | None = None
         self._manual: ManualChecks | None = None
-        #: Whether the latest loop is part of an epoch, and whether the script has ended it with ``last=True``.
-        self._is_in_epoch = self._is_cut = False
+        #: Whether the script has ended the latest loop with ``last=True``.
+        self._is_cut = False
         #: How many outermost loops have begun, and inside `epochs` the place of the next loop.
         self._outer = 0
         self._next: Place | None = None
@@ -99,13 +93,11 @@ class Loops:
             if loop.is_threaded and loop.is_read and not loop.open_batches:
                 self._end(loop, may_commit=False)
             else:
-                if not self._is_manual:
-                    started.habits.end_loop(loop)
-                loop.close(is_exhausted=False)
+                self._close(loop, is_exhausted=False)
                 if self._agreement is not None:
                     self._agreement.abandon_loop()
-        started.habits.after_loop()
-        started.check_script(False)
+        for observer in started.observers:
+            observer.between_loops()
         return started
 
     def epochs(self, count: int, data: Any) -> Iterator[int]:
@@ -113,42 +105,46 @@ class Loops:
             raise RuntimeError("epochs() does not nest: end the other loop over epochs first")
         started = self.between_loops()
         progress = started.progress
+        committer = started.committer
         outer, self._outer, target = self._outer, self._outer + 1, progress.target
         started.epoch_data.check(data, outer)
         if target is not None and outer < target[0]:
             return progress.skip_outer(outer)
         progress.begin_outer()
-        started.unkept.begin_outer(True, threading.get_ident())
+        for observer in started.observers:
+            observer.begin_outer(True, threading.get_ident())
         first = target[1] if target is not None and outer == target[0] else 0
         try:
             for epoch in range(first, count):
                 if progress.target is None or progress.target <= (outer, epoch, -1):
                     progress.arrive()
-                    progress.commit((outer, epoch, -1), BEFORE)
+                    committer.commit((outer, epoch, -1), BEFORE)
                     progress.at.begin_epoch(progress.generators.get())
                 else:
                     progress.pass_place((outer, epoch, -1))
                     progress.generators.set(progress.at.marks[EPOCH_START])
                 self._next = (outer, epoch, 0)
-                started.stalls.begin_epoch()
+                steps_before = progress.at.steps + progress.open_steps if progress.target is None else None
+                for observer in started.observers:
+                    observer.begin_epoch()
                 yield epoch
                 self.between_loops()
                 progress.arrive()
-                is_forced = self._commits_epoch(started)
-                started.unkept.end_epoch(epoch)
+                is_forced = self._commits_epoch(started, epoch, steps_before)
                 progress.at.end_epoch()
-                progress.commit((outer, epoch + 1, -1), BEFORE, is_forced)
+                committer.commit((outer, epoch + 1, -1), BEFORE, is_forced)
             progress.arrive()
-            if first < count and not progress.has_committed:
-                progress.note_uncommitted_end()
+            if first < count and not committer.has_just_committed:
+                committer.note_uncommitted_end()
         except GeneratorExit:
             # An exception in the loop's body also gets here, and may have left the device unusable.
             with contextlib.suppress(RuntimeError):
-                progress.note_uncommitted_end()
+                committer.note_uncommitted_end()
             raise
         finally:
             self._next = None
-            started.unkept.end_outer()
+            for observer in started.observers:
+                observer.end_outer()
             progress.end_outer(progress.generators.get())
 
     def batches(self, source: Source, pauses: bool) -> Iterator[Any]:
@@ -156,24 +152,14 @@ class Loops:
         started = self.between_loops()
         if (loop := self._new_loop(started, source)) is None:
             return
-        habits = started.habits
-        is_in_epoch = self._is_in_epoch
         breaks = BreakDetection(loop, self._member.cluster, functools.partial(self._break, loop), self.raise_pending)
         try:
-            habits.before_loop(loop)
-            started.unkept.begin_loop(loop)
-            started.repeated_ids.begin_loop(loop)
-            # A failed commit ends the run.
-            step_of(self._member.join()).pull_ahead = ahead.pull_ahead
-            loop.start(self._member.join(), loop.place[1] if self._is_in_epoch else None)
-            if self._agreement is not None:
-                self._agreement.begin_loop()
-            habits.begin_loop(loop, self._is_in_epoch)
+            self._begin(started, loop)
             if pauses:
                 yield True
             while loop.is_open and (batch := loop.next()):
-                habits.after_read(loop, batch[0])
-                started.unkept.after_read(batch[0])
+                for observer in started.observers:
+                    observer.after_read(loop, batch[0])
                 if self._manual is not None:
                     self._manual.after_read()
                 yield batch.pop()
@@ -184,8 +170,7 @@ class Loops:
                         return
                     raise RuntimeError("a later loop has ended this one: use one loop over batches() at a time")
                 if not self._is_manual:
-                    habits.before_count(loop)
-                    self._commit(loop, 1)
+                    started.committer.commit_batches(loop, 1)
             if loop.is_open and not (loop.open_batches or loop.is_threaded):
                 self._end(loop)
         except GeneratorExit:
@@ -197,8 +182,9 @@ class Loops:
                 self._fail(loop, error)
             raise
         finally:
-            if not is_in_epoch:
-                started.unkept.end_outer()
+            if not loop.is_in_epoch:
+                for observer in started.observers:
+                    observer.end_outer()
 
     def commit(self, batches: int, is_last: bool) -> None:
         """The script's own call."""
@@ -207,20 +193,21 @@ class Loops:
         if loop is None or manual is None:
             if batches:
                 raise RuntimeError("run.commit() has found no open batch: call it once for each of run.batches()")
-            progress = None if self.started is None else self.started.progress
+            started = self.started
             # A step between two loops belongs to the next boundary, where a restart does not repeat it.
-            if progress is not None and not is_last and not progress.open_steps:
-                progress.commit(None, progress.at.moment, progress.may_commit_end)
+            if started is not None and not is_last and not started.progress.open_steps:
+                started.committer.commit(None, started.progress.at.moment, started.committer.may_commit_end())
             return
+        committer = self._loaded().committer
         manual.before_commit(batches, is_last)
         self._watchdog.beat()
         with self._failing(loop):
             if is_last:
                 self._is_cut = True
                 loop.count(batches)
-                self._cut(loop, is_forced=batches > 0 if loop.is_leased else loop.progress.may_commit_end)
+                self._cut(loop, is_forced=batches > 0 if loop.is_leased else committer.may_commit_end())
                 return
-            self._commit(loop, batches)
+            committer.commit_batches(loop, batches)
             manual.after_commit(batches)
             if loop.is_read and not (loop.open_batches or loop.is_threaded):
                 self._end(loop)
@@ -243,15 +230,20 @@ class Loops:
         with started.checkpoint_waits.waiting(), paused(self._member.join()):
             yield
 
-    def _commits_epoch(self, started: Started) -> bool:
-        """The end of a diverged epoch is not committed, so that a repaired script trains that epoch."""
-        has_failed = started.stalls.end_epoch() and not step_of(self._member.join()).needs_tick
+    def _commits_epoch(self, started: Started, epoch: int, steps_before: int | None) -> bool:
+        """The end of a diverged epoch is not committed, so that a repaired script trains that epoch.
+
+        `steps_before` is the count of steps at its start, or None if a restart has continued it.
+        """
+        verdicts = [observer.end_epoch(epoch) for observer in started.observers]
+        has_failed = any(verdicts) and not step_of(self._member.join()).needs_tick
         if self._agreement is None:
             # Other independent workers wait for this commit.
             has_failed &= self._member.size == 1
-        elif not started.stalls.may_have_stepped:
+        elif steps_before == started.progress.at.steps + started.progress.open_steps:
+            # All ranks have the same count, so all of them make this collective call.
             has_failed = not self._agreement.on_any_rank(not has_failed)
-        return started.progress.may_commit_end and not has_failed
+        return started.committer.may_commit_end() and not has_failed
 
     def _new_loop(self, started: Started, source: Source) -> Loop | None:
         """None if an earlier start has finished it."""
@@ -266,51 +258,62 @@ class Loops:
             return None
         if not is_in_epoch:
             progress.begin_outer()
-            started.unkept.begin_outer(False, source.thread)
-        self._loop = Loop(progress, started.loaders, started.marks, self._watchdog, source, place, self._is_manual)
-        self._manual = ManualChecks(self._loop, self._member.name) if self._is_manual else None
-        self._is_in_epoch, self._is_cut = is_in_epoch, False
-        return self._loop
+            for observer in started.observers:
+                observer.begin_outer(False, source.thread)
+        measured = None if self._agreement is None else pace.of(self._member.worker)
+        loop = Loop(progress, started.loaders, measured, self._watchdog, source, place, is_in_epoch, self._is_manual)
+        self._loop = loop
+        self._manual = ManualChecks(loop, self._member.name) if self._is_manual else None
+        self._is_cut = False
+        return loop
 
-    @timed(OTHER)
-    def _commit(self, loop: Loop, batches: int) -> None:
-        """Counts the oldest open batches, and commits their step if there is one."""
-        self._loaded().check_script(True)
-        self._loaded().stalls.after_batches(loop, batches)
-        self._loaded().habits.before_commit(loop)
-        self._loaded().unkept.after_batch(has_stepped=loop.progress.open_steps > 0)
-        loop.count(batches)
-        # The job records each leased batch, also one that the loop has skipped.
-        is_forced = loop.is_leased if batches else loop.progress.may_commit_end and not loop.is_leased
-        loop.progress.commit(loop.place, INSIDE, is_forced)
+    def _begin(self, started: Started, loop: Loop) -> None:
+        """A restart arrives here at the latest: before a new loop, or inside `Loop.start` for one that it continues."""
+        progress = started.progress
+        worker = self._member.join()
+        for observer in started.observers:
+            observer.begin_loop(loop)
+        # A failed commit ends the run.
+        step_of(worker).pull_ahead = ahead.pull_ahead
+        self._watchdog.note_loop(is_open=True)
+        is_resumed = progress.target == loop.place and progress.at.moment == INSIDE
+        if not is_resumed or loop.is_leased:
+            progress.arrive()
+            started.marks.before_loop(loop.place[2])
+            started.committer.commit(loop.place, BEFORE)
+        loop.start(worker, is_resumed)
+        if self._agreement is not None:
+            self._agreement.begin_loop()
 
     def _end(self, loop: Loop, may_commit: bool = True) -> None:
         """Follows the commit of the last batch. Without `may_commit`, code after the loop may have run already."""
+        committer = self._loaded().committer
         loop.finish_pipeline()
-        self._loaded().habits.end_loop(loop)
-        loop.close(loop.is_exhausted)
+        self._close(loop, loop.is_exhausted)
         have_all_ended = self._agreement is None or self._agreement.end_loop(loop.is_exhausted)
-        is_last = may_commit and loop.is_exhausted and have_all_ended and not self._is_in_epoch and loop.has_trained
-        moment = AFTER if loop.is_exhausted else BROKEN
-        loop.progress.commit(loop.place, moment, is_last and loop.progress.may_commit_end)
-        self._note_end(loop)
+        is_last = may_commit and loop.is_exhausted and have_all_ended and not loop.is_in_epoch and loop.has_trained
+        self._commit_end(loop, AFTER if loop.is_exhausted else BROKEN, is_last and committer.may_commit_end())
 
     def _cut(self, loop: Loop, is_forced: bool = False, is_by_iterator: bool = False) -> None:
         """Ends the loop before its data, in one commit with its last step."""
-        if not self._is_manual:
-            self._loaded().habits.end_loop(loop, is_by_iterator)
-        loop.close(is_exhausted=False)
-        loop.progress.commit(loop.place, BROKEN, is_forced)
-        self._note_end(loop)
+        self._close(loop, is_exhausted=False, is_by_iterator=is_by_iterator)
+        self._commit_end(loop, BROKEN, is_forced)
         if self._overlaps:
             step_of(self._member.join()).drain()
         self._member.cluster._deferred.write_rates()
         if self._agreement is not None:
             self._agreement.end_loop(is_exhausted=False)
 
-    def _note_end(self, loop: Loop) -> None:
-        if not (self._is_in_epoch or loop.progress.has_committed):
-            loop.progress.note_uncommitted_end()
+    def _close(self, loop: Loop, is_exhausted: bool, is_by_iterator: bool = False) -> None:
+        for observer in self._loaded().observers:
+            observer.end_loop(loop, is_by_iterator)
+        loop.close(is_exhausted)
+
+    def _commit_end(self, loop: Loop, moment: str, is_forced: bool) -> None:
+        committer = self._loaded().committer
+        committer.commit(loop.place, moment, is_forced)
+        if not (loop.is_in_epoch or committer.has_just_committed):
+            committer.note_uncommitted_end()
 
     @contextlib.contextmanager
     def _failing(self, loop: Loop) -> Iterator[None]:
@@ -332,7 +335,7 @@ class Loops:
         progress.pass_place(place)
         if place == target and at.moment == AFTER:
             has_more = has_grown(data, at.start, self._member.size)
-            if self._agreement.on_any_rank(has_more) if self._agreement else has_more:
+            if started.committer.on_any_rank(has_more):
                 at.reopen_loop()
         if target is None or place > target or (place == target and at.moment in (BEFORE, INSIDE)):
             return False

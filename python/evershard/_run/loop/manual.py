@@ -10,7 +10,7 @@ from evershard.errors import LoopWarning
 
 
 class ManualChecks:
-    """Those of one loop."""
+    """Raises if one loop omits a commit, because a restart would repeat that batch."""
 
     def __init__(self, loop: Loop, name: str):
         self._loop, self._name, self._passes = loop, name, loop.progress.backward_passes

@@ -1,4 +1,4 @@
-"""Commits a run's position together with its state, and puts both in place after a restart."""
+"""A run's position as a part of its local state, and the way of a restarted script back to that position."""
 
 from __future__ import annotations
 
@@ -12,14 +12,12 @@ import torch
 
 from evershard._local_state import placement
 from evershard._run.loaders.generators import Generators
-from evershard._run.loop import gradients
 from evershard._run.loop.script_changes import ScriptChanges
-from evershard._run.stored.cursor import Cursor, cursor_of
+from evershard._run.stored.cursor import Cursor
 from evershard._run.stored.position import BROKEN, EPOCH_START, Draws, Place, Position
 from evershard._torch.compat import private
 from evershard._torch.layers import DenseParameters, only_local
 from evershard._torch.optim import Optimizer, own_state
-from evershard._torch.tables import rules
 from evershard.job import Worker, step_of
 from evershard.timing import OTHER, WAIT_FOR_AFTER_STEP, Span
 
@@ -58,6 +56,7 @@ class Progress:
         objects: Sequence[Any],
         generators: Generators,
         changes: ScriptChanges,
+        after_step: Sequence[tuple[Callable[[], object], int]],
         is_driven: bool,
     ):
         self.changes = changes
@@ -65,24 +64,10 @@ class Progress:
         self._steps, self._optimizer = steps, steps.optimizer
         self.at = at
         #: Each function with its interval in steps.
-        self.after_step: list[tuple[Callable[[], Any], int]] = []
-        #: These run at the end of the run's ``with`` block, after its last commit.
-        self.on_finish: list[Callable[[], None]] = []
-        #: These get each batch that the script reads, after its index in its loop.
-        self.on_batch: list[Callable[[int, Any], None]] = []
-        #: The training thread calls this before and after it reads a batch, with whether it may have waited for others.
-        self.around_read: Callable[[bool], object] = bool
-        #: These are told whether the optimizer has stepped.
-        self.before_commit: list[Callable[[bool], None]] = []
-        self.after_commit: list[Callable[[], None]] = []
-        #: These run at the end of an outermost loop, if no commit has the state of that moment.
-        self.on_uncommitted_end: list[Callable[[], None]] = []
-        #: Whether the last call of `commit` has made one.
-        self.has_committed = False
-        #: A collective, for ranks that step together.
-        self.on_any_rank: Callable[[bool], bool] = bool
-        #: Whether another optimizer than the run's has stepped since the last commit.
-        self.has_other_step: Callable[[], bool] = bool
+        self._after_step = after_step
+        #: How often the script has read ``run.step`` or ``run.batch``, and how often ``run.step`` between loops.
+        self.counter_reads = 0
+        self.step_reads_between_loops = 0
         #: Whether a trainer repeats, after a restart, what it does between a commit and the next batch.
         self.is_driven = is_driven
         #: Identifies this start of the workers.
@@ -127,19 +112,6 @@ class Progress:
     def held_model(self) -> Any:
         """The model's state at the target."""
         return self._places.for_loading(self._objects[0], self._loaded[0])
-
-    @property
-    def may_commit_end(self) -> bool:
-        """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step.
-
-        All ranks must ask together.
-        """
-        tables = [weight.table for weight in self._optimizer.table_weights]
-        counts = any(rules.counts_steps(one) or getattr(rules.rule_of(one), "schedule", None) for one in tables)
-        if counts or not self._optimizer.has_unpushed_gradients:
-            return not counts
-        # A script may clear gradients without the optimizer. If another one has used them, the tables lack that step.
-        return not self.on_any_rank(self.has_other_step() or not gradients.are_zero(self._optimizer))
 
     def state_dict(self) -> dict[str, Any]:
         generators = {"generators": self.generators.get(), "drawn": self.generators.drawn}
@@ -200,7 +172,7 @@ class Progress:
             self._left_off = self._saved_generators
             self.generators.set(self._left_off)
             self.target, self._loaded, self._saved_changes, self._places = None, [], None, placement.Placement()
-        self._finish_step()
+        self.call_after_step()
 
     def begin_outer(self) -> None:
         if self.target is None:
@@ -209,39 +181,24 @@ class Progress:
     def end_outer(self, generators: Draws) -> None:
         self._left_off = generators
 
-    def note_uncommitted_end(self) -> None:
-        if self.target is None:
-            for function in self.on_uncommitted_end:
-                function()
-
     def skip_outer(self, outer: int) -> None:
         """The code after the last skipped loop may draw the data of the next one."""
         self.pass_place((outer, sys.maxsize, 0))
         if self.target is not None and outer + 1 == self.target[0]:
             self.generators.set(self.at.between)
 
-    def commit(self, place: Place | None, moment: str, is_forced: bool = False) -> None:
-        """Ends the worker's step at this moment of the script, if the optimizer has stepped or `is_forced`."""
-        self.thread = threading.get_ident()
-        if self.target is not None:
-            return
-        steps = self._steps.count()
-        self.at.move_to(place or self.at.place, moment)
-        self.has_committed = bool(steps or is_forced)
-        if self.has_committed:
-            if self._optimizer.is_half_stepped:
-                raise RuntimeError("step() was interrupted between the tables and the layers: start the run again")
-            for check in self.before_commit:
-                check(steps > 0)
-            self.is_committing = True
-            self.at.count_steps(steps, self.token)
-            self._steps.clear()
-            self._worker.tick(cursor_of(self.at, self.generators.item_counts()).encode())
-            self.is_committing = False
-            for function in self.after_commit:
-                function()
-            self.has_saved_break = self.at.moment == BROKEN
-            self._finish_step()
+    def call_after_step(self) -> None:
+        """Calls the functions of `Run.after_step` that are due for the last commit, once the tables have its step."""
+        steps = self.at.steps
+        before = steps - self.at.take_awaiting_steps()
+        due = [function for function, every in self._after_step if steps // every > before // every]
+        if due:
+            step = step_of(self._worker)
+            with Span(WAIT_FOR_AFTER_STEP if step.queue.is_committing else OTHER):
+                step.drain()
+            with Span(None):
+                for function in due:
+                    function()
 
     def _put_back(self) -> None:
         # These buffers are pulled from the cluster, and a change to them would be pushed.
@@ -257,17 +214,6 @@ class Progress:
             self.changes.load_state_dict(self._places.for_loading(None, self._saved_changes))
         self.changes.arrive()
         self._older, self._has_put_back = None, True
-
-    def _finish_step(self) -> None:
-        steps, before = self.at.steps, self.at.steps - self.at.take_owed()
-        due = [function for function, every in self.after_step if steps // every > before // every]
-        if due:
-            step = step_of(self._worker)
-            with Span(WAIT_FOR_AFTER_STEP if step.queue.is_committing else OTHER):
-                step.drain()
-            with Span(None):
-                for function in due:
-                    function()
 
 
 def _state_of(one: Any) -> Any:

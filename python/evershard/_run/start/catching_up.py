@@ -38,7 +38,9 @@ def catch_up(parts: Parts, progress: Progress) -> None:
         f"has the tables of step {cursor.step}, but the layers, optimizer state, schedulers, random generators and "
         f"run.state of step {at.steps}"
     )
-    at.steps, at.is_owed, at.leased_epochs = cursor.step, 0, cursor.leased_epochs
+    at.steps = cursor.step
+    at.steps_awaiting_callbacks = 0
+    at.leased_epochs = cursor.leased_epochs
     if not is_same_stage:
         return
     # The position before an epoch is also that before its first loop.

@@ -31,6 +31,7 @@ class Membership:
         set_lease_rule(job, "replace" if replaces_lease else "keep")
         self._definition, self.rank, self.size = job, rank, job.workers
         self.cluster, self.name = job.cluster, job.name
+        self.stage = stage
         self.table = StateTable(self.cluster, self.name)
         self.worker: Worker | None = None
         #: That of the worker. Unlike the worker, any thread may use it.

@@ -1,4 +1,4 @@
-"""Where a run is in its script. The names and values of the fields are a stored format."""
+"""Where a run is in its script. `Position.state_dict` is a stored format."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Position:
     """The methods are the transitions. An epoch with one loop makes them in this order::
 
     move_to(BEFORE)  begin_epoch  move_to(BEFORE)  begin_loop  enter_loop
-    for each batch:  count_batch  move_to(INSIDE)  count_steps  take_owed
+    for each batch:  count_batch  move_to(INSIDE)  count_steps  take_awaiting_steps
     end_loop  move_to(AFTER or BROKEN)  end_epoch
     """
 
@@ -57,8 +57,8 @@ class Position:
     place: Place = (0, 0, -1)
     moment: str = BEFORE
     steps: int = 0
-    #: The steps of the last commit, until the functions of `after_step` have run. Up to 0.5.0 it was a bool.
-    is_owed: int = 0
+    #: The steps of the last commit, until the functions of `after_step` have run. Stored as ``is_owed``.
+    steps_awaiting_callbacks: int = 0
     #: The loop's batches so far, its start, and the state of its loader.
     batches: int = 0
     start: LoopStart | None = None
@@ -70,7 +70,7 @@ class Position:
     leased_epochs: int = 0
     #: What loaders carry from loop to loop.
     carried: dict[str, Any] = dataclasses.field(default_factory=dict)
-    #: Release 0.4.0 lacks the following fields, and passes them on unread. The first two are JSON.
+    #: A state of release 0.4.0 lacks the following fields. The first two are JSON.
     stages: str = "[null]"
     settings: str = "{}"
     #: The positions of the schedulers among the objects.
@@ -80,15 +80,20 @@ class Position:
     #: See epoch_data.py and ranks/divergence.py.
     samples: dict[int, LoopStart] = dataclasses.field(default_factory=dict)
     own_layers: list[str] = dataclasses.field(default_factory=list)
-    #: Release 0.5.0 lacks this field. For each read beyond `batches`: the generators before it, if it drew from them.
+    #: Stored only if it has entries. For each read beyond `batches`: the generators before it, if it drew from them.
     ahead: list[Draws | None] = dataclasses.field(default_factory=list)
 
     def state_dict(self) -> dict[str, Any]:
-        return {key: value for key, value in vars(self).items() if key != "ahead" or value}
+        state = dict(vars(self))
+        state["is_owed"] = state.pop("steps_awaiting_callbacks")
+        if not self.ahead:
+            del state["ahead"]
+        return state
 
     def load(self, state: dict[str, Any]) -> None:
         """Fields that an earlier release lacks keep their values. Those of a later release are passed on unread."""
         vars(self).update(state)
+        self.steps_awaiting_callbacks = vars(self).pop("is_owed")
 
     @property
     def epoch(self) -> int | None:
@@ -103,7 +108,9 @@ class Position:
 
     def begin_stage(self, earlier: dict[str, Any], stages: list[str | None]) -> None:
         """Takes over the counters from the stored position of the previous stage."""
-        self.steps, self.is_owed, self.leased_epochs = earlier["steps"], earlier["is_owed"], earlier["leased_epochs"]
+        self.steps = earlier["steps"]
+        self.steps_awaiting_callbacks = earlier["is_owed"]
+        self.leased_epochs = earlier["leased_epochs"]
         self.stages = json.dumps(stages)
 
     def move_to(self, place: Place, moment: str) -> None:
@@ -148,9 +155,12 @@ class Position:
 
     def count_steps(self, steps: int, committer: str) -> None:
         """Precedes the tick that commits them."""
-        self.steps, self.is_owed, self.committer = self.steps + steps, steps, committer
+        self.steps += steps
+        self.steps_awaiting_callbacks = steps
+        self.committer = committer
 
-    def take_owed(self) -> int:
+    def take_awaiting_steps(self) -> int:
         """For how many steps the functions of `after_step` must run now."""
-        owed, self.is_owed = self.is_owed, 0
-        return owed
+        steps = self.steps_awaiting_callbacks
+        self.steps_awaiting_callbacks = 0
+        return steps

@@ -6,7 +6,7 @@ not exist yet at that point. A restart repeats the code between two outermost lo
     for epoch in run.epochs(3):    begin_outer: the variables so far are *lasting*
         total = 0
         for b in run.batches(x):   begin_loop: compares the lasting values with those one epoch earlier
-            ...                    after_batch: now and then, compares all values with those at the loop's start
+            ...                    after_batches: now and then, compares all values with those at the loop's start
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from torch import nn
 
 from evershard._run.loaders.loader_traits import INDEXED
 from evershard._run.loop.loop import Loop
+from evershard._run.loop.observer import Observer
 from evershard._run.values import fingerprints, variables
 from evershard._run.values.census import Census, Classes, Key, Root, Scope, Value
 from evershard._run.values.unkept_report import Report
@@ -78,7 +79,7 @@ class _Outer:
         self.next_look = 1
 
 
-class Unkept:
+class Unkept(Observer):
     """Follows the loops of one start. Each method does nothing if the `report` wants nothing."""
 
     def __init__(self, subject: Subject, report: Report):
@@ -132,7 +133,7 @@ class Unkept:
             with self._looking():
                 self._begin_loop(loop)
 
-    def after_read(self, batch: object) -> None:
+    def after_read(self, loop: Loop, batch: object) -> None:
         if self._is_first_read and self._is_on:
             self._is_first_read = False
             with self._looking():
@@ -141,9 +142,9 @@ class Unkept:
             with self._looking():
                 self._of_batch = set(_ids_in(batch))
 
-    def after_batch(self, has_stepped: bool) -> None:
+    def after_batches(self, loop: Loop, count: int) -> None:
         outer = self._outer
-        outer.batches += has_stepped or outer.batches > 0
+        outer.batches += loop.progress.open_steps > 0 or outer.batches > 0
         if outer.batches == outer.next_look:
             outer.next_look = next((one for one in _LOOKS if one > outer.batches), outer.batches + _INTERVAL)
             if self._may_look("batch"):
@@ -151,7 +152,7 @@ class Unkept:
                     self._after_batch()
             self._of_batch = set()
 
-    def end_epoch(self, epoch: int) -> None:
+    def end_epoch(self, epoch: int) -> bool:
         """The loop's variable is told from a counter of the script's own, which has advanced by now."""
         outer = self._outer
         if self._is_on and outer.counting_epochs is None and outer.at_epoch is not None:
@@ -159,6 +160,7 @@ class Unkept:
                 outer.counting_epochs = _equal_to(epoch, outer.at_epoch[1])
                 if outer.counting_epochs:
                     outer.counting_epochs &= _equal_to(epoch, self._census())
+        return False
 
     def _begin_loop(self, loop: Loop) -> None:
         outer = self._outer

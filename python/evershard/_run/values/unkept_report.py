@@ -28,20 +28,17 @@ class Report:
         # A name also covers the parts of its value.
         self._harmless = [re.compile(re.escape(one).replace(r"\*", ".*") + r"($|[.\[])") for one in harmless]
         self._named: set[str] = set()
-        self._messages = 0
-        #: These get the names of each message.
-        self.on_names: list[Callable[[list[str]], None]] = []
+        #: The names of each message so far.
+        self.messages: list[list[str]] = []
 
     def add(self, values: Iterable[Value], run: str) -> None:
         """`run` is the script's name for its run."""
         new = {one.name: one for one in values if one.name not in self._named}
         self._named.update(new)
         found = [one for name, one in new.items() if not any(pattern.match(name) for pattern in self._harmless)]
-        if found and self._say is not None and self._messages < _MESSAGES_MAX:
-            self._messages += 1
+        if found and self._say is not None and len(self.messages) < _MESSAGES_MAX:
+            self.messages.append([one.name for one in found])
             self._say(self._describe(found, run))
-            for function in self.on_names:
-                function([one.name for one in found])
 
     def give_up(self, error: Exception) -> None:
         if self._say is not None:

@@ -46,6 +46,7 @@ class Weights(local_layers.Listener):
         self._has_layers = bool(layers.shapes_of(layers.state_of(model)))
         self._is_sharded = layers.is_sharded(model)
         self._progress: Progress | None = None
+        self._tracker: Tracker | None = None
         self._journal: Journal | None = None
         #: The layers before the first commit.
         self._initial: dict[str, Any] | None = None
@@ -113,8 +114,6 @@ class Weights(local_layers.Listener):
     def start(self, progress: Progress, tracker: Tracker | None) -> bool:
         """Follows it. Returns whether the weights are those of a load."""
         self._progress, self._tracker = progress, tracker
-        if tracker is not None and self.is_exclusive and not self._job.rank:
-            progress.on_uncommitted_end.append(self._note_ending)
         final = None if self._journal is None else self._journal.layers()
         if final is not None:
             layers.put(self._model, final)
@@ -300,8 +299,9 @@ class Weights(local_layers.Listener):
         self.loads = 0
         self._store_ending()
 
-    def _note_ending(self) -> None:
-        if not self.is_over:
+    def note_ending(self) -> None:
+        """An outermost loop has ended, and no commit has the layers of this moment."""
+        if self._tracker is not None and self.is_exclusive and not self._job.rank and not self.is_over:
             self._ending = Ending(self._model, self._ending, self._has_loaded_layers)
 
     def _store_ending(self) -> None:

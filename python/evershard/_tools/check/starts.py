@@ -28,7 +28,7 @@ _POLL_SECONDS, _KILL_SECONDS = 0.05, 60.0
 _LOG_LINES = 100
 _PR_SET_CHILD_SUBREAPER = 36
 
-#: What a rank has written of one step. See _run/start/digests.py.
+#: What a rank has written of one step. See _diagnostics/digests.py.
 Step = dict[str, Any]
 
 

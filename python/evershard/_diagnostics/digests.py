@@ -5,14 +5,12 @@ The keys of a line are the parts of _tools/check/verdict.py, and _sandbox/plan.p
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import json
 import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,52 +20,29 @@ from torch import nn
 
 from evershard._local_state.snapshot import pack
 from evershard._run.loaders.checksums import checksum
-from evershard._run.loop.progress import Progress
-from evershard._run.start.parts import Parts
-from evershard._run.values.unkept_report import Report
+from evershard._run.loop.loop import Loop
+from evershard._run.loop.observer import Observer
+from evershard._run.start.watching import LoadedRun
 from evershard._sandbox import plan as plans
 from evershard._step.threads import AtExit
-from evershard._torch.compat import private
 from evershard._torch.grad import Remote, SparseRows
 from evershard.job import step_of
 from evershard.table import Table
 
 
-def record(parts: Parts, progress: Progress, objects: Sequence[Any], unkept: Report) -> None:
-    """Does nothing outside a check."""
-    if (plan := plans.read()) is not None:
-        recorder = _Recorder(plan, parts, progress, [one for one in objects if isinstance(one, nn.Module)])
-        _surround_step(parts.optimizer, recorder)
-        progress.on_batch.append(recorder.on_batch)
-        progress.before_commit.append(recorder.before_commit)
-        progress.after_commit.append(recorder.after_commit)
-        progress.on_finish.append(recorder.on_finish)
-        unkept.on_names.append(recorder.on_unkept)
+class Recorder(Observer):
+    """Exists only during a check."""
 
-
-def _surround_step(optimizer: torch.optim.Optimizer, recorder: _Recorder) -> None:
-    if private.has_step_hooks(optimizer):
-        optimizer.register_step_pre_hook(recorder.before_step)
-        optimizer.register_step_post_hook(recorder.after_step)
-        return
-    original = optimizer.step
-
-    @functools.wraps(original)
-    def step(closure: Callable[[], float] | None = None) -> float | None:
-        recorder.before_step(optimizer)
-        loss = original(closure)
-        recorder.after_step(optimizer)
-        return loss
-
-    vars(optimizer)["step"] = step
-
-
-class _Recorder:
     #: That of the latest finished run.
     _at_exit: AtExit | None = None
 
-    def __init__(self, plan: plans.Plan, parts: Parts, progress: Progress, modules: list[nn.Module]):
-        self._plan, self._parts, self._progress, self._modules = plan, parts, progress, modules
+    def __init__(self, plan: plans.Plan, run: LoadedRun):
+        parts = self._parts = run.parts
+        self._plan = plan
+        self._progress = run.progress
+        self._modules = [kept for kept in run.objects if isinstance(kept, nn.Module)]
+        self._unkept = run.unkept
+        self._written_messages = 0
         self._path = Path(plan.output, f"{parts.member.rank}.steps")
         #: Includes the steps of the script's earlier runs.
         self._count = self._path.read_text().count("\n") if self._path.exists() else 0
@@ -76,15 +51,14 @@ class _Recorder:
         self._batches: deque[tuple[int, int]] = deque()
         self._place: Any = None
         self._last_line_at = time.monotonic()
+        parts.optimizer.register_step_pre_hook(self.before_step)
+        parts.optimizer.register_step_post_hook(self.after_step)
 
-    def on_batch(self, index: int, batch: Any) -> None:
+    def after_read(self, loop: Loop, batch: object) -> None:
         if self._place != self._progress.at.place:
             self._place = self._progress.at.place
             self._batches.clear()
-        self._batches.append((index, checksum(batch, reads_device=True)))
-
-    def on_unkept(self, names: list[str]) -> None:
-        self._write("unkept", names)
+        self._batches.append((loop.last_index, checksum(batch, reads_device=True)))
 
     def before_step(self, optimizer: Any, *_: Any) -> None:
         layers = _local(self._parts.module.parameters())
@@ -107,6 +81,7 @@ class _Recorder:
         )
 
     def before_commit(self, has_stepped: bool) -> None:
+        self._write_unkept()
         if not has_stepped:
             self._write("ends", self._count)
             self._pause_at(plans.EPOCH_END)
@@ -134,18 +109,26 @@ class _Recorder:
                 self._write_model()
             self._pause_at(plans.AFTER, plans.FINAL)
 
-    def on_finish(self) -> None:
+    def finish(self) -> None:
         """A script may also load its best weights after the run has ended."""
         self._write_model()
         if not self._has_unsettled_tables:
-            if _Recorder._at_exit is not None:
-                _Recorder._at_exit.cancel()
-            _Recorder._at_exit = AtExit(lambda: self._write("model", {"the layers at exit": self._layers()}))
+            if Recorder._at_exit is not None:
+                Recorder._at_exit.cancel()
+            Recorder._at_exit = AtExit(lambda: self._write("model", {"the layers at exit": self._layers()}))
+
+    def close(self) -> None:
+        self._write_unkept()
 
     @property
     def _has_unsettled_tables(self) -> bool:
         """Whether other workers may still be training."""
         return not self._parts.given.is_distributed and self._parts.member.size > 1
+
+    def _write_unkept(self) -> None:
+        for names in self._unkept.messages[self._written_messages :]:
+            self._write("unkept", names)
+        self._written_messages = len(self._unkept.messages)
 
     def _write_model(self) -> None:
         if self._has_unsettled_tables:
