@@ -4,7 +4,7 @@ Each archive in released/ holds the data directories of three nodes killed with 
 checkpoint, and the values that the release computed. That of 0.1.0 also has a log archive and row counts. That of
 0.1.1 has neither, but a shard was split between its checkpoints. That of 0.2.0 has both, and a second namespace.
 That of 0.3.0 adds a job that trains on a stream, with the local state of `est.resume`. Those from 0.4.0
-on add an `est.Run` that stopped in the middle of an epoch.
+on add an `est.Run` that stopped in the middle of an epoch, and those from 0.9.0 on a run with frozen layers.
 
 To record a release, use its own build, never a later one, and add it to RELEASES:
 
@@ -31,11 +31,13 @@ import evershard as es
 import evershard.torch as est
 
 FIXTURES = Path(__file__).parent / "released"
-RELEASES = ["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"]
+RELEASES = ["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"]
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 17000  # The nodes of earlier releases start at 17300 to 19700, in steps of 300.
+BASE_PORT = 16700  # The nodes of earlier releases start at 17000 to 19700, in steps of 300.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
+#: Large enough to be stored once, instead of with each step.
+FROZEN = (torch.arange(1100 * 1024) % 251).float()
 TABLES = {
     "adam": {"optimizer": es.Adam(lr=0.01), "initializer": es.Normal(std=0.1)},
     "ftrl": {"optimizer": es.FTRL(lr=0.1)},
@@ -157,6 +159,31 @@ def assert_continues_run(cluster, released):
     np.testing.assert_array_equal(weights, np.load(released / "run.npy"))
 
 
+def train_beside_frozen_layers(cluster, frozen, epochs):
+    """Takes a step in each epoch that is left. Returns the model. In a new run, its frozen layer is `frozen`."""
+    model = torch.nn.ModuleDict({"rows": torch.nn.Embedding(8, 2), "head": torch.nn.Linear(2, 1, bias=False)})
+    for parameter in model.parameters():
+        torch.nn.init.zeros_(parameter)
+    model.frozen = torch.nn.Parameter(frozen.clone(), requires_grad=False)
+    local = functools.partial(torch.optim.SGD, lr=1.0)
+    with (
+        tempfile.TemporaryDirectory() as copies,
+        est.Run(cluster, "frozen", model, es.SGD(lr=1.0), local=local, directory=copies) as run,
+    ):
+        for _ in run.epochs(epochs):
+            for ids in run.batches([torch.arange(8)]):
+                run.optimizer.zero_grad()
+                (run.model["rows"](ids).sum() + run.model["head"].weight.sum()).backward()
+                run.optimizer.step()
+        return run.materialize()
+
+
+def assert_continues_beside_frozen_layers(cluster):
+    model = train_beside_frozen_layers(cluster, torch.zeros_like(FROZEN), epochs=5)
+    assert torch.equal(model.frozen, FROZEN)
+    assert (model["rows"].weight == -5).all() and (model["head"].weight == -5).all()
+
+
 @pytest.fixture(params=RELEASES)
 def released(request, binary, tmp_path):
     # A minimal Debian has no xz program.
@@ -175,6 +202,7 @@ def assert_continues(cluster, released):
 
 def test_data_directories(released):
     with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
+        assert cluster.routing()["cluster_version"] >= 14
         assert_continues(cluster, released)
         if (released / "namespace.npy").exists():
             np.testing.assert_array_equal(train_namespace(cluster), np.load(released / "namespace.npy"))
@@ -204,6 +232,15 @@ def test_a_run_in_the_middle_of_an_epoch(released):
         assert_continues_run(cluster, released)
 
 
+@pytest.mark.parametrize("released", RELEASES[RELEASES.index("0.9.0") :], indirect=True)
+def test_frozen_layers_that_were_stored_once(released):
+    with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
+        assert_continues_beside_frozen_layers(cluster)
+    with es.local(1, 3, server_args=FLAGS) as cluster:
+        cluster.restore((released / "checkpoints").as_uri(), "increment")
+        assert_continues_beside_frozen_layers(cluster)
+
+
 @pytest.mark.parametrize("released", [one for one in RELEASES if one != "0.1.1"], indirect=True)
 def test_a_base_checkpoint_and_the_log_archive(binary, released):
     with es.local(1, 2, server_args=FLAGS) as cluster:
@@ -213,6 +250,11 @@ def test_a_base_checkpoint_and_the_log_archive(binary, released):
         subprocess.run(command, check=True, timeout=120)
         cluster.restore(checkpoints, "replayed")
         assert_continues(cluster, released)
+
+
+def without_text_logs(member):
+    name = Path(member.name).name
+    return None if member.isfile() and (name in ("log", "dev.log", "pid") or name.startswith("LOG")) else member
 
 
 def record(work, version):
@@ -226,6 +268,7 @@ def record(work, version):
         cluster.create_tensor("dense", (5, 4), optimizer=es.SGD(lr=0.1, momentum=0.9))
         train(cluster, 3)
         train_online(cluster)
+        train_beside_frozen_layers(cluster, FROZEN, epochs=3)
         cluster.checkpoint(checkpoints, "base")
         time.sleep(12)  # Every replica flushes. After the restart none does, so the changes stay in the log.
     with es.local(dir=work / "cluster", server_args=[*flags, "--flush-interval-ms", "3600000"]) as cluster:
@@ -241,10 +284,6 @@ def record(work, version):
     settings = work / "cluster" / "dev.json"
     settings.write_text(json.dumps({**json.loads(settings.read_text()), "server_args": FLAGS}))
 
-    def without_text_logs(member):
-        name = Path(member.name).name
-        return None if member.isfile() and (name in ("log", "dev.log", "pid") or name.startswith("LOG")) else member
-
     with tarfile.open(FIXTURES / f"{version}.tar.xz", "w:xz") as archive:
         # Packed before the next checkpoint flushes the log tail.
         archive.add(work / "cluster", "cluster", filter=without_text_logs)
@@ -255,6 +294,7 @@ def record(work, version):
             np.save(work / "namespace.npy", train_namespace(cluster))
             assert_continues_online(cluster)
             assert_continues_run(cluster, work)
+            assert_continues_beside_frozen_layers(cluster)
         for name in ("checkpoints", "stored.npy", "continued.npy", "namespace.npy", "run.npy"):
             archive.add(work / name, name)
 
