@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs python/bench/compare.py on this tree and on a release, both built as by `pip install`. It takes that file's options.
-# RELEASE and RELEASE_DIR select the release, as scripts/release.sh describes. EVERSHARD_BIN names this tree's server,
-# whose package is then the one that $VENV imports, or that PYTHONPATH names. What is not named is built.
+# Runs python/bench/compare.py on this tree and on the previous release, both built as by `pip install`. It takes that
+# file's options. RELEASE_DIR names the built release, as scripts/release.sh describes. EVERSHARD_BIN names this tree's
+# server, whose package is then the one that $VENV imports, or that PYTHONPATH names. What is not named is built.
 source "$(dirname "$0")/common.sh"
 source scripts/release.sh
 

@@ -15,7 +15,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make docs     the manual as a searchable site in site/ (ARGS=serve to read it in a browser)
   make reference       renew the generated pages of docs/reference/
   make test-install    check each way to install (ONLY=wheel, sdist, pip, client or cargo for one)
-  make test-upgrade    the same programs on two releases and this tree, a rolling upgrade, and the old client
+  make test-upgrade    the previous release: the same programs, a rolling upgrade from it, and its client
   make test-versions   the core on the oldest and the newest Python and PyTorch (ONLY=oldest or newest; needs micromamba)
   make test-buckets    checkpoint and restore against local SeaweedFS (S3) and Azurite servers (needs micromamba)
   make test-gpu        the accelerator tests and the training benchmark on a real GPU (DEVICE=cuda)

@@ -3,7 +3,7 @@
 # Arguments go to pytest. It needs root and cgroup v1, pulls no image, and changes no kernel setting or service.
 # EVERSHARD_BIN names the server, with evershardctl beside it, and Python must then find the evershard package.
 # Without it, both are built, and so is the release that the upgrade starts from. With it, the upgrade starts from that
-# release's chart, but from its programs only if RELEASE_DIR or BUILT_RELEASES has them.
+# release's chart, but from its programs only if RELEASE_DIR has them.
 # KUBERNETES_PREFIX names an environment that has the conda-forge packages below.
 source "$(dirname "$0")/common.sh"
 source scripts/release.sh
@@ -18,7 +18,7 @@ kubernetes="${KUBERNETES_PREFIX:-$(conda_environment kubernetes-1.34-node "250 M
     kubernetes-{server,node,client}=1.34 kubernetes-helm=4 etcd coredns cni-plugins)}" ||
     fail "Kubernetes, Helm, etcd and CoreDNS come from conda-forge, which needs micromamba"
 
-if [ -z "${EVERSHARD_BIN:-}" ] || [ -n "${RELEASE_DIR:-}${BUILT_RELEASES:-}" ]; then
+if [ -z "${EVERSHARD_BIN:-}" ] || [ -n "${RELEASE_DIR:-}" ]; then
     [ -n "${EVERSHARD_BIN:-}" ] || scripts/setup.sh build test demo
     use_release make
     export PREVIOUS_RELEASE="$release"

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Compares this tree with releases. PARTS selects among these, and defaults to all:
-#   programs  those of python/tests/corpus give the same models, files, warnings and exit codes on the last two releases
-#   rolling   a cluster upgrades from the latest release under load
+# Compares this tree with the previous release. PARTS selects among these, and defaults to all:
+#   programs  those of python/tests/corpus give the same models, files and exit codes on both
+#   rolling   a cluster upgrades from that release under load
 #   client    that release's client tests pass against new servers
-# RELEASE selects one version for all parts. ONLY selects programs by a regular expression.
-# RELEASE_DIR and BUILT_RELEASES name built releases, as scripts/release.sh describes, and EVERSHARD_BIN a new server,
-# with evershardctl beside it. What is not named is built. The new package is the one that $VENV imports.
-# CORPUS_VENV names the virtual environment for the programs, some of which need other frameworks.
+# ONLY selects programs by a regular expression.
+# RELEASE_DIR names the built release, as scripts/release.sh describes, and EVERSHARD_BIN a new server, with
+# evershardctl beside it. What is not named is built. The new package is the one that $VENV imports.
 source "$(dirname "$0")/common.sh"
 source scripts/release.sh
 
@@ -20,24 +19,9 @@ use_release make
 EVERSHARD_BIN="$(realpath -e "${EVERSHARD_BIN:-bin/evershard}")"
 export EVERSHARD_BIN
 
-# In a subshell, because it selects other releases.
-compare_programs() (
-    sides=()
-    for one in ${RELEASE:-$BEFORE_LATEST $LATEST}; do
-        select_release "$one"
-        use_release make
-        sides+=("$version=$release")
-    done
-    package="$("$VENV/bin/python" -c 'import evershard, pathlib; print(pathlib.Path(evershard.__file__).parents[1])')"
-    export VENV="${CORPUS_VENV:-$EVERSHARD_CACHE/corpus}"
-    scripts/setup-python.sh corpus
-    "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check -r python/tests/corpus/requirements.txt
-    say "the same programs on this tree and on ${sides[*]%%=*}"
-    PYTHONPATH="$package" "$VENV/bin/python" python/tests/compare_releases.py --only "${ONLY:-}" "${sides[@]}"
-)
-
 if [[ "$parts" = *" programs "* ]]; then
-    compare_programs
+    say "the same programs on this tree and on $version"
+    "$VENV/bin/python" python/tests/compare_releases.py --only "${ONLY:-}" "$version=$release"
 fi
 
 scratch="$(mktemp -d)"

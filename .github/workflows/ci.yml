@@ -59,7 +59,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # test-upgrade builds the last release.
+          fetch-depth: 0 # test-upgrade builds the previous release.
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get update

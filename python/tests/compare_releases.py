@@ -1,7 +1,8 @@
-"""Runs the programs of corpus/ on releases and on this tree, and compares their outcomes.
+"""Runs the programs of corpus/ on the previous release and on this tree, and compares their outcomes.
 
 Each side has its own package and servers. This tree's are the package that Python imports, and EVERSHARD_BIN.
-A program must have its right values on this tree, and may differ from a release only as its corrections say.
+A program must have its right values on this tree. Its values, stored models, files and exit code may differ from the
+release's only as an upgrade step in the changelog says. Warnings are not compared.
 """
 
 import argparse
@@ -19,29 +20,29 @@ import corpus
 SIDE_SECONDS = 3600
 
 
-def compare(program, release, theirs, ours):
-    """Returns the differences that are breaks, and the corrections that explain the others."""
+def compare(program, changelog, theirs, ours):
+    """Returns the differences that are breaks, and the upgrade steps that explain the others."""
     breaks = []
-    corrected = set()
+    steps = set()
     old = _fields(theirs)
     new = _fields(ours)
-    # Nothing corrects a program into one that fails.
-    known = [] if ours["faults"] else program.corrections
+    # No upgrade step excuses a program that fails on this tree.
+    intended = [] if ours["faults"] else [one for one in program.differences if one.is_in(changelog)]
     for field in {**old, **new}:
         if field in old and field in new and old[field] == new[field]:
             continue
-        reasons = {one.what for one in known if one.covers(release, field, has_failed=bool(theirs["faults"]))}
-        corrected |= reasons
+        reasons = {one.upgrade_step for one in intended if one.covers(field, has_failed=bool(theirs["faults"]))}
+        steps |= reasons
         if not reasons:
-            breaks.append(f"{field} was {old.get(field, 'absent')} in {release}, and is {new.get(field, 'absent')}")
-    if theirs["faults"] and not (ours["faults"] or breaks or corrected):
-        corrected = {one.what for one in known if release in one.releases.split()}
-        breaks += [] if corrected else [f"no correction says why in {release} {theirs['faults'][0]}"]
-    return breaks, corrected
+            breaks.append(f"{field} was {old.get(field, 'absent')}, and is {new.get(field, 'absent')}")
+    if theirs["faults"] and not (ours["faults"] or breaks or steps):
+        steps = {one.upgrade_step for one in intended}
+        breaks += [] if steps else [f"no upgrade step says why, in the release, {theirs['faults'][0]}"]
+    return breaks, steps
 
 
 def _fields(outcome):
-    return {**outcome["values"], **{name: outcome[name] for name in ("files", "warnings", "exit_code")}}
+    return {**outcome["values"], "files": outcome["files"], "exit_code": outcome["exit_code"]}
 
 
 def record(directory, programs, environment):
@@ -68,23 +69,22 @@ def select(pattern):
     return selected
 
 
-def main(releases, pattern):
+def main(version, built, pattern):
     programs = select(pattern)
+    shared = [one for one in programs if one.runs_on(version)]
+    changelog = corpus.CHANGELOG.read_text()
     directory = Path(tempfile.mkdtemp(prefix="corpus-"))
     new = record(directory / "tree", programs, {})
+    old = record(directory / version, shared, {"PYTHONPATH": str(built), "EVERSHARD_BIN": str(built / "bin/evershard")})
     problems = {name: list(outcome["faults"]) for name, outcome in new.items()}
-    for release, built in releases.items():
-        shared = [one for one in programs if one.runs_on(release)]
-        environment = {"PYTHONPATH": str(built), "EVERSHARD_BIN": str(built / "bin/evershard")}
-        old = record(directory / release, shared, environment)
-        equal = 0
-        for program in shared:
-            breaks, corrected = compare(program, release, old[program.name], new[program.name])
-            problems[program.name] += breaks
-            equal += not (breaks or corrected)
-            for text in sorted(corrected):
-                print(f"corrected since {release}: {program.name}: {text}")
-        print(f"{equal} of {len(shared)} programs are equal on {release} and on this tree", flush=True)
+    equal = 0
+    for program in shared:
+        breaks, steps = compare(program, changelog, old[program.name], new[program.name])
+        problems[program.name] += breaks
+        equal += not (breaks or steps)
+        for step in sorted(steps):
+            print(f"differs as intended: {program.name}: {step}")
+    print(f"{equal} of {len(shared)} programs are equal on {version} and on this tree", flush=True)
     broken = {name: found for name, found in problems.items() if found}
     for name, found in broken.items():
         print("\n    ".join([f"BROKEN: {name}", *found]))
@@ -102,7 +102,7 @@ def _release(text):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("releases", nargs="*", type=_release, metavar="VERSION=DIRECTORY", help="a built release")
+    parser.add_argument("release", type=_release, metavar="VERSION=DIRECTORY", help="the built previous release")
     parser.add_argument("--only", default="", metavar="PATTERN", help="a regular expression for the programs' names")
     options = parser.parse_args()
-    main(dict(options.releases), options.only)
+    main(*options.release, options.only)

@@ -1,6 +1,7 @@
 """Follows docs/operations/upgrade.md under load. No call may fail, and every sum must be exact after every step.
 
-Usage: rolling_upgrade.py OLD_SERVER NEW_SERVER DIRECTORY. scripts/test-upgrade.sh runs it with the old client.
+Usage: rolling_upgrade.py OLD_SERVER NEW_SERVER DIRECTORY. scripts/test-upgrade.sh runs it with the previous release's
+servers and client.
 """
 
 import contextlib
@@ -164,15 +165,11 @@ def upgrade(servers, load, old, new):
         servers.wait_for(node, "/readyz")
         assert check(f"node {node} upgraded") == version
     servers.ctl(new, "cluster", "raise-version", "--yes")
-    assert check("version raised") > version
+    # A release that adds no format keeps the version.
+    assert check("version raised") >= version
 
-    if os.environ.get("RELEASE") == "0.1.0":
-        with contextlib.suppress(subprocess.CalledProcessError):
-            servers.ctl(new, "shard", "split", "0")
-            raise AssertionError("a shard was split under clients that cannot follow")
-    else:
-        servers.ctl(new, "shard", "split", "0")
-        check("a shard split")
+    servers.ctl(new, "shard", "split", "0")
+    check("a shard split")
     for node, spare in zip(NODES, SPARES):
         servers.start(spare, new, f"--peers={servers.endpoints}")
         servers.wait_for(spare, "/readyz")
@@ -223,12 +220,10 @@ def on_old_cluster(steps, old, new, directory, shards, stage_steps):
 
 
 def main(old, new, directory):
-    load = LARGE_LOAD if tuple(map(int, es.__version__.split(".")[:2])) >= (0, 7) else SMALL_LOAD
-    on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4, stage_steps=load)
-    if not es.__version__.startswith(("0.1.", "0.2.", "0.3.", "0.4.")):
-        os.environ.update(EVERSHARD_MEMORY_BUDGET="16MiB", EVERSHARD_DIRECT_READS_ABOVE_BYTES="1MiB")
-        os.environ.update(EVERSHARD_LOG_RETAIN_BYTES="64KiB", EVERSHARD_AUTO_BALANCE="false")
-        on_old_cluster(exchange_snapshots, old, new, directory / "snapshots", shards=1, stage_steps=SMALL_LOAD)
+    on_old_cluster(upgrade, old, new, directory / "upgrade", shards=4, stage_steps=LARGE_LOAD)
+    os.environ.update(EVERSHARD_MEMORY_BUDGET="16MiB", EVERSHARD_DIRECT_READS_ABOVE_BYTES="1MiB")
+    os.environ.update(EVERSHARD_LOG_RETAIN_BYTES="64KiB", EVERSHARD_AUTO_BALANCE="false")
+    on_old_cluster(exchange_snapshots, old, new, directory / "snapshots", shards=1, stage_steps=SMALL_LOAD)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,13 @@ def shared(binary, tmp_path_factory):
 def check(name, cluster, home):
     if missing := PROGRAMS[name].missing_modules():
         pytest.skip(f"it needs {' and '.join(missing)}")
-    assert record(name, cluster.endpoints, home)["faults"] == [], (home / "output").read_text()
+    outcome = record(name, cluster.endpoints, home)
+    assert outcome["faults"] + outcome["wrong_warnings"] == [], (home / "output").read_text()
+
+
+def test_each_intended_difference_quotes_an_upgrade_step():
+    changelog = corpus.CHANGELOG.read_text()
+    assert [one for program in PROGRAMS.values() for one in program.differences if not one.is_in(changelog)] == []
 
 
 @pytest.mark.parametrize("program", [name for name, one in PROGRAMS.items() if one.is_quick])

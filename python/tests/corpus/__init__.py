@@ -1,4 +1,4 @@
-"""Whole programs that must keep working in every release. README.md says how to add one."""
+"""Whole programs that follow the manual, and so must keep working. README.md says how to add one."""
 
 import dataclasses
 import functools
@@ -6,23 +6,32 @@ import importlib
 import importlib.util
 import pkgutil
 from collections.abc import Callable
+from pathlib import Path
+
+CHANGELOG = Path(__file__).parents[3] / "CHANGELOG.md"
 
 
 @dataclasses.dataclass(frozen=True)
-class Correction:
-    """A wrong result of some releases, and so a deliberate difference from them."""
+class Difference:
+    """An intended difference from the previous release."""
 
-    #: Separated by spaces.
-    releases: str
-    what: str
-    #: The names of the values that may differ, or "files", "warnings" and "exit_code". By default everything may, but
-    #: only if the release fails the program.
+    #: A quotation from the first "Upgrade steps" section of the changelog.
+    upgrade_step: str
+    #: The names of the values that may differ, or "files" and "exit_code". By default everything may, but only if the
+    #: release fails the program.
     fields: tuple = ()
     #: Limits it to these entries of `each`.
     only: tuple = ()
 
-    def covers(self, release, field, has_failed):
-        return release in self.releases.split() and (field in self.fields if self.fields else has_failed)
+    def covers(self, field, has_failed):
+        return field in self.fields if self.fields else has_failed
+
+    def is_in(self, changelog):
+        """Whether the newest upgrade steps in this text have the quotation. Line breaks do not matter."""
+        newest = changelog.split("\n## ")[1]
+        steps = newest.partition("\n### Upgrade steps\n")[2].partition("\n### ")[0]
+        quotation = " ".join(self.upgrade_step.split())
+        return bool(quotation) and quotation in " ".join(steps.split())
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,7 +41,7 @@ class Program:
     is_quick: bool
     since: str
     needs: tuple
-    corrections: tuple
+    differences: tuple
 
     def runs_on(self, release):
         return _numbers(release) >= _numbers(self.since)
@@ -44,11 +53,11 @@ class Program:
 _PROGRAMS = {}
 
 
-def program(*, quick=False, each=None, since="0.6.0", needs=(), corrections=()):
+def program(*, quick=False, each=None, since="0.9.0", needs=(), differences=()):
     """Adds a function to the corpus, under the name ``FILE.FUNCTION``, or ``FILE.FUNCTION-CASE`` for each case."""
     cases = {"": {}} if each is None else each
     quick_cases = list(cases) * quick if isinstance(quick, bool) else quick
-    unknown = set(quick_cases).union(*(one.only for one in corrections)).difference(cases)
+    unknown = set(quick_cases).union(*(one.only for one in differences)).difference(cases)
     assert not unknown, f"each= lacks {sorted(unknown)}"
 
     def add(function):
@@ -56,7 +65,7 @@ def program(*, quick=False, each=None, since="0.6.0", needs=(), corrections=()):
         for case, arguments in cases.items():
             name = f"{stem}-{case}" if case else stem
             assert name not in _PROGRAMS, f"two programs are named {name}"
-            own = tuple(one for one in corrections if not one.only or case in one.only)
+            own = tuple(one for one in differences if not one.only or case in one.only)
             bound = functools.partial(function, **arguments)
             _PROGRAMS[name] = Program(name, bound, case in quick_cases, since, tuple(needs), own)
         return function

@@ -3,7 +3,7 @@
 import shutil
 
 import evershard.torch as est
-from corpus import Correction, program
+from corpus import program
 from corpus.parts import new_model, open_run, train
 
 
@@ -50,7 +50,6 @@ def deletes_a_checkpoint_that_it_has_just_read(script, reader):
         "just_after_a_restore": {"restores": True, "later": [], "left": ["epoch-1", "epoch-2", "epoch-3"]},
         "long_after_a_restore": {"restores": True, "later": [4, 5], "left": ["epoch-4", "epoch-5"]},
     },
-    corrections=[Correction("0.7.0", "an abandoned checkpoint displaced a good one", only=("just_after_a_restore",))],
 )
 def keeps_its_last_two_checkpoints(script, restores, later, left):
     train_and_save(script, [1, 2, 3])

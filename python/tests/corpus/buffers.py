@@ -18,7 +18,7 @@ def new_measuring():
     return model
 
 
-@program(since="0.8.0", each={"adagrad": {"rule": es.Adagrad(lr=0.1)}, "adam": {"rule": es.SparseAdam(lr=0.1)}})
+@program(each={"adagrad": {"rule": es.Adagrad(lr=0.1)}, "adam": {"rule": es.SparseAdam(lr=0.1)}})
 def records_the_lowest_loss_of_each_id(script, rule):
     """One id never occurs, so its entry stays infinite."""
     with est.Run(script.cluster, "run", new_measuring(), rule, local=sgd, directory=script.scratch) as run:
@@ -32,7 +32,7 @@ def records_the_lowest_loss_of_each_id(script, rule):
     script.expect_stored(new_measuring(), like=run.materialize())
 
 
-@program(since="0.7.0")
+@program()
 def starts_from_half_precision(script):
     state = {key: one.bfloat16() for key, one in new_model().state_dict().items()}
     with open_run(script, start_from=state) as run:

@@ -5,7 +5,7 @@ import math
 import torch
 
 import evershard as es
-from corpus import Correction, program
+from corpus import program
 from corpus.parts import BATCHES, loss_of, new_model, open_run, step, train
 from corpus.script import CALM, eventually
 
@@ -38,8 +38,6 @@ def health_of(script, cluster, likely):
         "batchnorm": {"weight": 1e24, "exponent": 0, "epochs": 1, "batchnorm": True},
         "loss": {"weight": 1, "exponent": 200, "epochs": 2, "batchnorm": False},
     },
-    since="0.7.0",
-    corrections=[Correction("0.8.0", "a run whose losses were all infinite stayed healthy")],
 )
 def skips_losses_that_overflow(script, weight, exponent, epochs, batchnorm):
     script.expect_warning(STALLED)
@@ -63,11 +61,7 @@ def measure(run, ids):
     loss_of(run.model, ids).item()
 
 
-@program(
-    each={"leave_out": {"body": leave_out, "epochs": 3}, "measure": {"body": measure, "epochs": 1}},
-    since="0.7.0",
-    corrections=[Correction("0.7.0", "an epoch without steps counted as divergence")],
-)
+@program(each={"leave_out": {"body": leave_out, "epochs": 3}, "measure": {"body": measure, "epochs": 1}})
 def pauses_its_training(script, body, epochs):
     script.expect_warning(STALLED)
     with es.local(1, 1, durability="memory", server_args=CALM) as cluster, open_run(script, cluster=cluster) as run:
@@ -81,7 +75,6 @@ def pauses_its_training(script, body, epochs):
         script.expect("steps", run.step, 2 * len(BATCHES))
 
 
-REPEATS = Correction("0.8.0", "a repaired script did not train its diverged epochs")
 GUARDS = {"loss": {"guard": skip_bad_loss}, "gradient": {"guard": skip_bad_gradient}}
 
 
@@ -94,7 +87,7 @@ def train_with_a_fault(script, guard, factor, batches=BATCHES):
     return run
 
 
-@program(quick=["loss"], each=GUARDS, since="0.7.0", corrections=[REPEATS])
+@program(quick=["loss"], each=GUARDS)
 def is_repaired_after_it_has_diverged(script, guard):
     script.expect_warning(STALLED)
     script.expect("steps before", train_with_a_fault(script, guard, math.nan).step, len(BATCHES))
@@ -104,7 +97,7 @@ def is_repaired_after_it_has_diverged(script, guard):
     script.expect_stored(new_model(), like=sound.materialize())
 
 
-@program(since="0.7.0", corrections=[REPEATS])
+@program()
 def is_repaired_on_two_ranks(script):
     def main(rank):
         for factor, epochs in ((math.nan, 1), (1, 3)):
@@ -115,7 +108,7 @@ def is_repaired_on_two_ranks(script):
     script.expect("exit codes", script.ranks(main), [0, 0])
 
 
-@program(each=GUARDS, since="0.7.0")
+@program(each=GUARDS)
 def starts_again_unchanged(script, guard):
     script.expect_warning(STALLED)
     first = train_with_a_fault(script, guard, math.nan).materialize()
@@ -123,7 +116,7 @@ def starts_again_unchanged(script, guard):
     script.expect_stored(new_model(), like=first)
 
 
-@program(since="0.7.0")
+@program()
 def recovers_by_itself(script):
     """It lowers a factor after an epoch without steps, and is interrupted in the next one."""
 

@@ -5,12 +5,11 @@ import math
 
 import torch
 
-from corpus import Correction, program
+from corpus import program
 from corpus.parts import BATCHES, IDS, loss_of, new_model, open_run, step, train
 
 #: With this, ``state_dict()`` has only the layers.
 LARGE = {"max_pull_bytes": 200}
-UNSTORED = "readers lacked what the last loop had done without a step"
 
 
 def evaluate(run, is_training=False):
@@ -48,11 +47,10 @@ def prune(run):
     run.module[2].weight.data[0, :2] = 0
 
 
-SWAPPED = Correction("0.8.0", "layers that were swapped in for a last evaluation became the result")
 SWAPS = {"load": {"put": by_loading}, "copy": {"put": by_copying}}
 
 
-@program(quick=True, corrections=[SWAPPED])
+@program(quick=True)
 def swaps_the_layers_of_a_large_model(script):
     script.expect_warning("StateWarning: state_dict() has no rows")
     script.expect_warning("StateWarning: load_state_dict() restored no rows")
@@ -68,7 +66,7 @@ def swaps_the_layers_of_a_large_model(script):
     script.expect("next stage", later.materialize(), run.materialize())
 
 
-@program(quick=["copy"], each=SWAPS, corrections=[SWAPPED])
+@program(quick=["copy"], each=SWAPS)
 def swaps_back_and_prunes_for_an_export(script, put):
     with open_run(script) as run:
         train(run, 1)
@@ -82,7 +80,7 @@ def swaps_back_and_prunes_for_an_export(script, put):
     script.expect_stored(new_model(), like=result)
 
 
-@program(corrections=[SWAPPED])
+@program()
 def compares_several_heads(script):
     """It ends with one that no loop has seen."""
     with open_run(script) as run:
@@ -95,7 +93,7 @@ def compares_several_heads(script):
     script.expect_stored(new_model(), like=result)
 
 
-@program(quick=["load"], each=SWAPS, corrections=[SWAPPED, Correction("0.6.0 0.7.0", UNSTORED)])
+@program(quick=["load"], each=SWAPS)
 def tunes_by_hand_and_then_swaps(script, put):
     with open_run(script) as run:
         train(run, 1)
@@ -107,7 +105,7 @@ def tunes_by_hand_and_then_swaps(script, put):
     script.expect_stored(new_model(), like=run.materialize())
 
 
-@program(corrections=[Correction("0.6.0 0.7.0", UNSTORED)])
+@program()
 def keeps_averaged_layers_with_new_statistics(script):
     with open_run(script, new_model(batchnorm=True)) as run:
         train(run, 1)
@@ -123,7 +121,7 @@ AFTERWARDS = {
 }
 
 
-@program(quick=["prune"], each=AFTERWARDS, corrections=[Correction("0.6.0 0.7.0", UNSTORED)])
+@program(quick=["prune"], each=AFTERWARDS)
 def tunes_by_hand_and_then_experiments(script, change):
     with open_run(script) as run:
         train(run, 1)
@@ -141,7 +139,6 @@ def tunes_by_hand_and_then_experiments(script, change):
         "overflow": {"bad": 1e30, "has_epochs": False},
         "epochs": {"bad": math.nan, "has_epochs": True},
     },
-    corrections=[Correction("0.8.0", "readers got BatchNorm's statistics of a batch that was not finite")],
 )
 def stops_at_a_bad_batch(script, bad, has_epochs):
     def has_stopped():
@@ -163,7 +160,7 @@ def stops_at_a_bad_batch(script, bad, has_epochs):
     script.expect_stored(new_model(batchnorm=True), like=states[-1])
 
 
-@program(corrections=[Correction("0.6.0 0.7.0", UNSTORED)])
+@program()
 def has_masks_and_placeholders_that_are_not_finite(script):
     def build():
         model = new_model(batchnorm=True)
@@ -178,7 +175,7 @@ def has_masks_and_placeholders_that_are_not_finite(script):
     script.expect_stored(build(), like=run.materialize())
 
 
-@program(corrections=[Correction("0.6.0 0.7.0", UNSTORED)])
+@program()
 def estimates_statistics_before_a_break(script):
     with open_run(script, new_model(batchnorm=True)) as run:
         for ids in run.batches(BATCHES):

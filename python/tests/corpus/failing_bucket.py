@@ -7,7 +7,7 @@ import threading
 import urllib.parse
 
 import evershard as es
-from corpus import Correction, program
+from corpus import program
 from corpus.parts import BATCHES, loss_of, open_run, step, train
 from corpus.script import CALM
 
@@ -58,7 +58,7 @@ def bucket(is_revoked):
             server.shutdown()
 
 
-@program(since="0.7.0", corrections=[Correction("0.8.0", "the cluster's failing bucket blocked a rewind")])
+@program()
 def rewinds_while_the_clusters_bucket_refuses(script):
     is_revoked = threading.Event()
     url = (script.scratch / "target").as_uri()

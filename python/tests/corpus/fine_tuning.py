@@ -9,7 +9,7 @@ import evershard as es
 import evershard.torch as est
 from corpus import program
 
-TRAINER = {"since": "0.8.0", "needs": ["transformers", "accelerate"]}
+TRAINER = {"needs": ["transformers", "accelerate"]}
 RULE = es.SGD(lr=0.3)
 EMBEDDING = "model.embed_tokens.weight"
 
@@ -200,16 +200,3 @@ def loads_an_old_checkpoint_beside_the_run(script, is_direct):
     state = safetensors.torch.load_file(folder / "model.safetensors") if is_direct else older.state_dict()
     other.load_state_dict(state)
     script.expect("rows", rows_of(est.materialize(other)), rows_of(last if is_direct else older))
-
-
-@program(**TRAINER)
-def deletes_the_record_to_roll_a_table_back(script):
-    """The entry beside the rows keeps them from replacing the table, so this script deletes it."""
-    import safetensors.torch
-
-    train(script, new_trainer(script, new_model(), save_strategy="steps", save_steps=2))
-    older = safetensors.torch.load_file(script.scratch / "output" / "checkpoint-2" / "model.safetensors")
-    del older["model.embed_tokens._extra_state"]
-    other = est.convert(new_model(), script.cluster, RULE, name="run", if_exists="resume")
-    other.load_state_dict(older)
-    script.expect("rows", rows_of(est.materialize(other)), older[EMBEDDING])

@@ -122,7 +122,7 @@ def keeps_an_average_beside_forked_workers(script):
     script.expect("average", start("run"), start("calm"))
 
 
-@program(since="0.8.0")
+@program()
 def goes_through_the_life_of_a_run(script):
     """Each start builds other frozen layers than the run has."""
     cluster = script.cluster
@@ -155,7 +155,7 @@ def goes_through_the_life_of_a_run(script):
         other.remove_job("run")
 
 
-@program(since="0.8.0")
+@program()
 def has_other_frozen_layers_on_each_rank(script):
     def main(rank):
         for stop_at in (3, None):

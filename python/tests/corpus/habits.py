@@ -7,6 +7,7 @@ HABIT_SEEDS sets how many there are.
 import contextlib
 import copy
 import itertools
+import json
 import math
 import os
 import random
@@ -20,9 +21,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
-from corpus import Correction, program
+from corpus import program
 from corpus.script import digest_of, eventually
-from evershard import ctl
 
 HABITS = "start_from load days shuffle noise accumulate unfreeze group second schedule swap best rewind limit patience"
 HABITS = [*HABITS.split(), "checkpoint", "ahead", "rebuild", "wrapper", "numpy"]
@@ -65,8 +65,6 @@ def habits_of(seed):
     # Early stopping would leave out the last epochs.
     if "patience" in habits:
         habits.add("outside")
-    if torch.__version__.startswith("1."):
-        habits.discard("group")  # Its Adagrad has no state for an added group.
     return habits
 
 
@@ -236,37 +234,11 @@ class Plain:
         return self.module
 
 
-def correction(releases, what, fields, groups, unless=""):
-    """For the seeds that have all habits of any of these groups, but not the one after `unless`."""
-    having = [seed for seed in range(SEEDS) if any(habits_of(seed).issuperset(one.split()) for one in groups)]
-    only = tuple(str(seed) for seed in having if unless not in habits_of(seed))
-    return [Correction(releases, what, fields, only)] if only else []
-
-
 def seeds(count):
     return {"each": {str(seed): {"seed": seed} for seed in range(count)}, "quick": list(map(str, range(count)))[:4]}
 
 
-CORRECTIONS = [
-    *correction(
-        "0.7.0",
-        "an epoch without steps counted as divergence",
-        ("warnings", "is diverged"),
-        ("batchnorm", "by_hand", "fisher"),
-        unless="outside",
-    ),
-    *correction(
-        "0.6.0 0.7.0",
-        "the stored run lacked what a last epoch or loop without steps had done",
-        ("stored 0", "stored 1"),
-        ("batchnorm", "by_hand"),
-    ),
-    *correction("0.6.0 0.7.0", "so did the next stage", ("live 1",), ("batchnorm days", "by_hand days")),
-    *correction("0.6.0", "a diverged run went unreported", ("warnings", "is diverged"), ("diverge",), unless="outside"),
-]
-
-
-@program(**seeds(SEEDS), corrections=CORRECTIONS)
+@program(**seeds(SEEDS))
 def one_run(script, seed):
     """Trains one run on one or two days."""
 
@@ -296,8 +268,7 @@ def one_run(script, seed):
             return scores, run.materialize()
 
     def is_diverged():
-        """Releases before 0.7.0 lack the field."""
-        return ctl.run(cluster, "run", "show", "run").get("problem") == "diverged"
+        return json.loads(script.ctl("--output=json", "run", "show", "run").stdout)["problem"] == "diverged"
 
     cluster = script.cluster
     directory = script.scratch
@@ -320,10 +291,7 @@ def one_run(script, seed):
     script.expect("is diverged", eventually(is_diverged, 10 * diverges), diverges)
 
 
-@program(
-    **seeds(SEEDS // 2),
-    corrections=[Correction("0.6.0", "all epochs had one order with a sampler that an earlier run had used")],
-)
+@program(**seeds(SEEDS // 2))
 def runs_that_share_objects(script, seed):
     """One process trains several runs from the same data, rule, weights and generator. A crash loses all of these."""
 

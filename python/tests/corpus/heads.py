@@ -90,7 +90,7 @@ HEADS = {
 }
 
 
-@program(since="0.8.0", each={name: {"head": head} for name, head in HEADS.items()})
+@program(each={name: {"head": head} for name, head in HEADS.items()})
 def keeps_its_head(script, head):
     source = script.scratch / "train.py"
     source.write_text(SCRIPT.format(head=textwrap.dedent(head)))

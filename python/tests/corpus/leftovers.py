@@ -113,4 +113,3 @@ def looks_up_ids_of_any_shape(script):
         except KeyboardInterrupt:
             pass
     script.expect_stored(new_model(), like=run.materialize())
-    script.note("files", [one.name for one in script.scratch.rglob("ids-*")])

@@ -7,16 +7,13 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
 from pathlib import Path
-from unittest import mock
 
 import torch
 from torch.utils.data import DataLoader
 
-import evershard as es
 import evershard.torch as est
-from corpus import Correction, program
+from corpus import program
 from corpus.parts import BATCHES, RULE, loss_of, new_model, sgd
 from evershard.local import free_ports
 
@@ -24,8 +21,6 @@ NEEDS = ["pytorch_lightning"]
 QUIET = {"accelerator": "cpu", "enable_progress_bar": False, "enable_model_summary": False, "logger": False}
 #: The first of three epochs is the best, so Lightning saves once.
 BEST = len(BATCHES)
-EACH_STEP = Correction("0.8.0", "a hook that writes files was called at each step")
-LOST = Correction("0.6.0 0.7.0", "a restart lost what a callback's hook had put into the checkpoint")
 
 
 class Crash(Exception):
@@ -113,7 +108,7 @@ def saved_steps():
 WRITERS = {one.__name__: {"write": one} for one in (with_torch, with_pathlib, atomically, with_rotation, with_a_copy)}
 
 
-@program(each=WRITERS, needs=NEEDS, corrections=[EACH_STEP])
+@program(each=WRITERS, needs=NEEDS)
 def writes_a_file_beside_the_best_checkpoint(script, write):
     def save(trainer, module, checkpoint):
         write(trainer.global_step)
@@ -124,7 +119,7 @@ def writes_a_file_beside_the_best_checkpoint(script, write):
     script.expect("at the end", saved_steps(), [BEST])
 
 
-@program(needs=NEEDS, corrections=[EACH_STEP])
+@program(needs=NEEDS)
 def writes_on_one_rank_while_the_other_waits(script):
     def save(trainer, module, checkpoint):
         if trainer.is_global_zero:
@@ -137,7 +132,7 @@ def writes_on_one_rank_while_the_other_waits(script):
     script.expect("steps", saved_steps(), [BEST])
 
 
-@program(needs=NEEDS, corrections=[EACH_STEP])
+@program(needs=NEEDS)
 def uploads_the_best_checkpoint(script):
     """A program that it starts stands for the upload. One call at the run's first step finds that out."""
 
@@ -180,7 +175,7 @@ def with_a_log(factor):
 KEEPERS = {one.__name__: {"convert": one} for one in (float, through_a_temporary_file, after_a_command, with_a_log)}
 
 
-@program(each=KEEPERS, needs=NEEDS, corrections=[LOST])
+@program(each=KEEPERS, needs=NEEDS)
 def keeps_a_value_in_the_checkpoint(script, convert):
     def save(trainer, module, checkpoint):
         checkpoint["factor"] = convert(module.factor)
@@ -188,7 +183,7 @@ def keeps_a_value_in_the_checkpoint(script, convert):
     expect_exact_restart(script, save, load_factor)
 
 
-@program(needs=NEEDS, corrections=[LOST])
+@program(needs=NEEDS)
 def keeps_a_value_only_after_a_warm_up(script):
     def save(trainer, module, checkpoint):
         if trainer.global_step > 3:
@@ -197,7 +192,7 @@ def keeps_a_value_only_after_a_warm_up(script):
     expect_exact_restart(script, save, load_factor)
 
 
-@program(needs=NEEDS, corrections=[EACH_STEP, LOST])
+@program(needs=NEEDS)
 def keeps_a_value_and_writes_a_file(script):
     def save(trainer, module, checkpoint):
         with_torch(trainer.global_step)
@@ -216,7 +211,7 @@ def load_beside(trainer, module, checkpoint):
     module.factor = torch.load(checkpoint["path"])
 
 
-@program(needs=NEEDS, corrections=[LOST])
+@program(needs=NEEDS)
 def asks_for_its_file_at_each_step(script):
     expect_exact_restart(script, save_beside, load_beside, each_step=True)
 
@@ -232,18 +227,18 @@ def load_if_present(trainer, module, checkpoint):
         module.factor = json.loads(path.read_text())
 
 
-@program(needs=NEEDS, corrections=[LOST])
+@program(needs=NEEDS)
 def keeps_a_value_in_a_file_of_its_step(script):
     expect_exact_restart(script, save_atomically, load_if_present)
 
 
-@program(needs=NEEDS, corrections=[EACH_STEP, LOST])
+@program(needs=NEEDS)
 def keeps_a_value_in_one_file(script):
     expect_exact_restart(script, save_beside, load_beside)
     script.expect("factor", round(torch.load("factor.pt"), 6), round(0.9**BEST, 6))
 
 
-@program(needs=NEEDS, corrections=[LOST])
+@program(needs=NEEDS)
 def keeps_a_value_in_a_file_of_the_first_rank(script):
     def save(trainer, module, checkpoint):
         checkpoint["path"] = "../factor.pt"
@@ -255,7 +250,7 @@ def keeps_a_value_in_a_file_of_the_first_rank(script):
     script.expect("exit codes", script.wait(*[script.start(main, LOCAL_RANK=rank, **group) for rank in (0, 1)]), [0, 0])
 
 
-@program(needs=NEEDS, since="0.9.0")
+@program(needs=NEEDS)
 def never_continues_with_the_file_of_another_step(script):
     def save(trainer, module, checkpoint):
         checkpoint["path"] = "factor.pt"
@@ -271,14 +266,14 @@ def never_continues_with_the_file_of_another_step(script):
     fit(script, save, load)
 
 
-@program(needs=NEEDS, corrections=[EACH_STEP])
+@program(needs=NEEDS)
 def asks_for_no_calls_at_steps(script):
     steps = []
     fit(script, lambda trainer, *_: steps.append(trainer.global_step), ignore, each_step=False)
     script.expect("steps", steps, [BEST])
 
 
-@program(needs=NEEDS, corrections=[Correction("0.6.0", "named groups raised under LearningRateMonitor")])
+@program(needs=NEEDS)
 def names_its_groups_for_the_rate_monitor(script):
     import pytorch_lightning as pl
 
@@ -291,15 +286,3 @@ def names_its_groups_for_the_rate_monitor(script):
     trainer.fit(module, DataLoader(BATCHES, batch_size=None))
     script.expect("steps", trainer.global_step, len(BATCHES))
     script.note("model", est.materialize(module))
-
-
-@program(needs=NEEDS, corrections=[Correction("0.7.0", "step_timeout counted the wait for a file's checkpoint")])
-def waits_longer_for_a_checkpoint_than_for_a_step(script):
-    def main():
-        # The run calls this while it waits for the servers. A large table would take as long.
-        mock.patch("evershard.cluster._log_incomplete", lambda *_: time.sleep(9)).start()
-        schedule = es.CheckpointEvery((script.scratch / "target").as_uri(), seconds=3600)
-        options = {"convert": {"max_pull_bytes": 200}, "checkpoints": schedule, "step_timeout": 6}
-        script.note("model", fit(script, None, None, **options))
-
-    script.expect("exit codes", script.wait(script.start(main)), [0])

@@ -51,11 +51,11 @@ def compare(script, rank=0):
         script.expect(name, train(script, name, True, edit, rank), train(script, f"{name}-plain", False, edit, rank))
 
 
-@program(since="0.8.0")
+@program()
 def steps_unevenly(script):
     compare(script)
 
 
-@program(since="0.8.0")
+@program()
 def steps_unevenly_on_two_ranks(script):
     script.expect("exit codes", script.ranks(lambda rank: compare(script, rank)), [0, 0])

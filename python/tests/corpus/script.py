@@ -1,4 +1,4 @@
-"""What a program gets: a cluster, and a record of what it observes. It works with every release since 0.6.0."""
+"""What a program gets: a cluster, and a record of what it observes. It also works with the previous release."""
 
 import hashlib
 import json
@@ -41,7 +41,7 @@ class Script:
         return self._clients[os.getpid()]
 
     def note(self, name, value):
-        """Records a value that must be equal in all releases: JSON, a tensor, a state dict or a plain model."""
+        """Records a value that must be equal in the previous release: JSON, a tensor, a state dict or a plain model."""
         self._add("value", [name, _as_json(value)])
 
     def expect(self, name, value, right):
@@ -118,9 +118,9 @@ class Script:
             if values.setdefault(name, value) != value:
                 faults.append(f"two different values are named {name}")
         given = sorted(set(found["warning"]))
-        faults += [f"unexpected {text}" for text in given if not text.startswith(tuple(found["expected"]))]
-        faults += [f"no {start}" for start in found["expected"] if not any(text.startswith(start) for text in given)]
-        return {"values": values, "warnings": given, "faults": faults}
+        unexpected = [f"unexpected {text}" for text in given if not text.startswith(tuple(found["expected"]))]
+        missing = [f"no {start}" for start in found["expected"] if not any(text.startswith(start) for text in given)]
+        return {"values": values, "faults": faults, "wrong_warnings": unexpected + missing}
 
     def _add(self, kind, entry):
         with self._record.open("a") as file:

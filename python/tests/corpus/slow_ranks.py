@@ -2,7 +2,7 @@
 
 import time
 
-from corpus import Correction, program
+from corpus import program
 from corpus.parts import BATCHES, loss_of, new_model, open_run, train
 
 #: A rank raises once another has stayed in an extra pass for 5 s, which it first checks after 1 s.
@@ -15,9 +15,6 @@ SECONDS = 8
         "longer": {"counts": (1, 16)},
         "one_batch": {"counts": (1, 1)},
     },
-    corrections=[
-        Correction("0.8.0", "a rank that evaluated slowly without no_grad() made the others raise"),
-    ],
 )
 def evaluates_with_gradients_enabled(script, counts):
     def main(rank):

@@ -7,12 +7,11 @@ import signal
 from torch import nn
 
 import evershard as es
-from corpus import Correction, program
+from corpus import program
 from corpus.parts import BATCHES, new_model, open_run, train
 from corpus.script import eventually
 
 STEP = {"SLURM_JOB_ID": 31, "SLURM_STEP_ID": 2, "SLURM_STEP_NUM_TASKS": 2}
-REFUSED = Correction("0.8.0", "a task could not continue a run that another task of its srun had closed")
 
 
 def finish(script):
@@ -54,7 +53,7 @@ def expect_two_epochs(script):
     script.expect_stored(new_model(), like=alone.materialize())
 
 
-@program(each={one.__name__: {"first": one} for one in (finish, fail, die)}, corrections=[REFUSED])
+@program(each={one.__name__: {"first": one} for one in (finish, fail, die)})
 def another_task_continues_a_trial(script, first):
     script.wait(script.start(first, script, **STEP, SLURM_PROCID=0))
     eventually(lambda: script.cluster.jobs()[0]["workers"][0]["state"] != "live")
@@ -64,7 +63,7 @@ def another_task_continues_a_trial(script, first):
     expect_two_epochs(script)
 
 
-@program(each={one.__name__: {"first": one} for one in (only_look, pass_another_model)}, corrections=[REFUSED])
+@program(each={one.__name__: {"first": one} for one in (only_look, pass_another_model)})
 def a_task_opens_a_trial_without_training_it(script, first):
     finish(script)
     if first is only_look:
