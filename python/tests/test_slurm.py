@@ -10,6 +10,7 @@ import sys
 import types
 
 import pytest
+from test_interrupted_data import unpack
 
 import evershard as es
 from evershard._tools.slurm.directory import Directory
@@ -118,6 +119,14 @@ def test_the_data_of_a_single_plain_server_continues(submit, tmp_path):
     for count in (42, 43):
         done = submit("--dir=old/node-1/data", nodes="a,b,c")
         assert f"count {count}.0" in done.stdout, done.stdout
+
+
+def test_an_old_cluster_goes_to_the_newest_version(submit, small, tmp_path):
+    unpack("idle-12-single", tmp_path)
+    then = 'print("version", es.connect(os.environ["EVERSHARD_ENDPOINTS"]).routing()["cluster_version"])'
+    done = submit("--dir=data", then=then)
+    newest = small.routing()["cluster_version"]
+    assert "count 42.0" in done.stdout and f"version {newest}\n" in done.stdout, done.stdout
 
 
 def test_a_server_that_cannot_start_ends_the_job(submit):

@@ -126,6 +126,7 @@ class Servers:
         self._cluster = self._cleanup.enter_context(cluster)
         self._directory.record.cluster_id = cluster.routing()["cluster_id"]
         self._directory.save()
+        self._raise_version()
         self._publish()
         return cluster
 
@@ -172,6 +173,13 @@ class Servers:
         post.launch(self._launch(server))
         self._name_weak_nodes()
         self._publish()
+
+    def _raise_version(self) -> None:
+        """All servers have one build. A raise needs each to respond, so it may have to wait for the next start."""
+        try:
+            ctl.run(self._cluster, "cluster", "raise-version", "--yes")
+        except EvershardError as error:
+            say(f"cannot raise the cluster version, and tries again at its next start: {error}")
 
     def _can_spare(self, server: int) -> bool:
         """Whether the other two have all data. One of them may still be rebuilding after an earlier loss."""
