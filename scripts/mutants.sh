@@ -46,7 +46,6 @@ rewrite-forgets-progress evershardctl commands::checkpoint::follow::copy::tests:
 copy-outlives-recovery evershard-tests::cluster follow_after_recovery::a_copy_is_rewritten_after_an_unsafe_recovery
 local-state-unchecked evershard-tests::cluster roles::a_scoped_token_cannot_use_the_local_state_of_another_namespace
 relay-skips-tls evershard-security connector::tests::a_relayed_connection_has_tls_up_to_the_server
-step-version-ignored evershard-tests::cluster decided_steps::at_version_7_a_step_is_answered_only_after_its_end_is_logged
 lane-on-two-threads evershard-raft apply_queue::tests::any_thread_takes_any_lane_but_no_lane_runs_twice
 range-sums-every-key evershard-shard apply::step_parts::tests::any_number_of_ranges_gives_the_same_rows_in_the_same_parts
 early-rows-of-one-rank evershard-simulator::histories checks::early_rows_are_those_that_the_step_commits

@@ -284,24 +284,29 @@ fn only_the_feature_failpoints_enables_failpoints() {
     assert_none(problems, "features and dependencies that enable failpoints");
 }
 
-/// Whoever upgrades a cluster finds there what each version brings.
+/// Running code serves only the previous release's cluster version and later ones.
 #[test]
-fn every_cluster_version_is_in_the_operators_guide() {
+fn older_cluster_versions_are_only_in_readers_of_stored_data() {
+    const READERS: [&str; 5] =
+        ["proto/src/cluster_version.rs", "src/meta", "src/model", "checkpoint", file!()];
     let files = tracked();
-    let mut versions = BTreeSet::new();
+    let mut problems = Vec::new();
     for file in with_extension(&files, "rs") {
+        if READERS.iter().any(|reader| file.starts_with(reader)) {
+            continue;
+        }
         let text = read(file).unwrap_or_default();
-        // `pub const CLUSTER_VERSION_CUTS: u32 = 3;`
-        versions.extend(text.lines().filter_map(|line| {
-            let (_, value) = line.strip_prefix("pub const CLUSTER_VERSION_")?.split_once(": u32 = ")?;
-            value.strip_suffix(';')?.parse::<u32>().ok()
-        }));
+        let is_served = |name: &str| name.starts_with("MIN") || name.starts_with("MAX");
+        let names_one = text.split("CLUSTER_VERSION_").skip(1).any(|name| !is_served(name));
+        let compares_one = text.split("cluster_version ").skip(1).any(|rest| {
+            let operand = rest.trim_start_matches(['<', '>', '=']);
+            rest.starts_with(['<', '>']) && operand.trim_start().starts_with(|c: char| c.is_ascii_digit())
+        });
+        if names_one || compares_one {
+            problems.push(file.display().to_string());
+        }
     }
-    assert!(versions.len() >= 5, "{versions:?}");
-    let guide = read(Path::new("docs/operations/upgrade.md")).unwrap_or_default();
-    for version in versions {
-        assert!(guide.contains(&format!("\n| {version} | ")), "not in docs/operations/upgrade.md: {version}");
-    }
+    assert_none(problems, "files that test for an older cluster version");
 }
 
 /// The rows of the fault matrix are those of its document, and their tests are there under their names.

@@ -5,6 +5,7 @@
 
 pub mod ancestry;
 pub mod checksum;
+pub mod cluster_version;
 pub mod digest;
 pub mod encoding;
 pub mod failure;

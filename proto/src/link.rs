@@ -21,10 +21,10 @@ pub fn full_size_probe() -> ProbeRequest {
     ProbeRequest { padding: Bytes::from_static(&PADDING) }
 }
 
-/// Whether a failed probe still shows that the other end can be reached, as with an older build.
+/// Whether a failed probe still shows that the other end can be reached, because it refused the caller's credentials.
 #[must_use]
 pub fn is_answer(status: &Status) -> bool {
-    matches!(status.code(), Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied)
+    matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
 }
 
 /// Copies between a connection and a tunnel until either ends.

@@ -66,8 +66,6 @@ pub const PUSH_VERSION_COUNTED: u8 = 4;
 pub const PUSH_VERSION_IDS: u8 = 5;
 /// The layout of version 1, with sections that replace rows. Needs cluster version 6.
 pub const PUSH_VERSION_REPLACE: u8 = 8;
-/// The cluster version from which on a client may send bodies of version 5: every node's build knows them.
-pub const CLUSTER_VERSION_IDS: u32 = 2;
 
 /// Whether it matters to a table how often an id comes in a push: then a client that sums rows says so, and to no other table.
 #[must_use]

@@ -26,7 +26,7 @@ pub const KIND_SESSIONS: u8 = 4;
 pub const KIND_STEP: u8 = 5;
 /// Rows go: (key, version) each.
 pub const KIND_EVICT: u8 = 6;
-/// The state as of this entry belongs to a checkpoint. In clusters of [`CLUSTER_VERSION_CUTS`] on.
+/// The state as of this entry belongs to a checkpoint. From cluster version 3 on.
 pub const KIND_CUT: u8 = 7;
 /// Rows of a checkpoint.
 pub const KIND_LOAD: u8 = 8;
@@ -36,62 +36,15 @@ pub const KIND_LOAD_STATE: u8 = 9;
 pub const KIND_SEAL: u8 = 10;
 /// Table steps continue across jobs from here on.
 pub const KIND_RELATIVE_CLOCKS: u8 = 11;
-/// A step of a split. From [`CLUSTER_VERSION_PLACEMENT`] on.
+/// A step of a split. From cluster version 6 on.
 pub const KIND_SPLIT: u8 = 12;
-/// Prepares, commits or discards a step's sum. From [`CLUSTER_VERSION_DECIDED_STEPS`] on.
+/// Prepares, commits or discards a step's sum. From cluster version 7 on.
 pub const KIND_PREPARED: u8 = 13;
-/// Sets how a table's rows age. From [`CLUSTER_VERSION_EXACT_COPIES`] on.
+/// Sets how a table's rows age. From cluster version 7 on.
 pub const KIND_AGE: u8 = 14;
-/// Changes the arithmetic of updates. From [`CLUSTER_VERSION_IDENTITY`] on.
+/// Changes the arithmetic of updates. From cluster version 10 on.
 pub const KIND_LONG_RUN: u8 = 15;
-/// The cluster version from which on checkpoints are cut: every node's build knows the entry.
-pub const CLUSTER_VERSION_CUTS: u32 = 3;
-/// The cluster version from which on checkpoints are restored: every node's build knows the three entries, and the meta group's.
-pub const CLUSTER_VERSION_RESTORES: u32 = 4;
-/// The cluster version from which on the meta group's counters go on far above after an unsafe recovery: every node's build knows the
-/// entry that says so.
-pub const CLUSTER_VERSION_AFTER_LOSS: u32 = 5;
-/// The cluster version that adds job resizing, data partitions, relative clocks and pushes with optimizer state.
-pub const CLUSTER_VERSION_ELASTIC_JOBS: u32 = 6;
-/// The cluster version that adds replica moves, draining and splits.
-pub const CLUSTER_VERSION_PLACEMENT: u32 = 6;
-/// The cluster version from which splits and restores keep the age of rows, and repairs interrupt splits.
-pub const CLUSTER_VERSION_EXACT_COPIES: u32 = 7;
-/// The cluster version that adds the `SparseAdam` rule.
-pub const CLUSTER_VERSION_SPARSE_ADAM: u32 = 7;
-/// The cluster version that adds namespaces and quotas.
-pub const CLUSTER_VERSION_NAMESPACES: u32 = 7;
-/// The cluster version that adds tables with 16-bit weights.
-pub const CLUSTER_VERSION_HALF_ROWS: u32 = 7;
-/// The cluster version from which a BSP step is durable for all shards before any of them applies it.
-pub const CLUSTER_VERSION_DECIDED_STEPS: u32 = 7;
-/// The cluster version that adds the local state of jobs, and records what was restored.
-pub const CLUSTER_VERSION_WHOLE_JOBS: u32 = 8;
-/// The cluster version from which every node relays for clients.
-pub const CLUSTER_VERSION_RELAYS: u32 = 8;
-/// The cluster version from which restores of any admitted size succeed, and a restored job keeps its schedule's checkpoints.
-pub const CLUSTER_VERSION_SAFE_BACKUPS: u32 = 9;
-/// The cluster version from which a stream stores fingerprints, and remembers removed partitions.
-pub const CLUSTER_VERSION_STREAM_FINGERPRINTS: u32 = 9;
-/// The cluster version that adds pulls of many shards, bf16 sums, concurrent splits, and table restores on all nodes.
-pub const CLUSTER_VERSION_LARGE_JOBS: u32 = 9;
-/// From this cluster version on, jobs have ids, session numbers are random, and backups record their ancestry.
-pub const CLUSTER_VERSION_IDENTITY: u32 = 10;
-/// From this cluster version on, a stopped job's schedule holds no lease, and no file at a target is rewritten without end.
-pub const CLUSTER_VERSION_RESTING_SCHEDULES: u32 = 11;
-/// From this cluster version on, a replica that was reported lost can take its place again.
-pub const CLUSTER_VERSION_RETURNING_REPLICAS: u32 = 11;
-/// From this cluster version on, a worker may send learning rates with a BSP step.
-pub const CLUSTER_VERSION_STEP_RATES: u32 = 11;
-/// The cluster version that adds mirrors, the history and ancestry of jobs, and retention rules.
-pub const CLUSTER_VERSION_RUNS: u32 = 12;
-/// The cluster version from which a job's lease can change.
-pub const CLUSTER_VERSION_LEASE_CHANGES: u32 = 13;
-/// The cluster version from which a restore is noted at its target, and the archive can be kept for running schedules only.
-pub const CLUSTER_VERSION_BRANCH_NOTES: u32 = 13;
-/// The cluster version that adds launches, whose hosts lease seats.
-pub const CLUSTER_VERSION_LAUNCHES: u32 = 14;
-/// The version of all of the above.
+/// The version of all kinds of entries.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
 pub const SCHEMA_VERSION_CHANGED: u8 = 2;
@@ -172,7 +125,7 @@ pub enum ShardCommand {
         checkpoint: u64,
         /// The cut that it builds upon: rows and removals of higher versions are written; 0: all rows.
         above: u64,
-        /// It enters the shard's ancestry. From [`CLUSTER_VERSION_IDENTITY`] on.
+        /// It enters the shard's ancestry. From cluster version 10 on.
         is_recorded: bool,
     },
     /// Rows of a checkpoint, put into a shard that does not serve yet.

@@ -86,7 +86,6 @@ impl StreamHandle {
             seen,
             gone,
             returned,
-            // An older server gives no token, and answers in full.
             wants_all: token == 0,
             incremental,
             held_back,

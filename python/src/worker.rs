@@ -144,9 +144,6 @@ pub(crate) struct WorkerHandle {
     rank: u32,
     #[pyo3(get)]
     epoch: u64,
-    /// Whether the cluster took rates with steps when it joined.
-    #[pyo3(get)]
-    carries_rates: bool,
     /// In seconds.
     #[pyo3(get)]
     lease: f64,
@@ -201,11 +198,10 @@ impl WorkerHandle {
     pub(crate) fn join(py: Python<'_>, job: &Job, rank: u32) -> PyResult<Self> {
         let worker = wait(py, job.worker(rank))?.map_err(|error| exception(py, error))?;
         let (rank, epoch, waits_no_more) = (worker.rank(), worker.epoch(), worker.waits_no_more());
-        let carries_rates = StepRates::are_supported(&worker);
         let (is_abandoned, worker) = (AtomicBool::new(false), ProcessBound::new(Mutex::new(Some(worker))));
         let callers = std::sync::Mutex::default();
         let lease = f64::from(job.definition().lease_ms) / 1e3;
-        Ok(WorkerHandle { rank, epoch, carries_rates, lease, waits_no_more, is_abandoned, callers, worker })
+        Ok(WorkerHandle { rank, epoch, lease, waits_no_more, is_abandoned, callers, worker })
     }
 
     /// What the worker knows of itself.

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - every node runs every task, and a task that decides for a group acts only while this node leads it;
+//! - a coordinator starts only once the cluster has a version that this build serves (`membership/upgrade.rs`);
 //! - each step of a change can be repeated, so a new leader can finish or abort it from the meta state.
 //!
 //! It may use `evershard_node` and the crates below it, but knows nothing of callers or their permissions.
@@ -43,12 +44,27 @@ pub struct Control {
 impl Control {
     pub fn new(node: &NodeParts, tasks: &mut Tasks) -> Result<Self, NodeError> {
         let membership = membership::Membership::new(node, tasks);
-        let (catalog, table_repair) = catalog::build(node, tasks);
-        let jobs = job::Jobs::new(node, tasks);
-        let scrubs = scrub::Scrubs::new(node, tasks);
-        let backups = backup::Backups::new(node, &catalog, &jobs, tasks)?;
-        let placement =
-            placement::Placement::new(node, &membership.joiner, &backups.retention, &jobs.mirrors, tasks);
+        let mut coordinators = Tasks { stop: tasks.stop.clone(), futures: Vec::new() };
+        let (catalog, table_repair) = catalog::build(node, &mut coordinators);
+        let jobs = job::Jobs::new(node, &mut coordinators);
+        let scrubs = scrub::Scrubs::new(node, &mut coordinators);
+        let backups = backup::Backups::new(node, &catalog, &jobs, &mut coordinators)?;
+        let placement = placement::Placement::new(
+            node,
+            &membership.joiner,
+            &backups.retention,
+            &jobs.mirrors,
+            &mut coordinators,
+        );
+        placement::keep_disk(node, tasks);
+        for coordinator in coordinators.futures {
+            let upgrade = membership.upgrade.clone();
+            tasks.add(|stop| async move {
+                if stop.run_until_cancelled(upgrade.await_served()).await.is_some() {
+                    coordinator.await;
+                }
+            });
+        }
         Ok(Control { membership, catalog, table_repair, jobs, scrubs, backups, placement })
     }
 }

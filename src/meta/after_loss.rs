@@ -9,10 +9,9 @@
 //! - what the shards were told of a table by lost entries is told anew, as this state has it;
 //! - groups that lost entries made are not taken for groups that are gone: they may be all that is left of a restore.
 //!
-//! Not here: whether every build knows the command (`group/cluster_version.rs`), and putting it into the log before anything else
-//! (`membership/unsafe_recovery.rs`).
+//! Not here: putting the command into the log before anything else (`membership/unsafe_recovery.rs`).
 
-use evershard_proto::shard_command::{CLUSTER_VERSION_DECIDED_STEPS, CLUSTER_VERSION_IDENTITY};
+use evershard_proto::cluster_version::{CLUSTER_VERSION_DECIDED_STEPS, CLUSTER_VERSION_IDENTITY};
 use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion};
 
 use super::cluster_version;
@@ -62,7 +61,7 @@ pub(super) fn may_be_there(state: &MetaState, group: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use evershard_proto::shard_command::CLUSTER_VERSION_AFTER_LOSS;
+    use evershard_proto::cluster_version::CLUSTER_VERSION_AFTER_LOSS;
     use evershard_proto::v1::meta_command::Command;
     use evershard_proto::v1::{
         self, CreateJob, CreateTable, JobDefinition, JoinMetaJob, MetaCommand, NodeAddress, OpenMetaSession,

@@ -6,7 +6,7 @@
 //! A restore is not harmless to repeat in either order, because it discards the pushes in between. Once an attempt has
 //! committed one, its call's later attempts are refused too.
 
-use evershard_proto::shard_command::{CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS};
+use evershard_proto::cluster_version::{CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{AttemptedCommand, ErrorKind, MetaOutcome, MetaState};
 

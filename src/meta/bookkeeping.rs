@@ -3,8 +3,8 @@
 //! They describe the users' tables and jobs. A restore whose checkpoint lacks them therefore removes them, where it would refuse
 //! to remove anything that a user has made.
 
+use evershard_proto::cluster_version::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::namespace::split;
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::MetaState;
 
 /// Begins the name of a table with the local state of a job.

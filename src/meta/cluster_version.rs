@@ -8,10 +8,12 @@
 //!
 //! Not here: finding out what the nodes' builds know (`group/cluster_version.rs`).
 
-use evershard_model::{CLUSTER_VERSION_MAX, needed_cluster_version};
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, ShardCommand,
+use evershard_model::needed_cluster_version;
+use evershard_proto::cluster_version::{
+    CLUSTER_VERSION_AFTER_LOSS, CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES,
+    CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN,
 };
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{MetaOutcome, MetaState, RaiseClusterVersion, TableDefinition, TableDescription};
@@ -25,6 +27,18 @@ pub(super) fn apply_raise(state: &mut MetaState, raise: &RaiseClusterVersion) ->
         state.version += 1;
     }
     MetaOutcome::default()
+}
+
+/// The command that brings an older cluster to the lowest version that this build serves.
+///
+/// Below version 5, an unsafe recovery could not log that the counters must skip ahead, so this raise does it.
+#[must_use]
+pub fn upgrade_command(state: &MetaState, was_recovered: bool) -> Command {
+    let raise = RaiseClusterVersion { version: CLUSTER_VERSION_MIN };
+    if was_recovered && state.cluster_version < CLUSTER_VERSION_AFTER_LOSS {
+        return Command::RaiseAfterLoss(raise);
+    }
+    Command::RaiseVersion(raise)
 }
 
 /// Why a table may not be created yet, if it may not.
@@ -92,6 +106,17 @@ mod tests {
 
     use super::*;
     use crate::state::apply;
+
+    #[test]
+    fn an_upgrade_skips_numbers_only_after_a_recovery_that_could_not() {
+        for (cluster_version, was_recovered, skips) in [(4, true, true), (4, false, false), (5, true, false)]
+        {
+            let mut state = MetaState { cluster_version, ..Default::default() };
+            let command = Some(upgrade_command(&state, was_recovered));
+            apply(&mut state, MetaCommand { command });
+            assert_eq!((state.cluster_version, state.next_session > 0), (CLUSTER_VERSION_MIN, skips));
+        }
+    }
 
     #[test]
     fn a_table_with_rules_waits_for_the_cluster_version_that_knows_them() {

@@ -11,7 +11,7 @@
 //! - the ballot does not change while a step is decided, so its prepared sums are neither replaced nor discarded;
 //! - a decision stays until every shard has applied it, or a restore replaces the shards.
 
-use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
+use evershard_proto::cluster_version::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::v1::{
     DeadWorkerPolicy, DecideStep, MetaJob, MetaOutcome, MetaState, ShardSum, StepContributor, StepDecision,
     WorkerState,

@@ -4,7 +4,7 @@
 //! Not here: commands that make sense (beside what they do), what does not decode (the node door refuses it, and a replica halts at it).
 
 use evershard_formats::{damaged, frugal};
-use evershard_model::CLUSTER_VERSION_MAX;
+use evershard_proto::cluster_version::CLUSTER_VERSION_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{self, MetaCommand, MetaState, NodeAddress, TableDefinition, WorkerIdentity};

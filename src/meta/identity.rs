@@ -3,7 +3,7 @@
 //! Counters alone would repeat in a redeployed cluster, and after a rollback of all disks. So the commands that create
 //! something carry random numbers, which their proposer draws.
 
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
+use evershard_proto::cluster_version::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{AdoptClone, ForkArchive, IdentifiedCommand, MetaOutcome, MetaState};
 

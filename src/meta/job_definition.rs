@@ -1,10 +1,6 @@
 //! Which definitions of a job are valid, and which cluster version they need.
 
 use evershard_proto::limits::{TABLE_NAME_BYTES_MAX, WORKERS_MAX};
-use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_LARGE_JOBS, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_RUNS,
-};
 use evershard_proto::v1::{Aggregation, DeadWorkerPolicy, JobDefinition};
 
 use super::steps::sums_steps;
@@ -68,22 +64,6 @@ pub fn check_definition(definition: &JobDefinition) -> Result<(), String> {
         ));
     }
     Ok(())
-}
-
-/// The cluster version that a job's definition needs: builds that know no restores know no schedules either.
-#[must_use]
-pub fn needed_cluster_version(definition: &JobDefinition) -> u32 {
-    if definition.retention.is_some() {
-        return CLUSTER_VERSION_RUNS;
-    }
-    if definition.bf16_sums {
-        return CLUSTER_VERSION_LARGE_JOBS;
-    }
-    if !Scope::default().contains(&definition.name) {
-        return evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
-    }
-    let has_schedule = definition.checkpoints.as_ref().is_some_and(|schedule| !schedule.url.is_empty());
-    if has_schedule { CLUSTER_VERSION_RESTORES } else { 0 }
 }
 
 pub(super) fn in_words(definition: &JobDefinition) -> String {

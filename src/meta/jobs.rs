@@ -13,18 +13,18 @@
 //!
 //! Not here: leases, waiting, telling the shards of ended sessions (`job::coordinator`).
 
+use evershard_proto::cluster_version::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTORES};
 use evershard_proto::limits::{
     CURSOR_BYTES_MAX, JOBS_MAX, STORED_JOBS_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
 };
 use evershard_proto::namespace::split;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTORES};
 use evershard_proto::v1::{
     self, DeadWorkerPolicy, ErrorKind, JobDefinition, MetaJob, MetaOutcome, MetaState, MetaWorker,
     WorkerIdentity, WorkerState,
 };
 
 use super::job_definition::in_words;
-pub use super::job_definition::{CHECKPOINT_EVERY_MS_MIN, check_definition, needed_cluster_version};
+pub use super::job_definition::{CHECKPOINT_EVERY_MS_MIN, check_definition};
 use super::state::{conflict, refused};
 use super::steps::{job_sums_steps, publish_on_arrival, sums_steps};
 use super::{launches, partitions, progress};

@@ -13,9 +13,9 @@
 //!   set it yet, or by a node that stores a mirrored copy;
 //! - a job has one shared record, or at most one for each rank.
 
+use evershard_proto::cluster_version::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::limits::LOCAL_STATE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_WHOLE_JOBS};
 use evershard_proto::v1::{
     LocalState, MetaJob, MetaOutcome, MetaState, MetaTable, MetaWorker, SetLocalStateRequest, StoreMirror,
     WorkerIdentity, WorkerState,

@@ -5,8 +5,8 @@
 //! successor votes, so a cancellation waits for its word (`abandon`).
 
 pub use evershard_health::META_REPLICAS_MAX;
+use evershard_proto::cluster_version::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::limits::REPLICAS_MAX;
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
     GroupPlacement, GroupStanding, MetaOutcome, MetaState, MoveReason, MoveState, MoveStep, NodeExit,

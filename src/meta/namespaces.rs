@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use evershard_proto::cluster_version::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaOutcome, MetaState, MetaTable, Quota, TableDefinition};
 
 use super::jobs::{self, of_kind};

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
+use evershard_proto::cluster_version::CLUSTER_VERSION_RESTORES;
 use evershard_proto::v1::MetaState;
 use evershard_raft::state_machine::{LogPosition, SnapshotMark};
 use evershard_storage::disk::{Disk, RealDisk};

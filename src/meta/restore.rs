@@ -16,10 +16,10 @@
 use std::collections::BTreeSet;
 
 use evershard_model::TableSchema;
-use evershard_proto::limits::{SHARDS_MAX, TABLES_MAX};
-use evershard_proto::shard_command::{
+use evershard_proto::cluster_version::{
     CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS,
 };
+use evershard_proto::limits::{SHARDS_MAX, TABLES_MAX};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, BeginRestore, DeadWorkerPolicy, ErrorKind, GroupStanding, MetaJob, MetaOutcome, MetaRestore,

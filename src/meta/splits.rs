@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use evershard_proto::cluster_version::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_LARGE_JOBS};
 use evershard_proto::limits::SHARDS_MAX;
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_LARGE_JOBS};
 use evershard_proto::v1::{
     ClaimSplit, FinishedSplit, GroupPlacement, GroupStanding, MetaState, PendingSplit, ReplicaPlacement,
     SessionOutcome, WorkerState,

@@ -3,8 +3,8 @@
 //! The meta leader logs the encoded command in parts, and the last part applies it. One command is staged at a time.
 
 use bytes::Bytes;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_BACKUPS;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_SAFE_BACKUPS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{CommandPart, ErrorKind, MetaCommand, MetaOutcome, MetaState, StagedCommand};
 use prost::Message;

@@ -16,8 +16,8 @@
 //!
 //! Not here: leases and ranks (`jobs`), waiting (`job::steps`).
 
+use evershard_proto::cluster_version::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::v1::{
     self, Aggregation, JobDefinition, MetaJob, MetaOutcome, MetaState, StepContributor, StepPublication,
     WorkerState,

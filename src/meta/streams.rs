@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use evershard_proto::cluster_version::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_STREAM_FINGERPRINTS};
 use evershard_proto::limits::{OPEN_PARTITIONS_MAX, PARTITION_NAME_BYTES_MAX, STREAM_PARTITIONS_MAX};
 use evershard_proto::persistent::Leases;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_STREAM_FINGERPRINTS};
 use evershard_proto::v1::{
     ErrorKind, JobData, JobStream, MetaJob, MetaOutcome, MetaState, MetaWorker, PartitionLease,
     SeekStreamRequest, SourcePartition, StreamPartition, SyncStreamReply, SyncStreamRequest, WorkerState,
@@ -213,19 +213,6 @@ fn remember(data: &mut JobData, removed: Vec<PartitionLease>, additions: u64, mo
     {
         data.forgotten.remove(partition);
     }
-}
-
-/// Drops what a cluster of this version cannot store from a checkpoint's data.
-pub fn fit_to_version(data: &mut JobData, cluster_version: u32) {
-    if cluster_version >= CLUSTER_VERSION_STREAM_FINGERPRINTS {
-        return;
-    }
-    if let Some(stream) = &mut data.stream {
-        (stream.keeps_fingerprints, stream.additions) = (false, 0);
-    }
-    data.forgotten.clear();
-    data.open
-        .update_all(|lease| (lease.fingerprint, lease.awaits_first, lease.awaits_end) = (None, false, false));
 }
 
 fn update(lease: &mut PartitionLease, seen: &SourcePartition) {

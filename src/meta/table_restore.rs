@@ -15,10 +15,10 @@
 use std::collections::BTreeSet;
 
 use evershard_model::TableSchema;
-use evershard_proto::limits::TABLES_MAX;
-use evershard_proto::shard_command::{
+use evershard_proto::cluster_version::{
     CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
 };
+use evershard_proto::limits::TABLES_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, AbortTables, BeginTables, ErrorKind, FinishTables, MetaOutcome, MetaState, MetaTable,

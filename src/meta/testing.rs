@@ -1,6 +1,6 @@
 //! Builds meta states for the tests of placement, here and in the crates above.
 
-use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
+use evershard_proto::cluster_version::CLUSTER_VERSION_PLACEMENT;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{

@@ -30,8 +30,3 @@ pub use schema::{NonFinite, TableSchema};
 pub use schema_error::SchemaError;
 pub use session_table::{Admission, Session, SessionTable};
 pub use step_table::{PreparedSum, StepAdmission, StepAttempt, StepProgress, StepTable};
-
-/// The cluster version from which on tables may admit and evict rows.
-pub const CLUSTER_VERSION_ROW_RULES: u32 = 1;
-/// The highest cluster version that this build knows.
-pub const CLUSTER_VERSION_MAX: u32 = evershard_proto::shard_command::CLUSTER_VERSION_LAUNCHES;

@@ -11,13 +11,13 @@
 //!
 //! Not here: counting (`apply::row_update`), looking for rows that are to go (`eviction`).
 
+use evershard_proto::cluster_version::{
+    CLUSTER_VERSION_HALF_ROWS, CLUSTER_VERSION_NAMESPACES, CLUSTER_VERSION_ROW_RULES,
+    CLUSTER_VERSION_SPARSE_ADAM, CLUSTER_VERSION_WHOLE_JOBS,
+};
 use evershard_proto::key::mix64;
 use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::counts_occurrences;
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_HALF_ROWS, CLUSTER_VERSION_NAMESPACES, CLUSTER_VERSION_SPARSE_ADAM,
-    CLUSTER_VERSION_WHOLE_JOBS,
-};
 use evershard_proto::v1;
 
 use super::SchemaError;
@@ -262,7 +262,7 @@ pub fn needed_cluster_version(definition: &v1::TableDefinition) -> u32 {
         return CLUSTER_VERSION_SPARSE_ADAM;
     }
     let has_rules = definition.admission.is_some() || definition.eviction.is_some();
-    if has_rules || definition.tensor.is_some() { super::CLUSTER_VERSION_ROW_RULES } else { 0 }
+    if has_rules || definition.tensor.is_some() { CLUSTER_VERSION_ROW_RULES } else { 0 }
 }
 
 #[cfg(test)]

@@ -107,7 +107,7 @@ impl NodeParts {
             links: shared!(Links(config)),
             quarantine: shared!(Quarantine(storage, replicas, raft_host, identity, manager)),
             usage: shared!(Usage(config, replicas, peers)),
-            versions: shared!(VersionGate(config, peers, recovery, view, proposer)),
+            versions: shared!(VersionGate(config, peers, view, proposer)),
             config,
             started,
             readiness,

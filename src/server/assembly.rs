@@ -7,7 +7,7 @@ use evershard_api::access::IsElsewhere;
 use evershard_api::dashboard;
 use evershard_config::ServerConfig;
 use evershard_control::Control;
-use evershard_control::membership::{Fencing, Greeter};
+use evershard_control::membership::{Fencing, Greeter, Upgrade};
 use evershard_node::NodeParts;
 use evershard_node::disk::DiskWatch;
 use evershard_node::replica::ReplicaManager;
@@ -36,6 +36,7 @@ pub(super) struct Assembly {
     pub(super) is_elsewhere: IsElsewhere,
     pub(super) fencing: Arc<Fencing>,
     pub(super) greeter: Arc<Greeter>,
+    pub(super) upgrade: Arc<Upgrade>,
     pub(super) manager: Arc<ReplicaManager>,
     pub(super) disk: Arc<DiskWatch>,
     pub(super) pages: axum::Router,
@@ -97,6 +98,7 @@ pub(super) fn assemble(
     tasks.add(|stop| page_keeper::run(Arc::clone(&storage.budget), stop));
     let (agents, replaying) = (tasks.futures, backups.part_replayer.replaying.clone());
     let greeter = membership.greeter.clone();
+    let upgrade = membership.upgrade.clone();
     let markers = backups.markers.clone();
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| view.is_another_node(dialled));
 
@@ -112,5 +114,17 @@ pub(super) fn assemble(
         storage.close(flush_within).await;
     };
     let shutdown = shutdown.boxed();
-    Ok(Assembly { routes, is_elsewhere, fencing, greeter, manager, disk, pages, agents, uploads, shutdown })
+    Ok(Assembly {
+        routes,
+        is_elsewhere,
+        fencing,
+        greeter,
+        upgrade,
+        manager,
+        disk,
+        pages,
+        agents,
+        uploads,
+        shutdown,
+    })
 }

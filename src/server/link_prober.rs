@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 const PROBE_EVERY: Duration = Duration::from_millis(400);
 
-/// An older build gives none.
+/// A peer that refuses this node's credentials gives none.
 type Report = Option<PeerReport>;
 type Connection = (LinkServiceClient<Channel>, Arc<TcpCounters>);
 

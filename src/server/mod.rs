@@ -148,6 +148,7 @@ async fn run_node(
         is_elsewhere,
         fencing,
         greeter,
+        upgrade,
         manager,
         disk,
         pages,
@@ -185,7 +186,18 @@ async fn run_node(
         tracing::info!(node = config.node_id, listen = %address, http = %config.http, seconds = steps.seconds(), "started");
         Ok::<_, NodeError>(())
     };
-    let mut started = stop.run_until_cancelled(Box::pin(starting)).await;
+    // It runs beside the start, because the coordinators wait for it while shards still replay.
+    let refusal = async {
+        match upgrade.run().await {
+            Ok(()) => std::future::pending().await,
+            Err(refusal) => refusal,
+        }
+    };
+    let mut refusal = Box::pin(refusal);
+    let mut started = tokio::select! {
+        started = stop.run_until_cancelled(Box::pin(starting)) => started,
+        refusal = &mut refusal => Some(Err(refusal)),
+    };
     let has_started = matches!(started, Some(Ok(())));
     if !has_started {
         // They would open the remaining replicas.
@@ -203,6 +215,7 @@ async fn run_node(
         () = stopped, if has_started => {}
         () = async {}, if !has_started => {}
         replaced = greeter.await_replaced(), if has_started => started = Some(Err(replaced)),
+        refusal = &mut refusal, if has_started => started = Some(Err(refusal)),
         panic = first_panic(&mut agents) => end_process("a background task", &panic.to_string()),
         ended = &mut grpc => end_process("the gRPC server", &problem(ended).unwrap_or_default()),
         ended = &mut http => end_process("the HTTP server", &problem(ended).unwrap_or_default()),

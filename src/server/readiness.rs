@@ -39,6 +39,9 @@ impl ReadinessProbe {
         if state.cluster_id.is_empty() {
             return Some("no cluster yet".into());
         }
+        if let Err(error) = self.view.expect_served_version() {
+            return Some(error.to_string());
+        }
         let is_removed = state.removed_nodes.contains(&self.config.node_id);
         if !self.was_removed.swap(is_removed, Ordering::Relaxed) && is_removed {
             tracing::warn!(

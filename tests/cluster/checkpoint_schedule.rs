@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use evershard::{CheckpointSchedule, Error, ErrorKind};
-use evershard_proto::shard_command::CLUSTER_VERSION_RESTORES;
 
 use crate::restore::{request, restored};
 use crate::support::checkpoint::Place;
@@ -24,7 +23,7 @@ async fn names(place: &Place) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schedule_goes_on_through_failovers_and_keeps_what_it_says() {
-    let options = Options { shards: 2, cluster_version: Some(1), ..Options::default() };
+    let options = Options { shards: 2, ..Options::default() };
     let mut cluster = Cluster::start(options).await;
     let place = Place::new();
     let trainer = Trainer::connect(&cluster.endpoints()).await;
@@ -46,12 +45,6 @@ async fn a_schedule_goes_on_through_failovers_and_keeps_what_it_says() {
             "{bad:?}"
         );
     }
-    // A node of an older build would forget it: from here on there is none.
-    eventually("the cluster version that knows schedules", || async {
-        let version = cluster.routing(1).await.map_or(0, |routing| routing.cluster_version);
-        if version == CLUSTER_VERSION_RESTORES { Ok(()) } else { Err(format!("it is {version}")) }
-    })
-    .await;
     // One that people made is not the schedule's to remove.
     place.create(&cluster, 1, "my-model-000001").await.unwrap();
     let mut worker = job.worker(0).await.unwrap();

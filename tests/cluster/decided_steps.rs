@@ -1,6 +1,4 @@
 //! All shards agree on a BSP step's contributions, whoever dies.
-//!
-//! `EVERSHARD_TEST_CLUSTER_VERSION=6` runs the protocol of that version, which fails the tests with a dead worker.
 
 use std::time::Duration;
 
@@ -13,9 +11,9 @@ use tokio::time::timeout;
 use crate::restore::{request, restored};
 use crate::support::checkpoint::Place;
 use crate::support::gate::Gate;
-use crate::support::placement::{change, ctl_ok, settled};
+use crate::support::placement::{change, settled};
 use crate::support::trainer::{Table, Trainer, in_step};
-use crate::support::{Cluster, Options, PATIENCE, eventually, setting};
+use crate::support::{Cluster, Options, PATIENCE, eventually};
 
 const DIM: usize = 16;
 const STEPS: u8 = 3;
@@ -93,15 +91,10 @@ async fn kill(worker: JoinHandle<()>) {
 
 impl Run {
     async fn start(policy: DeadWorkerPolicy, rows: u64, point: &'static str) -> Self {
-        Self::at_version(setting("EVERSHARD_TEST_CLUSTER_VERSION", 7) as u32, policy, rows, point).await
-    }
-
-    async fn at_version(version: u32, policy: DeadWorkerPolicy, rows: u64, point: &'static str) -> Self {
         let home = tempfile::tempdir().unwrap();
         let gate = Gate::new(home.path(), point);
         let environment = vec![Gate::environment(&[&gate])];
-        let options =
-            Options { shards: 2, environment, cluster_version: Some(version), ..Options::default() };
+        let options = Options { shards: 2, environment, ..Options::default() };
         let cluster = Cluster::start(options).await;
         let trainer = Trainer::connect(&cluster.endpoints()).await;
         // So that the loss of one leader leaves the other shard's buffer intact.
@@ -241,7 +234,7 @@ async fn a_worker_and_all_servers_die_after_a_step_is_applied() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answered_step_counts_once_although_its_end_is_not_logged() {
-    let mut run = Run::at_version(8, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
+    let mut run = Run::start(DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
     run.gate.close();
     let [victim, survivor] = run.one_step().await;
     run.gate.reached().await;
@@ -253,27 +246,9 @@ async fn an_answered_step_counts_once_although_its_end_is_not_logged() {
     run.replace_and_finish(run.work.train(survivor)).await;
 }
 
-/// A meta leader of that version would report the clocks from before the step.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn at_version_7_a_step_is_answered_only_after_its_end_is_logged() {
-    let run = Run::at_version(7, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
-    run.gate.close();
-    let mut step = std::pin::pin!(run.one_step());
-    let held = async {
-        run.gate.reached().await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    };
-    tokio::select! {
-        _ = &mut step => panic!("the workers were answered before the end of their step was logged"),
-        () = held => run.gate.open(),
-    }
-    step.await;
-    run.work.has_steps(1).await.unwrap();
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retrained_step_takes_its_checkpoint_name_although_its_end_is_not_logged() {
-    let mut run = Run::at_version(8, DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
+    let mut run = Run::start(DeadWorkerPolicy::Wait, SMALL, "step::answered").await;
     let (place, client) = (Place::new(), run.trainer.client.clone());
     let save = |name| client.checkpoint(&place.url, name, CheckpointOptions::default());
     save("start").await.unwrap();
@@ -333,27 +308,4 @@ async fn an_abandoned_attempt_changes_no_row_and_blocks_no_split() {
     run.strike(Fault::Split).await;
     run.work.has_steps(0).await.unwrap();
     run.replace_and_finish(run.train(1).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_version_is_raised_while_a_worker_waits_in_its_tick() {
-    let run = Run::at_version(5, DeadWorkerPolicy::Wait, LARGE, "step::prepared").await;
-    let (first, second) = run.train_to_arrival().await;
-    ctl_ok(&run.cluster, "cluster raise-version --yes").await;
-    run.gate.close();
-    let second = run.work.train(second);
-    run.gate.reached().await;
-    run.gate.open();
-    tokio::join!(finish(first), finish(second));
-    run.work.has_steps(STEPS).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_version_is_raised_while_a_step_is_published() {
-    let run = Run::at_version(6, DeadWorkerPolicy::Wait, SMALL, "step::published").await;
-    let [first, second] = run.train_to_gate().await;
-    ctl_ok(&run.cluster, "cluster raise-version --yes").await;
-    run.gate.open();
-    tokio::join!(finish(first), finish(second));
-    run.work.has_steps(STEPS).await.unwrap();
 }

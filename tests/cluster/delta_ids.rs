@@ -1,24 +1,19 @@
 //! Pushes that name rows by ids in the place of keys, on real clusters: the sums are exact, through kills and the replay of their
-//! entries; and a cluster whose version is below theirs gets none.
+//! entries.
 //!
 //! Gradients are whole numbers that every encoding holds, under SGD with lr = 1 from zero: a weight is the negated sum.
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use evershard::{Encoding, ErrorKind, PushOptions};
+use evershard::Encoding;
 use evershard_proto::key::mix64;
-use evershard_proto::push_body::{HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES};
-// The highest that this build knows.
+use evershard_proto::push_body::{HEADER_BYTES, KEY_BYTES, SECTION_BYTES};
+
 use crate::support::metrics::metric;
-use crate::support::raw::{self, RawSession};
 use crate::support::trainer::{Table, Trainer, in_step};
-use crate::support::{Cluster, Options, eventually};
-use evershard_proto::shard_command::CLUSTER_VERSION_LAUNCHES as CLUSTER_VERSION_MAX;
-use evershard_proto::v1::RaiseVersionRequest;
+use crate::support::{Cluster, Options};
 
 const DIM: usize = 4;
-const PUSHED: &str = "evershard_push_bytes_total";
 const CONTRIBUTED: &str = "evershard_step_bytes_total";
 
 /// What a table must hold: sums by id.
@@ -69,30 +64,11 @@ async fn total(cluster: &Cluster, name: &str) -> f64 {
     sum
 }
 
-async fn raise(cluster: &Cluster, version: Option<u32>) -> Result<u32, tonic::Status> {
-    let reply = cluster.admin(2).raise_version(RaiseVersionRequest { version }).await?;
-    Ok(reply.into_inner().version)
-}
-
-/// Waits until every node tells its clients of the version.
-async fn wait_version(cluster: &Cluster, version: u32) {
-    for id in cluster.ids() {
-        eventually("every node knows the cluster version", || async {
-            match cluster.routing(id).await {
-                Some(routing) if routing.cluster_version == version => Ok(()),
-                other => Err(format!("node {id}: {:?}", other.map(|routing| routing.cluster_version))),
-            }
-        })
-        .await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sums_are_exact_in_every_encoding_through_kills_and_replay() {
     // Nothing is flushed: what a node has after it was killed, it has from its log.
     let options = Options { shards: 3, ..Options::default() }.arg("--flush-interval-ms", 3_600_000);
     let mut cluster = Cluster::start(options).await;
-    wait_version(&cluster, CLUSTER_VERSION_MAX).await;
     let trainer = Trainer::connect(&cluster.endpoints()).await;
     let mut tables = Vec::new();
     for encoding in Encoding::ALL {
@@ -155,78 +131,11 @@ fn plain_bytes(ids: &[u64], shards: usize) -> f64 {
     (shards * (HEADER_BYTES + SECTION_BYTES) + distinct.len() * (KEY_BYTES + DIM * 4)) as f64
 }
 
-/// A push of one id, named by itself, as no client makes it for this cluster.
-fn by_id(session: u64, seq: u64, table: u32, id: u64) -> Bytes {
-    let mut builder = PushBodyBuilder::new(0);
-    let kind = (Operation::Gradient, Encoding::F32);
-    builder
-        .id_section(table, kind, (DIM as u32, None), &[id], &[])
-        .copy_from_slice(&gradient(id, 0).iter().flat_map(|value| value.to_le_bytes()).collect::<Vec<_>>());
-    builder.finish(session, seq, 0)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_gets_no_ids_before_it_is_of_their_version() {
-    const SHARDS: usize = 2;
-    let options = Options { shards: 2, cluster_version: Some(1), ..Options::default() };
-    let cluster = Cluster::start(options).await;
-    wait_version(&cluster, 1).await;
-    let trainer = Trainer::connect(&cluster.endpoints()).await;
-    let table = trainer.integers("items", DIM).await;
-    let (ids, mut sums) = (near(0), Sums::new());
-    // A message that first goes to a former leader counts twice, so the smallest of several pushes is the size of one.
-    let push = async |table: &Table, sums: &mut Sums| {
-        let mut bytes = f64::INFINITY;
-        for _ in 0..3 {
-            let before = total(&cluster, PUSHED).await;
-            let options = PushOptions { encoding: Some(Encoding::F32), ..PushOptions::default() };
-            table.table.push_with(&ids, &gradients(&ids, 0), options).await.unwrap();
-            add(sums, &ids, 0);
-            bytes = bytes.min(total(&cluster, PUSHED).await - before);
-        }
-        bytes
-    };
-    assert_eq!(push(&table, &mut sums).await, plain_bytes(&ids, SHARDS), "keys, to the byte");
-    // Whatever a client sends, the log has none.
-    let number = table.table.number();
-    let shard = raw::shard_of(&cluster, number, 5).await;
-    let mut session = RawSession::open(&cluster).await;
-    let seq = session.next(shard.group);
-    let leader = cluster.leader_of(shard.shard).await;
-    let body = by_id(session.number, seq, number, 5);
-    let refused = raw::push(&cluster, leader, shard.group, body.clone()).await.unwrap_err();
-    assert_eq!(raw::kind(&refused), ErrorKind::Unavailable);
-    assert!(refused.message().contains("cluster version 2"), "{refused}");
-    assert_holds(&table, &sums).await;
-
-    // A build that does not know a version keeps the cluster from it.
-    let beyond = raise(&cluster, Some(CLUSTER_VERSION_MAX + 1)).await.unwrap_err();
-    assert_eq!(raw::kind(&beyond), ErrorKind::Invalid);
-    assert!(beyond.message().contains("of node "), "{beyond}");
-    assert_eq!(raise(&cluster, None).await.unwrap(), CLUSTER_VERSION_MAX);
-    assert_eq!(raise(&cluster, Some(1)).await.unwrap(), CLUSTER_VERSION_MAX, "it does not go down");
-    wait_version(&cluster, CLUSTER_VERSION_MAX).await;
-
-    // The same body under the same number: the door said that it may pass, and it has.
-    raw::push(&cluster, leader, shard.group, body).await.unwrap();
-    add(&mut sums, &[5], 0);
-    // A client that has not heard of it goes on as before; one that has saves what its ids do not need.
-    assert_eq!(push(&table, &mut sums).await, plain_bytes(&ids, SHARDS));
-    let newer = Trainer::connect(&cluster.endpoints()).await;
-    let saved = plain_bytes(&ids, SHARDS) - push(&newer.table("items").await, &mut sums).await;
-    let distinct = ids.iter().collect::<std::collections::BTreeSet<_>>().len();
-    assert!(saved > (distinct * 6) as f64, "{saved} bytes saved of {distinct} rows");
-    assert_holds(&table, &sums).await;
-    cluster.wait_caught_up().await;
-    cluster.assert_replicas_equal().await;
-}
-
 /// Workers' parts have ids; the sums that their leader lays out have keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn steps_of_a_job_are_summed_from_ids_through_kills() {
     let options = Options { shards: 2, ..Options::default() }.arg("--flush-interval-ms", 3_600_000);
     let mut cluster = Cluster::start(options).await;
-    wait_version(&cluster, CLUSTER_VERSION_MAX).await;
     let options = in_step(2);
     let trainer = Trainer::connect(&cluster.endpoints()).await;
     let other = Trainer::connect(&cluster.endpoints()).await;

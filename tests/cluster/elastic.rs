@@ -115,12 +115,12 @@ async fn a_move_is_cancelled_or_outlives_the_crash_of_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_node_does_not_block_its_removal_from_an_older_cluster() {
-    let mut cluster = Cluster::start(Options { cluster_version: Some(5), ..options(4, 2) }).await;
+async fn a_dead_node_does_not_block_its_removal() {
+    let mut cluster = Cluster::start(options(4, 2)).await;
     cluster.kill(1);
     ctl_ok(&cluster, "node remove 1 --yes").await;
     let routing = settled(&cluster, "three nodes", |routing| routing.nodes.len() == 3).await;
-    assert_eq!((routing.cluster_version, loads(&routing)), (6, [(2, 2), (3, 2), (4, 2)].into()));
+    assert_eq!(loads(&routing), [(2, 2), (3, 2), (4, 2)].into());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

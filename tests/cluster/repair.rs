@@ -16,11 +16,12 @@ fn hosts(routing: &Routing, node: u64) -> bool {
     routing.shards.iter().flat_map(|shard| &shard.replicas).any(|replica| replica.node == node)
 }
 
-async fn repairs_during_a_split(cluster_version: u32, shards_at_the_end: usize) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repair_interrupts_a_split_which_then_continues() {
     let home = tempfile::tempdir().unwrap();
     let gate = Gate::new(home.path(), "split::after_first_round");
-    let (environment, cluster_version) = (vec![Gate::environment(&[&gate])], Some(cluster_version));
-    let mut cluster = Cluster::start(Options { environment, cluster_version, ..options(4) }).await;
+    let environment = vec![Gate::environment(&[&gate])];
+    let mut cluster = Cluster::start(Options { environment, ..options(4) }).await;
     let table = Trainer::connect(&cluster.endpoints()).await.integers("t", 1).await;
     table.set(&[1, 2, 3], &[7.0; 3]).await.unwrap();
     cluster.transfer(0, 1).await;
@@ -38,21 +39,8 @@ async fn repairs_during_a_split(cluster_version: u32, shards_at_the_end: usize) 
     })
     .await;
     gate.open();
-    settled(&cluster, "the split ends", |routing| {
-        routing.shards.len() == shards_at_the_end && !hosts(routing, 3)
-    })
-    .await;
+    settled(&cluster, "the split ends", |routing| routing.shards.len() == 2 && !hosts(routing, 3)).await;
     assert_eq!(table.pull(&[1, 2, 3]).await.unwrap(), [7.0; 3]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repair_interrupts_a_split_which_then_continues() {
-    repairs_during_a_split(7, 2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repair_cancels_a_split_in_an_older_cluster() {
-    repairs_during_a_split(6, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

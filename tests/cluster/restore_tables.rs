@@ -260,19 +260,18 @@ async fn killed_before_they_get_their_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_real_restore_raises_the_cluster_version_to_remove_bookkeeping() {
-    let options =
-        Options { nodes: 1, replicas: 1, shards: 1, cluster_version: Some(7), ..Options::default() };
+async fn only_a_real_restore_removes_bookkeeping() {
+    let options = Options { nodes: 1, replicas: 1, shards: 1, ..Options::default() };
     let (cluster, place) = (Cluster::start(options).await, Place::new());
     let trainer = Trainer::connect(&cluster.endpoints()).await;
     trainer.integers("items", DIM).await;
     trainer.client.checkpoint(&place.url, "early", Default::default()).await.unwrap();
     trainer.integers("evershard.scheduled", DIM).await;
-    for (dry_run, version, tables) in [(true, 7, 2), (false, 8, 1)] {
+    for (dry_run, tables) in [(true, 2), (false, 1)] {
         restore(&cluster, 1, RestoreCheckpointRequest { dry_run, ..request(&place, "early", &[]) })
             .await
             .unwrap();
         let routing = cluster.routing(1).await.unwrap();
-        assert_eq!((routing.cluster_version, routing.tables.len()), (version, tables));
+        assert_eq!(routing.tables.len(), tables);
     }
 }

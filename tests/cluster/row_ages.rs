@@ -21,8 +21,8 @@ enum Copy {
 
 const COPIES: [Copy; 3] = [Copy::Split, Copy::Restore, Copy::TableRestore];
 
-async fn start(cluster_version: Option<u32>) -> (Cluster, Place) {
-    let options = Options { nodes: 1, replicas: 1, shards: 2, cluster_version, ..Options::default() };
+async fn start() -> (Cluster, Place) {
+    let options = Options { nodes: 1, replicas: 1, shards: 2, ..Options::default() };
     (Cluster::start(options.quick_elections().arg("--eviction-interval-ms", 50)).await, Place::new())
 }
 
@@ -62,10 +62,10 @@ async fn copy(cluster: &Cluster, place: &Place, how: Copy) {
     restore(cluster, 1, request).await.unwrap();
 }
 
-async fn keeps_time(how: Copy, cluster_version: Option<u32>) {
+async fn keeps_time(how: Copy) {
     const SECONDS: u64 = 20;
     let eviction = Eviction { expire_seconds: SECONDS, ..Default::default() };
-    let (mut cluster, place) = start(cluster_version).await;
+    let (mut cluster, place) = start().await;
     write(&open(&cluster, "t", eviction).await, 0..500, 0).await;
     place.create(&cluster, 1, "c").await.unwrap();
     if how == Copy::Split {
@@ -90,15 +90,14 @@ async fn keeps_time(how: Copy, cluster_version: Option<u32>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_do_not_age_while_they_are_in_a_checkpoint_or_without_a_leader() {
-    let cases = [None, Some(6)].into_iter().flat_map(|version| COPIES.map(|how| keeps_time(how, version)));
-    futures_util::future::join_all(cases).await;
+    futures_util::future::join_all(COPIES.map(keeps_time)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn max_rows_evicts_the_oldest_after_a_copy() {
     let eviction = Eviction { max_rows: 4000, ..Default::default() };
     for how in COPIES {
-        let (mut cluster, place) = start(None).await;
+        let (mut cluster, place) = start().await;
         let table = open(&cluster, "t", eviction).await;
         write(&table, 0..2000, 0).await;
         // The clocks of two shards may differ by the time that their leaders took to start.
@@ -123,7 +122,7 @@ async fn max_rows_evicts_the_oldest_after_a_copy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_table_continues_from_its_step_beside_a_writer_that_is_far_ahead() {
     let eviction = Eviction { steps_to_live: 10, ..Default::default() };
-    let (cluster, place) = start(None).await;
+    let (cluster, place) = start().await;
     let table = open(&cluster, "t", eviction).await;
     write(&table, 0..100, 20).await;
     write(&table, 100..200, 25).await;

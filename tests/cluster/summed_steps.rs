@@ -333,18 +333,15 @@ async fn meta_log_entries_per_step_do_not_grow_with_the_workers() {
 /// Otherwise the other shards would apply the step, and this one could not if the worker died.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_step_is_not_published_while_a_shard_lacks_a_part() {
-    for version in [6, 7] {
-        arrive_without_a_part(version).await;
-    }
-}
-
-async fn arrive_without_a_part(version: u32) {
-    let cluster_version = Some(version);
-    let cluster =
-        Cluster::start(Options { nodes: 1, replicas: 1, cluster_version, ..Options::default() }).await;
-    let (_trainer, job, table) = connect(&cluster, in_step(1)).await;
+    let cluster = Cluster::start(Options { nodes: 1, replicas: 1, ..Options::default() }).await;
+    let (trainer, job, table) = connect(&cluster, in_step(1)).await;
     let mut worker = job.worker(0).await.unwrap();
-    let identity = v1::WorkerIdentity { job: 1, rank: 0, epoch: worker.epoch() };
+    let identity = v1::WorkerIdentity {
+        job: trainer.client.jobs(None).await.unwrap()[0].number,
+        rank: 0,
+        epoch: worker.epoch(),
+    };
+    let last_group = cluster.routing(1).await.unwrap().shards.iter().map(|shard| shard.group).max().unwrap();
     let request = v1::FinishStepRequest {
         arrival: Some(v1::ArriveAtStepRequest {
             worker: Some(identity),
@@ -352,7 +349,7 @@ async fn arrive_without_a_part(version: u32) {
             ..Default::default()
         }),
         // The last shard, so that the others would have begun to apply the step when it is found lacking.
-        manifest: Some(v1::StepManifest { groups: vec![4], checksums: vec![7] }),
+        manifest: Some(v1::StepManifest { groups: vec![last_group], checksums: vec![7] }),
     };
     let request =
         v1::ExchangeRequest { id: 1, request: Some(Request::FinishStep(request)), recovery_epoch: 0 };

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::support::metrics::metric;
 use crate::support::trainer::{Table, Trainer};
-use crate::support::{Cluster, Options, eventually};
+use crate::support::{Cluster, Options};
 use evershard::{Absent, Consistency, PullOptions, ScanOptions, definition};
-use evershard_proto::v1::OpenSessionRequest;
 
 const DIM: usize = 4;
 const ROWS: u64 = 30_000;
@@ -153,24 +153,16 @@ async fn rows_that_stay_come_once_while_others_come_and_go() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_only_reads_needs_no_session_and_no_optimizer() {
-    // At this version, session numbers count the sessions.
-    let cluster = Cluster::start(Options { shards: 2, cluster_version: Some(9), ..Options::default() }).await;
+    let cluster = Cluster::start(Options { shards: 2, ..Options::default() }).await;
     let trainer = Trainer::connect(&cluster.endpoints()).await;
     let plain = definition::sparse("plain", u32::try_from(DIM).unwrap(), None);
     let initializer = definition::normal(0.0, 1.0, 7);
     let plain = trainer.create(evershard::TableDefinition { initializer, ..plain }).await;
     plain.set(&[1, 2], &[2.0; 2 * DIM]).await.unwrap();
-    let open = || async {
-        let nonce = bytes::Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
-        let request = OpenSessionRequest { nonce, worker: None };
-        eventually("a session", || async {
-            let reply = cluster.admin(1).open_session(request.clone()).await;
-            reply.map(|reply| reply.into_inner().session).map_err(|status| status.to_string())
-        })
-        .await
-    };
-    let before = open().await;
     cluster.wait_caught_up().await;
+    let sessions = || metric(&cluster, 1, "evershard_sessions");
+    let before = sessions().await;
+    assert!(before > 0.0, "the writer has a session");
     let reader = Trainer::connect(&cluster.endpoints()).await.table("plain").await;
     for consistency in
         [Consistency::Leader, Consistency::Linearizable, Consistency::Bounded, Consistency::Any]
@@ -192,7 +184,7 @@ async fn who_only_reads_needs_no_session_and_no_optimizer() {
     // Without being told otherwise absent rows are what their first push would begin with.
     let initial = reader.pull(&[8]).await.unwrap();
     assert!(initial.iter().all(|value| *value != 0.0), "{initial:?}");
-    assert_eq!(open().await, before + 1, "the reader opened a session");
+    assert_eq!(sessions().await, before, "the reader opened a session");
     assert!(plain.push(&[1], &[1.0; DIM]).await.is_err(), "no optimizer, no gradients");
     plain.table.remove(&[1]).await.unwrap();
     assert_eq!(reader.table.size(ScanOptions::default()).await.unwrap(), 1);

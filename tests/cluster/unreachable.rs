@@ -125,7 +125,8 @@ async fn a_table_is_found_although_the_node_that_is_asked_first_has_not_heard_of
     creator.integers("later", DIM).await;
 
     let ask = async |node: u64, confirmed: bool| {
-        let reply = cluster.admin(node).get_routing(GetRoutingRequest { confirmed }).await;
+        let reply =
+            cluster.admin(node).get_routing(GetRoutingRequest { confirmed, any_version: false }).await;
         reply.map(|routing| routing.into_inner().tables.len())
     };
     assert_eq!(ask(behind, false).await.unwrap(), 0, "it has not heard of it");

@@ -13,7 +13,6 @@ use crate::support::raw::RawSession;
 use crate::support::trainer::{Table, Trainer};
 use crate::support::{Cluster, Options, eventually};
 use evershard::ClientOptions;
-use evershard_proto::shard_command::CLUSTER_VERSION_AFTER_LOSS;
 use evershard_proto::v1::{InitClusterRequest, NodeAddress, ShardDescription, UnsafeRecoverRequest};
 
 const DIM: usize = 8;
@@ -28,10 +27,9 @@ struct Run {
 }
 
 impl Run {
-    /// A cluster with rows, all on every node; then two nodes are dead and their disks empty. Its version knows no recovery of the meta group,
-    /// which has to raise it.
+    /// A cluster with rows, all on every node; then two nodes are dead and their disks empty.
     async fn start() -> Self {
-        let run = Self::start_at(CLUSTER_VERSION_AFTER_LOSS - 1).await;
+        let run = Self::start_with_old_disks().await;
         for id in LOST {
             std::fs::remove_dir_all(run.cluster.node(id).data()).unwrap();
         }
@@ -40,11 +38,7 @@ impl Run {
 
     /// The same, and the disks of the dead are as they were.
     async fn start_with_old_disks() -> Self {
-        Self::start_at(CLUSTER_VERSION_AFTER_LOSS).await
-    }
-
-    async fn start_at(cluster_version: u32) -> Self {
-        let options = Options { shards: 2, cluster_version: Some(cluster_version), ..Options::default() };
+        let options = Options { shards: 2, ..Options::default() };
         let options = options.quick_elections().arg("--flush-interval-ms", 200);
         let mut cluster = Cluster::start(options).await;
         let trainer = Trainer::connect(&cluster.endpoints()).await;
@@ -187,7 +181,6 @@ async fn a_survivor_goes_on_alone_when_told_and_its_peers_come_back() {
     // A shard may know a session that only the lost nodes had opened: it would drop the first pushes of another one of that number.
     let session = RawSession::open(&run.cluster).await.number;
     assert!(session > 1 << 20, "{session} may have been given away before");
-    assert_eq!(run.cluster.routing(SURVIVOR).await.unwrap().cluster_version, CLUSTER_VERSION_AFTER_LOSS);
     // All was on the survivor, so nothing is lost; and it takes more.
     let table = run.table().await;
     run.ledger.assert_matches(&table.pull(&run.ledger.ids()).await.unwrap(), DIM);

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
+use evershard_proto::cluster_version::CLUSTER_VERSION_LARGE_JOBS;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::error::ArchiveError;

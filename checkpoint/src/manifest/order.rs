@@ -1,5 +1,7 @@
 //! Which of two checkpoints has the newer training state. Following, pruning, listing and the choice of a parent all use this.
 
+use evershard_proto::cluster_version::CLUSTER_VERSION_RUNS;
+
 use serde::Deserialize;
 
 use super::Content;
@@ -39,6 +41,12 @@ impl Content {
             (state_ms, _) => state_ms,
         };
         Rank { state_ms, is_original: since.is_none(), created_ms: self.created_ms }
+    }
+
+    /// Whether its jobs record their latest restore. Older manifests have 0 there.
+    #[must_use]
+    pub fn records_restores(&self) -> bool {
+        self.cluster_version >= CLUSTER_VERSION_RUNS
     }
 
     /// Whether a replay has made it.

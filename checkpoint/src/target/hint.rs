@@ -5,7 +5,7 @@
 //! A versioned bucket keeps every overwrite, so the file's name changes every five minutes of the checkpoints' order. A
 //! follower reads the file of its own checkpoint's period, and the last name there leads it into the next period.
 
-use evershard_proto::shard_command::CLUSTER_VERSION_RESTING_SCHEDULES;
+use evershard_proto::cluster_version::CLUSTER_VERSION_RESTING_SCHEDULES;
 use object_store::ObjectStoreExt;
 
 use super::manifests::manifest_path;

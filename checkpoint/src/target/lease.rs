@@ -95,8 +95,6 @@ struct Other {
 pub struct Lease {
     target: Target,
     cluster: String,
-    /// Below cluster version 11, a claim keeps its file name and is rewritten at each renewal.
-    is_rewritten: bool,
     held: Jobs,
     held_until: Instant,
     /// By path, as of the last listing.
@@ -114,12 +112,12 @@ fn path_of(cluster: &str, nonce: &str) -> String {
 }
 
 impl Lease {
-    /// Holds nothing yet. With `is_rewritten`, it uses the protocol that builds below cluster version 11 know.
+    /// Holds nothing yet.
     #[must_use]
-    pub fn new(target: Target, cluster: String, is_rewritten: bool) -> Self {
+    pub fn new(target: Target, cluster: String) -> Self {
         let (held, files, others, owes_answer, was_reachable) = Default::default();
         let held_until = Instant::now();
-        Lease { target, cluster, is_rewritten, held, held_until, files, others, owes_answer, was_reachable }
+        Lease { target, cluster, held, held_until, files, others, owes_answer, was_reachable }
     }
 
     /// The name under which it claims.
@@ -144,7 +142,6 @@ impl Lease {
         }
         self.held.retain(|_| began < self.held_until);
         self.read_others(needs).await?;
-        self.owes_answer |= self.is_rewritten;
         let mut claim = self.claim(needs, |_| true);
         self.publish(&claim).await?;
         if !claim.jobs.is_subset(&self.held) {
@@ -230,6 +227,7 @@ impl Lease {
                         Err(failure) => return Err(self.target.error("read", &path, failure)),
                     },
                 };
+                // Below cluster version 11, a claim's file name had no nonce.
                 let is_named =
                     |it: &Claim| ["", &it.nonce].iter().any(|nonce| path == path_of(&it.cluster, nonce));
                 files.extend(claim.filter(is_named).map(|claim| (path, claim)));
@@ -294,7 +292,7 @@ impl Lease {
         let mut path = String::new();
         if [&claim.jobs, &claim.waiting, &claim.owned].iter().any(|jobs| !jobs.is_empty()) {
             let claim = Claim { nonce: uuid::Uuid::new_v4().to_string(), ..claim.clone() };
-            path = path_of(&claim.cluster, if self.is_rewritten { "" } else { &claim.nonce });
+            path = path_of(&claim.cluster, &claim.nonce);
             let (place, bytes) = (&self.target.path(&path), &serde_json::to_vec(&claim).unwrap_or_default());
             let put =
                 self.target.store.call(|store| async move { store.put(place, bytes.clone().into()).await });
@@ -342,43 +340,58 @@ mod tests {
 
     #[tokio::test]
     async fn a_job_passes_to_another_cluster_only_after_silence_or_a_release() {
-        for (is_production_old, is_drill_old) in [(false, false), (true, false), (false, true), (true, true)]
-        {
-            let (_home, target) = directory();
-            let lease = |cluster: &str| Lease::new(target.clone(), cluster.to_owned(), is_drill_old);
-            let mut production = Lease::new(target.clone(), "production".into(), is_production_old);
-            let (mut drill, mut third) = (lease("drill"), lease("third"));
-            assert!(holds(&mut third, "other job").await);
-            for _ in 0..2 {
-                assert!(holds(&mut production, "job").await);
-                assert!(!holds(&mut drill, "job").await);
-                let_pass(&mut drill, EXPIRES_AFTER);
-            }
-            assert!(holds(&mut drill, "job").await, "production did not answer");
-            assert!(!holds(&mut lease("fourth"), "other job").await, "nobody has asked the third one");
-            let_pass(&mut production, EXPIRES_AFTER);
-            assert!(!holds(&mut production, "job").await);
-
-            drill.release(true).await.unwrap();
-            let mut late = lease("late");
-            assert!(!holds(&mut late, "job").await, "another node may lead in a moment");
-            let_pass(&mut late, HANDED_OVER_WITHIN);
-            assert!(holds(&mut late, "job").await);
-            late.release(false).await.unwrap();
-            assert!(!holds(&mut production, "job").await, "it may only be restarting");
-            assert!(holds(&mut lease("requeued"), "job").await);
-
-            for round in 0..10 {
-                let (mut one, mut other, job) = (lease("one"), lease("other"), round.to_string());
-                assert_ne!(tokio::join!(holds(&mut one, &job), holds(&mut other, &job)), (true, true));
-            }
+        let (_home, target) = directory();
+        let lease = |cluster: &str| Lease::new(target.clone(), cluster.to_owned());
+        let mut production = Lease::new(target.clone(), "production".into());
+        let (mut drill, mut third) = (lease("drill"), lease("third"));
+        assert!(holds(&mut third, "other job").await);
+        for _ in 0..2 {
+            assert!(holds(&mut production, "job").await);
+            assert!(!holds(&mut drill, "job").await);
+            let_pass(&mut drill, EXPIRES_AFTER);
         }
+        assert!(holds(&mut drill, "job").await, "production did not answer");
+        assert!(!holds(&mut lease("fourth"), "other job").await, "nobody has asked the third one");
+        let_pass(&mut production, EXPIRES_AFTER);
+        assert!(!holds(&mut production, "job").await);
+
+        drill.release(true).await.unwrap();
+        let mut late = lease("late");
+        assert!(!holds(&mut late, "job").await, "another node may lead in a moment");
+        let_pass(&mut late, HANDED_OVER_WITHIN);
+        assert!(holds(&mut late, "job").await);
+        late.release(false).await.unwrap();
+        assert!(!holds(&mut production, "job").await, "it may only be restarting");
+        assert!(holds(&mut lease("requeued"), "job").await);
+
+        for round in 0..10 {
+            let (mut one, mut other, job) = (lease("one"), lease("other"), round.to_string());
+            assert_ne!(tokio::join!(holds(&mut one, &job), holds(&mut other, &job)), (true, true));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_claim_of_an_older_release_holds_until_it_expires() {
+        let (_home, target) = directory();
+        let claim = Claim {
+            cluster: "old".into(),
+            jobs: ["job".into()].into(),
+            nonce: "1".into(),
+            ..Claim::default()
+        };
+        let place = &target.path(&path_of("old", ""));
+        let bytes = &serde_json::to_vec(&claim).unwrap();
+        target.store.call(|store| async move { store.put(place, bytes.clone().into()).await }).await.unwrap();
+        let mut lease = Lease::new(target.clone(), "new".into());
+        assert!(!holds(&mut lease, "job").await);
+        let_pass(&mut lease, EXPIRES_AFTER);
+        assert!(holds(&mut lease, "job").await);
     }
 
     #[tokio::test]
     async fn a_holder_writes_once_for_each_question_and_under_a_new_name() {
         let (_home, target) = directory();
-        let lease = |cluster: &str| Lease::new(target.clone(), cluster.to_owned(), false);
+        let lease = |cluster: &str| Lease::new(target.clone(), cluster.to_owned());
         let (mut production, mut seen) = (lease("production"), BTreeSet::new());
         for files in [1, 3] {
             for _ in 0..3 {
@@ -394,7 +407,7 @@ mod tests {
     #[tokio::test]
     async fn a_stopped_job_keeps_its_checkpoints_from_a_copy_until_its_cluster_ends() {
         let (_home, target) = directory();
-        let lease = |cluster: &str| Lease::new(target.clone(), cluster.to_owned(), false);
+        let lease = |cluster: &str| Lease::new(target.clone(), cluster.to_owned());
         let (mut production, mut copy) = (lease("production"), lease("copy"));
         assert_eq!(standing(&mut production, "job", Need { owns: true, ..Need::default() }).await, None);
         let inherited = Need { yields: true, ..RUNS };

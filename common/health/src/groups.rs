@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
 use evershard_proto::v1::{ReplicaDescription, ReplicaStatus};
 
 use crate::finding::{HAS, subject};
@@ -55,16 +54,14 @@ pub(crate) fn judge(survey: &Survey) -> BTreeMap<u64, GroupHealth> {
 fn judge_meta(survey: &Survey) -> GroupHealth {
     let draining = survey.placement.as_ref().map_or(0, |placement| placement.draining.len());
     let full = survey.routing.nodes.len().saturating_sub(draining).min(META_REPLICAS_MAX);
-    // Before this version the meta group does not grow with the cluster.
-    let wanted = (survey.routing.cluster_version >= CLUSTER_VERSION_PLACEMENT).then_some(full);
     match &survey.meta {
-        MetaEvidence::Replicas(placed) => judge_group(survey, META_GROUP, placed, wanted),
+        MetaEvidence::Replicas(placed) => judge_group(survey, META_GROUP, placed, Some(full)),
         MetaEvidence::Confirmed(is_confirmed) => {
             let seen = survey.answers.iter().flat_map(|(&node, status)| {
                 let own = status.replicas.iter().filter(|replica| replica.group == META_GROUP);
                 own.map(move |replica| ReplicaDescription { replica: replica.replica, node })
             });
-            let health = judge_group(survey, META_GROUP, &seen.collect::<Vec<_>>(), wanted);
+            let health = judge_group(survey, META_GROUP, &seen.collect::<Vec<_>>(), Some(full));
             let leader = crate::meta_leader(&survey.answers).filter(|_| *is_confirmed);
             GroupHealth { leader, has_majority: 2 * health.live > full, ..health }
         }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use evershard_health::{MetaEvidence, Survey, Verdict, judge};
-use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
 use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::*;
 use tonic::Status;
@@ -30,7 +29,6 @@ fn cluster(nodes: u64, replicas: u64) -> Survey {
         routing: Routing {
             nodes: (1..=nodes).map(|id| NodeDescription { id, ..Default::default() }).collect(),
             shards: vec![ShardDescription { group: 1, replicas: placed, ..Default::default() }],
-            cluster_version: CLUSTER_VERSION_PLACEMENT,
             ..Default::default()
         },
         answers: (1..=nodes).map(status).collect(),
@@ -138,14 +136,11 @@ fn the_destination_of_a_move_is_not_a_missing_voter() {
 }
 
 #[test]
-fn the_meta_group_is_not_expected_on_drained_nodes_or_to_grow_in_old_clusters() {
+fn the_meta_group_is_not_expected_on_drained_nodes() {
     let mut survey = cluster(4, 3);
     survey.node(4).replicas.clear();
     survey.expect(Verdict::Degraded, &["the meta group has 3 of 4 voters"]);
     survey.placement.as_mut().unwrap().draining.push(NodeExit { node: 4, remove: false });
-    survey.expect(Verdict::Healthy, &[]);
-    survey.placement = None;
-    survey.routing.cluster_version = CLUSTER_VERSION_PLACEMENT - 1;
     survey.expect(Verdict::Healthy, &[]);
 }
 

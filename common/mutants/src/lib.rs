@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 74] = [
+const NAMES: [(&str, Mutant); 73] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -62,7 +62,6 @@ const NAMES: [(&str, Mutant); 74] = [
     ("copy-outlives-recovery", Mutant::CopyOutlivesRecovery),
     ("local-state-unchecked", Mutant::LocalStateUnchecked),
     ("relay-skips-tls", Mutant::RelaySkipsTls),
-    ("step-version-ignored", Mutant::StepVersionIgnored),
     ("lane-on-two-threads", Mutant::LaneOnTwoThreads),
     ("range-sums-every-key", Mutant::RangeSumsEveryKey),
     ("early-rows-of-one-rank", Mutant::EarlyRowsOfOneRank),
@@ -189,8 +188,6 @@ pub enum Mutant {
     LocalStateUnchecked,
     /// Relayed connections do not use TLS.
     RelaySkipsTls,
-    /// A step is answered early although older nodes may be in the cluster.
-    StepVersionIgnored,
     /// Two apply threads run the work of one group at once.
     LaneOnTwoThreads,
     /// Each key range of a parallel sum also adds the other ranges' keys.

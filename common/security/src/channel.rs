@@ -149,24 +149,10 @@ impl Service<http::Request<Body>> for Channel {
                 Some(detector) => Outage::new(detector, inner).guard(response).await?,
                 None => response.await?,
             };
-            namespace.map_or(Ok(()), |namespace| check_echo(&namespace, &response))?;
             identity_check.map_or(Ok(()), |check| check.check(response.headers()))?;
             Ok(response)
         })
     }
-}
-
-/// An older server ignores the header and answers for the default namespace, which is also its whole cluster.
-fn check_echo(namespace: &str, response: &http::Response<Body>) -> Result<(), Status> {
-    let header = |name: &str| response.headers().get(name);
-    let failed = !response.status().is_success() || header("grpc-status").is_some_and(|code| code != "0");
-    if failed || namespace == "*" || header(NAMESPACE_METADATA).is_some_and(|echo| echo == namespace) {
-        return Ok(());
-    }
-    Err(Status::permission_denied(format!(
-        "{DENIED}this server has no namespaces; to use {namespace:?}, upgrade all nodes and run \
-         `evershardctl cluster raise-version`"
-    )))
 }
 
 fn denied(error: &SecurityError) -> Status {

@@ -132,10 +132,8 @@ impl PushBodyBuilder {
     }
 
     /// Adds a section that has ids, ascending strictly, in the place of keys; with how often each came, or nothing of that. Gives
-    /// the place for its payload, as [`PushBodyBuilder::section`]. For clusters of [`CLUSTER_VERSION_IDS`] on, and worth it where
+    /// the place for its payload, as [`PushBodyBuilder::section`]. It is worth it where
     /// [`coded_bytes`] are less than keys.
-    ///
-    /// [`CLUSTER_VERSION_IDS`]: super::CLUSTER_VERSION_IDS
     pub fn id_section(
         &mut self,
         table: u32,

@@ -19,7 +19,7 @@ pub(crate) use self::roster::Claim;
 use self::roster::Roster;
 use crate::options::RaftTiming;
 use crate::stretch;
-use crate::transport::{Body, FrameKind, Lane, Refusal, Target, Transport, TransportError};
+use crate::transport::{Body, FrameKind, Lane, Refusal, Target, Transport};
 use crate::type_config::{Peer, Runtime};
 
 /// Whether a node answers pings.
@@ -177,8 +177,6 @@ async fn ping<RT: Runtime>(
             let is_answered = matches!(reply, Ok(Ok(_)));
             let outcome = match reply {
                 Ok(Ok(body)) => Roster::decode(body).map_err(|_| timing.heartbeat),
-                // An older build. Its replicas claim nothing, so they keep getting heartbeats.
-                Ok(Err(TransportError::Refused { .. })) => Ok(Some(Roster::default())),
                 Ok(Err(_)) => Err(timing.heartbeat),
                 // A slow reply is weaker evidence than a broken connection.
                 Err(_) => Err(timing.heartbeat * 2 / 3),

@@ -95,9 +95,6 @@ pub enum Refusal {
     /// The frame is damaged, or of another version.
     #[error("the frame cannot be read: {0}")]
     Unreadable(String),
-    /// Sent only by 0.3.0 and earlier: the replica restarted less than one leader lease ago, and does not vote yet.
-    #[error("the replica restarted less than one leader lease ago")]
-    DoorShut,
     /// The replica has too much to do.
     #[error("the replica is busy")]
     Busy,
@@ -127,7 +124,6 @@ impl Refusal {
         let (code, text) = match self {
             Self::Absent => (1, ""),
             Self::Unreadable(text) => (2, text.as_str()),
-            Self::DoorShut => (3, ""),
             Self::Busy => (4, ""),
             Self::Stopped(text) => (5, text.as_str()),
             Self::Superseded => (6, ""),
@@ -151,7 +147,6 @@ impl Refusal {
         Ok(match code {
             1 => Self::Absent,
             2 => Self::Unreadable(text),
-            3 => Self::DoorShut,
             4 => Self::Busy,
             5 => Self::Stopped(text),
             6 => Self::Superseded,

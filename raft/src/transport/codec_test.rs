@@ -183,7 +183,6 @@ fn refusals_and_kinds_keep_their_numbers() {
     let refusals = [
         Refusal::Absent,
         Refusal::Unreadable("why".to_owned()),
-        Refusal::DoorShut,
         Refusal::Busy,
         Refusal::Stopped("why".to_owned()),
         Refusal::Superseded,

@@ -265,10 +265,8 @@ impl<RT: Runtime> RaftNetworkV2<TypeConfig<RT>> for Network<RT> {
 
 /// openraft's verdict for a failure of ours.
 pub(crate) fn rpc_error<RT: Runtime>(error: TransportError) -> RPCError<TypeConfig<RT>> {
-    let passes = matches!(
-        &error,
-        TransportError::Refused { refusal: Refusal::DoorShut | Refusal::Busy | Refusal::Superseded, .. }
-    );
+    let passes =
+        matches!(&error, TransportError::Refused { refusal: Refusal::Busy | Refusal::Superseded, .. });
     if passes {
         RPCError::Network(NetworkError::from_string(error))
     } else {

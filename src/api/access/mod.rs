@@ -4,6 +4,7 @@
 //! `keyring` reloads certificates and tokens. A node without TLS has no keyring and no guard. With or without it,
 //! `tenant` gives each gRPC call its namespace, and `fairness` shares the node between namespaces.
 //! `strangers` refuses callers of another cluster or history, and `elements` requests that would take too much memory.
+//! `upgrading` refuses clients until the cluster has a version that this build serves.
 
 mod audit;
 mod caller;
@@ -16,6 +17,7 @@ mod misdirected;
 pub(crate) mod policy;
 mod strangers;
 mod tenant;
+mod upgrading;
 
 pub(crate) use audit::{Audit, set_subject};
 pub(crate) use elements::with_element_limit;
@@ -26,3 +28,4 @@ pub use listener::{Listener, Origin};
 pub use misdirected::{IsElsewhere, refuse_misdirected};
 pub(crate) use strangers::refuse_strangers;
 pub(crate) use tenant::{KnownCluster, Tenant, in_scope, with_tenants};
+pub(crate) use upgrading::refuse_while_upgrading;

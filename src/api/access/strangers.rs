@@ -12,7 +12,6 @@ use evershard_node::error::RequestError;
 use evershard_node::incarnation::Incarnations;
 use evershard_node::replica::MetaView;
 use evershard_proto::ancestry::Relation;
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::stream::{EXCHANGE_PATH, LANE_PATH};
 use evershard_proto::v1::{Ancestry, ErrorKind, HistoryPoint, MetaState};
 use evershard_proto::{CLUSTER_METADATA, HISTORY_METADATA};
@@ -45,10 +44,7 @@ async fn answer((incarnations, view): Node, request: Request, next: Next) -> Res
     let (head, mut body) = request.into_parts();
     check_cluster(&incarnations, &head.headers)?;
     let sender = Incarnations::sender(&head.headers);
-    if sender.is_none()
-        && head.uri.path() == LANE_PATH
-        && view.meta_state().cluster_version >= CLUSTER_VERSION_IDENTITY
-    {
+    if sender.is_none() && head.uri.path() == LANE_PATH {
         // No node of this cluster runs such a build, but a copy from before the upgrade may.
         return Err(RequestError::new(ErrorKind::Conflict, "the caller's build is too old for this cluster"));
     }

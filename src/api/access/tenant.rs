@@ -14,7 +14,6 @@ use evershard_node::error::RequestError;
 use evershard_node::group::as_attempt;
 use evershard_proto::ATTEMPT_METADATA;
 use evershard_proto::namespace::{DEFAULT, DIRECTORY, METADATA, Scope};
-use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::{ErrorKind, MetaState, Routing, TableDescription, WorkerIdentity};
 use evershard_security::Role;
 use tonic::Status;
@@ -50,7 +49,7 @@ pub(crate) fn with_tenants(routes: Routes, known: KnownCluster, fairness: Arc<Fa
 
 async fn attach(State(shared): State<Arc<Shared>>, mut request: Request, next: Next) -> Response {
     let header = request.headers().get(METADATA).cloned();
-    let mut response = match scope_in(request.headers()).and_then(|scope| supported(scope, &shared)) {
+    let mut response = match scope_in(request.headers()) {
         Ok(scope) => {
             let call = request.extensions().get::<Call>().cloned();
             let grant = call.as_ref().map(|call| call.caller.grant());
@@ -61,6 +60,7 @@ async fn attach(State(shared): State<Arc<Shared>>, mut request: Request, next: N
         }
         Err(error) => Status::from(error).into_http(),
     };
+    // Clients of 0.9.0 check this echo.
     header.map(|header| response.headers_mut().insert(METADATA, header));
     response
 }
@@ -68,24 +68,6 @@ async fn attach(State(shared): State<Arc<Shared>>, mut request: Request, next: N
 pub(super) fn scope_in(headers: &HeaderMap) -> Result<Scope, RequestError> {
     let name = headers.get(METADATA).map_or(DEFAULT, |name| name.to_str().unwrap_or_default());
     name.parse().map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))
-}
-
-fn supported(scope: Scope, shared: &Shared) -> Result<Scope, RequestError> {
-    if scope.is_default() || scope.is_all() || (shared.known)().cluster_version >= CLUSTER_VERSION_NAMESPACES
-    {
-        return Ok(scope);
-    }
-    if (shared.known)().cluster_version == 0 {
-        return Err(RequestError::new(
-            ErrorKind::Unavailable,
-            "this node does not know its cluster's version yet",
-        )
-        .retry_soon());
-    }
-    let what = format!(
-        "namespaces need cluster version {CLUSTER_VERSION_NAMESPACES}: upgrade all nodes and run `evershardctl cluster raise-version`"
-    );
-    Err(RequestError::new(ErrorKind::Invalid, what))
 }
 
 /// A request to another node, on behalf of a call in `scope`.

@@ -1,7 +1,7 @@
 //! Collects the state of the cluster from its nodes.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use derive_new::new;
@@ -11,6 +11,7 @@ use evershard_node::error::RequestError;
 use evershard_node::group::call_leader;
 use evershard_node::peer::{Liveness, PeerClients};
 use evershard_node::replica::MetaView;
+use evershard_process::now_ms;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{
     GetActivityRequest, GetPlacementRequest, JobDescription, ListJobsRequest, NodeActivity, NodeAddress,
@@ -52,7 +53,7 @@ impl Dashboard {
     }
 
     async fn take(&self) -> Snapshot {
-        let time_ms = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
+        let time_ms = now_ms();
         let state = self.view.meta_state();
         let leader = self.view.leader_address(META_GROUP).unwrap_or_default();
         let jobs = tokio::time::timeout(ANSWER_WITHIN, self.jobs());
@@ -95,7 +96,6 @@ impl Dashboard {
             .ok()
     }
 
-    /// An older build has none.
     async fn activity(&self, node: &NodeAddress) -> Option<(u64, NodeActivity)> {
         let mut monitor = self.peers.monitor(&node.address).ok()?;
         Some((node.id, answer(monitor.get_activity(GetActivityRequest::default())).await?))

@@ -57,7 +57,7 @@ impl Tables {
 
     async fn confirmed(&self, name: &str) -> Result<Found, RequestError> {
         let ask = |address: String| async move {
-            let request = in_scope(&Scope::all(), GetRoutingRequest { confirmed: true });
+            let request = in_scope(&Scope::all(), GetRoutingRequest { confirmed: true, any_version: false });
             self.peers.admin(&address)?.get_routing(request).await
         };
         find(self.router.call(META_GROUP, ask).await?, name)

@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
 use evershard_proto::namespace::{InvalidNamespace, Scope};
-use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::namespace_service_server::NamespaceService;
 use evershard_proto::v1::{ErrorKind, ListNamespacesReply, ListNamespacesRequest, NodeStatus, Quota};
@@ -26,7 +25,6 @@ pub(super) struct NamespaceHandler {
     view: Arc<MetaView>,
     status: Arc<StatusHandler>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
 }
 
 service!(
@@ -49,7 +47,6 @@ service!(
                 return Err(RequestError::new(ErrorKind::Invalid, InvalidNamespace.to_string()).into());
             }
             self.view.require_cluster()?;
-            self.versions.require_cluster_version(CLUSTER_VERSION_NAMESPACES, deadline).await?;
             let version = self.view.meta_state().version;
             self.proposer.propose_meta(Command::SetQuota(quota.clone()), deadline).await?;
             self.view.wait_for_meta(deadline, |state| state.version > version).await;

@@ -6,10 +6,9 @@
 //!
 //! Not here: what is remembered of them (`state::non_finite_journal`), what apply counts (`apply`).
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use evershard_model::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
 use evershard_node::replica::{Replicas, ShardReplica};
+use evershard_process::now_ms;
 use evershard_proto::limits::{NON_FINITE_REPORT_COUNT_MAX, NON_FINITE_REPORT_ROWS_MAX};
 use evershard_proto::v1::{
     ErrorKind, NonFiniteAction, NonFiniteCounts, NonFiniteLedger, NonFiniteOffence, NonFiniteReport,
@@ -19,11 +18,6 @@ use evershard_shard::apply::{NonFiniteStepEvent, PushRefusal};
 use evershard_shard::{NonFiniteHistory, Side};
 
 use super::RequestError;
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// Who pushes.
 pub(super) fn source_of(session: u64, worker: Option<&WorkerIdentity>) -> Source {

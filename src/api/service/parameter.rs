@@ -16,11 +16,7 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_model::PushOutcome;
 use evershard_node::replica::{Replicas, ShardReplica};
-use evershard_proto::push_body::{
-    CLUSTER_VERSION_IDS, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE, PushBody, PushBodyError,
-    checksum_with_header,
-};
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_IDENTITY};
+use evershard_proto::push_body::{PushBody, PushBodyError, checksum_with_header};
 use evershard_proto::v1::parameter_service_server::ParameterService;
 use evershard_proto::v1::{
     ContributeRequest, ErrorKind, ExchangeRequest, NonFiniteReport, NonFiniteReportReply, PullReply,
@@ -126,7 +122,6 @@ impl ParameterHandler {
             write_access::check_not_replaced(&known, body)?;
             self.writes.check_tables(&self.tenant, replica, body)
         })?;
-        check_version(group, body.version, known.cluster_version)?;
         let session = body.session;
         let applied = || replica.machine.last_seq(session);
         if session >= known.next_session && applied() == 0 {
@@ -136,7 +131,7 @@ impl ParameterHandler {
             return Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon());
         }
         let is_open = || known.sessions.numbered(session).is_some();
-        if known.cluster_version >= CLUSTER_VERSION_IDENTITY && !is_open() && applied() == 0 {
+        if !is_open() && applied() == 0 {
             let what =
                 format!("session {session} has ended, or is of another cluster or a rolled-back history");
             return Err(RequestError::new(ErrorKind::SessionExpired, what).in_group(group));
@@ -261,21 +256,6 @@ pub(super) fn checked<'a>(
     };
     checked.map_err(refused)?;
     Ok(body)
-}
-
-/// Whether a body of a version may go into the log: an older build halts at one with ids. A client that sends it has heard
-/// that no node is of such a build; this node, which knows of cluster version `known`, may be about to hear it.
-fn check_version(group: u64, version: u8, known: u32) -> Result<(), RequestError> {
-    let (feature, needed) = match version {
-        PUSH_VERSION_IDS => ("ids in the place of keys", CLUSTER_VERSION_IDS),
-        PUSH_VERSION_REPLACE => ("optimizer state", CLUSTER_VERSION_ELASTIC_JOBS),
-        _ => return Ok(()),
-    };
-    if known >= needed {
-        return Ok(());
-    }
-    let what = format!("a push with {feature} needs cluster version {needed}, this node knows of {known}");
-    Err(RequestError::new(ErrorKind::Unavailable, what).in_group(group).retry_soon())
 }
 
 /// Only damage is worth sending again as it is.

@@ -53,7 +53,9 @@ use super::status::StatusHandler;
 use super::step::StepHandler;
 use super::stream::StreamHandler;
 use super::{ClientBounds, ClientBudget, ParameterHandler, Puller, ReadConsistency, ReadPool, WriteAccess};
-use crate::access::{Fairness, KnownCluster, refuse_strangers, with_element_limit, with_tenants};
+use crate::access::{
+    Fairness, KnownCluster, refuse_strangers, refuse_while_upgrading, with_element_limit, with_tenants,
+};
 use crate::gateway::Gateway;
 
 /// Also returns the handler of relayed steps, which serves until it is dropped.
@@ -131,7 +133,7 @@ pub fn routes(
     let routes = Routes::new(raft_host.lanes.clone())
         .add_service(link)
         .add_service(MonitorServiceServer::new(monitor))
-        .add_service(NamespaceServiceServer::new(wire!(NamespaceHandler(view, status, proposer, versions))))
+        .add_service(NamespaceServiceServer::new(wire!(NamespaceHandler(view, status, proposer))))
         .add_service(ImportServiceServer::new(wire!(ImportHandler(view, catalog, node.usage))))
         .add_service(gateway.max_decoding_message_size(bounded))
         .add_service(InterceptedService::new(search.max_decoding_message_size(bounded), admit.clone()))
@@ -146,6 +148,7 @@ pub fn routes(
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
     let routes = with_element_limit(with_tenants(routes, known, fairness)).map_err(std::io::Error::other)?;
+    let routes = refuse_while_upgrading(routes, view.clone());
     Ok((refuse_strangers(routes, node.incarnations.clone(), view.clone()), relayed_steps))
 }
 

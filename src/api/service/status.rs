@@ -48,6 +48,9 @@ impl StatusHandler {
         request: Request<GetRoutingRequest>,
     ) -> Result<Response<Routing>, Status> {
         self.view.require_cluster()?;
+        if !request.get_ref().any_version {
+            self.view.expect_served_version()?;
+        }
         if request.get_ref().confirmed {
             self.view.confirm_meta_state().await?;
             self.view.await_handover(&Tenant::of(&request).scope).await?;

@@ -23,12 +23,11 @@ use evershard_config::ServerConfig;
 use evershard_meta::namespaces;
 use evershard_meta::state::find_group;
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::group::Proposer;
 use evershard_node::peer::RecoveryEpoch;
 use evershard_node::replica::MetaView;
 use evershard_process::turns::Turns;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_CUTS, CLUSTER_VERSION_RUNS};
 use evershard_proto::v1::create_checkpoint_event::Event;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
@@ -57,8 +56,7 @@ mod superseded;
 mod turn;
 mod writer;
 
-/// For every node to say that it knows what a cut is.
-const RAISE_WITHIN: Duration = Duration::from_secs(20);
+const RECORD_WITHIN: Duration = Duration::from_secs(20);
 /// How often a checkpoint starts over because a replica that was writing went down, or a split or a move removed it.
 const RESTARTS_MAX: u32 = 3;
 /// A replica runs four such scans at a time, and a restore needs one. Further checkpoints wait, in order.
@@ -84,7 +82,6 @@ fn disconnected() -> RequestError {
 pub struct Checkpointer {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
-    versions: Arc<VersionGate>,
     cutter: Arc<Cutter>,
     archive: Arc<Archive>,
     markers: Arc<Markers>,
@@ -149,7 +146,6 @@ impl Checkpointer {
             .name
             .parse()
             .map_err(|error| RequestError::new(ErrorKind::Invalid, format!("{error}")))?;
-        self.versions.require_cluster_version(CLUSTER_VERSION_CUTS, Instant::now() + RAISE_WITHIN).await?;
         let target = match target {
             Some(target) => target,
             None => create_target(&self.config, &request.url).await?,
@@ -215,9 +211,9 @@ impl Checkpointer {
     /// Schedules that prune the archive then spare the log that this target's checkpoints need.
     async fn record_target(&self, url: String) -> Result<(), RequestError> {
         let state = self.view.meta_state();
-        let is_needed = !self.config.archive.is_empty() && state.cluster_version >= CLUSTER_VERSION_RUNS;
+        let is_needed = !self.config.archive.is_empty();
         if is_needed && evershard_meta::targets::is_new(&state, &url) {
-            self.proposer.propose_meta(Command::RecordTarget(url), Instant::now() + RAISE_WITHIN).await?;
+            self.proposer.propose_meta(Command::RecordTarget(url), Instant::now() + RECORD_WITHIN).await?;
         }
         Ok(())
     }

@@ -1,4 +1,14 @@
-//! Checkpoints, restores, the log archive and replays.
+//! Checkpoints, restores, the log archive and replays. The `checkpoint` crate has their formats and targets.
+//!
+//! The meta leader coordinates each operation, and nodes do the shards' parts of it:
+//!
+//! | Operation | Coordinator | On each node |
+//! |---|---|---|
+//! | Checkpoint | `create` pauses the jobs, logs a cut in every shard, and writes the manifest last | `part_writer` |
+//! | Restore | `restore` fills new groups or tables, checks their digests, and then switches to them | `part_loader` |
+//! | Replay | `replay` makes a new checkpoint from an older one and the archived logs | `part_replayer` |
+//!
+//! `archive` copies each group's log to the archive. `schedule` starts periodic checkpoints, and prunes old ones.
 
 mod archive;
 mod create;
@@ -64,7 +74,7 @@ impl Backups {
         jobs: &Jobs,
         tasks: &mut Tasks,
     ) -> Result<Arc<Self>, NodeError> {
-        let NodeParts { config, peers, liveness, identity, replicas, view, proposer, versions, .. } = node;
+        let NodeParts { config, peers, liveness, identity, replicas, view, proposer, .. } = node;
         let archive = Arc::new(Archive::new(&config.archive)?);
         let markers = shared!(Markers(tasks.stop));
         let rate = NonZeroU64::new(config.checkpoint_bytes_per_second).map(|rate| Arc::new(Rate::new(rate)));
@@ -72,7 +82,6 @@ impl Backups {
         let checkpointer = shared!(Checkpointer(
             config,
             view,
-            versions,
             cutter,
             archive,
             markers,
@@ -98,10 +107,10 @@ impl Backups {
             jobs.histories
         ));
         let backups = Backups {
-            schedules: shared!(ScheduleRequests(config, view, proposer, versions, scheduler, jobs.histories)),
+            schedules: shared!(ScheduleRequests(config, view, proposer, scheduler, jobs.histories)),
             scheduler,
             trimmer,
-            restorer: shared!(Restorer(config, liveness, view, versions, context, jobs.histories, markers)),
+            restorer: shared!(Restorer(config, view, context, jobs.histories, markers)),
             replayer: shared!(Replayer(config, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),

@@ -3,30 +3,19 @@
 //! `cluster` replaces all shards, and so also lost ones. `some_tables` leaves other tables and namespaces running.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use context::{Context, Order};
 use derive_new::new;
-use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::{Restoring, Target};
 use evershard_config::ServerConfig;
-use evershard_meta::{bookkeeping, jobs, namespaces, staging, table_restore};
-use evershard_model::needed_cluster_version;
+use evershard_meta::{jobs, namespaces, staging, table_restore};
 use evershard_node::error::RequestError;
-use evershard_node::group::VersionGate;
-use evershard_node::peer::Liveness;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY,
-    CLUSTER_VERSION_LARGE_JOBS, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS,
-    CLUSTER_VERSION_WHOLE_JOBS,
-};
 use evershard_proto::v1::restore_checkpoint_event::Event;
-use evershard_proto::v1::{
-    ErrorKind, MetaJob, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan,
-};
+use evershard_proto::v1::{ErrorKind, MetaJob, RestoreCheckpointRequest, RestoreDone, RestorePlan};
 use filling::RestoreEvents;
 use plan::Plan;
 use tokio::sync::{Mutex, MutexGuard};
@@ -51,31 +40,6 @@ mod shards;
 mod some_tables;
 mod wanted;
 
-/// For every node to say that it knows what a restore is.
-const RAISE_WITHIN: Duration = Duration::from_secs(20);
-
-/// Whether a restore of a whole scope brings local state, or has to remove bookkeeping.
-fn needs_whole_jobs(state: &MetaState, scope: &Scope, content: &Content) -> bool {
-    let present = namespaces::tables(state, scope)
-        .map(table_restore::name_of)
-        .chain(namespaces::jobs(state, scope).map(jobs::name_of));
-    let is_saved = |name: &str| {
-        content.tables.iter().any(|table| table.name == name)
-            || content.jobs.iter().any(|job| job.name == name)
-    };
-    content.jobs.iter().any(|job| !job.local_states.is_empty() || job.has_stream())
-        || present.filter(|name| bookkeeping::has(name)).any(|name| !scope.local(name).is_some_and(is_saved))
-}
-
-/// The state to check a request against. A dry run must not raise the cluster version, and assumes what a real one would.
-fn state_for(view: &MetaView, request: &RestoreCheckpointRequest) -> Arc<MetaState> {
-    let mut state = view.meta_state();
-    if request.dry_run && state.cluster_version < CLUSTER_VERSION_WHOLE_JOBS {
-        Arc::make_mut(&mut state).cluster_version = CLUSTER_VERSION_WHOLE_JOBS;
-    }
-    state
-}
-
 /// Precedes the reply, because the caller may delete the checkpoint next.
 async fn release(restoring: Option<Restoring>) {
     if let Some(restoring) = restoring {
@@ -87,9 +51,7 @@ async fn release(restoring: Option<Restoring>) {
 #[derive(new)]
 pub struct Restorer {
     config: Arc<ServerConfig>,
-    liveness: Arc<Liveness>,
     view: Arc<MetaView>,
-    versions: Arc<VersionGate>,
     context: Arc<Context>,
     histories: Arc<Histories>,
     markers: Arc<Markers>,
@@ -149,8 +111,6 @@ impl Restorer {
         mut request: RestoreCheckpointRequest,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
-        let raise_until = Instant::now() + RAISE_WITHIN;
-        self.versions.require_cluster_version(CLUSTER_VERSION_RESTORES, raise_until).await?;
         request.url = source.location(&request.url);
         let (target, restoring) = self.open(&request).await?;
         let mut plan = Plan::of(&target, &request).await?;
@@ -162,31 +122,6 @@ impl Restorer {
         namespace::check_quota(&state, scope, &wanted, jobs)?;
         let is_cluster = scope.is_all()
             || (scope.is_default() && !source.is_all() && namespaces::has_everything(&state, scope));
-        let needs_version_7 = source.is_all()
-            || plan.content.tables.iter().any(|table| {
-                let version = table.decode().map_or(0, |definition| needed_cluster_version(&definition));
-                is_wanted(&table.name)
-                    && (plan.ages.are_needed_for(table.number) || version >= CLUSTER_VERSION_EXACT_COPIES)
-            });
-        if needs_version_7 && !request.dry_run {
-            // Nodes that are lost must not block the restore that makes up for them.
-            let is_asked = |node| !request.force || self.liveness.hears_of(node);
-            self.versions
-                .require_of(CLUSTER_VERSION_EXACT_COPIES, is_asked, Instant::now() + RAISE_WITHIN)
-                .await?;
-        }
-        let needs_version_8 = (request.tables.is_empty() && needs_whole_jobs(&state, scope, &plan.content))
-            || plan.content.tables.iter().any(|table| is_wanted(&table.name) && table.decays());
-        if needs_version_8 && !request.dry_run {
-            let is_asked = |node| !request.force || self.liveness.hears_of(node);
-            let (version, until) = (CLUSTER_VERSION_WHOLE_JOBS, Instant::now() + RAISE_WITHIN);
-            self.versions.require_of(version, is_asked, until).await?;
-            self.view.wait_for_meta(until, |state| state.cluster_version >= version).await;
-        }
-        let rounds_sums = plan.content.jobs.iter().any(|job| job.decode().is_ok_and(|job| job.bf16_sums));
-        if rounds_sums && request.tables.is_empty() {
-            self.require_version(CLUSTER_VERSION_LARGE_JOBS, &request).await?;
-        }
         if request.tables.is_empty() {
             namespace::check_newer(&state, scope, &plan.content)?;
         }
@@ -222,7 +157,6 @@ impl Restorer {
         if request.tables.is_empty() {
             return Err(RequestError::new(ErrorKind::Invalid, "the restore of a job needs its tables"));
         }
-        self.require_version(CLUSTER_VERSION_IDENTITY, &request).await?;
         let (target, restoring) = self.open(&request).await?;
         let mut plan = Plan::of(&target, &request).await?;
         plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == source.local(jobs::name_of(job)));
@@ -260,15 +194,8 @@ impl Restorer {
 
     async fn restore_cluster(&self, order: Order<'_>) -> Result<Option<RestoreDone>, RequestError> {
         let Order { request, plan, .. } = order;
-        if plan.content.jobs.iter().any(|job| !job.data.is_empty()) {
-            let deadline = Instant::now() + RAISE_WITHIN;
-            self.versions.require_cluster_version(CLUSTER_VERSION_ELASTIC_JOBS, deadline).await?;
-        }
         let answering = self.context.filler.answering_nodes().await;
-        let (begin, outline) = plan.begin(&state_for(&self.view, request), &answering, request)?;
-        if staging::is_needed_for(&begin) {
-            self.require_version(CLUSTER_VERSION_SAFE_BACKUPS, request).await?;
-        }
+        let (begin, outline) = plan.begin(&self.view.meta_state(), &answering, request)?;
         let Some(_driving) = self.announce(order, outline).await? else { return Ok(None) };
         let away = cluster::restore(&self.context, order, begin).await?;
         Ok(Some(RestoreDone { away_ms: away.as_secs_f64() * 1e3, ..plan.done(&self.view.meta_state()) }))
@@ -283,27 +210,12 @@ impl Restorer {
         let Order { request, plan, .. } = order;
         let (wanted, whole) =
             (Wanted::of(plan, request)?, (request.tables.is_empty() || only_job != 0).then_some(scope));
-        let (begin, outline) = wanted.begin(&state_for(&self.view, request), plan, whole, only_job)?;
-        if staging::is_needed_for(&begin) {
-            self.require_version(CLUSTER_VERSION_SAFE_BACKUPS, request).await?;
-        }
+        let (begin, outline) = wanted.begin(&self.view.meta_state(), plan, whole, only_job)?;
         let Some(_driving) = self.announce(order, outline.clone()).await? else { return Ok(None) };
         let numbers = some_tables::restore(&self.context, order, &wanted.entries, begin).await?;
         let RestorePlan { rows, bytes, mut tables, jobs, .. } = outline;
         tables.iter_mut().zip(numbers).for_each(|(table, number)| table.number = number);
         Ok(Some(RestoreDone { rows, bytes, tables, jobs, ..plan.done(&self.view.meta_state()) }))
-    }
-
-    async fn require_version(
-        &self,
-        version: u32,
-        request: &RestoreCheckpointRequest,
-    ) -> Result<(), RequestError> {
-        if request.dry_run {
-            return Ok(());
-        }
-        let is_asked = |node| !request.force || self.liveness.hears_of(node);
-        self.versions.require_of(version, is_asked, Instant::now() + RAISE_WITHIN).await
     }
 
     /// Tells the caller what will happen. Returns the right to do it, or `None` after a dry run.

@@ -174,7 +174,7 @@ impl CheckpointScheduler {
             if self.view.leads_meta() {
                 let state = self.view.meta_state();
                 self.leases.follow(&state);
-                for (job, schedule) in scheduled(&state).filter(|(job, it)| need_of(&state, job, it).runs) {
+                for (job, schedule) in scheduled(&state).filter(|(job, it)| need_of(job, it).runs) {
                     lanes.entry(lane_of(job, schedule)).or_default().push(job.number);
                 }
             } else {
@@ -235,7 +235,7 @@ impl CheckpointScheduler {
 
     /// A failure only keeps the schedule from resting until the next round.
     async fn record(&self, job: &MetaJob, schedule: &CheckpointSchedule, last: &Last) {
-        let is_recorded = is_recorded(&self.view.meta_state(), job);
+        let is_recorded = is_recorded(job);
         let Some(progress) = last.to_record(job, &schedule.url).filter(|_| is_recorded) else { return };
         let record = Command::RecordSchedule(RecordSchedule { job: job.number, progress: Some(progress) });
         if let Err(error) = self.proposer.propose_meta(record, Instant::now() + RECORD_WITHIN).await {
@@ -260,7 +260,7 @@ impl CheckpointScheduler {
             }
             let mut found = self.outcomes.problems(job.number, &schedule.url, Instant::now());
             // No checkpoint is due while it rests.
-            found.retain(|(kind, _)| *kind == Kind::Prune || need_of(&state, job, schedule).runs);
+            found.retain(|(kind, _)| *kind == Kind::Prune || need_of(job, schedule).runs);
             problems.extend(found.into_iter().map(problem));
         }
         problems
@@ -362,8 +362,7 @@ impl CheckpointScheduler {
             let is_own = |content: &Content| owner.owns(content);
             let Some(newest) = newest_scheduled(&target, &is_own, &made).await? else {
                 self.outcomes.recovered(job.number);
-                let is_new =
-                    is_recorded(&self.view.meta_state(), job) && schedule_progress::of(job).is_none();
+                let is_new = is_recorded(job) && schedule_progress::of(job).is_none();
                 return Ok(Last::none(is_new));
             };
             let last = Last::of(&newest, name, owner.has_made(&newest));

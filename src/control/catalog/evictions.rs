@@ -20,7 +20,7 @@ use evershard_node::group::Proposer;
 use evershard_node::replica::{MetaView, Replicas, ShardReplica};
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::EVICTED_ROWS_MAX;
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, EvictedRow, ShardCommand};
+use evershard_proto::shard_command::{EvictedRow, ShardCommand};
 use evershard_proto::v1::ErrorKind;
 use evershard_shard::eviction::{CutOff, Found, Outlook, look};
 use evershard_storage::mutants::Mutant;
@@ -116,10 +116,7 @@ impl Evictor {
         let group = replica.listed.group;
         let table = schema.number();
         // For tables created before the cluster version was raised.
-        if schema.rules().counts_steps()
-            && !replica.machine.has_relative_clocks()
-            && self.view.meta_state().cluster_version >= CLUSTER_VERSION_ELASTIC_JOBS
-        {
+        if schema.rules().counts_steps() && !replica.machine.has_relative_clocks() {
             self.propose_eviction(group, &ShardCommand::RelativeClocks).await?;
         }
         if schema.rules().expire_seconds > 0 {

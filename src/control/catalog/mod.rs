@@ -13,8 +13,8 @@ pub use repair::TableRepair;
 pub use tables::Catalog;
 
 pub(super) fn build(node: &NodeParts, tasks: &mut Tasks) -> (Arc<Catalog>, Arc<TableRepair>) {
-    let NodeParts { config, replicas, view, proposer, versions, .. } = node;
-    let catalog = shared!(Catalog(config, view, proposer, versions));
+    let NodeParts { config, replicas, view, proposer, .. } = node;
+    let catalog = shared!(Catalog(config, view, proposer));
     tasks.add(|stop| catalog.clone().run(stop));
     tasks.add(|stop| shared!(Evictor(config, replicas, view, proposer)).run(stop));
     let repair = shared!(TableRepair(replicas, node.recovery, view, proposer));

@@ -17,7 +17,7 @@ use evershard_node::group::Proposer;
 use evershard_node::peer::RecoveryEpoch;
 use evershard_node::replica::{MetaView, Replicas, ShardReplica};
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{MetaState, MetaTable, MissingTable};
 use evershard_storage::mutants::Mutant;
 use tokio_util::sync::CancellationToken;
@@ -56,9 +56,6 @@ impl TableRepair {
 
     /// For shards whose tables were all created below the cluster version that changes the arithmetic.
     async fn upgrade_arithmetic(&self, state: &MetaState) {
-        if state.cluster_version < CLUSTER_VERSION_IDENTITY {
-            return;
-        }
         for replica in serving(state).filter_map(|group| self.replicas.shard(group.group).ok()) {
             let (machine, group) = (&replica.machine, replica.listed.group);
             let is_due = replica.raft.leadership().is_ready

@@ -16,13 +16,12 @@ use evershard_meta::cluster_version::definition_entries;
 use evershard_meta::state::{apply_create_table, description, find_table, serving};
 use evershard_meta::table_restore::name_of;
 use evershard_meta::{capacity, handover};
-use evershard_model::{TableSchema, needed_cluster_version};
+use evershard_model::TableSchema;
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate, accepted, expect_short_name};
+use evershard_node::group::{Proposer, accepted, expect_short_name};
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
@@ -44,7 +43,6 @@ pub struct Catalog {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
 }
 
 impl Catalog {
@@ -65,11 +63,10 @@ impl Catalog {
     /// Creates a table, or finds that it exists with this definition.
     ///
     /// # Errors
-    /// INVALID for a definition that makes no sense or that a node's build does not know, CONFLICT for another one under the same name.
+    /// INVALID for a definition that makes no sense, CONFLICT for another one under the same name.
     pub async fn create_table(&self, definition: TableDefinition) -> Result<TableDescription, RequestError> {
         let deadline = Instant::now() + DEADLINE;
         let is_tensor = self.validate(&definition)?.tensor().is_some();
-        self.versions.require_cluster_version(needed_cluster_version(&definition), deadline).await?;
         let create = CreateTable { definition: Some(definition) };
         let create = if is_tensor { Command::CreateTensor(create) } else { Command::CreateTable(create) };
         let outcome = self.proposer.propose_meta(create, deadline).await?;
@@ -88,7 +85,6 @@ impl Catalog {
     pub fn try_create(&self, definition: &TableDefinition) -> Result<TableSchema, RequestError> {
         let (schema, mut state) = (self.validate(definition)?, MetaState::clone(&self.view.meta_state()));
         if find_table(&state, &definition.name).is_none() {
-            state.cluster_version = state.cluster_version.max(needed_cluster_version(definition));
             accepted(apply_create_table(&mut state, CreateTable { definition: Some(definition.clone()) }))?;
         }
         Ok(schema)
@@ -148,7 +144,6 @@ impl Catalog {
     /// The same for admission and eviction.
     pub async fn set_rules(&self, request: SetRulesRequest) -> Result<TableDescription, RequestError> {
         self.view.require_cluster()?;
-        self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, Instant::now() + DEADLINE).await?;
         self.redefine(&request.name.clone(), request.number, Command::SetRules(request)).await
     }
 

@@ -2,14 +2,11 @@
 //! heard of here for their lease.
 //!
 //! Invariants:
-//! - leases are volatile: a new meta leader gives every worker a fresh one, so a worker dies late, never early;
 //! - a worker that waits is heard of as long as its call lasts;
 //! - a call waits for a bounded time, and its worker asks again: nobody waits at a node that does not lead any more;
-//! - a rank is given only when no shard takes a push of whoever had it before;
-//! - a worker is declared dead only by a leader that a quorum has just confirmed: one that was frozen or cut off has heard
-//!   of nobody. One that leads still, because it is alone or everybody stood still with it, first hears what was said meanwhile.
+//! - a rank is given only when no shard takes a push of whoever had it before.
 //!
-//! Not here: what the commands do (`meta::jobs`).
+//! Not here: what the commands do (`meta::jobs`), and when a lease ends (`leases`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,16 +14,14 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_health::display_name;
 use evershard_meta::capacity::WORKER_BYTES;
+use evershard_meta::lease::lease_ms;
 use evershard_meta::{jobs, launches, steps, streams};
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate, expect_job_room, expect_short, expect_short_name};
+use evershard_node::group::{Proposer, expect_job_room, expect_short, expect_short_name};
 use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_LEASE_CHANGES, CLUSTER_VERSION_PLACEMENT,
-};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, EndWorker, ErrorKind, JobDefinition, JobDescription, JoinJobReply, JoinJobRequest, JoinMetaJob,
@@ -36,8 +31,8 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::holds::Holds;
-use super::sessions::{HEARD_WITHIN, Sessions};
-use super::worker_leases::WorkerLeases;
+use super::leases::Leases;
+use super::sessions::Sessions;
 
 const LEASES_PAUSE: Duration = Duration::from_millis(200);
 const SESSIONS_PAUSE: Duration = Duration::from_secs(5);
@@ -46,8 +41,6 @@ const SESSIONS_PAUSE: Duration = Duration::from_secs(5);
 pub(super) const RECORD_WITHIN: Duration = Duration::from_secs(5);
 /// The same, by the agent.
 const AGENT_WITHIN: Duration = Duration::from_secs(1);
-/// For every node to say that it knows what a job is defined with.
-const RAISE_WITHIN: Duration = Duration::from_secs(10);
 /// A call waits no longer than this for other workers: then its worker asks again.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 /// A waiting call looks this often whether its node still leads.
@@ -69,11 +62,10 @@ pub enum JobChange {
 #[derive(new)]
 pub struct JobCoordinator {
     replicas: Arc<Replicas>,
-    worker_leases: Arc<WorkerLeases>,
+    leases: Arc<Leases>,
     holds: Holds,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
     sessions: Arc<Sessions>,
     /// By how many bytes cursors may grow before the sizes of all jobs are summed again.
     #[new(default)]
@@ -85,10 +77,12 @@ impl JobCoordinator {
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut sessions_at = Instant::now() + SESSIONS_PAUSE;
         while sleep_unless(&stop, LEASES_PAUSE).await {
-            let Some(term) = self.view.ready_term() else { continue };
-            self.end_dead_workers(term).await;
+            if self.view.ready_term().is_none() {
+                continue;
+            }
+            self.end_dead_workers().await;
             if Instant::now() >= sessions_at {
-                self.sessions.expire_sessions(term).await;
+                self.sessions.expire_sessions().await;
                 sessions_at = Instant::now() + SESSIONS_PAUSE;
             }
         }
@@ -97,8 +91,7 @@ impl JobCoordinator {
     /// Creates a job, or finds it as defined. May be asked of any node.
     ///
     /// # Errors
-    /// INVALID, also when a node's build does not know what is asked for, or when this node cannot write to the target of a new schedule;
-    /// CONFLICT, UNAVAILABLE.
+    /// INVALID, also when this node cannot write to the target of a new schedule; CONFLICT, UNAVAILABLE.
     pub async fn create_job(
         &self,
         definition: JobDefinition,
@@ -112,15 +105,12 @@ impl JobCoordinator {
         let workers = jobs::find_job(&state, &definition.name).map_or(0, |job| job.workers.len());
         expect_job_room(&state, workers * WORKER_BYTES, definition.workers as usize * WORKER_BYTES)?;
         check_schedule.await?;
-        let raise_until = Instant::now() + RAISE_WITHIN;
-        let (since, command): (u32, fn(v1::CreateJob) -> Command) = match change {
-            JobChange::None => (0, Command::CreateJob),
-            JobChange::Workers => (CLUSTER_VERSION_ELASTIC_JOBS, Command::ResizeJob),
-            JobChange::Lease => (CLUSTER_VERSION_LEASE_CHANGES, Command::ReplaceLease),
+        let create = v1::CreateJob { definition: Some(definition) };
+        let create = match change {
+            JobChange::None => Command::CreateJob(create),
+            JobChange::Workers => Command::ResizeJob(create),
+            JobChange::Lease => Command::ReplaceLease(create),
         };
-        let version = jobs::needed_cluster_version(&definition).max(since);
-        self.versions.require_cluster_version(version, raise_until).await?;
-        let create = command(v1::CreateJob { definition: Some(definition) });
         self.proposer.propose_meta(create, Instant::now() + RECORD_WITHIN).await.map(|_| ())
     }
 
@@ -134,15 +124,7 @@ impl JobCoordinator {
         let state = self.view.meta_state();
         // A proposal is retried too, so it names the job that the meta leader knows now.
         let current = jobs::find_job(&state, &name).filter(|_| self.view.leads_meta()).map(|job| job.number);
-        let mut number = number.or(current).unwrap_or(0);
-        if state.cluster_version < CLUSTER_VERSION_PLACEMENT && number != 0 {
-            // Older builds would ignore the number in the log, so it is compared here.
-            self.view.confirm_meta_state().await?;
-            if self.view.meta_state().jobs.numbered(number).is_none() {
-                return Ok(());
-            }
-            number = 0;
-        }
+        let number = number.or(current).unwrap_or(0);
         let remove = Command::RemoveJob(v1::RemoveMetaJob { name, number });
         self.proposer.propose_meta(remove, Instant::now() + RECORD_WITHIN).await.map(|_| ())
     }
@@ -183,10 +165,7 @@ impl JobCoordinator {
         let scope = Scope::of(&job);
         expect_short("a worker's name", name.len(), WORKER_NAME_BYTES_MAX)?;
         expect_short("a worker's nonce", nonce.len(), NONCE_BYTES)?;
-        // An older build would drop the field, and its replica would differ.
-        let follows_splits =
-            follows_splits && self.view.meta_state().cluster_version >= CLUSTER_VERSION_PLACEMENT;
-        // A launch exists only from the cluster version that knows this field. Its name also bounds the field's size.
+        // The launch's name bounds the field's size.
         let seating = seating.filter(|it| launches::find(&self.view.meta_state(), &it.launch).is_some());
         let join = Command::JoinJob(JoinMetaJob { job, rank, nonce, name, follows_splits, seating });
         let outcome = self.proposer.propose_meta(join, deadline).await?;
@@ -194,7 +173,7 @@ impl JobCoordinator {
             RequestError::new(ErrorKind::Internal, "the meta group's reply to a join contains no worker")
         })?;
         // Another leader may have recorded it: then this node's state may not have it yet, nor the sessions that end with it.
-        let term = self.view.leading_meta()?;
+        self.view.leading_meta()?;
         // An unsafe recovery may have lost who had the rank, and its sessions with it: then all that nobody knows of are to end, too. None has the
         // number 0, with which the shards are told in any case.
         let has_lost_some = !self.view.meta_state().skipped_groups.is_empty();
@@ -202,7 +181,7 @@ impl JobCoordinator {
         // The worker renews its lease once it knows that it has one: until then this call does.
         let mut ended = std::pin::pin!(self.sessions.end_sessions(unknown, deadline));
         loop {
-            self.worker_leases.renew(term, &worker);
+            self.leases.workers.renew(worker);
             if let Ok(ended) = tokio::time::timeout(LOOK_EVERY, ended.as_mut()).await {
                 ended?;
                 break;
@@ -232,7 +211,7 @@ impl JobCoordinator {
     /// # Errors
     /// NOT_LEADER elsewhere; FENCED, JOB_ABORTED, UNKNOWN_JOB, INVALID; UNAVAILABLE.
     pub async fn tick_here(&self, request: TickRequest) -> Result<TickReply, RequestError> {
-        let term = self.view.leading_meta()?;
+        self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let (is_new, came_to) = {
             let state = self.view.meta_state();
@@ -241,7 +220,7 @@ impl JobCoordinator {
             let is_step = if sums { request.clock > known.clock } else { request.clock != known.clock };
             (is_step || request.barriers > known.barriers, known.barriers)
         };
-        self.worker_leases.renew(term, &worker);
+        self.leases.workers.renew(worker);
         let asked = request.barriers;
         if is_new {
             let TickRequest { clock, cursor, progress, .. } = request;
@@ -305,9 +284,9 @@ impl JobCoordinator {
         let mut changes = meta.machine.watch();
         loop {
             let hold_over = self.holds.over();
-            let term = self.view.leading_meta()?;
+            self.view.leading_meta()?;
             let (is_final, answer) = look(live(&changes.borrow_and_update(), worker)?.0);
-            self.worker_leases.renew(term, worker);
+            self.leases.workers.renew(*worker);
             let now = Instant::now();
             if is_final || now >= until {
                 return Ok(answer);
@@ -334,7 +313,6 @@ impl JobCoordinator {
             return Err(not_leased());
         }
         let deadline = Instant::now() + RECORD_WITHIN;
-        self.versions.require_cluster_version(CLUSTER_VERSION_ELASTIC_JOBS, deadline).await?;
         Ok(self
             .proposer
             .propose_meta(Command::LeasePartition(request), deadline)
@@ -360,11 +338,9 @@ impl JobCoordinator {
         Ok(())
     }
 
-    /// Keeps oversized progress out of the log, and any progress that an older replica would ignore.
+    /// Keeps oversized progress out of the log.
     pub(super) fn check_progress(&self, progress: &[v1::PartitionProgress]) -> Result<(), RequestError> {
-        let version = self.view.meta_state().cluster_version;
-        let limit =
-            if version >= CLUSTER_VERSION_ELASTIC_JOBS { streams::partitions_max(version) } else { 0 };
+        let limit = streams::partitions_max(self.view.meta_state().cluster_version);
         if progress.len() > limit { Err(not_leased()) } else { Ok(()) }
     }
 
@@ -373,9 +349,9 @@ impl JobCoordinator {
     /// # Errors
     /// As [`Self::tick_here`].
     pub fn renew_worker_here(&self, worker: &WorkerIdentity) -> Result<(), RequestError> {
-        let term = self.view.leading_meta()?;
+        self.view.leading_meta()?;
         live(&self.view.meta_state(), worker)?;
-        self.worker_leases.renew(term, worker);
+        self.leases.workers.renew(*worker);
         Ok(())
     }
 
@@ -399,21 +375,10 @@ impl JobCoordinator {
 
     /// Declares dead who was not heard of for its lease, and ends the sessions of whoever is fenced. Done by the meta
     /// leader's agent, again and again.
-    pub(super) async fn end_dead_workers(&self, term: u64) {
-        let mut dead = self.worker_leases.expired(term, &self.view.meta_state());
-        if !dead.is_empty() {
-            // They may be well, and this process have stood still.
-            tokio::time::sleep(HEARD_WITHIN).await;
-            dead = self.worker_leases.expired(term, &self.view.meta_state());
-        }
+    pub(super) async fn end_dead_workers(&self) {
+        let dead = self.leases.expired(&self.leases.workers, live_workers).await;
         // Short: the agent has more to do, and comes back. A shard without a leader is told then.
         let deadline = Instant::now() + AGENT_WITHIN;
-        if !dead.is_empty() {
-            let Some(meta) = self.replicas.meta() else { return };
-            if meta.raft.read_index().await.is_err() || meta.raft.leadership().term != term {
-                return;
-            }
-        }
         for worker in dead {
             let name = self.view.meta_state().jobs.numbered(worker.job).map(jobs::name_of).map(display_name);
             tracing::warn!(
@@ -435,6 +400,18 @@ impl JobCoordinator {
             tracing::warn!(%error, "cannot close the sessions of fenced workers; retrying");
         }
     }
+}
+
+/// The live workers of all jobs, each with the length of its lease.
+fn live_workers(state: &MetaState) -> Vec<(WorkerIdentity, Duration)> {
+    let mut all = Vec::new();
+    for job in &state.jobs {
+        for (rank, worker) in (0..).zip(&job.workers).filter(|(_, it)| it.state() == WorkerState::Live) {
+            let identity = WorkerIdentity { job: job.number, rank, epoch: worker.epoch };
+            all.push((identity, Duration::from_millis(lease_ms(job, worker).into())));
+        }
+    }
+    all
 }
 
 fn not_leased() -> RequestError {

@@ -28,7 +28,6 @@ use std::time::{Duration, Instant};
 use evershard_meta::{jobs, local_state, namespaces, steps};
 use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::backup_problem::Kind;
 use evershard_proto::v1::{BackupProblem, MetaState, WorkerIdentity, WorkerState};
 use evershard_storage::mutants::Mutant;
@@ -282,10 +281,8 @@ impl Holds {
             if missing.iter().any(|(late, _)| *late == job.number) {
                 continue;
             }
-            // The manifest marks the job as incomplete instead. Older builds would prune its last complete checkpoint.
-            let is_awaited = |rank: &u32| {
-                state.cluster_version < CLUSTER_VERSION_IDENTITY || local_state::can_upload(job, *rank)
-            };
+            // The manifest marks the job as incomplete instead.
+            let is_awaited = |rank: &u32| local_state::can_upload(job, *rank);
             wanted.extend(local_state::unsaved(job).filter(is_awaited).map(|rank| (job.number, rank)));
             if let Some(rank) = local_state::unsaved(job).find(is_awaited) {
                 let name = scope.local(jobs::name_of(job)).unwrap_or_default();

@@ -5,30 +5,29 @@
 //! Not here: what the calls do (`meta::launches`).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_health::display_name;
 use evershard_meta::launches;
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate, accepted, expect_short};
+use evershard_node::group::{Proposer, accepted, expect_short};
 use evershard_node::replica::MetaView;
+use evershard_process::now_ms;
 use evershard_process::random_id;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::{LAUNCH_ERROR_BYTES_MAX, LAUNCH_TEXT_BYTES_MAX, WORKERS_MAX};
 use evershard_proto::namespace::split;
-use evershard_proto::shard_command::CLUSTER_VERSION_LAUNCHES;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    AttendLaunch, AttendRequest, ErrorKind, ExpireHosts, HostAction, JobDescription, Launch, Seating,
-    Standing, WaitingLaunch,
+    AttendLaunch, AttendRequest, ErrorKind, ExpireHosts, HostAction, JobDescription, Launch, MetaState,
+    Seating, Standing, WaitingLaunch,
 };
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::coordinator::{LOOK_EVERY, RECORD_WITHIN};
-use super::host_leases::HostLeases;
+use super::leases::Leases;
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// A client gives one node six seconds.
@@ -39,9 +38,7 @@ const LEASE_MS: std::ops::RangeInclusive<u32> = 500..=3_600_000;
 pub struct Launches {
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
-    #[new(default)]
-    leases: Mutex<HostLeases>,
+    leases: Arc<Leases>,
     #[new(default)]
     changed: Notify,
 }
@@ -50,11 +47,10 @@ impl Launches {
     /// Runs until `stop`: on the meta leader, removes the hosts whose leases have ended.
     pub(super) async fn run(self: Arc<Self>, stop: CancellationToken) {
         while sleep_unless(&stop, CHECK_EVERY).await {
-            // A leader that is cut off has heard from nobody, and must not log that.
-            if self.expired().is_empty() || self.view.confirm_meta_state().await.is_err() {
-                continue;
-            }
-            for (launch, hosts) in self.expired() {
+            let expired = self.leases.expired(&self.leases.hosts, leased_hosts).await;
+            for of_launch in expired.chunk_by(|one, next| one.0 == next.0) {
+                let launch = of_launch[0].0;
+                let hosts = Vec::from_iter(of_launch.iter().map(|(_, host)| *host));
                 let name = self.view.meta_state().launches.numbered(launch).map(|it| display_name(&it.name));
                 tracing::warn!(name, hosts = hosts.len(), "hosts of a launch have not renewed their leases");
                 let expire = Command::ExpireHosts(ExpireHosts { launch, hosts, time_ms: now_ms() });
@@ -67,11 +63,6 @@ impl Launches {
         }
     }
 
-    fn expired(&self) -> Vec<(u64, Vec<u64>)> {
-        let Ok(term) = self.view.leading_meta() else { return Vec::new() };
-        self.leases.lock().expired(term, &self.view.meta_state(), Instant::now())
-    }
-
     async fn log<T>(&self, proposal: impl Future<Output = T>) -> T {
         let outcome = proposal.await;
         self.changed.notify_waiters();
@@ -81,7 +72,7 @@ impl Launches {
     /// Serves a host's call, whose `name` is the stored one.
     ///
     /// # Errors
-    /// NOT_LEADER elsewhere; INVALID, also if a node's build is too old; CONFLICT, TOO_LARGE, UNAVAILABLE.
+    /// NOT_LEADER elsewhere; INVALID, CONFLICT, TOO_LARGE, UNAVAILABLE.
     pub async fn attend(&self, mut request: AttendRequest) -> Result<Standing, RequestError> {
         if request.action() == HostAction::Fail {
             request.text.truncate(request.text.floor_char_boundary(LAUNCH_ERROR_BYTES_MAX));
@@ -92,7 +83,6 @@ impl Launches {
         let deadline = Instant::now() + RECORD_WITHIN;
         let is_change = launches::is_change(&self.view.meta_state(), &request);
         if is_change.or_else(|refusal| accepted(*refusal).map(|_| false))? {
-            self.versions.require_cluster_version(CLUSTER_VERSION_LAUNCHES, deadline).await?;
             let attend =
                 AttendLaunch { request: Some(request.clone()), time_ms: now_ms(), random: random_id() };
             self.log(self.proposer.propose_meta(Command::AttendLaunch(attend), deadline)).await?;
@@ -106,7 +96,7 @@ impl Launches {
         let launch = launches::find(&state, &request.name);
         if let Some(launch) = launch.filter(|launch| launch.hosts.iter().any(|host| host.id == request.host))
         {
-            self.leases.lock().renew(launch.number, request.host, Instant::now());
+            self.leases.hosts.renew((launch.number, request.host));
         }
     }
 
@@ -165,8 +155,14 @@ impl Launches {
     }
 }
 
-fn now_ms() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+/// The hosts of all launches, grouped by launch, each with the length of its lease.
+fn leased_hosts(state: &MetaState) -> Vec<((u64, u64), Duration)> {
+    let mut all = Vec::new();
+    for launch in &state.launches {
+        let lease = Duration::from_millis(launch.lease_ms.into());
+        all.extend(launch.hosts.iter().map(|host| ((launch.number, host.id), lease)));
+    }
+    all
 }
 
 fn check(request: &AttendRequest) -> Result<(), RequestError> {

@@ -8,10 +8,9 @@ use derive_new::new;
 use evershard_meta::schedule_progress::schedule_of;
 use evershard_meta::{jobs, local_state};
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate, expect_job_room, expect_short_name};
+use evershard_node::group::{Proposer, expect_job_room, expect_short_name};
 use evershard_node::replica::MetaView;
 use evershard_proto::namespace::{Scope, split};
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ErrorKind, MetaJob, ReadLocalStateReply, SetLocalStateRequest, WatchLocalStateReply,
@@ -31,7 +30,6 @@ pub struct LocalStates {
     holds: Holds,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
     jobs: Arc<JobCoordinator>,
     /// By job: the highest clock that a reader waits for, and when it last asked.
     #[new(default)]
@@ -107,7 +105,6 @@ impl LocalStates {
             new.encoded_len(),
         )?;
         let deadline = Instant::now() + RECORD_WITHIN;
-        self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
         self.proposer.propose_meta(Command::SetLocalState(request), deadline).await.map(drop)
     }
 }

@@ -8,7 +8,6 @@ use evershard_meta::state::{META_GROUP, find_group};
 use evershard_meta::{jobs, local_state};
 use evershard_node::peer::{Liveness, PeerClients};
 use evershard_node::replica::MetaView;
-use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
 use evershard_proto::v1::{ListMirrorsRequest, MetaState, MirroredCopy};
 use futures_util::future::join_all;
 
@@ -27,7 +26,7 @@ pub struct MirrorFinder {
 impl MirrorFinder {
     /// Also returns whether every live node has answered.
     async fn list(&self, state: &MetaState, jobs: &[u64]) -> (Vec<MirroredCopy>, bool) {
-        let meta = find_group(state, META_GROUP).filter(|_| state.cluster_version >= CLUSTER_VERSION_RUNS);
+        let meta = find_group(state, META_GROUP);
         let mut calls = Vec::new();
         for node in &state.nodes {
             if meta.is_some_and(|meta| meta.replicas.iter().any(|it| it.node == node.id))
@@ -81,8 +80,7 @@ impl MirrorFinder {
     pub(crate) async fn has_any(&self, state: &MetaState, node: u64) -> bool {
         let jobs =
             Vec::from_iter(state.jobs.iter().filter(|it| !it.local_states.is_empty()).map(|it| it.number));
-        let may_have =
-            !jobs.is_empty() && state.cluster_version >= CLUSTER_VERSION_RUNS && self.liveness.hears_of(node);
+        let may_have = !jobs.is_empty() && self.liveness.hears_of(node);
         let Some(known) = state.nodes.iter().find(|it| it.id == node && may_have) else { return false };
         self.ask(&known.address, jobs).await.is_some_and(|copies| !copies.is_empty())
     }

@@ -1,4 +1,12 @@
-//! Jobs, workers and sessions on the meta leader.
+//! Jobs, workers and sessions on the meta leader. The `meta` crate has the state that these coordinators change.
+//!
+//! | Part | Files |
+//! |---|---|
+//! | Who takes part | `sessions`, `coordinator` (workers join, tick and leave), `launches` (hosts), and their `leases` |
+//! | A BSP step | `step_driver` collects arrivals into a `step_round`. `relay` has the shards prepare their sums, and `decider` logs the decision. `steps` serves workers that must send their parts again, and `step_sweep` discards abandoned parts |
+//! | Data and local state | `streams`, `local_state`, `mirrors` |
+//! | Checkpoints | `holds` pauses workers at a step, and `descent` gives a job's ancestry |
+//! | Reports | `history`, `stalls`, `delays` |
 
 mod coordinator;
 mod decider;
@@ -6,8 +14,8 @@ mod delays;
 mod descent;
 mod history;
 mod holds;
-mod host_leases;
 mod launches;
+mod leases;
 mod local_state;
 mod mirrors;
 mod relay;
@@ -18,7 +26,6 @@ mod step_round;
 mod step_sweep;
 mod steps;
 mod streams;
-mod worker_leases;
 
 use std::sync::Arc;
 
@@ -32,6 +39,7 @@ pub use history::{Histories, Initiator};
 pub use holds::Holds;
 pub(crate) use holds::{Held, places};
 pub use launches::Launches;
+use leases::Leases;
 use local_state::LocalStates;
 pub use mirrors::MirrorFinder;
 use relay::StepRelay;
@@ -41,7 +49,6 @@ pub use step_driver::StepDriver;
 use step_round::Rounds;
 use steps::StepCoordinator;
 pub use streams::Streams;
-use worker_leases::WorkerLeases;
 
 pub struct Jobs {
     pub sessions: Arc<Sessions>,
@@ -59,22 +66,23 @@ pub struct Jobs {
 
 impl Jobs {
     pub(super) fn new(node: &NodeParts, tasks: &mut Tasks) -> Arc<Self> {
-        let NodeParts { config, peers, raft_host, replicas, view, proposer, versions, .. } = node;
-        let (leases, holds): (Arc<WorkerLeases>, Holds) = Default::default();
-        let sessions = shared!(Sessions(config, peers, replicas, view, proposer));
-        let coordinator =
-            shared!(JobCoordinator(replicas, leases, holds, view, proposer, versions, sessions));
+        let NodeParts { config, peers, raft_host, replicas, view, proposer, .. } = node;
+        let leases = shared!(Leases(view));
+        let holds = Holds::default();
+        let sessions = shared!(Sessions(config, peers, view, proposer, leases));
+        let coordinator = shared!(JobCoordinator(replicas, leases, holds, view, proposer, sessions));
         let relay = shared!(StepRelay(raft_host, view));
         let decider = shared!(StepDecider(view, proposer, relay));
         let rounds = shared!(Rounds(replicas, holds, view, relay, decider));
         let driver = shared!(StepDriver(view, coordinator, decider, rounds));
         let steps = shared!(StepCoordinator(leases, holds, view, proposer, coordinator, driver));
-        let local_states = shared!(LocalStates(holds, view, proposer, versions, coordinator));
-        let streams = shared!(Streams(holds, view, proposer, versions, coordinator, driver));
+        let local_states = shared!(LocalStates(holds, view, proposer, coordinator));
+        let streams = shared!(Streams(holds, view, proposer, coordinator, driver));
         let histories = shared!(Histories(view, proposer, streams));
         let stalls = shared!(Stalls(view, histories));
         let mirrors = shared!(MirrorFinder(view, peers, node.liveness));
-        let launches = shared!(Launches(view, proposer, versions));
+        let launches = shared!(Launches(view, proposer, leases));
+        tasks.add(|stop| leases.clone().run(stop));
         tasks.add(|stop| launches.clone().run(stop));
         tasks.add(|stop| histories.clone().run(stop));
         tasks.add(|stop| coordinator.clone().run(stop));

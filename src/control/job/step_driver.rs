@@ -10,7 +10,6 @@ use evershard_node::error::RequestError;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::JOBS_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
     ArriveAtStepRequest, ErrorKind, FinishStepReply, FinishStepRequest, MetaJob, RecordArrival, StepDecision,
     WorkerIdentity, WorkerManifest,
@@ -70,7 +69,7 @@ impl StepDriver {
             self.settle(worker).await?;
         }
         let state = self.view.meta_state();
-        if state.cluster_version < CLUSTER_VERSION_ELASTIC_JOBS || live(&state, &identity)?.0.step != step {
+        if live(&state, &identity)?.0.step != step {
             return Ok(FinishStepReply::default());
         }
         let arrival = RecordArrival { worker, step, cursor, stuck: false, progress };

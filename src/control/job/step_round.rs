@@ -38,13 +38,11 @@ use evershard_meta::decisions::contributors;
 use evershard_meta::steps::{expected_arrivals, needs_decision};
 use evershard_node::error::RequestError;
 use evershard_node::replica::{MetaView, Replicas};
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::relay_step_request::Action;
 use evershard_proto::v1::{
     MetaJob, MetaState, RecordArrival, RecordStepDone, StepContributor, StepDecision, WorkerManifest,
 };
-use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -298,9 +296,7 @@ impl Round<'_> {
         let contributors = job.and_then(|job| job.publication.clone()).unwrap_or_default().contributors;
         self.applied = Arc::new(Outcome { contributors, applied: reply.applied, error: None });
         self.inbox.is_unanswered.store(false, Ordering::SeqCst);
-        if self.state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS || Mutant::StepVersionIgnored.is_on() {
-            self.inbox.outcome.send_replace(Arc::clone(&self.applied));
-        }
+        self.inbox.outcome.send_replace(Arc::clone(&self.applied));
         Ok(Phase::Finish)
     }
 

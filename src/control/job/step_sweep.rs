@@ -7,7 +7,7 @@ use evershard_meta::decisions::is_abandoned;
 use evershard_model::{StepAttempt, StepTable};
 use evershard_node::replica::{MetaView, Replicas, ShardReplica};
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
 use tokio_util::sync::CancellationToken;
@@ -25,15 +25,15 @@ pub(super) async fn run(replicas: Arc<Replicas>, view: Arc<MetaView>, stop: Canc
             replica.steps.sweep(leadership.is_self.then_some(leadership.term), is_over, IDLE);
             if leadership.is_self {
                 discard_abandoned(&view, &replica);
-                keep_more_jobs(&view, &replica);
+                keep_more_jobs(&replica);
             }
         }
     }
 }
 
-fn keep_more_jobs(view: &MetaView, replica: &ShardReplica) {
+fn keep_more_jobs(replica: &ShardReplica) {
     let is_needed = replica.machine.lock_state().metadata.steps.should_keep_more();
-    if is_needed && view.meta_state().cluster_version >= CLUSTER_VERSION_IDENTITY {
+    if is_needed {
         // If this fails, the next sweep repeats it.
         let _ = replica.raft.propose(StepTable::keep_more_entry().encode());
     }

@@ -24,7 +24,7 @@ use evershard_proto::v1::{
 use super::StepDriver;
 use super::coordinator::{JobCoordinator, LOOK_EVERY, RECORD_WITHIN, WAIT_MAX, live};
 use super::holds::{Holds, Recording};
-use super::worker_leases::WorkerLeases;
+use super::leases::Leases;
 
 /// Whether the call of a worker that comes to the end of `step` is recorded, given whether one before was.
 fn is_to_record(job: &MetaJob, step: u64, has_arrived: bool, is_stuck: bool) -> bool {
@@ -52,7 +52,7 @@ fn reply(job: &MetaJob, worker: &WorkerIdentity, step: u64) -> ArriveAtStepReply
 /// Publishes and completes BSP steps.
 #[derive(new)]
 pub struct StepCoordinator {
-    worker_leases: Arc<WorkerLeases>,
+    leases: Arc<Leases>,
     holds: Holds,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
@@ -74,12 +74,12 @@ impl StepCoordinator {
             let (job, known) = live(&state, &worker)?;
             is_to_record(job, request.step, known.arrived, request.stuck)
         };
-        self.worker_leases.renew(term, &worker);
+        self.leases.workers.renew(worker);
         let ArriveAtStepRequest { step, cursor, stuck, progress, .. } = request.clone();
         self.jobs.check_progress(&progress)?;
         self.jobs.check_cursor(&worker, &cursor)?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
-        let recording = if is_new { self.record_when_not_held(term, &worker, until).await } else { None };
+        let recording = if is_new { self.record_when_not_held(&worker, until).await } else { None };
         if is_new && recording.is_none() {
             // Held for a checkpoint still: its worker asks again.
             let state = self.view.meta_state();
@@ -106,19 +106,14 @@ impl StepCoordinator {
     }
 
     /// Waits until no hold keeps an arrival from being recorded; `None` when that takes longer than the worker waits.
-    async fn record_when_not_held(
-        &self,
-        term: u64,
-        worker: &WorkerIdentity,
-        until: Instant,
-    ) -> Option<Recording> {
+    async fn record_when_not_held(&self, worker: &WorkerIdentity, until: Instant) -> Option<Recording> {
         const PAUSE: Duration = Duration::from_millis(1);
         loop {
             let recording = self.holds.record(worker.job);
             if recording.is_some() || Instant::now() >= until {
                 return recording;
             }
-            self.worker_leases.renew(term, worker);
+            self.leases.workers.renew(*worker);
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -128,7 +123,7 @@ impl StepCoordinator {
     /// # Errors
     /// As [`Self::arrive_here`].
     pub async fn complete_step_here(&self, request: CompleteStepRequest) -> Result<(), RequestError> {
-        let term = self.view.leading_meta()?;
+        self.view.leading_meta()?;
         let worker = RequestError::need_worker(request.worker)?;
         let is_first = {
             let state = self.view.meta_state();
@@ -136,7 +131,7 @@ impl StepCoordinator {
             let lowest = job.publication.as_ref().and_then(|known| known.contributors.first());
             lowest.is_none_or(|lowest| lowest.rank == worker.rank)
         };
-        self.worker_leases.renew(term, &worker);
+        self.leases.workers.renew(worker);
         // All of them come at once: one entry is enough, and if its worker does not come, any will do.
         let patience = if is_first { Duration::ZERO } else { LOOK_EVERY };
         let look = |job: &MetaJob| (job.step > request.step, job.step > request.step);

@@ -8,10 +8,9 @@ use derive_new::new;
 use evershard_meta::stream_changes::Sent;
 use evershard_meta::{steps, streams};
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate, expect_short, expect_short_name};
+use evershard_node::group::{Proposer, expect_short, expect_short_name};
 use evershard_node::replica::MetaView;
 use evershard_proto::limits::PARTITION_NAME_BYTES_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     AwaitDemandRequest, ErrorKind, JobDescription, MetaJob, MetaState, MetaWorker, SeekStreamRequest,
@@ -27,7 +26,6 @@ pub struct Streams {
     holds: Holds,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
     jobs: Arc<JobCoordinator>,
     driver: Arc<StepDriver>,
     /// What workers last reported, unless it is 0. They repeat it every second, so a new leader soon has it too.
@@ -81,17 +79,8 @@ impl Streams {
             return Ok(reply);
         }
         let deadline = Instant::now() + RECORD_WITHIN;
-        self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
-        match self.proposer.propose_meta(Command::SyncStream(request), deadline).await {
-            Ok(outcome) => Ok(outcome.stream.unwrap_or_default()),
-            // Below cluster version 9, apply refuses if another worker's request took the free places first. A retry is
-            // prepared again.
-            Err(error) if error.kind() == ErrorKind::Invalid => {
-                let what = format!("the stream changed during the request: {error}");
-                Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
-            }
-            Err(error) => Err(error),
-        }
+        let outcome = self.proposer.propose_meta(Command::SyncStream(request), deadline).await?;
+        Ok(outcome.stream.unwrap_or_default())
     }
 
     fn note_held_back(&self, state: &MetaState, worker: WorkerIdentity, offsets: u64) {
@@ -144,7 +133,6 @@ impl Streams {
         expect_short_name(&request.job)?;
         expect_short("a partition's name", request.partition.len(), PARTITION_NAME_BYTES_MAX)?;
         let deadline = Instant::now() + RECORD_WITHIN;
-        self.versions.require_cluster_version(CLUSTER_VERSION_WHOLE_JOBS, deadline).await?;
         self.proposer.propose_meta(Command::SeekStream(request), deadline).await.map(drop)
     }
 }

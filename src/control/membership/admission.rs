@@ -101,13 +101,10 @@ impl Admission {
         let holds = |replica: u64| {
             status.replicas.iter().any(|r| r.replica == replica && r.role() != ReplicaRole::Quarantined)
         };
-        // Two addresses may lead to one server. Of older builds, which have no incarnation, only the replicas tell.
+        // Two addresses may lead to one server.
         let is_another = |answer: NodeStatus| {
             let differs = answer.incarnation != status.incarnation && !Mutant::CopyAdmitted.is_on();
-            answer.node == request.node
-                && answer.cluster_id == state.cluster_id
-                && (differs
-                    || (status.incarnation == 0 && !placed.iter().all(|(_, replica)| holds(*replica))))
+            answer.node == request.node && answer.cluster_id == state.cluster_id && differs
         };
         if let Some(before) = known.filter(|n| n.address != request.address)
             && self.peers.status_of(&before.address, ASK_WITHIN).await.is_ok_and(is_another)

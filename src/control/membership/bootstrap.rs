@@ -13,18 +13,17 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_config::ServerConfig;
 use evershard_meta::state::{META_GROUP, META_SHARD, plan_cluster, renumber_groups};
-use evershard_model::CLUSTER_VERSION_MAX;
 use evershard_node::error::RequestError;
 use evershard_node::group::{ADDRESS_BYTES_MAX, Proposer, VersionGate, expect_short};
 use evershard_node::peer::PeerClients;
 use evershard_node::replica::{IdentityStore, ListedReplica, MetaView, NodeError, ReplicaManager, Replicas};
 use evershard_process::random_id;
+use evershard_proto::cluster_version::{CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN};
 use evershard_proto::limits::{REPLICAS_MAX, SHARDS_MAX};
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    CreateReplicaRequest, ErrorKind, InitClusterRequest, InitMeta, MetaCommand, NodeAddress, NodeStatus,
-    ReplicaStatus,
+    CreateReplicaRequest, ErrorKind, InitClusterRequest, MetaCommand, NodeAddress, NodeStatus,
+    RaiseClusterVersion, ReplicaStatus,
 };
 use evershard_raft::Peer;
 use evershard_storage::mutants::Mutant;
@@ -76,7 +75,9 @@ impl Bootstrap {
         if self.replicas.meta().is_none() {
             self.expect_no_cluster(&request.nodes).await?;
         }
-        let init = plan_cluster(cluster_id.clone(), request.nodes, request.shards, request.replicas);
+        let version = request.cluster_version.unwrap_or(CLUSTER_VERSION_MAX);
+        self.versions.expect_support(request.nodes.iter(), version).await?;
+        let mut init = plan_cluster(cluster_id.clone(), request.nodes, request.shards, request.replicas);
         let mut members = BTreeMap::new();
         for placed in &init.groups[0].replicas {
             let Some(node) = init.nodes.iter().find(|n| n.id == placed.node) else { continue };
@@ -89,30 +90,14 @@ impl Bootstrap {
         if !meta.raft.is_initialized() {
             meta.raft.initialize(members).await.map_err(|e| RequestError::from_group(META_GROUP, &e))?;
         }
-        let version = request.cluster_version.unwrap_or(CLUSTER_VERSION_MAX);
-        self.proposer.propose_meta(self.first_command(init, version).await, deadline).await?;
-        self.view.wait_for_meta(deadline, |state| !state.cluster_id.is_empty()).await;
-
-        if let Err(error) = self.versions.require_cluster_version(version, deadline).await {
-            // There is a cluster all the same, and it may be raised at any time.
-            tracing::warn!(
-                version, %error,
-                "cannot set the new cluster's version: run `evershardctl cluster raise-version`"
-            );
-        }
-        Ok(cluster_id)
-    }
-
-    /// If all nodes support it, the cluster has random numbers from its first entry on.
-    async fn first_command(&self, mut init: InitMeta, version: u32) -> Command {
-        let asked = init.nodes.iter().map(|node| self.versions.expect_to_know(node, version));
-        if version < CLUSTER_VERSION_IDENTITY || join_all(asked).await.iter().any(Result::is_err) {
-            return Command::Init(init);
-        }
         if !Mutant::AnyClusterAnswers.is_on() {
             renumber_groups(&mut init, random_id());
         }
-        self.proposer.identify(MetaCommand { command: Some(Command::Init(init)) })
+        let first = self.proposer.identify(MetaCommand { command: Some(Command::Init(init)) });
+        self.proposer.propose_meta(first, deadline).await?;
+        self.proposer.propose_meta(Command::RaiseVersion(RaiseClusterVersion { version }), deadline).await?;
+        self.view.wait_for_meta(deadline, |state| state.cluster_version >= version).await;
+        Ok(cluster_id)
     }
 
     /// A node that holds nothing may have lost its disk: to begin anew, under the ids of then, would make a voter that
@@ -235,8 +220,11 @@ fn check(request: &InitClusterRequest, own: u64) -> Result<(), RequestError> {
         // Each has a place in the first entry.
         return invalid(format!("{} replicas: at most {REPLICAS_MAX} are possible", request.replicas));
     }
-    if let Some(version) = request.cluster_version.filter(|version| *version > CLUSTER_VERSION_MAX) {
-        return invalid(format!("cluster version {version}: this build knows up to {CLUSTER_VERSION_MAX}"));
+    let served = CLUSTER_VERSION_MIN..=CLUSTER_VERSION_MAX;
+    if let Some(version) = request.cluster_version.filter(|version| !served.contains(version)) {
+        return invalid(format!(
+            "cluster version {version}: this build serves at least {CLUSTER_VERSION_MIN} and at most {CLUSTER_VERSION_MAX}"
+        ));
     }
     for node in &request.nodes {
         expect_short("a node's address", node.address.len(), ADDRESS_BYTES_MAX)?;
@@ -268,7 +256,7 @@ mod tests {
         ];
         let shards = prop_oneof![3 => 0..5000_u32, 1 => any::<u32>()];
         let replicas = prop_oneof![3 => 0..20_u32, 1 => any::<u32>()];
-        (nodes, shards, replicas, any::<Option<u32>>()).prop_map(
+        (nodes, shards, replicas, prop::option::weighted(0.2, 0..20_u32)).prop_map(
             |(nodes, shards, replicas, cluster_version)| {
                 let nodes = nodes.into_iter().map(|id| NodeAddress { id, address: String::new() }).collect();
                 InitClusterRequest { nodes, shards, replicas, cluster_version }
@@ -295,6 +283,16 @@ mod tests {
         let request = InitClusterRequest { nodes, shards: 4096, replicas: 100_000, ..Default::default() };
         let refused = check(&request, 1).expect_err("more places than memory");
         assert!(refused.to_string().contains("at most 15"), "{refused}");
+    }
+
+    #[test]
+    fn a_new_cluster_has_a_version_that_this_build_serves() {
+        let at = |version| {
+            let nodes = vec![NodeAddress { id: 1, address: String::new() }];
+            check(&InitClusterRequest { nodes, shards: 1, replicas: 1, cluster_version: Some(version) }, 1)
+        };
+        assert!(at(CLUSTER_VERSION_MIN).is_ok() && at(CLUSTER_VERSION_MAX).is_ok());
+        assert!(at(CLUSTER_VERSION_MIN - 1).is_err() && at(CLUSTER_VERSION_MAX + 1).is_err());
     }
 
     #[test]

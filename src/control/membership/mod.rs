@@ -1,4 +1,4 @@
-//! How nodes create, join and recover a cluster.
+//! How nodes create, join, upgrade and recover a cluster.
 
 mod admission;
 mod adoption;
@@ -8,6 +8,7 @@ mod founder;
 mod greeter;
 mod join;
 mod unsafe_recovery;
+mod upgrade;
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use founder::Founder;
 pub use greeter::Greeter;
 pub(crate) use join::Joiner;
 use unsafe_recovery::UnsafeRecovery;
+pub use upgrade::Upgrade;
 
 use self::adoption::Adoption;
 
@@ -30,6 +32,7 @@ pub struct Membership {
     pub joiner: Arc<Joiner>,
     pub admission: Arc<Admission>,
     pub unsafe_recovery: Arc<UnsafeRecovery>,
+    pub upgrade: Arc<Upgrade>,
 }
 
 impl Membership {
@@ -68,9 +71,9 @@ impl Membership {
             admission,
             greeter,
             unsafe_recovery: shared!(UnsafeRecovery(
-                config, storage, replicas, peers, raft_host, identity, view, manager, proposer, versions,
-                fencing
+                config, storage, replicas, peers, raft_host, identity, view, manager, proposer, fencing
             )),
+            upgrade: shared!(Upgrade(config, peers, recovery, view, proposer)),
             bootstrap,
             fencing,
         })

@@ -30,18 +30,20 @@ use evershard_config::ServerConfig;
 use evershard_meta::splits::ancestors;
 use evershard_meta::state::{META_GROUP, find_group, is_gone, serving};
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::group::Proposer;
 use evershard_node::peer::PeerClients;
 use evershard_node::replica::{
     IdentityStore, ListedReplica, MetaView, RaftHost, ReplicaManager, Replicas, Storage, blocking,
 };
+use evershard_proto::cluster_version::CLUSTER_VERSION_MIN;
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{
-    ErrorKind, GroupPlacement, GroupStanding, MetaCommand, MetaState, RecoveredGroup, ReplicaStatus,
-    SplitState, UnsafeRecoverReply, UnsafeRecoverRequest,
+    ErrorKind, GroupPlacement, GroupStanding, MetaCommand, MetaState, RaiseClusterVersion, RecoveredGroup,
+    ReplicaStatus, SplitState, UnsafeRecoverReply, UnsafeRecoverRequest,
 };
 use evershard_raft::{Members, Peer, make_sole_voter};
 use futures_util::future::try_join_all;
@@ -124,7 +126,6 @@ pub struct UnsafeRecovery {
     view: Arc<MetaView>,
     manager: Arc<ReplicaManager>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
     fencing: Arc<Fencing>,
     /// Held by an unsafe recovery.
     #[new(default)]
@@ -210,10 +211,11 @@ impl UnsafeRecovery {
         if let Some((listed, members)) =
             plan.recovered.first().filter(|(listed, _)| listed.group == META_GROUP)
         {
-            let command = self.versions.raise_after_loss(&request.lost_nodes).await;
+            // The lost end of its log may have given numbers away, which this entry skips.
+            let version = self.view.meta_state().cluster_version.max(CLUSTER_VERSION_MIN);
             let command =
-                command.map(|command| MetaCommand { command: Some(command) }.encode_to_vec().into());
-            groups.push(self.recover_group(*listed, members, command).await?);
+                MetaCommand { command: Some(Command::RaiseAfterLoss(RaiseClusterVersion { version })) };
+            groups.push(self.recover_group(*listed, members, Some(command.encode_to_vec().into())).await?);
         }
         self.settle_splits(!groups.is_empty(), &request.lost_nodes).await;
         let plan = self.plan(lost)?;

@@ -24,7 +24,6 @@ use evershard_node::NodeParts;
 use evershard_node::error::RequestError;
 use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::wiring::wire;
-use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
 use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaState, MirrorHead, MirroredCopy, WorkerIdentity};
 use evershard_telemetry::metric_definitions as metric;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -194,9 +193,7 @@ fn is_admissible(
     let mut coming = state.namespace_restore.iter().flat_map(|restore| &restore.jobs);
     let is_gone =
         worker.job <= state.next_job && state.restore.is_none() && coming.all(|it| it.number != worker.job);
-    if state.cluster_version < CLUSTER_VERSION_RUNS
-        || !job.map_or(is_gone, |job| worker.epoch <= job.next_epoch)
-    {
+    if !job.map_or(is_gone, |job| worker.epoch <= job.next_epoch) {
         return Ok(false);
     }
     if head.slots > 0 || local_state::handed_over(state, worker, head.rank).is_none() {

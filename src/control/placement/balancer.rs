@@ -16,7 +16,6 @@ use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::SHARDS_MAX;
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
     BeginMoves, GroupPlacement, MetaState, MoveReason, ReplicaMove, TransferLeaderRequest,
@@ -72,9 +71,7 @@ impl Balancer {
             }
             let Some(term) = self.view.ready_term() else { continue };
             let state = self.view.meta_state();
-            if state.cluster_version < CLUSTER_VERSION_PLACEMENT
-                || (state.version == version && Instant::now() < due)
-            {
+            if state.version == version && Instant::now() < due {
                 continue;
             }
             let Some(round) = stop.run_until_cancelled(self.round(&state, term)).await else { return };
@@ -110,13 +107,6 @@ impl Balancer {
         let stalled = self.stalls.groups(Instant::now());
         let repaired = state.groups.iter().filter(|group| is_repaired(group)).map(|group| group.group);
         let is_repairing = repairs().map(|next| next.group).chain(repaired).any(|it| !stalled.contains(&it));
-        if state.cluster_version < CLUSTER_VERSION_EXACT_COPIES {
-            // From that version on, a repair only interrupts the split.
-            for repair in repairs().filter(|next| splits::is_pending(state, next.group)) {
-                tracing::warn!(shard = repair.shard, "cancelling a split, because the shard needs repair");
-                self.proposer.change_placement(Change::CancelSplit(repair.group), deadline).await?;
-            }
-        }
         let balances = self.config.auto_balance && !state.balance_paused;
         plan.moves.retain(|next| (balances && !is_repairing) || next.reason() != MoveReason::Balance);
         let moves = startable(state, &survey.facts, &stalled, plan.moves);

@@ -48,8 +48,7 @@ impl Placement {
         mirrors: &Arc<MirrorFinder>,
         tasks: &mut Tasks,
     ) -> Arc<Self> {
-        let NodeParts { config, peers, liveness, identity, replicas, view, proposer, versions, disk, .. } =
-            node;
+        let NodeParts { config, peers, liveness, identity, replicas, view, proposer, disk, .. } = node;
         let agent = shared!(LocalAgent(
             config,
             replicas,
@@ -70,20 +69,23 @@ impl Placement {
             retention,
             identity,
             node.incarnations,
-            versions,
             mirrors
         ));
         let stalls = Arc::new(Stalls::new(retention.patience()));
         let surveyor = shared!(Surveyor(config, peers, liveness));
         let mover = shared!(LeaderMover(config, replicas, peers, view, proposer));
-        let requests = shared!(PlacementRequests(config, view, proposer, versions, surveyor));
+        let requests = shared!(PlacementRequests(config, view, proposer, surveyor));
         tasks.add(|stop| voters.clone().run(stop));
         tasks.add(|stop| wire!(Balancer(config, view, proposer, surveyor, mover, stalls)).run(stop));
-        tasks.add(|stop| wire!(Splitter(replicas, view, proposer, versions)).run(stop));
-        tasks.add(|stop| {
-            shared!(DiskKeeper(config, replicas, node.readiness, disk, node.push_gate, liveness, node.links))
-                .run(stop)
-        });
+        tasks.add(|stop| wire!(Splitter(replicas, view, proposer)).run(stop));
         Arc::new(Placement { requests, mover, agent, voters, stalls })
     }
+}
+
+/// It watches only this node's disk, so it runs before the coordinators do.
+pub(super) fn keep_disk(node: &NodeParts, tasks: &mut Tasks) {
+    let NodeParts { config, replicas, readiness, disk, push_gate, liveness, links, .. } = node;
+    tasks.add(|stop| {
+        shared!(DiskKeeper(config, replicas, readiness, disk, push_gate, liveness, links)).run(stop)
+    });
 }

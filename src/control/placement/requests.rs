@@ -10,10 +10,9 @@ use evershard_meta::moves::{self, is_draining, move_of};
 use evershard_meta::splits::{free_shards, upper_shard};
 use evershard_meta::state::{find_group, serving};
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
 use evershard_node::routing::routing_table;
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_PLACEMENT};
 use evershard_proto::v1::change_placement_request::Change as Request;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
@@ -34,7 +33,6 @@ pub struct PlacementRequests {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
     surveyor: Arc<Surveyor>,
 }
 
@@ -74,7 +72,6 @@ impl PlacementRequests {
         // A request that is already fulfilled, or is refused here, logs no change.
         self.proposer.admit_attempt(Instant::now() + RECORD_WITHIN).await?;
         let (state, Survey { facts, .. }) = self.look().await?;
-        let removes = matches!(request, Request::Drain(exit) if exit.remove);
         let invalid = |why| RequestError::new(ErrorKind::Invalid, why);
         let changes = self.translate(&state, &facts, request).map_err(invalid)?;
         let mut after = MetaState::clone(&state);
@@ -91,9 +88,6 @@ impl PlacementRequests {
             return Err(invalid(why));
         }
         let deadline = Instant::now() + RECORD_WITHIN;
-        // Otherwise a node that is gone would block its own removal.
-        let is_asked = |node| !removes || facts.health(node) == Health::Up;
-        self.versions.require_of(CLUSTER_VERSION_PLACEMENT, is_asked, deadline).await?;
         for change in changes {
             self.proposer.change_placement(change, deadline).await?;
         }
@@ -117,11 +111,6 @@ impl PlacementRequests {
             Request::CancelDrain(node) => Change::CancelDrain(node),
             Request::Move(wanted) => return manual_move(state, facts, wanted),
             Request::CancelMove(shard) => Change::CancelMove(find_shard(state, shard)?.group),
-            Request::Replicas(_)
-                if state.restore.is_some() && state.cluster_version < CLUSTER_VERSION_EXACT_COPIES =>
-            {
-                return Err("a restore is running, which would undo the change".into());
-            }
             Request::Replicas(count) => Change::Replicas(count),
             Request::Balance(true) if !self.config.auto_balance => {
                 return Err("the servers run with --auto-balance=false".into());

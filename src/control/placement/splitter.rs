@@ -15,10 +15,9 @@ use evershard_meta::splits::{has_failed, turns};
 use evershard_meta::state::find_group;
 use evershard_model::KeyRange;
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::group::Proposer;
 use evershard_node::replica::{MetaView, Replicas, ShardReplica};
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::shard_command::CLUSTER_VERSION_EXACT_COPIES;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{ClaimSplit, MetaState};
@@ -37,7 +36,6 @@ pub(super) struct Splitter {
     replicas: Arc<Replicas>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
 }
 
 impl Splitter {
@@ -106,7 +104,7 @@ impl Splitter {
                     "copying rows from a split shard into one of its halves"
                 );
                 let keys = KeyRange { start: half.listed.range_start, end: half.listed.range_end };
-                let mut halves = Halves::new(&self.proposer, &state, vec![(group, keys)]);
+                let mut halves = Halves::new(&self.proposer, vec![(group, keys)]);
                 halves.round = half.machine.lock_state().metadata.filled_round;
                 let (_source, everything) = SplitSource::begin(&parent.machine);
                 let metadata = everything.state.clone();
@@ -123,11 +121,6 @@ impl Splitter {
 
     async fn split(&self, parent: &ShardReplica, claim: ClaimSplit) -> Result<(), RequestError> {
         let deadline = Instant::now() + PROPOSE_WITHIN;
-        // The halves would otherwise start at the wall clock, and evict rows early. A frozen shard must not wait for this.
-        let expires = parent.machine.rows().schemas().values().any(|schema| schema.rules().is_timed());
-        if expires && !parent.machine.is_paused() {
-            self.versions.require_cluster_version(CLUSTER_VERSION_EXACT_COPIES, deadline).await?;
-        }
         self.proposer.change_placement(Change::ClaimSplit(claim), deadline).await?;
         let claimed = |state: &MetaState| {
             let split = state.pending_splits.iter().find(|split| split.claim == Some(claim))?;
@@ -140,7 +133,7 @@ impl Splitter {
         let (start, end) = (parent.listed.range_start, parent.listed.range_end);
         let halves =
             vec![(low, KeyRange { start, end: middle }), (low + 1, KeyRange { start: middle + 1, end })];
-        let halves = Halves::new(&self.proposer, &self.view.meta_state(), halves);
+        let halves = Halves::new(&self.proposer, halves);
         let loss = async {
             while claimed(&self.view.meta_state()).is_some() && parent.raft.leadership().term == claim.term {
                 tokio::time::sleep(TICK).await;

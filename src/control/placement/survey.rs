@@ -11,6 +11,7 @@ use evershard_meta::splits::is_pending;
 use evershard_meta::state::{description, serving};
 use evershard_model::TableSchema;
 use evershard_node::peer::{Liveness, PeerClients};
+use evershard_process::now_ms;
 use evershard_proto::role::ReplicaRole;
 use evershard_proto::v1::{CopyProgress, MetaState, NodeStatus, ReplicaStatus};
 use futures_util::future::join_all;
@@ -71,7 +72,7 @@ impl Surveyor {
         let nodes = state.nodes.iter().map(|node| node.id).map(facts_of).collect();
         let given_up = answers.values().flat_map(|status| status.given_up.iter().copied()).collect();
         Survey {
-            facts: Facts { nodes, bytes: sizes(state, &answers), given_up, now_unix_ms: now_unix_ms() },
+            facts: Facts { nodes, bytes: sizes(state, &answers), given_up, now_unix_ms: now_ms() },
             answers,
         }
     }
@@ -139,8 +140,4 @@ fn sizes(state: &MetaState, answers: &BTreeMap<u64, NodeStatus>) -> HashMap<u64,
         *size = (*size).max(tables.sum());
     }
     sizes
-}
-
-pub(super) fn now_unix_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as u64)
 }

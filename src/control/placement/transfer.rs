@@ -10,11 +10,9 @@ use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, with_attempt};
 use evershard_node::peer::PeerClients;
 use evershard_node::replica::{MetaView, Replicas};
-use evershard_proto::shard_command::CLUSTER_VERSION_PLACEMENT;
+use evershard_process::now_ms;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{ErrorKind, Pin, TransferLeaderRequest};
-
-use super::survey::now_unix_ms;
 
 /// Marks a `TransferLeader` call that comes from another node.
 pub const FORWARDED_METADATA: &str = "evershard-forwarded";
@@ -45,10 +43,7 @@ impl LeaderMover {
         let to =
             group.replicas.iter().filter(|placed| placed.node == to_node).max_by_key(|placed| placed.replica);
         let to = to.ok_or_else(|| invalid(format!("shard {shard} has no replica on node {to_node}")))?;
-        if origin == Origin::Operator
-            && self.config.auto_balance
-            && state.cluster_version >= CLUSTER_VERSION_PLACEMENT
-        {
+        if origin == Origin::Operator && self.config.auto_balance {
             let pinned =
                 self.proposer.change_placement(pin(group.group, to_node), Instant::now() + PIN_WITHIN);
             if !matches!(tokio::time::timeout(PIN_WITHIN, pinned).await, Ok(Ok(()))) {
@@ -83,5 +78,5 @@ pub enum Origin {
 }
 
 pub(super) fn pin(group: u64, node: u64) -> Change {
-    Change::Pin(Pin { group, node, until_unix_ms: now_unix_ms() + PIN_FOR.as_millis() as u64 })
+    Change::Pin(Pin { group, node, until_unix_ms: now_ms() + PIN_FOR.as_millis() as u64 })
 }

@@ -13,13 +13,11 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_meta::moves::is_changing;
 use evershard_meta::state::META_GROUP;
-use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::group::Proposer;
 use evershard_node::incarnation::Incarnations;
 use evershard_node::peer::Liveness;
 use evershard_node::replica::{IdentityStore, MetaView, Replicas};
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::shard_command::CLUSTER_VERSION_RETURNING_REPLICAS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
@@ -59,7 +57,6 @@ pub struct VoterReconciler {
     retention: Arc<ArchiveRetention>,
     identity: Arc<IdentityStore>,
     incarnations: Arc<Incarnations>,
-    versions: Arc<VersionGate>,
     mirrors: Arc<MirrorFinder>,
     /// By successor that is not created yet, from when on a greeting of its node counts. An earlier one may be from
     /// before the loss.
@@ -248,13 +245,8 @@ impl VoterReconciler {
     async fn take_back(&self, group: u64, successor: &ReplicaPlacement, votes: bool) {
         let (replica, deadline) = (successor.replaces, Instant::now() + RECORD_WITHIN);
         self.uncreated.lock().insert(successor.replica, deadline);
-        let recorded = async {
-            self.versions.require_cluster_version(CLUSTER_VERSION_RETURNING_REPLICAS, deadline).await?;
-            let returned = ReturnedReplica { group, successor: successor.replica, votes };
-            self.proposer.change_placement(Change::Returned(returned), deadline).await?;
-            Ok::<_, RequestError>(())
-        };
-        match recorded.await {
+        let returned = ReturnedReplica { group, successor: successor.replica, votes };
+        match self.proposer.change_placement(Change::Returned(returned), deadline).await {
             Ok(()) => tracing::info!(group, replica, votes, "a replica that was reported lost has returned"),
             Err(error) => tracing::warn!(group, replica, %error, "cannot record a replica's return yet"),
         }

@@ -229,12 +229,7 @@ fn compare(
                 ));
             }
             Some(replica) if replica.digest == "skipped" => {
-                let reason = match replica.quarantine_reason.as_str() {
-                    // Of an older build.
-                    "" => "skipped the scrub",
-                    reason => reason,
-                };
-                problems.push(format!("its replica on node {node} {reason}"));
+                problems.push(format!("its replica on node {node} {}", replica.quarantine_reason));
             }
             Some(replica) if !replica.digest.is_empty() => {
                 indexes.push(replica.digest_index);

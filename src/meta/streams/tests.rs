@@ -292,10 +292,7 @@ fn an_older_cluster_stores_nothing_new() {
         job.tick(worker, 2, 10, false);
         job.sync(SyncStreamRequest { gone: vec![2], ..listing(worker, &[]) });
     }
-    let mut restored = new.data().clone();
-    assert_ne!(&restored, old.data());
-    fit_to_version(&mut restored, CLUSTER_VERSION_STREAM_FINGERPRINTS - 1);
-    assert_eq!(&restored, old.data());
+    assert_ne!(new.data(), old.data());
 }
 
 #[test]

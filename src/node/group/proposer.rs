@@ -17,7 +17,7 @@ use evershard_meta::identity;
 use evershard_meta::state::META_GROUP;
 use evershard_model::CommandOutcome;
 use evershard_process::random_id;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, ShardCommand};
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{
@@ -225,9 +225,8 @@ impl Proposer {
     ) -> Result<MetaOutcome, RequestError> {
         let version = self.view.meta_state().cluster_version;
         let is_numbered = needs_attempt(command.as_ref(), version);
-        let is_identified = version >= CLUSTER_VERSION_IDENTITY
-            && command.as_ref().is_some_and(identity::creates)
-            && !Mutant::AnyClusterAnswers.is_on();
+        let is_identified =
+            command.as_ref().is_some_and(identity::creates) && !Mutant::AnyClusterAnswers.is_on();
         let command = MetaCommand { command };
         let encode = || {
             let mut logged = Cow::Borrowed(&command);

@@ -34,7 +34,7 @@ use super::pinged::Pinged;
 use super::tcp_counters::TcpCounters;
 use crate::error::RequestError;
 
-/// Asks `GetNodeStatus` to leave out the state of the replicas. Older builds ignore it.
+/// Asks `GetNodeStatus` to leave out the state of the replicas.
 pub const BRIEF_METADATA: &str = "evershard-brief";
 /// How long one call to another node may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,7 +17,7 @@ use super::loss::{Loss, Segments};
 const PROBE_WITHIN_MIN: Duration = Duration::from_millis(700);
 const TUNNELS_MAX: usize = 2048;
 
-/// What a peer says of its own links. An older build lists no lossy ones.
+/// What a peer says of its own links.
 #[derive(Debug)]
 pub struct PeerReport {
     pub unreached: Vec<u64>,

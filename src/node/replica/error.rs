@@ -52,6 +52,22 @@ pub enum NodeError {
         /// The other.
         asked: String,
     },
+    /// The cluster's version must be raised, and the build of a running peer does not support that.
+    #[error(
+        "this build serves cluster version {needed} and later, but node {node} at {address} runs a build that \
+         supports only up to {supported}. No data was changed. Stop all nodes, then start all of them with this \
+         build (docs/operations/upgrade.md)"
+    )]
+    PeerTooOld {
+        /// The peer.
+        node: u64,
+        /// Where it answered.
+        address: String,
+        /// The highest cluster version of its build.
+        supported: u32,
+        /// The lowest cluster version that this build serves.
+        needed: u32,
+    },
     /// The data directory is a copy of a running node's.
     #[error(
         "{path} is a copy of node {node}, or was replaced: that node was running at {original}. To use it \

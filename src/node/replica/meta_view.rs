@@ -7,6 +7,7 @@ use derive_new::new;
 use evershard_config::ServerConfig;
 use evershard_meta::handover;
 use evershard_meta::state::{META_GROUP, find_group, gave_away};
+use evershard_proto::cluster_version::CLUSTER_VERSION_MIN;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_raft::{NotServing, Reachability};
@@ -119,6 +120,23 @@ impl MetaView {
             return Err(RequestError::new(ErrorKind::NotInitialized, error).retry_soon());
         }
         Ok(())
+    }
+
+    /// Refuses a call while the cluster's version is below the lowest that this build serves.
+    ///
+    /// # Errors
+    /// UNAVAILABLE, since the nodes raise the version by themselves.
+    pub fn expect_served_version(&self) -> Result<(), RequestError> {
+        let state = self.meta_state();
+        if state.cluster_id.is_empty() || state.cluster_version >= CLUSTER_VERSION_MIN {
+            return Ok(());
+        }
+        let what = format!(
+            "the cluster's version is being raised from {} to {CLUSTER_VERSION_MIN}, which needs a majority of the \
+             meta group",
+            state.cluster_version
+        );
+        Err(RequestError::new(ErrorKind::Unavailable, what).retry_soon())
     }
 
     /// Waits until this node's copy of the meta state fits, or the deadline.

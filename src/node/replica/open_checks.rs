@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use evershard_meta::MetaRecordError;
-use evershard_model::CLUSTER_VERSION_MAX;
+use evershard_proto::cluster_version::CLUSTER_VERSION_MAX;
 use evershard_storage::durable_file::DurableFileError;
 use evershard_storage::log::GroupLog;
 

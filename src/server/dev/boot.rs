@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
-use evershard_proto::v1::{GetRoutingRequest, InitClusterRequest, NodeAddress, Routing};
+use evershard_proto::v1::{GetRoutingRequest, InitClusterRequest, NodeAddress, RaiseVersionRequest, Routing};
 use evershard_security::{Channel, Connector};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
@@ -15,7 +15,8 @@ use super::layout::{Layout, Settings};
 const POLL: Duration = Duration::from_millis(50);
 const CALL_MAX: Duration = Duration::from_secs(10);
 
-/// Creates the cluster when the directory never held one, then waits until every shard has a leader.
+/// Creates the cluster when the directory never held one, waits until every shard has a leader, and raises
+/// the cluster to the newest version.
 pub(crate) async fn boot(layout: Layout, mut settings: Settings, seconds: u64) -> Result<(), DevError> {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     let mut clients = Vec::new();
@@ -27,7 +28,15 @@ pub(crate) async fn boot(layout: Layout, mut settings: Settings, seconds: u64) -
         settings.created = true;
         settings.save(&layout)?;
     }
-    wait_for_leaders(&mut clients, deadline, seconds).await
+    wait_for_leaders(&mut clients, deadline, seconds).await?;
+    // All nodes run this build, so no rollback of single nodes needs the older version.
+    if let Err(status) = clients[0].raise_version(RaiseVersionRequest { version: None }).await {
+        tracing::warn!(
+            error = status.message(),
+            "the cluster keeps its version until a start with all nodes"
+        );
+    }
+    Ok(())
 }
 
 fn client(layout: &Layout, address: &str) -> Result<AdminServiceClient<Channel>, DevError> {
@@ -64,7 +73,8 @@ async fn create(
     };
     loop {
         // A reply may have been lost, here or in the start before: an existing cluster is what we want.
-        if let Ok(routing) = client.get_routing(GetRoutingRequest::default()).await
+        if let Ok(routing) =
+            client.get_routing(GetRoutingRequest { any_version: true, confirmed: false }).await
             && !routing.get_ref().cluster_id.is_empty()
         {
             return Ok(());

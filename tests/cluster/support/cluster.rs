@@ -30,8 +30,6 @@ pub(crate) struct Options {
     pub(crate) environment: Vec<(String, String)>,
     /// Everybody reaches each node through a proxy of its own.
     pub(crate) proxied: bool,
-    /// What the cluster begins with, if not with the highest that the build knows.
-    pub(crate) cluster_version: Option<u32>,
 }
 
 impl Default for Options {
@@ -43,7 +41,6 @@ impl Default for Options {
             server_args: slow_elections(),
             environment: Vec::new(),
             proxied: false,
-            cluster_version: None,
         }
     }
 }
@@ -151,7 +148,7 @@ impl Cluster {
             nodes: addresses.collect(),
             shards: self.options.shards,
             replicas: self.options.replicas,
-            cluster_version: self.options.cluster_version,
+            cluster_version: None,
         };
         eventually("creating the cluster", || async {
             match self.admin(1).init_cluster(request.clone()).await {

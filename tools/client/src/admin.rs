@@ -28,7 +28,7 @@ type Client = AdminServiceClient<Asked>;
 
 /// Asks a node for the routing table as of now: only the meta group's leader answers.
 async fn confirmed(channel: Asked) -> Result<Response<Routing>, Status> {
-    asked::admin(channel).get_routing(GetRoutingRequest { confirmed: true }).await
+    asked::admin(channel).get_routing(GetRoutingRequest { confirmed: true, any_version: false }).await
 }
 
 /// A handle for administrative calls; cheap to clone. A call tries the nodes in turn until one answers or the

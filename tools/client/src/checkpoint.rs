@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 pub use evershard_proto::v1::{CheckpointDone, CheckpointSchedule, RestoreDone, RestorePlan, Retention};
 
 use crate::Error;
-use crate::context::{Inner, require_namespaces};
+use crate::context::Inner;
 use crate::error::detail_of;
 use crate::options::check_namespace;
 use crate::retry::{CHECKPOINT_RESTARTS_MAX, call_id};
@@ -77,16 +77,9 @@ pub(crate) fn create<'a>(
             jobs: inner.joined.lock().clone(),
             nonce: call_id(),
         };
-        let mut interruption = None;
         for _ in 0..CHECKPOINT_RESTARTS_MAX {
-            match create_once(inner, &request).await {
-                Ok(Ok(done)) => return Ok(done),
-                Ok(Err(error)) => interruption = Some(error),
-                // An older server does not recognize the checkpoint of the interrupted attempt.
-                Err(error) if error.kind() == ErrorKind::Conflict => {
-                    return Err(interruption.unwrap_or(error));
-                }
-                Err(error) => return Err(error),
+            if let Ok(done) = create_once(inner, &request).await? {
+                return Ok(done);
             }
         }
         create_once(inner, &request).await?
@@ -126,7 +119,6 @@ pub(crate) fn restore<'a>(
     Box::pin(async move {
         if let Some(source) = namespace {
             check_namespace(source)?;
-            require_namespaces(&inner.admin.routing().await?)?;
         }
         let request = RestoreCheckpointRequest {
             from_namespace: namespace.unwrap_or_default().to_owned(),

@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::admin::Admin;
 use crate::checkpoint::{self, CheckpointDone, CheckpointOptions, RestoreDone, RestoreOptions};
-use crate::context::{Client, Inner, Shared, require_namespaces};
+use crate::context::{Client, Inner, Shared, expect_supported};
 use crate::job::{self, Job, JobOptions, OtherLease};
 use crate::node_channel::NodeChannels;
 use crate::options::check_namespace;
@@ -79,9 +79,7 @@ impl Client {
         let routing = Arc::new(RoutingCache::new(seeds, channels.clone()));
         let admin = Admin::new(routing.clone(), options.deadline);
         let table = routing.refresh_until(Instant::now() + options.deadline).await?;
-        if namespace != namespace::DEFAULT {
-            require_namespaces(&table.routing)?;
-        }
+        expect_supported(&table.routing)?;
         tasks.spawn(stop.clone().run_until_cancelled_owned(routing.clone().keep_fresh()));
         let jobs = Asker::of_meta_leader(routing.clone());
         let push_bytes = Arc::new(Semaphore::new(options.push_bytes_in_flight));

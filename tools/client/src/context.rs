@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
+use evershard_proto::cluster_version::CLUSTER_VERSION_MIN;
 use evershard_proto::v1::{ErrorKind, Routing, WorkerIdentity};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -146,18 +146,9 @@ impl Inner {
         Ok(())
     }
 
-    /// Fetches the current table numbers from the meta leader, if this cluster can change them.
+    /// Fetches the current table numbers from the meta leader.
     pub(crate) fn refresh_numbers(&self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(async move {
-            if self
-                .routing
-                .known()
-                .is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_NAMESPACES)
-            {
-                Box::pin(self.admin.confirmed_routing()).await?;
-            }
-            Ok(())
-        })
+        Box::pin(async move { self.admin.confirmed_routing().await.map(drop) })
     }
 }
 
@@ -167,13 +158,15 @@ impl Drop for Inner {
     }
 }
 
-/// Guards requests whose namespace an older server would ignore.
-pub(crate) fn require_namespaces(routing: &Routing) -> Result<(), Error> {
+/// Refuses a cluster whose servers run an older release, at a version that this client does not support.
+#[doc(hidden)]
+pub fn expect_supported(routing: &Routing) -> Result<(), Error> {
     let version = routing.cluster_version;
-    if version >= CLUSTER_VERSION_NAMESPACES {
+    if version >= CLUSTER_VERSION_MIN {
         return Ok(());
     }
     Err(Error::invalid(format!(
-        "cluster version {version} has no namespaces: upgrade all nodes, then run `evershardctl cluster raise-version`"
+        "the cluster has version {version}, but this release needs {CLUSTER_VERSION_MIN}: upgrade the servers \
+         (docs/operations/upgrade.md), or run `evershardctl cluster raise-version` if they support it already"
     )))
 }

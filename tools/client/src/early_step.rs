@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{AnnounceStepRequest, AnnouncedParts, StepIdentity};
 use futures_util::future::BoxFuture;
@@ -30,13 +29,12 @@ pub struct EarlyStep {
 }
 
 impl EarlyStep {
-    /// The worker's open step, whose pushes may still be in flight. `None` if the job or the cluster does not support this.
+    /// The worker's open step, whose pushes may still be in flight. `None` if the job does not support this.
     #[must_use]
     pub fn of(worker: &Worker) -> Option<Self> {
         let client = worker.client().clone();
         let routing = &client.inner.routing;
-        let table =
-            routing.known().filter(|known| known.routing.cluster_version >= CLUSTER_VERSION_IDENTITY)?;
+        let table = routing.known()?;
         let shards = worker.contribution.as_ref()?.announcement(routing, &table)?;
         let attempt = Arc::new(Attempt::new(worker.identity(), worker.clock()));
         Some(EarlyStep { client, attempt, shards })

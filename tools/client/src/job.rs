@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use evershard_proto::JOB_NUMBER_METADATA;
 use evershard_proto::limits::TABLE_NAME_BYTES_MAX;
 use evershard_proto::push_body::Encoding;
-use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
 use evershard_proto::v1::{
     CheckpointSchedule, CreateJobRequest, ErrorKind, JobDefinition, JobDescription, JoinJobRequest,
-    ListJobsRequest, RemoveJobRequest, Retention, Routing,
+    ListJobsRequest, RemoveJobRequest, Retention,
 };
 use futures_util::future::BoxFuture;
 use tonic::Request;
@@ -113,14 +112,6 @@ pub(crate) fn create<'a>(
             created = change(inner, &known, &definition).await;
         }
         created?;
-        if bf16_sums {
-            let known = list(inner, Some(name)).await?.pop().and_then(|job| job.definition);
-            if known.is_some_and(|known| !known.bf16_sums) {
-                let what = "the job was created without bf16 sums, because a node runs an older build. Upgrade all \
-                 nodes, then remove the job and create it again";
-                return Err(Error::invalid(what));
-            }
-        }
         Ok(Job { client: client.clone(), definition })
     })
 }
@@ -262,16 +253,13 @@ impl Job {
     /// Like [`Job::set_checkpoints`], with more rules for what the schedule keeps.
     ///
     /// # Errors
-    /// Also `Invalid` if `retention` has a rule and the cluster version is below 12.
+    /// As [`Job::set_checkpoints`].
     pub async fn set_checkpoints_with(
         &self,
         schedule: CheckpointSchedule,
         retention: Retention,
     ) -> Result<(), Error> {
         let retention = Some(retention).filter(|rules| *rules != Retention::default());
-        if retention.is_some() {
-            require_retention(&self.client.inner.admin.routing().await?)?;
-        }
         let definition =
             JobDefinition { checkpoints: Some(schedule), retention, ..self.definition().clone() };
         call(&self.client.inner, "schedule checkpoints", |mut client| {
@@ -281,18 +269,6 @@ impl Job {
         .await
         .map(|_| ())
     }
-}
-
-/// An older node would ignore the rules, and delete what they keep.
-#[doc(hidden)]
-pub fn require_retention(routing: &Routing) -> Result<(), Error> {
-    if routing.cluster_version >= CLUSTER_VERSION_RUNS {
-        return Ok(());
-    }
-    Err(Error::invalid(format!(
-        "hourly, daily and archive rules need cluster version {CLUSTER_VERSION_RUNS}: upgrade all nodes, then run \
-         `evershardctl cluster raise-version`"
-    )))
 }
 
 fn remember(joined: &mut Vec<String>, job: &str) {

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use evershard_proto::v1::launch_service_client::LaunchServiceClient;
 pub use evershard_proto::v1::{AttendRequest, HostAction, LaunchState, Seating, Standing};
-use tonic::{Code, Response};
 
 use crate::job_call::PATIENCE;
 use crate::{Client, Error};
@@ -13,17 +12,10 @@ use crate::{Client, Error};
 pub async fn attend(client: &Client, request: &AttendRequest) -> Result<Standing, Error> {
     let inner = &client.inner;
     let wait = Duration::from_millis(request.wait_ms.into()).min(PATIENCE);
-    let ask = |channel| async move {
-        match LaunchServiceClient::new(channel).attend(request.clone()).await {
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-            reply => reply.map(|reply| reply.map(Some)),
-        }
-    };
+    let ask = |channel| async move { LaunchServiceClient::new(channel).attend(request.clone()).await };
     let asked = inner.jobs.ask("lease a seat", inner.deadline() + wait, PATIENCE, ask);
     // The call renews the host's lease, so it must not outlive the client.
-    let standing = inner.stop.run_until_cancelled(asked).await.unwrap_or(Err(Error::Closed))?;
-    let too_old = "--rdzv-backend evershard needs servers that know cluster version 14: upgrade every node";
-    standing.ok_or_else(|| Error::invalid(too_old))
+    inner.stop.run_until_cancelled(asked).await.unwrap_or(Err(Error::Closed))
 }
 
 /// From now on, this client can join or remove a job, or drop a table, only while this round is running.

@@ -105,7 +105,7 @@ pub use checkpoint::{
     CheckpointDone, CheckpointOptions, CheckpointSchedule, RestoreDone, RestoreOptions, RestorePlan,
     Retention,
 };
-pub use context::Client;
+pub use context::{Client, expect_supported};
 pub use error::{Error, PartialPush, Refusal};
 pub use evershard_proto::push_body::Encoding;
 pub use evershard_proto::tensor::TensorLayout;
@@ -116,7 +116,7 @@ pub use evershard_proto::v1::{
     WorkerState,
 };
 pub use evershard_security::Credentials;
-pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions, OtherLease, require_retention};
+pub use job::{Aggregation, DeadWorkerPolicy, Job, JobOptions, OtherLease};
 pub use options::ClientOptions;
 pub use parts::{PullPart, PushPart};
 pub use pull::{Absent, PullInfo, PullOptions};

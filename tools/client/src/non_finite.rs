@@ -199,9 +199,8 @@ impl Reports {
         let mut client = ParameterServiceClient::new(InterceptedService::new(channel, epoch));
         let Err(status) = client.report_non_finite(report.clone()).await else { return Ok(()) };
         tracing::debug!(address, %status, "cannot report non-finite values to the server");
-        // A node of an older build, or one that is not there.
         match status.code() {
-            Code::Unavailable | Code::Unimplemented | Code::NotFound => Err(status),
+            Code::Unavailable | Code::NotFound => Err(status),
             _ => Ok(()),
         }
     }

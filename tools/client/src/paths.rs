@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_proto::link::{self, RELAY_METADATA, TUNNEL_QUEUE};
-use evershard_proto::shard_command::CLUSTER_VERSION_RELAYS;
 use evershard_proto::stream::FRAME_BYTES;
 use evershard_proto::v1::Routing;
 use evershard_proto::v1::link_service_client::LinkServiceClient;
@@ -74,8 +73,7 @@ impl Paths {
     }
 
     pub(crate) fn learn_nodes(&self, routing: &Routing) {
-        let nodes = routing.nodes.iter().filter(|_| routing.cluster_version >= CLUSTER_VERSION_RELAYS);
-        *self.nodes.lock() = nodes.map(|node| node.address.clone()).collect();
+        *self.nodes.lock() = routing.nodes.iter().map(|node| node.address.clone()).collect();
     }
 
     /// # Errors

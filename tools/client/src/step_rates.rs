@@ -4,8 +4,6 @@
 //! take the place of the rates in the tables' definitions. In other jobs each push has the rates of its tables, which also
 //! replace the tables' schedules.
 
-use evershard_proto::shard_command::CLUSTER_VERSION_STEP_RATES;
-
 use crate::{Error, Table, Worker};
 
 /// Sets a worker's rates.
@@ -13,17 +11,10 @@ use crate::{Error, Table, Worker};
 pub struct StepRates;
 
 impl StepRates {
-    /// Whether the worker's cluster is known to take rates.
-    #[must_use]
-    pub fn are_supported(worker: &Worker) -> bool {
-        let known = worker.client().inner.routing.known();
-        known.is_some_and(|table| table.routing.cluster_version >= CLUSTER_VERSION_STEP_RATES)
-    }
-
     /// Replaces the worker's rates, from its open step on. A BSP step without a push or a call of this uses the definitions'.
     ///
     /// # Errors
-    /// INVALID for a rate that is not finite and positive. BSP jobs need cluster version 11, or their steps are refused.
+    /// INVALID for a rate that is not finite and positive.
     pub async fn set(worker: &mut Worker, rates: &[(&Table, f32)]) -> Result<(), Error> {
         if let Some((table, lr)) = rates.iter().find(|(_, lr)| !(lr.is_finite() && *lr > 0.0)) {
             let name = table.name();

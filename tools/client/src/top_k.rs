@@ -195,10 +195,6 @@ async fn attempt(
     let mut client = SearchServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let events = match tokio::time::timeout(inner.options.attempt_timeout, client.search_shard(request)).await
     {
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-            let message = format!("{address} runs a version without top-k: upgrade it");
-            return Err(ErrorDetail { kind: ErrorKind::Invalid.into(), message, ..Default::default() });
-        }
         Ok(events) => events.map_err(|status| detail_of(&status))?,
         Err(_) => return Err(passing(format!("{address}: no answer in time"))),
     };

@@ -18,7 +18,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use evershard_proto::failure::Action;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_ELASTIC_JOBS;
 use evershard_proto::v1::{
     Aggregation, ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, DataPass, ErrorKind,
     JoinJobReply, LeasePartitionReply, LeasePartitionRequest, LeaveJobRequest, PartitionProgress,
@@ -315,8 +314,7 @@ impl Worker {
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let inner = self.client.inner.clone();
-            let version = inner.routing.known().map(|table| table.routing.cluster_version);
-            if self.ending.is_none() && version >= Some(CLUSTER_VERSION_ELASTIC_JOBS) {
+            if self.ending.is_none() {
                 self.ending = Some(position.clone());
                 if contribution
                     .finish(&inner, self.arrival(&position, false))

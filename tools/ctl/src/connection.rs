@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use evershard::retry::{Attempt, Retries, Round};
 use evershard::services::{Asked, Services};
-use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::{ErrorDetail, ErrorKind, GetRoutingRequest, Routing};
 use evershard_security::{Channel, Connector};
 use futures_util::future::select_all;
@@ -90,8 +89,19 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Asks the endpoints, in turn and again, until one answers.
+    /// Asks the endpoints, in turn and again, until one answers. Refuses a cluster of an unsupported version.
     pub(crate) async fn open(global: &Global) -> Result<Self, CtlError> {
+        let connection = Self::connect(global, false).await?;
+        evershard::expect_supported(&connection.routing)?;
+        Ok(connection)
+    }
+
+    /// For the commands that an upgrade needs.
+    pub(crate) async fn open_at_any_version(global: &Global) -> Result<Self, CtlError> {
+        Self::connect(global, true).await
+    }
+
+    async fn connect(global: &Global, any_version: bool) -> Result<Self, CtlError> {
         let deadline = Instant::now() + global.timeout();
         let connector = global.connector();
         let endpoints = global
@@ -106,13 +116,9 @@ impl Connection {
             let connector = &connector;
             async move {
                 sleep(NEXT_ENDPOINT_AFTER * skipped as u32).await;
-                first(
-                    &endpoints,
-                    connector,
-                    (deadline, global.timeout),
-                    "return its routing table",
-                    routing_of,
-                )
+                first(&endpoints, connector, (deadline, global.timeout), "return its routing table", |node| {
+                    routing_of(node, any_version)
+                })
                 .await
             }
         };
@@ -135,7 +141,7 @@ impl Connection {
     /// acknowledged. Some commands must work during an outage, so it is no error if no leader answers.
     async fn catch_up(&mut self) -> Result<(), CtlError> {
         let asked = self.call_meta_leader("return its routing table", |node| async move {
-            node.admin().get_routing(GetRoutingRequest { confirmed: true }).await
+            node.admin().get_routing(GetRoutingRequest { confirmed: true, any_version: true }).await
         });
         // A short --timeout must leave time for the command itself.
         let patience = LEADER_WITHIN.min(self.deadline.saturating_duration_since(Instant::now()) / 4);
@@ -143,12 +149,6 @@ impl Connection {
             Ok(Ok((routing, _))) => self.adopt(routing),
             Ok(Err(_)) | Err(_) => Ok(()),
         }
-    }
-
-    /// Guards requests whose namespace an older server would ignore.
-    pub(crate) fn require_namespaces(&self) -> Result<(), CtlError> {
-        let version = self.routing.cluster_version;
-        if version < CLUSTER_VERSION_NAMESPACES { Err(CtlError::NoNamespaces { version }) } else { Ok(()) }
     }
 
     /// Every node, by its number.
@@ -235,8 +235,8 @@ impl Connection {
     }
 }
 
-async fn routing_of(node: Node) -> Result<Response<Routing>, Status> {
-    let routing = node.admin().get_routing(GetRoutingRequest::default()).await?;
+async fn routing_of(node: Node, any_version: bool) -> Result<Response<Routing>, Status> {
+    let routing = node.admin().get_routing(GetRoutingRequest { confirmed: false, any_version }).await?;
     if routing.get_ref().cluster_id.is_empty() { Err(not_initialized()) } else { Ok(routing) }
 }
 

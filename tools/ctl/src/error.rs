@@ -22,11 +22,6 @@ pub(crate) enum CtlError {
     /// A node answers, but no cluster was created.
     #[error("{address} runs but belongs to no cluster yet: {advice}")]
     NotInitialized { address: String, advice: String },
-    /// The cluster is too old for the command.
-    #[error(
-        "cluster version {version} has no namespaces: upgrade all nodes, then run `evershardctl cluster raise-version`"
-    )]
-    NoNamespaces { version: u32 },
     /// A node refused.
     #[error("{address} refused to {action}: {message}")]
     Refused { address: String, action: &'static str, message: String },
@@ -179,7 +174,6 @@ impl CtlError {
             | CtlError::NotFinite { .. }
             | CtlError::CopyChanged { .. }
             | CtlError::NotInitialized { .. }
-            | CtlError::NoNamespaces { .. }
             | CtlError::Refused { .. }
             | CtlError::Unknown { .. }
             | CtlError::BadReply { .. }

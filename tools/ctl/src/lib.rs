@@ -13,6 +13,7 @@ mod colour;
 mod commands;
 mod confirm;
 mod connection;
+mod duration;
 mod error;
 mod output;
 mod placement;

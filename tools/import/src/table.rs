@@ -219,12 +219,6 @@ impl Import {
         keys.find(|key| cell::hashed_id(cell::Cell::Text(key)) == Ok(id))
     }
 
-    /// Leaves out the optimizer state, and notes why.
-    pub fn skip_state(&mut self, reason: &str) {
-        self.options.weights_only = true;
-        self.notes.push(format!("the optimizer state is not imported: {reason}"));
-    }
-
     /// Whether the input has exported state for the table's optimizer.
     #[must_use]
     pub fn has_state_for(&self, table: &TableDefinition) -> bool {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use evershard_checkpoint::archive::{ArchiveError, GroupArchive, Segment, SegmentKind};
 use evershard_meta::state::{META_GROUP, is_gone, serving};
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::{ArchiveCheck, MetaState};
 use evershard_storage::log::GroupLog;
 use evershard_storage::mutants::Mutant;
@@ -42,8 +41,7 @@ impl Checked {
         if self.under != under {
             *self = Checked { under, ..Checked::default() };
         }
-        self.is_needed =
-            state.cluster_version >= CLUSTER_VERSION_IDENTITY && !Mutant::ArchiveNeverForks.is_on();
+        self.is_needed = !Mutant::ArchiveNeverForks.is_on();
         self.anywhere.retain(|group| !is_gone(state, *group));
         let mut all = serving(state).map(|group| group.group).chain([META_GROUP]);
         self.is_complete |= all.all(|group| self.anywhere.contains(&group));

@@ -5,7 +5,7 @@
 //! that it has are about to be deleted.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use evershard_checkpoint::archive::{ArchiveError, Entry, GroupArchive, SEGMENT_BYTES, Segment, SegmentKind};
 use evershard_checkpoint::target::{Target, TargetError};
@@ -13,6 +13,7 @@ use evershard_config::ServerConfig;
 use evershard_meta::MetaMachine;
 use evershard_meta::state::{META_GROUP, is_gone};
 use evershard_node::replica::{MetaReplica, MetaView, ShardReplica};
+use evershard_process::now_ms;
 use evershard_proto::shard_command::KIND_CUT;
 use evershard_proto::v1::MetaState;
 use evershard_raft::state_machine::{CommittedEntry, EntryContent};
@@ -65,11 +66,6 @@ enum Kind {
     /// With the entry that its archive begins after, once that is known.
     Shard(Option<u64>),
     Meta(Arc<MetaMachine>),
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The entry after which a shard's archive begins. `cut` is the earliest cut that the replica knows of.

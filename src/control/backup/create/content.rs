@@ -62,7 +62,7 @@ pub(super) fn content_of(
         created_ms: u64::try_from(created.as_millis()).unwrap_or(u64::MAX),
         state_ms: 0,
         archive: String::new(),
-        history: moment.history,
+        history: Some(moment.history),
         cluster: state.cluster_id.clone(),
         cluster_version: state.cluster_version,
         recovery_epoch: moment.recovery_epoch,

@@ -11,7 +11,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::{Content, History, ShardEntry};
@@ -22,9 +22,10 @@ use evershard_node::error::RequestError;
 use evershard_node::group::Proposer;
 use evershard_node::peer::{PeerClients, RecoveryEpoch};
 use evershard_node::replica::MetaView;
+use evershard_process::now_ms;
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_NAMESPACES, ShardCommand};
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
     CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ShardCut, WritePartRequest,
 };
@@ -80,7 +81,7 @@ pub(super) struct Moment {
     pub(super) times: Times,
     /// When the jobs stood still, in milliseconds since 1970.
     pub(super) at_ms: u64,
-    pub(super) history: Option<History>,
+    pub(super) history: History,
 }
 
 /// Why there was no moment.
@@ -238,8 +239,6 @@ impl Cutter {
         let checkpoint = super::repeated::cut_id(request);
         let recovery_epoch = self.recovery.get();
         let before = before.filter(|before| before.recovery_epoch == recovery_epoch);
-        // Older builds write all tables, and build upon what the entry says.
-        let chained = Some(scope).filter(|_| state.cluster_version >= CLUSTER_VERSION_NAMESPACES);
         let chains: Vec<_> =
             wanted.iter().map(|group| (*group, before.and_then(|it| chain_of(&state, it, group)))).collect();
         let merging = merging(&chains);
@@ -251,7 +250,7 @@ impl Cutter {
                 checkpoint,
                 url: request.url.clone(),
                 name: request.name.clone(),
-                namespace: chained.map(Scope::to_string).unwrap_or_default(),
+                namespace: scope.to_string(),
                 above: builds_upon(chain.as_ref(), Some(0)).unwrap_or(0),
                 merge: merged.and_then(merge_order).unwrap_or_default().into(),
                 parent: chain.as_ref().and_then(|chain| chain.ancestry().latest()),
@@ -284,7 +283,7 @@ impl Cutter {
         let arrived_at = Instant::now();
         let held_at = places(&held_state);
         let cut_deadline = arrived_at + CUT_WITHIN;
-        let cut = self.cut_all(chained, chains, &writers, checkpoint, term, cut_deadline).await;
+        let cut = self.cut_all(scope, chains, &writers, checkpoint, term, cut_deadline).await;
         let mut cuts = cut.map_err(|error| match error.kind() {
             // The replica that writes had not applied somebody else's base when it was asked.
             ErrorKind::Conflict if !Mutant::ForgottenIsFatal.is_on() => Missed::Forgotten,
@@ -316,14 +315,14 @@ impl Cutter {
         if !stood_still {
             return Err(Missed::Changed("a worker advanced, joined or left during the cut"));
         }
-        let at_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        let history = (held_state.cluster_version >= CLUSTER_VERSION_IDENTITY).then(|| History {
+        let at_ms = now_ms();
+        let history = History {
             date_ms: at_ms,
             cut: checkpoint,
             archive_fork: state.archive_fork,
             meta_index: self.view.applied_index(),
             horizon: horizon(&state),
-        });
+        };
         drop(held);
         let times = Times { wait_ms: millis(arrived_at - asked_at), hold_ms: millis(arrived_at.elapsed()) };
         tracing::debug!(
@@ -352,7 +351,7 @@ impl Cutter {
     /// Proposes the cuts, all at once, and answers when the last is committed.
     async fn cut_all(
         &self,
-        chained: Option<&Scope>,
+        scope: &Scope,
         chains: Vec<(&GroupPlacement, Option<ShardEntry>)>,
         writers: &[Writer],
         checkpoint: u64,
@@ -364,13 +363,12 @@ impl Cutter {
         let cut = |((group, chain), writer): ((&GroupPlacement, Option<ShardEntry>), &Writer)| {
             let placement = group.clone();
             let above = builds_upon(chain.as_ref(), writer.remembered());
-            let others = chained.and_then(|scope| {
-                self.chains.oldest_of_others((scope, &present), (group.group, term), writer.remembered())
-            });
+            let others =
+                self.chains.oldest_of_others((scope, &present), (group.group, term), writer.remembered());
             let command = ShardCommand::Cut {
                 checkpoint,
                 above: above.into_iter().chain(others).min().unwrap_or(0),
-                is_recorded: state.cluster_version >= CLUSTER_VERSION_IDENTITY,
+                is_recorded: true,
             };
             let node = writer.node();
             async move {

@@ -1,7 +1,6 @@
 //! The manifest of a replayed checkpoint: links of the old one and of the replay, jobs as all shards have them.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use evershard_checkpoint::archive::REPLAYED_SINCE;
 use evershard_checkpoint::manifest::{Content, History, JobEntry, Link, LinkKind, ShardEntry, StateEntry};
@@ -9,6 +8,7 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_meta::steps::sums_steps;
 use evershard_model::StepTable;
 use evershard_node::error::RequestError;
+use evershard_process::now_ms;
 use evershard_process::random_id;
 use evershard_proto::digest::Digest;
 use evershard_proto::namespace::Scope;
@@ -59,11 +59,6 @@ pub(super) fn expect_same_tables(
         }
     }
     Ok(())
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Replay {

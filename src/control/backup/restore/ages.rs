@@ -52,11 +52,6 @@ impl Ages {
         self.tables.get(&table).is_some_and(|(rules, _)| rules.is_ordered)
     }
 
-    /// Whether a restore without these ages would evict the table's rows early, or misread them.
-    pub(super) fn are_needed_for(&self, table: u32) -> bool {
-        self.tables.get(&table).is_some_and(|(rules, _)| rules.is_timed())
-    }
-
     /// For a shard that gets the table's rows with these keys. `jobs` has each restored job's old and new number.
     pub(super) fn of(&self, table: u32, keys: KeyRange, jobs: &[(u64, u64)]) -> Option<TableAge> {
         let overlaps = |source: &&Source| source.keys.start <= keys.end && keys.start <= source.keys.end;

@@ -6,7 +6,6 @@ use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::{JobKey, Target, note_branches};
 use evershard_meta::jobs;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_BRANCH_NOTES;
 use evershard_proto::v1::MetaState;
 
 use crate::backup::lineage::{descent_of, maker_of, origin_of};
@@ -33,7 +32,7 @@ pub(super) async fn note(
         let name = source.local(&stored)?.to_owned();
         Some((JobKey { name, id: job.id, cluster: content.cluster.clone() }, descent_of(job)))
     }));
-    if restored.is_empty() || state.cluster_version < CLUSTER_VERSION_BRANCH_NOTES {
+    if restored.is_empty() {
         return;
     }
     let error = match tokio::time::timeout(NOTE_WITHIN, Box::pin(note_branches(target, restored))).await {

@@ -4,7 +4,6 @@
 //! shares below cluster version 9.
 
 use evershard_node::error::RequestError;
-use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{GroupPlacement, MoveRows, NodeAddress, RestoreCheckpointEvent, RestoreProgress};
 use parking_lot::Mutex;
@@ -57,7 +56,7 @@ pub(super) async fn copy_tables(
 /// The nodes that can take a share. None if this node should do all.
 async fn helpers(context: &Context) -> Vec<NodeAddress> {
     let state = context.view.meta_state();
-    if state.cluster_version < CLUSTER_VERSION_LARGE_JOBS || state.nodes.len() == 1 {
+    if state.nodes.len() == 1 {
         return Vec::new();
     }
     let answering = context.filler.answering_nodes().await;

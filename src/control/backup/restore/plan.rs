@@ -3,21 +3,17 @@
 //! Not here: doing it (`restores`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 use evershard_checkpoint::manifest::{Ancestor, Content, Descent, Standing};
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_meta::state::serving;
 use evershard_meta::steps::sums_steps;
-use evershard_meta::{capacity, local_state, restore, streams};
+use evershard_meta::{capacity, local_state, restore};
 use evershard_model::KeyRange;
 use evershard_node::error::RequestError;
+use evershard_process::now_ms;
 use evershard_proto::digest::Digest;
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTING_SCHEDULES,
-    CLUSTER_VERSION_RUNS, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
-};
 use evershard_proto::v1::{
     BeginRestore, ErrorKind, JobData, JobDefinition, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob,
     MetaRestore, MetaState, MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan,
@@ -139,8 +135,7 @@ impl Plan {
             tables: self.tables()?,
             jobs: self.jobs(state)?,
             force: request.force,
-            keeps_replica_count: request.replicas == 0
-                && state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES,
+            keeps_replica_count: request.replicas == 0,
             nodes,
         };
         restore::check(state, &begin).map_err(|outcome| refused(&outcome))?;
@@ -180,16 +175,11 @@ impl Plan {
     }
 
     pub(super) fn jobs(&self, state: &MetaState) -> Result<Vec<MetaJob>, RequestError> {
-        let at_unix_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let at_unix_ms = now_ms();
         let job = |job: &evershard_checkpoint::manifest::JobEntry| {
-            let mut definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
-            let has_runs = state.cluster_version >= CLUSTER_VERSION_RUNS;
-            if definition.retention.take_if(|_| !has_runs).is_some() {
-                // By itself, `keep_last` would delete what the other rules have kept.
-                definition.checkpoints.iter_mut().for_each(|schedule| schedule.keep_last = 0);
-            }
+            let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
             let ancestors = Descent::of(job).continued(Ancestor::of(job, self.content.rank().state_ms));
-            let ancestors = ancestors.into_iter().filter(|_| has_runs && job.id != 0).map(Into::into);
+            let ancestors = ancestors.into_iter().filter(|_| job.id != 0).map(Into::into);
             let ranks = job.workers.last().map_or(0, |worker| worker.rank as usize + 1);
             if ranks != job.workers.len() {
                 return Err(corrupt(&job.name, &"a rank is missing"));
@@ -209,39 +199,21 @@ impl Plan {
             let step = if sums_steps(&definition) { job.step } else { 0 };
             let workers = job.workers.iter().map(worker).collect();
             let data = self.job_data.get(&job.data).cloned();
-            let mut data = data.transpose().map_err(|error| corrupt(&job.name, &error))?;
-            if let Some(data) = &mut data {
-                streams::fit_to_version(data, state.cluster_version);
-                let most = streams::partitions_max(state.cluster_version);
-                if data.open.len() + data.forgotten.len() > most {
-                    let what = format!(
-                        "job {:?} has more than {most} partitions: run `evershardctl cluster raise-version` first",
-                        job.name
-                    );
-                    return Err(RequestError::new(ErrorKind::Invalid, what));
-                }
-            }
+            let data = data.transpose().map_err(|error| corrupt(&job.name, &error))?;
             let LocalStates { states: local_states } =
                 prost::Message::decode(&job.local_states[..]).map_err(|error| corrupt(&job.name, &error))?;
             local_states.iter().try_for_each(local_state::check).map_err(|what| corrupt(&job.name, &what))?;
-            let rollback = (state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS)
-                .then_some(Rollback { step: job.step, at_unix_ms });
-            let lineage = (state.cluster_version >= CLUSTER_VERSION_SAFE_BACKUPS).then(|| JobLineage {
+            let rollback = Some(Rollback { step: job.step, at_unix_ms });
+            let lineage = Some(JobLineage {
                 first_cluster: self.content.first_cluster_of(job).to_owned(),
                 state_ms: self.content.rank().state_ms,
                 ancestors: ancestors.collect(),
             });
             let schedule = definition.checkpoints.as_ref();
-            let schedule_progress =
-                schedule.filter(|_| state.cluster_version >= CLUSTER_VERSION_RESTING_SCHEDULES).map(|it| {
-                    let is_inherited = maker_of(&self.content) != origin_of(state);
-                    ScheduleProgress {
-                        url: it.url.clone(),
-                        step: job.step,
-                        is_inherited,
-                        ..Default::default()
-                    }
-                });
+            let schedule_progress = schedule.map(|it| {
+                let is_inherited = maker_of(&self.content) != origin_of(state);
+                ScheduleProgress { url: it.url.clone(), step: job.step, is_inherited, ..Default::default() }
+            });
             let definition = Some(definition);
             Ok(MetaJob {
                 schedule_progress,
@@ -252,7 +224,7 @@ impl Plan {
                 local_states,
                 rollback,
                 lineage,
-                id: if state.cluster_version >= CLUSTER_VERSION_IDENTITY { job.id } else { 0 },
+                id: job.id,
                 ..MetaJob::default()
             })
         };

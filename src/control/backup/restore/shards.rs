@@ -9,7 +9,7 @@ use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
 use evershard_proto::limits::JOBS_MAX;
 use evershard_proto::push_body::PushBodyBuilder;
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaJob, TableAge, TableAges, TableDescription};
 use futures_util::future::try_join_all;
@@ -73,9 +73,6 @@ impl Shards<'_> {
         &self,
         ages_of: impl Fn(&GroupPlacement) -> Vec<TableAge>,
     ) -> Result<(), RequestError> {
-        if self.view.meta_state().cluster_version < CLUSTER_VERSION_EXACT_COPIES {
-            return Ok(());
-        }
         let ages = self.groups.iter().map(|group| (group.group, ages_of(group)));
         let told = ages.filter(|(_, tables)| !tables.is_empty()).map(|(group, tables)| async move {
             for tables in tables.chunks(AGES_PER_ENTRY) {

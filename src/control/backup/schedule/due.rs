@@ -5,8 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::Need;
 use evershard_meta::{cluster_schedule, jobs, local_state, schedule_progress, steps};
-use evershard_proto::shard_command::{CLUSTER_VERSION_RESTING_SCHEDULES, CLUSTER_VERSION_RUNS};
-use evershard_proto::v1::{CheckpointSchedule, MetaJob, MetaState, ScheduleProgress, WorkerState};
+use evershard_proto::v1::{CheckpointSchedule, MetaJob, ScheduleProgress, WorkerState};
 use evershard_storage::mutants::Mutant;
 
 /// The last checkpoint of a job's schedule. By default there is none.
@@ -20,7 +19,7 @@ pub(super) struct Last {
     created_ms: u64,
     /// This cluster made it.
     is_own: bool,
-    /// The job's latest restore then. Only if this cluster made it, from cluster version 12 on.
+    /// The job's latest restore then. Only if this cluster made it, and the manifest records that.
     restore: Option<u64>,
 }
 
@@ -35,7 +34,7 @@ impl Last {
         let age = now.saturating_sub(Duration::from_millis(content.created_ms));
         let entry = content.jobs.iter().find(|entry| entry.name == job);
         let step = entry.map_or(0, |entry| entry.step);
-        let is_recorded = is_own && content.cluster_version >= CLUSTER_VERSION_RUNS;
+        let is_recorded = is_own && content.records_restores();
         let restore = entry.filter(|entry| is_recorded && entry.id != 0).map(|entry| entry.restore);
         let (name, created_ms) = (content.name.to_string(), content.created_ms);
         // An age above the machine's uptime may not fit an `Instant`. The next one is then due.
@@ -82,8 +81,8 @@ fn is_restored_since(saved: Option<u64>, job: &MetaJob) -> bool {
 }
 
 /// Whether the meta group records the progress of this job's schedule.
-pub(super) fn is_recorded(state: &MetaState, job: &MetaJob) -> bool {
-    job.number != cluster_schedule::NUMBER && state.cluster_version >= CLUSTER_VERSION_RESTING_SCHEDULES
+pub(super) fn is_recorded(job: &MetaJob) -> bool {
+    job.number != cluster_schedule::NUMBER
 }
 
 /// Steps that all of its workers have done. The whole cluster has always advanced.
@@ -103,13 +102,13 @@ fn is_unsaved(schedule: &CheckpointSchedule, saved: u64, steps: u64, is_late: bo
 }
 
 /// A schedule runs while its job has a live worker, or steps that it is going to save. Otherwise it rests.
-pub(super) fn need_of(state: &MetaState, job: &MetaJob, schedule: &CheckpointSchedule) -> Need {
+pub(super) fn need_of(job: &MetaJob, schedule: &CheckpointSchedule) -> Need {
     let progress = schedule_progress::of(job);
     let saved = progress.map_or(0, |progress| progress.step);
     let is_due = is_unsaved(schedule, saved, steps_of(job), true)
         || is_restored_since(progress.and_then(|it| it.restore), job);
     Need {
-        runs: !is_recorded(state, job)
+        runs: !is_recorded(job)
             || job.workers.iter().any(|worker| worker.state() == WorkerState::Live)
             || (is_due && !local_state::is_stranded(job))
             || Mutant::IdleCopyHoldsLease.is_on(),
@@ -149,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_stopped_job_rests_once_its_schedule_has_nothing_left_to_save() {
-        let runs = |version, schedule: CheckpointSchedule, worker: WorkerState, url: &str, saved| {
+        let runs = |schedule: CheckpointSchedule, worker: WorkerState, url: &str, saved| {
             let job = MetaJob {
                 number: 1,
                 definition: Some(JobDefinition {
@@ -166,13 +165,12 @@ mod tests {
                 }),
                 ..MetaJob::default()
             };
-            need_of(&MetaState { cluster_version: version, ..Default::default() }, &job, &schedule).runs
+            need_of(&job, &schedule).runs
         };
-        let stopped = |schedule, saved| runs(11, schedule, WorkerState::Done, "file:///a", saved);
+        let stopped = |schedule, saved| runs(schedule, WorkerState::Done, "file:///a", saved);
         assert!(stopped(schedule(0, 100), 99) && !stopped(schedule(0, 100), 100));
         assert!(stopped(schedule(1000, 0), 149) && !stopped(schedule(1000, 0), 150));
-        assert!(runs(11, schedule(0, 100), WorkerState::Live, "file:///a", 150));
-        assert!(runs(11, schedule(0, 100), WorkerState::Done, "file:///former", 150));
-        assert!(runs(10, schedule(0, 100), WorkerState::Done, "file:///a", 150));
+        assert!(runs(schedule(0, 100), WorkerState::Live, "file:///a", 150));
+        assert!(runs(schedule(0, 100), WorkerState::Done, "file:///former", 150));
     }
 }

@@ -17,7 +17,6 @@ use evershard_checkpoint::target::{LEASE_RENEWED_EVERY, Lease, Need, Standing};
 use evershard_config::ServerConfig;
 use evershard_meta::cluster_schedule;
 use evershard_node::replica::MetaView;
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTING_SCHEDULES};
 use evershard_proto::v1::{CheckpointSchedule, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
 use parking_lot::Mutex;
@@ -71,28 +70,15 @@ pub(crate) struct Leases {
 /// Names a job in every cluster that it is restored to.
 fn key_of(state: &MetaState, job: &MetaJob) -> String {
     if job.number == cluster_schedule::NUMBER {
-        return format!("{}/{}", claimant(state), name_of(job));
+        return format!("{}/{}", origin_of(state), name_of(job));
     }
     let first_cluster = job.lineage.as_ref().map_or(&state.cluster_id, |lineage| &lineage.first_cluster);
     if job.id == 0 { format!("{first_cluster}/{}", name_of(job)) } else { format!("{:016x}", job.id) }
 }
 
-/// The cluster's name in its claims.
-fn claimant(state: &MetaState) -> String {
-    if is_rewritten(state) { state.cluster_id.clone() } else { origin_of(state) }
-}
-
-fn is_rewritten(state: &MetaState) -> bool {
-    state.cluster_version < CLUSTER_VERSION_RESTING_SCHEDULES
-}
-
 fn url_of(job: &MetaJob, schedule: &CheckpointSchedule) -> String {
     let (scope, url) = lane_of(job, schedule);
     scope.location(url.trim_end_matches('/'))
-}
-
-fn needs_leases(state: &MetaState) -> bool {
-    state.cluster_version >= CLUSTER_VERSION_IDENTITY && !Mutant::ScheduleWithoutLease.is_on()
 }
 
 impl Leases {
@@ -106,7 +92,7 @@ impl Leases {
         if job.paused_url == schedule.url {
             return Err(Obstacle::Paused("this cluster is a clone, and the target is its original's".into()));
         }
-        if !needs_leases(&state) {
+        if Mutant::ScheduleWithoutLease.is_on() {
             return Ok(Vec::new());
         }
         let (places, key) = (self.places.lock(), key_of(&state, job));
@@ -131,10 +117,10 @@ impl Leases {
     /// Takes and releases leases as the jobs and their schedules change. Called on the meta leader.
     pub(super) fn follow(self: &Arc<Self>, state: &MetaState) {
         let mut wanted: HashMap<String, Needs> = HashMap::new();
-        for (job, schedule) in
-            scheduled(state).filter(|(job, it)| needs_leases(state) && job.paused_url != it.url)
+        for (job, schedule) in scheduled(state)
+            .filter(|(job, it)| !Mutant::ScheduleWithoutLease.is_on() && job.paused_url != it.url)
         {
-            let need = need_of(state, job, schedule);
+            let need = need_of(job, schedule);
             if need.runs || need.owns {
                 wanted.entry(url_of(job, schedule)).or_default().insert(key_of(state, job), need);
             }
@@ -202,8 +188,8 @@ impl Leases {
     ) -> Result<BTreeMap<String, Standing>, String> {
         let state = self.view.meta_state();
         let renewed = async {
-            // Raising the cluster version changes the name.
-            if let Some(former) = lease.take_if(|lease| lease.cluster() != claimant(&state)) {
+            // A restore of the whole cluster can change the name.
+            if let Some(former) = lease.take_if(|lease| lease.cluster() != origin_of(&state)) {
                 former.release(false).await.map_err(|error| error.to_string())?;
             }
             let lease = match lease {
@@ -214,7 +200,7 @@ impl Leases {
                         false => open_target(&self.config, url).await,
                     };
                     let target = target.map_err(|error| error.to_string())?;
-                    lease.insert(Lease::new(target, claimant(&state), is_rewritten(&state)))
+                    lease.insert(Lease::new(target, origin_of(&state)))
                 }
             };
             lease.renew(needs).await.map_err(|error| error.to_string())

@@ -8,12 +8,9 @@ use evershard_checkpoint::manifest::Content;
 use evershard_config::ServerConfig;
 use evershard_meta::jobs;
 use evershard_node::error::RequestError;
-use evershard_node::group::{Proposer, VersionGate};
+use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_BRANCH_NOTES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RUNS,
-};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     ClusterScheduleRequest, ErrorKind, JobDefinition, JobDescription, MetaJob, RestoreCheckpointRequest,
@@ -35,7 +32,6 @@ pub struct ScheduleRequests {
     config: Arc<ServerConfig>,
     view: Arc<MetaView>,
     proposer: Arc<Proposer>,
-    versions: Arc<VersionGate>,
     scheduler: Arc<CheckpointScheduler>,
     histories: Arc<Histories>,
 }
@@ -54,19 +50,17 @@ impl ScheduleRequests {
                 self.scheduler.check_target("the cluster", &Scope::all(), &new).await?;
             }
             let deadline = Instant::now() + RECORD_WITHIN;
-            let (version, command) = match request.retention {
-                None => (CLUSTER_VERSION_IDENTITY, Command::SetClusterSchedule(new)),
+            let command = match request.retention {
+                None => Command::SetClusterSchedule(new),
                 retention => {
                     let new = JobDefinition { checkpoints: Some(new), retention, ..Default::default() };
-                    (CLUSTER_VERSION_RUNS, Command::SetClusterRetention(new))
+                    Command::SetClusterRetention(new)
                 }
             };
-            self.versions.require_cluster_version(version, deadline).await?;
             self.proposer.propose_meta(command, deadline).await?;
         }
         if let Some(is_on) = request.archive_for_schedules {
             let deadline = Instant::now() + RECORD_WITHIN;
-            self.versions.require_cluster_version(CLUSTER_VERSION_BRANCH_NOTES, deadline).await?;
             self.proposer.propose_meta(Command::SetArchiveForSchedules(is_on), deadline).await?;
         }
         let state = self.view.meta_state();

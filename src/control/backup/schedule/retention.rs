@@ -1,7 +1,6 @@
 //! Which checkpoints are a schedule's own, and removing those that its rules do not keep.
 
 use std::ops::ControlFlow;
-use std::time::UNIX_EPOCH;
 
 use evershard_checkpoint::manifest::{Content, JobEntry};
 use evershard_checkpoint::name::CheckpointName;
@@ -9,6 +8,7 @@ pub(crate) use evershard_checkpoint::prune::SCHEDULED_BY;
 use evershard_checkpoint::prune::{self, FilesLeft, Keep, Summary};
 use evershard_checkpoint::target::{Target, TargetError};
 use evershard_meta::{cluster_schedule, schedule_progress};
+use evershard_process::now_ms;
 use evershard_proto::v1::{JobLineage, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
 
@@ -154,7 +154,7 @@ impl Owner {
         }
         own.sort_by_key(|one| (Some(&one.name) == latest.as_ref(), one.rank));
         own.reverse();
-        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let now_ms = now_ms();
         let older = match removal {
             Removal::Older(keep) => prune::choose(&own, keep, now_ms).removed,
             Removal::Copies => prune::surplus_copies(&own),

@@ -19,7 +19,6 @@ use evershard_node::group::{Proposer, expect_job_room};
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::limits::{END_CAUSE_BYTES_MAX, JOB_STATE_BYTES_MAX};
-use evershard_proto::shard_command::CLUSTER_VERSION_RUNS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     JobHistory, JobMark, MetaJob, MetaState, RecordHistory, WorkerIdentity, WorkerReport,
@@ -136,7 +135,6 @@ impl Histories {
             let now = entry.ledger.booked().as_of_ms;
             let is_old = entry.ledger.is_running() && now.saturating_sub(entry.stored.1) >= STORE_EVERY_MS;
             if (entry.ledger.has_news || is_old || entry.stored.0 != job.history)
-                && state.cluster_version >= CLUSTER_VERSION_RUNS
                 && due.len() < STORED_AT_ONCE
                 && is_shown(job)
                 // Histories must not take the room of cursors and partitions.

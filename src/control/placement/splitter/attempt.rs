@@ -25,7 +25,6 @@ use evershard_model::SessionTable;
 use evershard_node::error::RequestError;
 use evershard_node::group::Proposer;
 use evershard_node::replica::{MetaView, ShardReplica};
-use evershard_proto::shard_command::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{FinishedSplit, RefusedPush, SessionOutcome};
@@ -173,9 +172,7 @@ impl Attempt<'_> {
     /// Returns whether it has scanned the shard.
     async fn find_recent(&mut self) -> Result<bool, RequestError> {
         let (machine, scan) = (Arc::clone(&self.parent.machine), self.halves.low());
-        if self.view.meta_state().cluster_version < CLUSTER_VERSION_WHOLE_JOBS
-            || machine.remembered_above().is_none()
-        {
+        if machine.remembered_above().is_none() {
             return Ok(false);
         }
         let stop = CancellationToken::new();

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use evershard_model::{CommandOutcome, KeyRange, SessionTable};
 use evershard_node::error::RequestError;
 use evershard_node::group::Proposer;
-use evershard_proto::shard_command::{CLUSTER_VERSION_EXACT_COPIES, ShardCommand};
+use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::split_entry::Step;
-use evershard_proto::v1::{ErrorKind, MetaState, SplitMarks, SplitRows, SplitState};
+use evershard_proto::v1::{ErrorKind, SplitMarks, SplitRows, SplitState};
 use evershard_shard::Round;
 use evershard_shard::state::{ChangedKeys, ShardMetadata};
 use futures_util::future::try_join_all;
@@ -33,17 +33,11 @@ pub(super) struct Halves<'a> {
     /// The groups to fill. The first names the attempt.
     halves: Vec<(u64, KeyRange)>,
     pub(super) round: u64,
-    keeps_ages: bool,
 }
 
 impl<'a> Halves<'a> {
-    pub(super) fn new(proposer: &'a Proposer, state: &MetaState, halves: Vec<(u64, KeyRange)>) -> Self {
-        Halves {
-            proposer,
-            halves,
-            round: 0,
-            keeps_ages: state.cluster_version >= CLUSTER_VERSION_EXACT_COPIES,
-        }
+    pub(super) fn new(proposer: &'a Proposer, halves: Vec<(u64, KeyRange)>) -> Self {
+        Halves { proposer, halves, round: 0 }
     }
 
     pub(super) fn low(&self) -> u64 {
@@ -79,7 +73,7 @@ impl<'a> Halves<'a> {
         let steps = state.steps.clone().with_prepared(Default::default());
         let entry = SplitState {
             round,
-            keeps_ages: self.keeps_ages,
+            keeps_ages: true,
             small_state: ShardMetadata { sessions, steps, ..state.clone() }.encode(),
         };
         try_join_all((0..self.halves.len()).map(|half| self.to_half(half, Step::State(entry.clone())))).await

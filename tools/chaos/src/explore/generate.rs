@@ -3,9 +3,7 @@
 //! Each history uses a small random subset of the kinds, so that the same few meet often and in many orders (swarm
 //! testing: Groce et al., ISSTA 2012). Given the coverage so far, most steps instead aim at pairs that have not met.
 
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
-};
+use evershard_proto::cluster_version::CLUSTER_VERSION_MIN;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
@@ -19,7 +17,7 @@ use super::pairs::Pairs;
 /// The share of steps that aim at an uncovered pair, if there is one within reach.
 const AIMED: f64 = 0.75;
 const NAMESPACED: f64 = 0.3;
-/// The share of clusters that start at an older version.
+/// The share of clusters that start at the lowest version that a node serves, and are raised during their history.
 const OLD_VERSION: f64 = 0.2;
 /// A cluster with this many shards is slow, so its histories are short.
 const WIDE_SHARDS: u32 = 128;
@@ -120,11 +118,7 @@ pub(super) fn age(history: &mut History, kinds: &[&'static Kind]) {
     history.setup.age = Some(Age {
         // The limits of f32, i32 and u32.
         clock: of(random, &[1 << 24, 1 << 31, 1 << 32, 1 << 32]) - of(random, &[1, 2]),
-        // Older versions count stopped jobs toward the limit of 256.
-        stopped_jobs: of(
-            random,
-            if history.setup.cluster_version.is_some() { &[40] } else { &[40, 40, 300] },
-        ),
+        stopped_jobs: of(random, &[40, 40, 300]),
         stream_files: of(random, &[200, 200, 2000]),
         checkpoints: of(random, &[20, 20, 100]),
     });
@@ -214,10 +208,8 @@ fn draw_setup(random: &mut StdRng, is_compact: bool) -> Setup {
         lease_seconds: of(random, &[2, 4, 6]),
         waits_for_dead_workers: random.random_bool(0.4),
         is_compact,
-        cluster_version: is_old.then(|| {
-            of(random, &[CLUSTER_VERSION_WHOLE_JOBS, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_IDENTITY])
-        }),
-        has_bf16_sums: !is_old && random.random_ratio(1, 3),
+        cluster_version: is_old.then_some(CLUSTER_VERSION_MIN),
+        has_bf16_sums: random.random_ratio(1, 3),
         scarcity,
         whole_job_steps: 0,
         age: None,

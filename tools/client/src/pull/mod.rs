@@ -12,7 +12,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use evershard_proto::limits::PULL_PART_BYTES;
 use evershard_proto::precision::Precision;
-use evershard_proto::shard_command::CLUSTER_VERSION_LARGE_JOBS;
 use evershard_proto::v1::{Consistency, ErrorKind, PullReply, StepIdentity, WorkerIdentity};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -182,8 +181,7 @@ async fn pull_once(
     let (since, mut taken) = (Instant::now(), 0);
     let routing = inner.routing.table(*deadline).await?;
     // Followers are chosen shard by shard.
-    let shares_requests = routing.routing.cluster_version >= CLUSTER_VERSION_LARGE_JOBS
-        && matches!(terms.consistency, Consistency::Leader | Consistency::Linearizable);
+    let shares_requests = matches!(terms.consistency, Consistency::Leader | Consistency::Linearizable);
     let (mut cutter, mut batches) =
         (Cutter::new(&routing, shares_requests), Vec::with_capacity(wanted.len()));
     for (position, &Wanted { table, name, dim, ids, newer_than, .. }) in wanted.iter().enumerate() {

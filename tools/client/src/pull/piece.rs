@@ -4,7 +4,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use evershard_proto::limits::{PULL_PART_BYTES, PULL_SECTIONS_MAX};
 use evershard_proto::precision::Precision;
-use evershard_proto::v1::{PullReply, PullRequest, ShardPull, ShardRows, StepIdentity};
+use evershard_proto::v1::{ShardPull, ShardRows, StepIdentity};
 
 use crate::batch::Batch;
 use crate::routing_cache::RoutingTable;
@@ -133,26 +133,6 @@ impl Piece {
         }
     }
 
-    /// The request that every release understands, if the piece has only one section and counts no step.
-    pub(super) fn plain_request(&self, marking: Marking) -> Option<PullRequest> {
-        let [Section { table, newer_than, .. }] = self.sections[..] else { return None };
-        if marking.counted_step.is_some() {
-            return None;
-        }
-        let (newer_than, changed_since) =
-            if marking.absent_is_newer { (0, newer_than) } else { (newer_than, 0) };
-        Some(PullRequest {
-            group: self.group,
-            table,
-            keys: self.keys.clone(),
-            want_exists: marking.want_exists,
-            accepts_half: true,
-            newer_than,
-            changed_since,
-            ..PullRequest::default()
-        })
-    }
-
     /// Checks that an answer has the rows and marks that were asked for, and arrived intact.
     pub(super) fn check(&self, answer: ShardRows, marking: Marking) -> Result<Answer, String> {
         let (keys, marks) = (self.distinct.len(), answer.marks.len());
@@ -218,13 +198,6 @@ pub(super) struct Run<'a> {
     pub(super) is_partial: bool,
     pub(super) precision: Precision,
     pub(super) rows: &'a [u8],
-}
-
-/// The reply to a [`Piece::plain_request`], in the general form.
-pub(super) fn of_plain_reply(reply: PullReply, marking: Marking) -> ShardRows {
-    let PullReply { index, rows, exists, rows_crc32, changed, encoding } = reply;
-    let marks = if marking.want_exists { exists } else { changed };
-    ShardRows { index, rows, rows_crc32, marks, encodings: vec![encoding], ..ShardRows::default() }
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@ use std::time::Instant;
 use evershard_proto::limits::{PULL_REPLY_BYTES_MAX, PULL_SECTIONS_MAX, PULL_SHARDS_MAX};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{PullAfterStepRequest, PullManyRequest, PullRequest, ShardPull};
+use evershard_proto::v1::{PullAfterStepRequest, PullManyRequest, ShardPull};
 use futures_util::future::try_join_all;
 
 use super::AfterStep;
-use super::piece::{Answer, Marking, Piece, of_plain_reply};
+use super::piece::{Answer, Marking, Piece};
 use crate::Error;
 use crate::context::Inner;
 use crate::group_call::{GroupCall, To};
@@ -118,17 +118,13 @@ impl Asking<'_> {
     }
 
     async fn ask_shard(self, piece: Piece) -> Result<(Piece, Answer), Error> {
-        let Asking { inner, terms, marking, deadline, after_step } = self;
+        let Asking { inner, terms, marking, deadline, .. } = self;
         let request = |asked: AskedTerms| {
             let AskedTerms { consistency, max_staleness_ms, min_index } = asked;
-            if let Some(plain) = piece.plain_request(marking).filter(|_| after_step.is_none()) {
-                return Request::Pull(PullRequest { consistency, max_staleness_ms, min_index, ..plain });
-            }
             let shard = ShardPull { consistency, max_staleness_ms, min_index, ..piece.request(marking) };
             self.request(vec![shard])
         };
         let take = |reply| match reply {
-            Reply::Pull(reply) => piece.check(of_plain_reply(reply, marking), marking),
             Reply::PullMany(mut reply) if reply.shards.len() == 1 => {
                 piece.check(reply.shards.remove(0), marking)
             }

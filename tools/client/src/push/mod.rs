@@ -146,7 +146,7 @@ async fn stream(
             tokio::task::yield_now().await;
             unsent_bytes = 0;
         }
-        let message = packing::pack_part(content, &batch, part, routing, options.lr, &mut found)?;
+        let message = packing::pack_part(content, &batch, part, options.lr, &mut found)?;
         (unsent_bytes, last_node) = (unsent_bytes + message.builder.len(), node);
         send(inner, handle, message, options.clock, None, deadline).await?;
     }

@@ -17,7 +17,7 @@ use std::panic::resume_unwind;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, PUSH_TABLES_MAX};
 use evershard_proto::push_body::{
-    CLUSTER_VERSION_IDS, Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
+    Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
 };
 use evershard_proto::v1::NonFinitePolicy;
 
@@ -60,13 +60,11 @@ impl Packed {
         encoder: &mut RowEncoder<'_, '_>,
         batch: &Batch,
         mut part: Part,
-        routing: &RoutingTable,
         lr: Option<f32>,
     ) -> Result<(), Error> {
         let all_ids = encoder.content.ids;
         let id_of = |d: u32| all_ids[batch.first_row(d)];
-        let has_ids = routing.routing.cluster_version >= CLUSTER_VERSION_IDS
-            && encoder.content.operation != Operation::Replace;
+        let has_ids = encoder.content.operation != Operation::Replace;
         let ids = if has_ids { id_order::in_order(&mut part.distinct, id_of) } else { None };
         fill(&mut self.builder, encoder, batch, (&part.distinct, ids.as_deref()), lr)?;
         self.ids.extend(part.distinct.iter().map(|d| id_of(*d)));
@@ -121,7 +119,7 @@ pub(super) fn pack(
                 messages.len() - 1
             });
             let mut encoder = RowEncoder { content, residuals, left_out: &mut left_out, found: &mut *found };
-            messages[at].add(&mut encoder, &batch, part, routing, lr)?;
+            messages[at].add(&mut encoder, &batch, part, lr)?;
         }
     }
     // Nothing can be refused here any more.
@@ -177,13 +175,12 @@ pub(super) fn pack_part(
     content: &Content<'_>,
     batch: &Batch,
     part: Part,
-    routing: &RoutingTable,
     lr: Option<f32>,
     found: &mut Found,
 ) -> Result<Packed, Error> {
     let mut message = Packed::new(part.group, section_bytes(content, &part));
     let mut encoder = RowEncoder { content, residuals: &Residuals::new(0), left_out: &mut Vec::new(), found };
-    message.add(&mut encoder, batch, part, routing, lr)?;
+    message.add(&mut encoder, batch, part, lr)?;
     Ok(message)
 }
 

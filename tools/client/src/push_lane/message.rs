@@ -124,9 +124,7 @@ impl Message {
     /// Hands the rows of a combined reply to the caller, and returns the reply to the push alone.
     pub(super) fn deliver_rows(&mut self, reply: Reply) -> Reply {
         let Reply::PushPull(PushPullReply { pull, push: Some(push) }) = reply else { return reply };
-        // An older server reads the rows before the push.
-        let updated = pull.filter(|pull| pull.index >= push.applied_index);
-        if let Some((read, rows)) = self.read_back.take().zip(updated) {
+        if let Some((read, rows)) = self.read_back.take().zip(pull) {
             let _ = read.rows.send(rows);
         }
         Reply::Push(push)

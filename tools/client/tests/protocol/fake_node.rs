@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard::{Client, ClientOptions, ErrorKind, PushHandle, PushOptions, Table, definition};
+use evershard_proto::cluster_version::CLUSTER_VERSION_MIN;
 use evershard_proto::key::id_of;
 use evershard_proto::push_body::PushBody;
 use evershard_proto::v1::admin_service_server::{AdminService, AdminServiceServer};
@@ -73,13 +74,15 @@ impl State {
     }
 
     /// Rows of zeros of dim 1, or a refusal.
-    fn pull(&self, pull: &PullRequest) -> Reply {
+    fn pull(&self, pull: &ShardPull) -> Reply {
         if let Some(refusal) = self.refusal() {
             return Reply::Error(refusal);
         }
         let rows = Bytes::from(vec![0; pull.keys.len() / 8 * 4]);
         let rows_crc32 = crc32fast::hash(&rows);
-        Reply::Pull(PullReply { index: 1, rows, rows_crc32, ..PullReply::default() })
+        let encodings = vec![0; pull.tables.len()];
+        let shards = vec![ShardRows { index: 1, rows, rows_crc32, encodings, ..ShardRows::default() }];
+        Reply::PullMany(PullManyReply { shards })
     }
 }
 
@@ -197,7 +200,14 @@ pub(crate) fn routing(nodes: &[&FakeNode], leader: u64) -> Routing {
         ..Default::default()
     };
     let nodes = numbers.zip(nodes).map(describe).collect();
-    Routing { cluster_id: "fake".into(), version: 1, nodes, shards: vec![shard], ..Default::default() }
+    Routing {
+        cluster_id: "fake".into(),
+        version: 1,
+        cluster_version: CLUSTER_VERSION_MIN,
+        nodes,
+        shards: vec![shard],
+        ..Default::default()
+    }
 }
 
 /// A client's table at the node(s) that say `routing` of themselves.
@@ -241,8 +251,9 @@ impl ParameterService for Service {
             while let Ok(Some(request)) = requests.message().await {
                 let push = match request.request {
                     Some(Asked::Push(push)) => push,
-                    Some(Asked::Pull(pull)) => {
-                        let reply = ExchangeReply { id: request.id, reply: Some(state.pull(&pull)) };
+                    Some(Asked::PullMany(pull)) => {
+                        let reply =
+                            ExchangeReply { id: request.id, reply: Some(state.pull(&pull.shards[0])) };
                         let _ = replies.send(Ok(reply));
                         continue;
                     }

@@ -61,7 +61,6 @@ pub(crate) fn parse_name(text: &str) -> Result<Scope, InvalidNamespace> {
 
 pub(crate) async fn run(global: &Global, command: &NamespaceCommand) -> Result<ExitCode, CtlError> {
     let connection = Connection::open(global).await?;
-    connection.require_namespaces()?;
     let listed = connection.call_meta_leader("list the namespaces", |node| async move {
         node.namespaces().list_namespaces(ListNamespacesRequest {}).await
     });

@@ -113,13 +113,11 @@ fn a_late_seek_does_not_undo_a_later_one() {
 }
 
 #[test]
-fn limits_hold_to_the_byte_before_and_after_an_upgrade() {
+fn limits_hold_to_the_byte() {
     let edges = ["dim", "message-rows", "table-name", "top-k", "cursor", "partition-name"];
     let probes =
         |excess: i32| edges.map(|edge| step(0, json!({"near-limit": {"edge": edge, "excess": excess}})));
-    let mut history =
-        history(SEED, 3, 1, &[&probes(0)[..], &[step(0, json!("raise-version"))], &probes(1)].concat());
-    history["setup"]["cluster_version"] = json!(8);
+    let history = history(SEED, 3, 1, &[probes(0), probes(1)].concat());
     assert_eq!(Run::of(&history).expect_valid()["operations"]["near-limit"], 12);
 }
 

@@ -124,10 +124,9 @@ impl Rows {
     }
 
     /// Checks the update counts of a resolved state, by id. They `may_stall` at the limit until cluster version 10.
-    pub(crate) fn check_updates(&self, counts: &BTreeMap<u64, u64>, may_stall: bool) -> Result<(), String> {
+    pub(crate) fn check_updates(&self, counts: &BTreeMap<u64, u64>) -> Result<(), String> {
         let stands_for = |count: u64, updates: u64| {
-            let least = if may_stall { updates.min(UPDATES_MAX) } else { updates };
-            (least..=updates).any(|all| count == if all > UPDATES_MAX { all - (1 << 31) } else { all })
+            count == if updates > UPDATES_MAX { updates - (1 << 31) } else { updates }
         };
         let wrong = self.rows.iter().filter_map(|(id, candidates)| {
             let possible: Vec<u64> = candidates.iter().map(|one| one.row?.updates).collect::<Option<_>>()?;

@@ -156,7 +156,6 @@ fn an_update_count_neither_stalls_nor_returns_to_zero() {
     rows.begin_at(2, Change::Push, &[7], -2.0, at(2));
     let rows = rows.resolve(Window { from: at(3), to: at(3) }, &[(7, 3.0)].into()).unwrap();
     let counts: [u64; 4] = [1 << 31, u32::MAX.into(), 0, (1 << 31) + 1];
-    let allowed = |may_stall| counts.map(|count| rows.check_updates(&[(7, count)].into(), may_stall).is_ok());
-    assert_eq!(allowed(false), [true, false, false, false]);
-    assert_eq!(allowed(true), [true, true, false, false]);
+    let allowed = counts.map(|count| rows.check_updates(&[(7, count)].into()).is_ok());
+    assert_eq!(allowed, [true, false, false, false]);
 }

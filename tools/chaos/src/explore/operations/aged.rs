@@ -3,12 +3,9 @@
 //! The update counts of rows are in the model, which compares them with every checkpoint and replay.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use evershard::streams::{SourcePartition, Streams, SyncStreamRequest};
 use evershard::{Client, JobDescription, JobOptions, StreamPartition, Worker, WorkerDescription};
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
-use tokio::time::sleep;
 
 use super::tables::IDS;
 use crate::explore::finding::{Outcome, Stop};
@@ -20,8 +17,6 @@ use crate::explore::world::{Handle, World};
 /// The job that has trained all the old files.
 pub(super) const STREAM: &str = "old-stream";
 const SUBJECT: &str = "age";
-/// Shards change their rounding this soon after the cluster version is raised.
-const UPGRADED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Their names, which are also their cursors, and their clocks, which lie on both sides of the limit.
 pub(super) fn stopped_jobs(age: Age) -> impl Iterator<Item = (String, u64)> {
@@ -129,10 +124,7 @@ pub(crate) async fn audit(turn: &Turn<'_>) -> Outcome<bool> {
         }
         worker.leave().await?;
     }
-    if world.client().admin().confirmed_routing().await?.cluster_version >= CLUSTER_VERSION_IDENTITY {
-        sleep(UPGRADED_WITHIN).await;
-        check_rounding(turn).await?;
-    }
+    check_rounding(turn).await?;
     Ok(true)
 }
 

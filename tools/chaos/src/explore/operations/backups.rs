@@ -127,7 +127,7 @@ pub(super) async fn verify(
         let wrong = |error: String| Stop::wrong(&table, format_args!("in {name}, {error}"));
         let contents = resolved.map_err(wrong)?;
         if let (Some(Contents::Rows(rows)), Some(updates)) = (&contents, updates) {
-            rows.borrow().check_updates(&updates, world.setup.cluster_version.is_some()).map_err(wrong)?;
+            rows.borrow().check_updates(&updates).map_err(wrong)?;
         }
         world.comparisons.update(|count| count + 1);
         tables.extend(seen.zip(contents).map(|both| (table, both)));

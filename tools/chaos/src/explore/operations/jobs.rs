@@ -11,7 +11,6 @@ use evershard::{
     Client, DataPass, DeadWorkerPolicy, Encoding, Error, ErrorKind, JobOptions, PartitionProgress, Table,
     Worker,
 };
-use evershard_proto::shard_command::CLUSTER_VERSION_STEP_RATES;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -150,9 +149,7 @@ pub(crate) async fn train(turn: &Turn<'_>, job: Job, plan: Plan) -> Outcome<bool
         _ => before,
     };
     let (era, has_replaced, early_rows) = (world.era.get(), Cell::new(false), Cell::new(0));
-    let has_rates = world.client().routing().await?.cluster_version >= CLUSTER_VERSION_STEP_RATES;
-    let mut run =
-        Run { turn, job, plan, workers: before, table, samples, era, has_rates, has_replaced, early_rows };
+    let mut run = Run { turn, job, plan, workers: before, table, samples, era, has_replaced, early_rows };
     if workers != before {
         job.open(turn, &world.client(), before).await?;
         run.workers = workers;
@@ -182,7 +179,6 @@ struct Run<'a> {
     samples: Rc<RefCell<Samples>>,
     era: u64,
     /// Whether its steps carry a learning rate.
-    has_rates: bool,
     /// Whether a worker has died or lost its lease.
     has_replaced: Cell<bool>,
     early_rows: Cell<usize>,
@@ -341,9 +337,6 @@ impl Run<'_> {
     /// Gives the step a power of two as its rate, which the gradients undo. The gradients of a BSP worker that comes too late
     /// join the next step, so that rate changes only if the job waits.
     async fn set_rate(&self, worker: &mut Worker) -> Result<f32, Error> {
-        if !self.has_rates {
-            return Ok(1.0);
-        }
         let may_change = self.job.mode != Mode::Bsp || self.turn.world.setup.waits_for_dead_workers;
         let rate = [0.5, 2.0, 0.25, 4.0, 0.125][if may_change { worker.clock() as usize % 5 } else { 0 }];
         StepRates::set(worker, &[(&self.table, rate)]).await.map(|()| rate)

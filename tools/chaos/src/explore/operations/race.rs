@@ -7,7 +7,6 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use evershard::{CheckpointOptions, Client, ErrorKind, RestoreOptions, Table, definition};
-use evershard_proto::shard_command::CLUSTER_VERSION_SAFE_BACKUPS;
 use evershard_proto::v1::TablePullRequest;
 use futures_util::future::{join_all, try_join_all};
 use rand::seq::IndexedRandom;
@@ -69,7 +68,6 @@ pub(crate) async fn run(turn: &Turn<'_>, tables: u32) -> Outcome<bool> {
     };
     let admin = world.connect_to(&race.namespace).await?;
     let checkpoints = race.prepare(turn, &admin).await?;
-    let (began, version) = (world.now(), admin.routing().await?.cluster_version);
     turn.begin();
     let clients = join_all(ROLES.into_iter().zip(1..).map(|(role, number)| race.act(role, number)));
     let restores = async {
@@ -79,14 +77,7 @@ pub(crate) async fn run(turn: &Turn<'_>, tables: u32) -> Outcome<bool> {
     };
     let (outcomes, restored) = tokio::join!(clients, restores);
     outcomes.into_iter().chain([restored]).collect::<Outcome>()?;
-    if let Err(stop) = race.check() {
-        if version >= CLUSTER_VERSION_SAFE_BACKUPS || !world.was_disturbed(began).await {
-            return Err(stop);
-        }
-        let why =
-            format!("{}: at cluster version {version}, a retried restore can run twice", race.namespace);
-        world.row_checks.borrow_mut().unknown.push(why);
-    }
+    race.check()?;
     // A restore whose call failed may still be running.
     let remove = async || {
         try_join_all(race.tables.iter().map(|name| admin.drop_table(name))).await.ok();

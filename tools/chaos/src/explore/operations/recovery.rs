@@ -85,8 +85,6 @@ pub(crate) async fn unsafe_recover(turn: &Turn<'_>, pick: u32, lags: bool) -> Ou
         world.cluster.kill(*node).await?;
     }
     let routing = placement.routing.unwrap_or_default();
-    // The survivor may lack a recent upgrade.
-    world.watch.borrow_mut().has_lost_entries |= world.setup.cluster_version.is_some();
     abandon(world, synced).await?;
     for node in &lost {
         world.cluster.wipe(*node).await?;

@@ -1,6 +1,7 @@
 //! What messages hold of rows as a user gave them.
 
 use super::*;
+use crate::routing_cache::table_for_tests;
 use evershard_proto::encoding::decode_row;
 use evershard_proto::key::key_of;
 use evershard_proto::push_body::PushBody;
@@ -44,13 +45,6 @@ fn more_tables_than_a_message_takes_go_in_several() {
     assert_eq!(seen, (1..=tables).collect::<Vec<_>>());
 }
 
-/// A cluster of a version.
-fn routing_of(cluster_version: u32, shards: u64) -> RoutingTable {
-    let mut table = crate::routing_cache::table_for_tests(shards);
-    table.routing.cluster_version = cluster_version;
-    table
-}
-
 fn gradients<'a>(ids: &'a [u64], values: &'a [f32], encoding: Encoding) -> Content<'a> {
     let dim = values.len() / ids.len();
     let non_finite = NonFinitePolicy::Reject;
@@ -75,10 +69,10 @@ fn gradients<'a>(ids: &'a [u64], values: &'a [f32], encoding: Encoding) -> Conte
 /// What the servers read, by key: how often it came, and its bytes.
 type Rows = std::collections::BTreeMap<u64, (u32, Vec<u8>)>;
 
-/// Packs for a cluster of a version: versions of the bodies, their bytes, and all rows. The ids of a message are those of its rows.
-fn packed(content: Content<'_>, version: u32, residuals: &mut Residuals) -> (Vec<u8>, usize, Rows) {
+/// Returns the versions of the bodies, their bytes, and all rows. The ids of a message are those of its rows.
+fn packed(content: Content<'_>, residuals: &mut Residuals) -> (Vec<u8>, usize, Rows) {
     let (messages, _) =
-        pack(&[content], &routing_of(version, 4), None, residuals, &mut Found::default()).expect("finite");
+        pack(&[content], &table_for_tests(4), None, residuals, &mut Found::default()).expect("finite");
     let (mut versions, mut bytes, mut rows) = (Vec::new(), 0, Rows::new());
     for message in messages {
         let ids = message.ids.clone();
@@ -98,76 +92,26 @@ fn packed(content: Content<'_>, version: u32, residuals: &mut Residuals) -> (Vec
 }
 
 #[test]
-fn rows_have_ids_where_the_cluster_knows_them_and_that_is_shorter() {
+fn rows_have_ids_where_that_is_shorter() {
     // With repetitions, and in no order.
     let near: Vec<u64> = (0..600u64).map(|at| at * 7919 % 401).chain([u64::MAX, 0]).collect();
-    let far: Vec<u64> = (1..600).map(evershard_proto::key::mix64).collect();
     let values: Vec<f32> = (0..near.len() * 2).map(|at| (at % 11) as f32 - 5.0).collect();
     for encoding in Encoding::ALL {
-        let content = gradients(&near, &values, encoding);
-        let (mut known, mut unknown) = (Residuals::new(1 << 20), Residuals::new(1 << 20));
-        // Twice: what int8 left out of an id comes with that id.
-        for _ in 0..2 {
-            let (plain, before, expected) = packed(content, CLUSTER_VERSION_IDS - 1, &mut unknown);
-            assert_eq!(plain, [4; 4], "{encoding:?}: of occurrences, and no more");
-            let (coded, after, rows) = packed(content, CLUSTER_VERSION_IDS, &mut known);
-            assert_eq!(coded, [5; 4], "{encoding:?}");
-            assert_eq!(rows, expected, "{encoding:?}: the same rows, whatever names them");
-            assert!(before - after > rows.len() * 6, "{encoding:?}: {before} and {after} bytes");
+        let (coded, with_ids, rows) =
+            packed(gradients(&near, &values, encoding), &mut Residuals::new(1 << 20));
+        assert_eq!(coded, [5; 4], "{encoding:?}");
+        let hashes = Vec::from_iter(near.iter().map(|id| evershard_proto::key::mix64(id.wrapping_add(7))));
+        let (plain, with_keys, expected) =
+            packed(gradients(&hashes, &values, encoding), &mut Residuals::new(1 << 20));
+        assert_eq!(plain, [4; 4], "{encoding:?}");
+        for (id, hash) in near.iter().zip(&hashes) {
+            assert_eq!(
+                rows[&key_of(1, *id)],
+                expected[&key_of(1, *hash)],
+                "{encoding:?}: the row of id {id}"
+            );
         }
-        let content = gradients(&far, &values[..far.len() * 2], encoding);
-        let (versions, ..) = packed(content, CLUSTER_VERSION_IDS, &mut Residuals::new(0));
-        assert_eq!(versions, [4; 4], "{encoding:?}: hashes are not shorter than keys");
-    }
-    let (later, ..) =
-        packed(gradients(&near, &values, Encoding::F32), CLUSTER_VERSION_IDS + 1, &mut Residuals::new(0));
-    assert_eq!(later, [5; 4]);
-}
-
-/// Figures for docs/guide/pipelining.md, not a test: bytes and time of a push with keys and with ids.
-#[test]
-#[ignore = "a measurement: --release, --ignored, --nocapture"]
-fn measure_bytes_and_time_of_a_push_of_zipf_ids() {
-    const ROWS: u64 = 10_000_000;
-    const BATCH: usize = 4096;
-    const DIM: usize = 16;
-    let mut total = 0.0;
-    let weights: Vec<f64> = (1..=ROWS)
-        .map(|rank| {
-            total += (rank as f64).powf(-1.05);
-            total
-        })
-        .collect();
-    // Popularity is scattered over the ids.
-    let drawn = (0..BATCH as u64).map(|at| {
-        let share = (evershard_proto::key::mix64(at + 1) >> 11) as f64 / (1u64 << 53) as f64;
-        let rank = weights.partition_point(|weight| *weight < share * total);
-        evershard_proto::key::mix64(rank as u64) % ROWS
-    });
-    let ids: Vec<u64> = drawn.collect();
-    let values: Vec<f32> = (0..BATCH * DIM).map(|at| (at % 251) as f32 - 125.0).collect();
-    println!("encoding shards rows keys ids (bytes) packing keys ids (us) reading keys ids (us)");
-    for (encoding, shards) in Encoding::ALL.iter().flat_map(|encoding| [(*encoding, 1), (*encoding, 8)]) {
-        let (mut rows, mut bytes, mut packing, mut reading) = (0, [0; 2], [f64::MAX; 2], [f64::MAX; 2]);
-        for round in 0..200 {
-            let version = round % 2;
-            let routing = routing_of(version as u32 + CLUSTER_VERSION_IDS - 1, shards);
-            let content = Content { counts: false, ..gradients(&ids, &values, encoding) };
-            let (mut residuals, mut found) = (Residuals::new(0), Found::default());
-            let since = std::time::Instant::now();
-            let (messages, distinct) =
-                pack(&[content], &routing, None, &mut residuals, &mut found).expect("finite");
-            let bodies: Vec<_> = messages.into_iter().map(|m| m.builder.finish(1, 1, 0)).collect();
-            packing[version] = packing[version].min(since.elapsed().as_secs_f64() * 1e6);
-            let since = std::time::Instant::now();
-            let parsed = bodies.iter().map(|body| PushBody::parse(body).expect("ours"));
-            let keys = parsed.flat_map(|body| body.sections().collect::<Vec<_>>()).flat_map(|s| s.keys());
-            std::hint::black_box(keys.fold(0, u64::wrapping_add));
-            reading[version] = reading[version].min(since.elapsed().as_secs_f64() * 1e6);
-            (rows, bytes[version]) = (distinct, bodies.iter().map(bytes::Bytes::len).sum());
-        }
-        let name = encoding.name();
-        println!("{name} {shards} {rows} {bytes:?} {packing:.0?} {reading:.1?}");
+        assert!(with_keys - with_ids > rows.len() * 6, "{encoding:?}: {with_keys} and {with_ids} bytes");
     }
 }
 
@@ -192,7 +136,7 @@ fn each_section_is_named_for_itself_and_the_last_value_of_an_id_counts() {
         of(2, Operation::Gradient, &far, &[4.0, 5.0]),
         of(3, Operation::Remove, &near, &[]),
     ];
-    let routing = routing_of(CLUSTER_VERSION_IDS, 1);
+    let routing = table_for_tests(1);
     let (mut messages, _) =
         pack(&contents, &routing, None, &mut Residuals::new(0), &mut Found::default()).expect("finite");
     assert_eq!(messages.len(), 1);
@@ -220,7 +164,7 @@ fn a_message_removes_no_more_than_servers_have_memory_for() {
             counts: false,
             ..gradients(&[1], &[1.0], Encoding::F32)
         };
-        let routing = routing_of(CLUSTER_VERSION_IDS, 1);
+        let routing = table_for_tests(1);
         let (messages, rows) =
             pack(&[content], &routing, None, &mut Residuals::new(0), &mut Found::default()).expect("packed");
         assert_eq!(rows, ids.len());
@@ -270,8 +214,7 @@ fn counts_give_the_same_messages_as_rows_of_zeros() {
         let repeated = gradients(&[5, 6, 7, 5, 5, 5, 6], &[1.0, -0.0, -0.0, 2.0, 0.0, 0.0, 0.0], encoding);
         let counted = gradients(&repeated.ids[..4], &repeated.values[..4], encoding);
         let counted = Content { times: Some(&[2, 2, 1, 2]), ..counted };
-        let [expected, sent] =
-            [repeated, counted].map(|content| packed(content, CLUSTER_VERSION_IDS, &mut Residuals::new(0)));
+        let [expected, sent] = [repeated, counted].map(|content| packed(content, &mut Residuals::new(0)));
         assert_eq!(sent, expected);
     }
 }

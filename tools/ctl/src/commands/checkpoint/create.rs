@@ -149,7 +149,7 @@ async fn create(
 
 pub(crate) async fn run(global: &Global, args: &CreateArgs) -> Result<ExitCode, CtlError> {
     Target::check_url(&args.to)?;
-    let mut connection = super::connect(global).await?;
+    let mut connection = Connection::open(global).await?;
     let request = CreateCheckpointRequest {
         url: args.to.clone(),
         name: args.name.to_string(),

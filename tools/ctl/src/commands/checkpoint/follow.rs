@@ -19,6 +19,7 @@ use evershard_proto::namespace::Scope;
 use serde_json::json;
 
 use crate::cli::{Global, Output};
+use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 use copy::ClusterCopy;
@@ -90,7 +91,7 @@ pub(super) async fn run(global: &Global, args: &FollowArgs) -> Result<ExitCode, 
         return Err(CtlError::Usage { what: "follow one namespace at a time, not '*'".into() });
     }
     let mut feed = Feed::new(Target::open(&args.feed.from)?.of_scope(source));
-    let connection = super::connect(global).await?;
+    let connection = Connection::open(global).await?;
     let addresses = Vec::from_iter(connection.nodes().map(|(_, node)| node.address.as_str())).join(",");
     let mut reported = String::new();
     loop {

@@ -25,7 +25,6 @@ use evershard_checkpoint::when::when;
 use evershard_proto::namespace::Scope;
 
 use crate::cli::Global;
-use crate::connection::Connection;
 use crate::error::CtlError;
 
 /// Manage checkpoints in a directory or bucket.
@@ -164,13 +163,4 @@ async fn open_for(global: &Global, url: &str, name: &CheckpointName) -> Result<T
     }
     eprintln!("{name} is a checkpoint of the whole cluster, in --namespace '*'");
     Ok(of_cluster)
-}
-
-/// Refuses a cluster that would use the default namespace's checkpoints in place of the selected ones.
-async fn connect(global: &Global) -> Result<Connection, CtlError> {
-    let connection = Connection::open(global).await?;
-    if !global.namespace.is_default() {
-        connection.require_namespaces()?;
-    }
-    Ok(connection)
 }

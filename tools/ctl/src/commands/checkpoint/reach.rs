@@ -54,7 +54,7 @@ pub(crate) async fn run(global: &Global, args: &ReachArgs) -> Result<ExitCode, C
         archive: args.archive.clone().unwrap_or_default(),
         ..ReplayCheckpointRequest::default()
     };
-    let Reach { first_ms, last_ms, jobs, missing } = ask(&super::connect(global).await?, &request).await?;
+    let Reach { first_ms, last_ms, jobs, missing } = ask(&Connection::open(global).await?, &request).await?;
     if !missing.is_empty() {
         eprintln!("warning: {}", output::printable(&missing));
     }

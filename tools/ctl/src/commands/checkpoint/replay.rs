@@ -17,6 +17,7 @@ use super::events::Work;
 use super::point::PointArgs;
 use crate::cli::{Global, Output};
 use crate::commands::status::bytes;
+use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
@@ -155,7 +156,7 @@ pub(super) async fn make(
     for url in [Some(url), made.archive.as_deref()].into_iter().flatten() {
         Target::check_url(url)?;
     }
-    let mut connection = super::connect(global).await?;
+    let mut connection = Connection::open(global).await?;
     let mut request = ReplayCheckpointRequest {
         url: url.to_owned(),
         name: name.to_string(),

@@ -7,7 +7,6 @@ use clap::Args;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
     RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan, RewindJobRequest, RewindPoint,
@@ -194,16 +193,7 @@ pub(crate) async fn run(global: &Global, args: &RestoreArgs) -> Result<ExitCode,
 
 async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlError> {
     Target::check_url(&args.from)?;
-    let mut connection = super::connect(global).await?;
-    if args.no_schedules && connection.routing.cluster_version < CLUSTER_VERSION_IDENTITY {
-        // An older node would ignore the flag.
-        let what = "--no-schedules needs cluster version 10: upgrade all nodes, then run `evershardctl cluster \
-                    raise-version`";
-        return Err(CtlError::Usage { what: what.into() });
-    }
-    if args.from_namespace.is_some() {
-        connection.require_namespaces()?;
-    }
+    let mut connection = Connection::open(global).await?;
     let plan = match ask(&connection, args, true).await? {
         (_, Heard { plan: Some(plan), .. }) => plan,
         (events, _) => return Err(events.no_result()),

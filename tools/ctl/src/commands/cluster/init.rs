@@ -29,8 +29,7 @@ pub(crate) struct InitArgs {
     /// Replicas per shard, at most the number of nodes.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: u32,
-    /// Initial cluster version. A lower version lets older builds join [default: the highest that all nodes
-    /// support].
+    /// Initial cluster version. That of the previous release lets its nodes join [default: the newest].
     #[arg(long, value_name = "N")]
     cluster_version: Option<u32>,
 }
@@ -74,7 +73,7 @@ pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<ExitCode, Ct
         Err(_) => {
             let created = node
                 .admin()
-                .get_routing(GetRoutingRequest::default())
+                .get_routing(GetRoutingRequest { confirmed: false, any_version: true })
                 .await
                 .is_ok_and(|r| !r.get_ref().cluster_id.is_empty());
             let what = if created { "the cluster was created, but the answer was lost" } else { "no answer" };

@@ -12,7 +12,7 @@ use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
-/// Let the cluster use what a newer build brings, such as pushes with ids in the place of keys. Every node is asked whether it knows it.
+/// Enable the features and formats of a newer release. Every node must run a build that supports them.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Run this once every node is upgraded and no rollback is planned: older builds cannot join afterwards.
@@ -30,7 +30,7 @@ pub(crate) struct RaiseVersionArgs {
 }
 
 pub(crate) async fn run(global: &Global, args: &RaiseVersionArgs) -> Result<ExitCode, CtlError> {
-    let mut connection = Connection::open(global).await?;
+    let mut connection = Connection::open_at_any_version(global).await?;
     announce(&connection.routing, None);
     if !args.yes {
         eprintln!("no node can go back to an older build once the cluster version is raised");

@@ -59,7 +59,7 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
         keep_last: args.retention.keep_last.unwrap_or(0),
     });
     let connection = Connection::open(global).await?;
-    let retention = args.retention.rules(&connection.routing)?;
+    let retention = args.retention.rules();
     let archive_for_schedules = args.archive_for.map(|whom| whom == ArchiveFor::Schedules);
     let (described, _) = connection
         .call("schedule checkpoints of the cluster", |node| {

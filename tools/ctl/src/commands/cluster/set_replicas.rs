@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use clap::{Args, value_parser};
 use evershard_proto::limits::REPLICAS_MAX;
-use evershard_proto::shard_command::CLUSTER_VERSION_NAMESPACES;
 use evershard_proto::v1::change_placement_request::Change;
 
 use crate::cli::Global;
@@ -38,13 +37,9 @@ pub(crate) async fn run(global: &Global, args: &SetReplicasArgs) -> Result<ExitC
     let operation = Operation::open(global, "cluster set-replicas".to_owned()).await?;
     let count = args.count.filter(|_| !args.flags.cancel);
     let placement = operation.placement();
-    // Older servers report 0. From newer ones it means that there is nothing to cancel.
-    let is_reported = operation.routing().cluster_version >= CLUSTER_VERSION_NAMESPACES;
-    let previous = match placement.previous_replicas {
-        0 => is_reported.then_some(placement.replicas),
-        count => Some(count),
-    };
-    if let Some(warning) = warning(placement.replicas, count.or(previous)) {
+    // 0 means that there is nothing to cancel.
+    let previous = Some(placement.previous_replicas).filter(|count| *count > 0).unwrap_or(placement.replicas);
+    if let Some(warning) = warning(placement.replicas, count.unwrap_or(previous)) {
         announce(operation.routing(), None);
         eprintln!("warning: {warning}");
         if !args.yes && stdin().is_terminal() {
@@ -57,12 +52,7 @@ pub(crate) async fn run(global: &Global, args: &SetReplicasArgs) -> Result<ExitC
     }
 }
 
-/// `next` is `None` if the servers do not report the count that a cancellation returns to.
-fn warning(now: u32, next: Option<u32>) -> Option<String> {
-    let Some(next) = next else {
-        return (now > 1)
-            .then(|| format!("returning to the previous count may lower the replicas per shard from {now}"));
-    };
+fn warning(now: u32, next: u32) -> Option<String> {
     let risk = match next {
         ..=1 => "one lost disk then loses data".to_owned(),
         2 => "one failed node then stops its shards".to_owned(),

@@ -124,7 +124,8 @@ fn recency(routing: &Routing) -> (u64, u64) {
 }
 
 async fn routing_of(global: &Global, node: &Node, confirmed: bool) -> Result<Routing, Absence> {
-    let routing = answer(global, node.admin().get_routing(GetRoutingRequest { confirmed })).await?;
+    let routing =
+        answer(global, node.admin().get_routing(GetRoutingRequest { confirmed, any_version: true })).await?;
     if routing.cluster_id.is_empty() {
         return Err(Absence::Down("belongs to no cluster yet".to_owned()));
     }

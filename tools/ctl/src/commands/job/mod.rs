@@ -18,7 +18,7 @@ use crate::connection::Connection;
 use crate::error::CtlError;
 
 pub(crate) use retention::RetentionArgs;
-pub(crate) use view::{JobView, ago};
+pub(crate) use view::JobView;
 
 /// Manage training jobs and inspect their workers, clocks and waits.
 #[derive(Debug, Subcommand)]

@@ -1,9 +1,7 @@
 //! The options of `job schedule` and `cluster schedule` that say what is kept.
 
 use clap::{ArgGroup, Args, value_parser};
-use evershard_proto::v1::{Retention, Routing};
-
-use crate::error::CtlError;
+use evershard_proto::v1::Retention;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("keep").multiple(true).requires("to").conflicts_with("off"))]
@@ -24,13 +22,9 @@ pub(crate) struct RetentionArgs {
 
 impl RetentionArgs {
     /// `None` without any rule beyond `--keep-last`.
-    pub(crate) fn rules(&self, routing: &Routing) -> Result<Option<Retention>, CtlError> {
+    pub(crate) fn rules(&self) -> Option<Retention> {
         let (keep_hourly, keep_daily) = (self.keep_hourly.unwrap_or(0), self.keep_daily.unwrap_or(0));
         let rules = Retention { keep_hourly, keep_daily, prune_archive: self.prune_archive };
-        if rules == Retention::default() {
-            return Ok(None);
-        }
-        evershard::require_retention(routing)?;
-        Ok(Some(rules))
+        (rules != Retention::default()).then_some(rules)
     }
 }

@@ -66,7 +66,7 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
         every_steps: args.every_steps.unwrap_or(0),
         keep_last: args.retention.keep_last.unwrap_or(0),
     };
-    let retention = args.retention.rules(&connection.routing)?;
+    let retention = args.retention.rules();
     let definition = JobDefinition { checkpoints: Some(schedule.clone()), retention, ..definition };
     connection
         .call("schedule checkpoints", |node| {

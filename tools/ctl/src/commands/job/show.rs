@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use crate::cli::{Global, Output};
 use crate::colour::Tone;
 use crate::connection::Connection;
+use crate::duration::ago;
 use crate::error::CtlError;
 use crate::output;
 
@@ -66,7 +67,7 @@ async fn describe_progress(connection: &Connection, job: &super::JobView) -> Res
     let history =
         super::with_history(connection, &job.name).await?.and_then(|job| job.history).unwrap_or_default();
     if let Some(last) = history.starts.iter().rfind(|start| !start.cause.is_empty()) {
-        let when = super::ago(history.as_of_ms.saturating_sub(last.end_ms));
+        let when = ago(history.as_of_ms.saturating_sub(last.end_ms));
         lines.push(format!("starts: {}; the last end, {when}: {}", history.starts_total, last.cause));
     }
     for worker in &job.workers {

@@ -8,6 +8,8 @@ use evershard_proto::v1::{
 };
 use serde::Serialize;
 
+use crate::duration::ago;
+
 /// One training run.
 #[derive(Debug, Serialize)]
 pub(crate) struct JobView {
@@ -216,14 +218,6 @@ impl ScheduleView {
             None => "\n  last failure: none since the present leader leads".to_owned(),
         };
         text
-    }
-}
-
-pub(crate) fn ago(ms: u64) -> String {
-    match ms / 1000 {
-        seconds @ 0..120 => format!("{seconds} s ago"),
-        seconds @ 120..7200 => format!("{} min ago", seconds / 60),
-        seconds => format!("{} h ago", seconds / 3600),
     }
 }
 

@@ -10,8 +10,9 @@ use serde::Serialize;
 use super::rewind::place;
 use super::view::{RUNNING, RunView, find, gather};
 use crate::cli::{Global, Output};
-use crate::commands::job::{self, ago};
+use crate::commands::job::{self};
 use crate::connection::Connection;
+use crate::duration::{ago, duration};
 use crate::error::CtlError;
 use crate::output::{self, printable};
 
@@ -130,12 +131,4 @@ fn summary(ShowView { run, host_loss, history, .. }: &ShowView<'_>, job: &JobDes
         format!("goodput: {percent:.1}% of {all}; lost {restarts} to restarts, {stalls} to stalls, {discarded} to discarded steps")
     }));
     lines
-}
-
-fn duration(ms: u64) -> String {
-    match ms as f64 / 1e3 {
-        seconds @ ..120.0 => format!("{seconds:.1} s"),
-        seconds @ ..7200.0 => format!("{:.1} min", seconds / 60.0),
-        seconds => format!("{:.1} h", seconds / 3600.0),
-    }
 }

@@ -25,7 +25,7 @@ pub(super) async fn gather(
     let routing = match survey::find_cluster(global).await? {
         Ok(routing) => routing,
         // Retries, and then fails like every other command.
-        Err(_) => Connection::open(global).await?.routing,
+        Err(_) => Connection::open_at_any_version(global).await?.routing,
     };
     let mut survey = survey::take(global, routing).await?;
     let (report, connector) = (judge(&survey), global.connector());

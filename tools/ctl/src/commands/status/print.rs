@@ -6,6 +6,7 @@ use evershard_health::{NodeProblem, Verdict, display_name};
 use super::view::{ClusterId, ClusterView, NodeView, ReplicaView};
 use crate::colour::Tone;
 use crate::commands::{health, job};
+use crate::duration::duration;
 use crate::output::{table, toned};
 
 const REPLICAS: &str = "replicas (node role applied/last)";
@@ -174,17 +175,6 @@ pub(crate) fn bytes(count: u64) -> String {
     bytesize::ByteSize(count).to_string()
 }
 
-/// Milliseconds as the two largest units.
-fn duration(ms: u64) -> String {
-    let seconds = ms / 1000;
-    match seconds {
-        0..60 => format!("{seconds}s"),
-        60..3600 => format!("{}m{}s", seconds / 60, seconds % 60),
-        3600..86_400 => format!("{}h{}m", seconds / 3600, seconds % 3600 / 60),
-        _ => format!("{}d{}h", seconds / 86_400, seconds % 86_400 / 3600),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -195,7 +185,5 @@ mod tests {
             [bytes(0), bytes(1023), bytes(1536), bytes(u64::MAX)],
             ["0 B", "1023 B", "1.5 KiB", "16.0 EiB"]
         );
-        assert_eq!([duration(999), duration(61_000), duration(3_660_000)], ["0s", "1m1s", "1h1m"]);
-        assert_eq!(duration(90_000_000), "1d1h");
     }
 }

@@ -1,7 +1,7 @@
 //! `evershardctl table show TABLE`.
 
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use evershard_proto::precision::Precision;
 use evershard_proto::v1::{
@@ -14,6 +14,7 @@ use crate::cli::{Global, Output};
 use crate::commands::job::{self, JobView};
 use crate::commands::status::{ClusterView, TableView, TensorView};
 use crate::connection::Connection;
+use crate::duration::ago;
 use crate::error::CtlError;
 use crate::output;
 
@@ -64,7 +65,8 @@ fn show_non_finite(view: &NonFiniteView, jobs: &[JobView]) -> Result<(), CtlErro
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let last = view.last.iter().map(|event| {
         [
-            ago(now, event.time_ms),
+            // The nodes' clocks may be ahead of ours.
+            ago((now.as_millis() as u64).saturating_sub(event.time_ms)),
             event.source.plain(jobs),
             event.action.to_owned(),
             event.count.to_string(),
@@ -75,15 +77,6 @@ fn show_non_finite(view: &NonFiniteView, jobs: &[JobView]) -> Result<(), CtlErro
     });
     output::text_line("\nThe last of them, and the first value of each:")?;
     output::print(&output::table(["when", "who", "action", "count", "id", "column", "value"], last))
-}
-
-/// The nodes' clocks and ours differ: what is yet to come is now.
-fn ago(now: Duration, time_ms: u64) -> String {
-    match now.saturating_sub(Duration::from_millis(time_ms)).as_secs() {
-        seconds @ 0..120 => format!("{seconds} s ago"),
-        seconds @ 120..7200 => format!("{} min ago", seconds / 60),
-        seconds => format!("{} h ago", seconds / 3600),
-    }
 }
 
 fn describe(

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::metrics::{Counters, reachable};
+use super::metrics::Counters;
 use crate::cli::Global;
 use crate::commands::status::ClusterView;
 use crate::connection::Node;
@@ -18,7 +18,7 @@ pub(super) struct Look {
     pub(super) cluster: ClusterView,
     /// Why the jobs are not there.
     pub(super) jobs_problem: Option<String>,
-    /// Of the nodes whose metrics can be reached.
+    /// Of the nodes that answer.
     pub(super) counters: BTreeMap<u64, Counters>,
 }
 
@@ -27,12 +27,8 @@ impl Look {
         let (cluster, jobs_problem) = ClusterView::look(global, false).await?;
         let at = Instant::now();
         let asked = cluster.nodes.iter().map(|node| async move {
-            if node.address.starts_with("https://") {
-                let secured = Node::new(&node.address, &global.connector()).ok()?;
-                return Some((node.id, Counters::ask(&secured).await?));
-            }
-            let address = reachable(&node.address, node.http.as_deref()?)?;
-            Some((node.id, Counters::fetch(&address).await?))
+            let connected = Node::new(&node.address, &global.connector()).ok()?;
+            Some((node.id, Counters::ask(&connected).await?))
         });
         let counters = join_all(asked).await.into_iter().flatten().collect();
         Ok(Look { at, cluster, jobs_problem, counters })

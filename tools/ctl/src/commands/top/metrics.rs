@@ -2,12 +2,10 @@
 //!
 //! Not here: reading their text (`evershard::metrics`), what they count (the server's `telemetry`).
 
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use evershard::metrics;
 use evershard_proto::v1::GetActivityRequest;
-use tonic::transport::Uri;
 
 use crate::connection::Node;
 
@@ -23,27 +21,8 @@ pub(super) struct Counters {
     pub(super) pulled_rows: f64,
 }
 
-/// Where the metrics of the node at `address` are for us. `None` when they are for its own machine alone, and that is another one.
-pub(super) fn reachable(address: &str, http: &str) -> Option<String> {
-    let http: SocketAddr = http.parse().ok()?;
-    let uri: Uri = address.parse().ok()?;
-    let host = uri.host()?;
-    let plain = host.trim_start_matches('[').trim_end_matches(']');
-    let is_here = plain == "localhost" || plain.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    if http.ip().is_unspecified() {
-        Some(format!("{host}:{}", http.port()))
-    } else {
-        (is_here || !http.ip().is_loopback()).then(|| http.to_string())
-    }
-}
-
 impl Counters {
     /// `None` when there is no answer in time.
-    pub(super) async fn fetch(address: &str) -> Option<Self> {
-        Some(Self::parse(&metrics::read(address, ANSWER_MAX).await?))
-    }
-
-    /// The same over gRPC, for a node with TLS.
     pub(super) async fn ask(node: &Node) -> Option<Self> {
         let reply =
             tokio::time::timeout(ANSWER_MAX, node.monitor().get_activity(GetActivityRequest::default()))
@@ -77,7 +56,6 @@ mod tests {
         ) {
             let text = String::from_utf8_lossy(&bytes);
             frugal(text.len(), || Counters::parse(&text));
-            let _ = reachable(&text, "127.0.0.1:7401");
         }
     }
 
@@ -90,16 +68,5 @@ evershard_push_seconds_bucket{le=\"0.1\"} 99
 evershard_pull_rows_total 4096";
         let expected = Counters { pushes: 9.0, pulled_rows: 4096.0, ..Counters::default() };
         assert_eq!(Counters::parse(text), expected);
-    }
-
-    #[test]
-    fn metrics_of_another_machine_alone_are_not_asked_for_here() {
-        let found = |address, http| reachable(address, http);
-        assert_eq!(found("http://127.0.0.1:7400", "127.0.0.1:7401").as_deref(), Some("127.0.0.1:7401"));
-        assert_eq!(found("http://10.0.0.1:7400", "127.0.0.1:7401"), None);
-        assert_eq!(found("http://10.0.0.1:7400", "0.0.0.0:7401").as_deref(), Some("10.0.0.1:7401"));
-        assert_eq!(found("http://a.example:7400", "10.0.0.2:7401").as_deref(), Some("10.0.0.2:7401"));
-        assert_eq!(found("http://[::1]:7400", "[::]:7401").as_deref(), Some("[::1]:7401"));
-        assert_eq!(found("http://a:1", ""), None);
     }
 }

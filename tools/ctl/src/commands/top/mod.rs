@@ -30,7 +30,6 @@ const LOOK_SECONDS_MAX: u64 = 3;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Press q, Esc or Ctrl-C to quit. Prints a single frame when writing to a pipe or file, or with --output json.
-Push and pull rates appear only for nodes whose metrics endpoint is reachable (`evershard server --http`).
 
 Examples:
   evershardctl top

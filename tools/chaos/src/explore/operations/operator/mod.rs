@@ -10,10 +10,8 @@ mod rollbacks;
 mod schedules;
 mod survivors;
 
-use evershard_proto::shard_command::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTING_SCHEDULES};
 use serde::{Deserialize, Serialize};
 
-use super::placement::current;
 use super::{backups, target};
 use crate::explore::finding::Outcome;
 use crate::explore::turn::Turn;
@@ -54,9 +52,6 @@ impl Action {
             Self::TwoHistories { starts } => returns::two_histories(turn, starts).await,
             Self::LiveSchedule { is_hourly } => schedules::live(turn, is_hourly).await,
             Self::Redeploy => rollbacks::redeploy(turn).await,
-            // Older cluster versions do not give the guarantees that the others check.
-            _ if !has_version(turn, CLUSTER_VERSION_IDENTITY).await => Ok(false),
-            Self::IdleCopy { .. } if !has_version(turn, CLUSTER_VERSION_RESTING_SCHEDULES).await => Ok(false),
             Self::IdleCopy { outage_seconds } => schedules::idle_copy(turn, outage_seconds).await,
             Self::RollBackAll { saves } => rollbacks::all(turn, saves).await,
             Self::Drill => schedules::drill(turn).await,
@@ -73,8 +68,4 @@ async fn save(turn: &Turn<'_>) -> Outcome {
     let _catalog = turn.world.catalog.read().await;
     backups::create(turn, false, false).await?;
     target::expect_order(turn).await
-}
-
-async fn has_version(turn: &Turn<'_>, version: u32) -> bool {
-    current(turn).await.routing.is_some_and(|routing| routing.cluster_version >= version)
 }

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-use evershard::ErrorKind;
-use evershard_proto::shard_command::CLUSTER_VERSION_IDENTITY;
-
 use super::Attempt;
 use super::project::{MODEL, Project};
 use super::trainer::upload;
@@ -14,22 +11,13 @@ const LAST: u64 = 3;
 
 pub(super) async fn run(project: &Project<'_>) -> Attempt {
     let old = project.strand(project.start(MODEL, LAST - 1).await?).await?;
-    let (world, late, version) = (project.turn.world, old.after_fencing(), project.version().await?);
+    let world = project.turn.world;
+    let late = old.after_fencing();
     project.turn.begin();
     project.expect_fenced(&old, "without after_fencing").await?;
     let client = world.connect_to(&project.namespace).await?;
-    match upload(&client, MODEL, &late, &[LAST]).await {
-        // Another step may have raised the version meanwhile.
-        Ok(()) if project.version().await? >= CLUSTER_VERSION_IDENTITY => {}
-        Err(error) if error.kind() == ErrorKind::Fenced && version < CLUSTER_VERSION_IDENTITY => {
-            world.log(format_args!("    the upload is refused at cluster version {version}: {error}"));
-            return Ok(());
-        }
-        other => {
-            return Err(
-                project.wrong(format_args!("a fenced worker's upload at version {version} gave {other:?}"))
-            );
-        }
+    if let Err(error) = upload(&client, MODEL, &late, &[LAST]).await {
+        return Err(project.wrong(format_args!("a fenced worker's upload failed: {error}")));
     }
     match late.watch(0, Duration::ZERO).await {
         Ok(seen) if seen.clock == LAST && seen.state.as_ref().is_some_and(|state| state.clocks == [LAST]) => {

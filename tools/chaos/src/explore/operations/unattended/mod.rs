@@ -14,9 +14,6 @@ mod rewind;
 mod trainer;
 
 use evershard::{Error, ErrorKind};
-use evershard_proto::shard_command::{
-    CLUSTER_VERSION_BRANCH_NOTES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_LAUNCHES, CLUSTER_VERSION_RUNS,
-};
 use serde::{Deserialize, Serialize};
 
 use super::tenants::limits::drop_all;
@@ -76,20 +73,8 @@ impl From<Failure> for Stop {
 /// The worker is fenced because its lease `expires`, or else by a successor that has only joined.
 pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> Outcome<bool> {
     let (world, project) = (turn.world, Project::new(turn, expires).await?);
-    let version = match recovery {
-        Recovery::Launch => CLUSTER_VERSION_LAUNCHES,
-        // Below it, a prune does not know what a rewind has abandoned.
-        Recovery::GoBack(_) => CLUSTER_VERSION_BRANCH_NOTES,
-        Recovery::LoseHost | Recovery::Rewind => CLUSTER_VERSION_RUNS,
-        _ => CLUSTER_VERSION_IDENTITY,
-    };
     let attempt = match recovery {
         Recovery::FencedUpload => Box::pin(fenced_upload::run(&project)).await,
-        // The others would raise the version, which the history does at a step of its own.
-        _ if project.version().await? < version => {
-            world.log(format_args!("    {recovery:?} needs cluster version {version}"));
-            return Ok(false);
-        }
         Recovery::RestoreJob => Box::pin(restore_job::run(&project)).await,
         Recovery::LoseHost => Box::pin(lose_host::run(&project)).await,
         Recovery::Rewind => Box::pin(rewind::run(&project)).await,

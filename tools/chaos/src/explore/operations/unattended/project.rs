@@ -38,10 +38,6 @@ impl<'a> Project<'a> {
         Ok(Project { turn, namespace, client, expires, from })
     }
 
-    pub(super) async fn version(&self) -> Result<u32, Error> {
-        Ok(self.client.admin().confirmed_routing().await?.cluster_version)
-    }
-
     pub(super) async fn was_disturbed(&self) -> bool {
         self.turn.world.was_disturbed(self.from).await
     }

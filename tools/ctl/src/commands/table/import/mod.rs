@@ -13,13 +13,11 @@ use evershard::TensorDtype;
 use evershard::fence::{Fence, Ticket};
 use evershard::{Client, PullOptions, PushHandle, ScanOptions, Table, Tensor, definition};
 use evershard_import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
-use evershard_proto::shard_command::{CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_NAMESPACES};
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{CheckImportRequest, NonFinitePolicy, TableDefinition};
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use serde::Serialize;
 use tokio::sync::mpsc;
-use tonic::{Code, Response};
 
 pub(crate) use self::args::ImportArgs;
 use self::args::OptimizerArg;
@@ -127,29 +125,20 @@ impl Destination {
     }
 }
 
-/// Has the cluster check the table, the quota and the caller's role. False if its servers are too old for that.
+/// Has the cluster check the table, the quota and the caller's role.
 async fn check_with_cluster(
     connection: &Connection,
     table: &TableDefinition,
     rows: u64,
-) -> Result<bool, CtlError> {
+) -> Result<(), CtlError> {
     // A dry run needs no optimizer.
     let optimizer = table.optimizer.or(Some(OptimizerArg::Sgd.definition(None)));
     let request =
         &CheckImportRequest { definition: Some(TableDefinition { optimizer, ..table.clone() }), rows };
-    let may_be_old = connection.routing.cluster_version < CLUSTER_VERSION_NAMESPACES;
     let checked = connection.call_meta_leader("accept the import", |node| async move {
-        match node.imports().check_import(request.clone()).await {
-            // A secured server denies the methods that it does not know.
-            Err(status)
-                if may_be_old && matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
-            {
-                Ok(Response::new(false))
-            }
-            reply => reply.map(|_| Response::new(true)),
-        }
+        node.imports().check_import(request.clone()).await
     });
-    Ok(checked.await?.0)
+    checked.await.map(drop)
 }
 
 /// Checks the quota for an existing sparse table, which keeps the rows that the input does not list.
@@ -178,7 +167,7 @@ async fn check_added_rows(
     }
     reading.await?;
     connection.begin_anew();
-    check_with_cluster(connection, definition, total).await.map(drop)
+    check_with_cluster(connection, definition, total).await
 }
 
 async fn client(global: &Global, connection: &Connection) -> Result<Client, CtlError> {
@@ -255,14 +244,11 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
     };
     let progress = Progress::new(args.progress_lines);
     progress.start("reading", 0);
-    let mut import = blocking(move || Import::open_with(&files, options)).await?;
+    let import = blocking(move || Import::open_with(&files, options)).await?;
     let wanted = match &known {
         Some(known) => check_definition(args, &import, known).map(|()| known.clone())?,
         None => new_definition(args, &import)?,
     };
-    if connection.routing.cluster_version < CLUSTER_VERSION_ELASTIC_JOBS && import.has_state_for(&wanted) {
-        import.skip_state("run `evershardctl cluster raise-version` first");
-    }
     let import = Arc::new(import);
     let rows = import.shape().first().copied().unwrap_or(1);
     let width = wanted.dim;
@@ -273,15 +259,11 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
     };
 
     connection.begin_anew();
-    let is_checked = check_with_cluster(&connection, &wanted, units).await?;
+    check_with_cluster(&connection, &wanted, units).await?;
     progress.start("checking", units);
     let (source, table, counted) = (import.clone(), wanted.clone(), progress.clone());
     let notes = blocking(move || {
-        let mut notes = source.review(&table)?;
-        notes.extend(
-            (dry_run && !is_checked)
-                .then(|| "the servers did not check the table or your role: upgrade the cluster".into()),
-        );
+        let notes = source.review(&table)?;
         if source.needs_check(&table) {
             source
                 .rows_for(&table)?
