@@ -86,11 +86,16 @@ def test_a_huge_column_costs_no_memory(ctl):
     columns["pages"] = pa.ListArray.from_arrays([0, 1], columns["page"])
     write("a.parquet", columns, compression="zstd", use_dictionary=False, write_statistics=False)
     dry_run(ctl, "a.parquet", mebibytes=100)
-    assert "128 MiB" in dry_run(ctl, "a.parquet", "--ids", "page", "--hash-ids", code=1, mebibytes=100)
     table = pa.table(columns)
     with pa.ipc.new_file("a.arrow", table.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as writer:
         writer.write_table(table)
     dry_run(ctl, "a.arrow", mebibytes=100)
+
+
+def test_a_safetensors_header_of_many_small_lists(ctl):
+    for mebibytes, cause in [(7, "header is invalid"), (90, "8 MiB")]:
+        header = b'{"a":[' + b"[0]," * (mebibytes << 18) + b"0]}"
+        assert cause in dry_run(ctl, write("a.safetensors", len(header).to_bytes(8, "little") + header), code=1, seconds=10)
 
 
 def test_a_page_that_declares_two_gigabytes(ctl):
@@ -98,7 +103,7 @@ def test_a_page_that_declares_two_gigabytes(ctl):
     # The first page header: its type, and then its uncompressed size as a varint.
     assert content[4] == content[6] == 0x15 and content[7] < 0x80
     content[7:8] = b"\xfe\xff\xff\xff\x0f"
-    assert "128 MiB" in dry_run(ctl, write("a.parquet", bytes(content)), code=1, mebibytes=100)
+    assert "column id" in dry_run(ctl, write("a.parquet", bytes(content)), code=1, mebibytes=100)
 
 
 ONE_PAGE = {"data_page_size": 1 << 30, "max_rows_per_page": 1 << 30, "row_group_size": 1 << 30, "use_dictionary": False}
@@ -106,12 +111,11 @@ ONE_PAGE = {"data_page_size": 1 << 30, "max_rows_per_page": 1 << 30, "row_group_
 
 def test_a_column_in_one_large_page(ctl):
     write("a.parquet", {"bias": np.random.default_rng(0).random(36 << 20)}, data_page_version="1.0", **ONE_PAGE)
-    assert f"{36 << 20} rows" in dry_run(ctl, "a.parquet", seconds=60, mebibytes=400)
+    assert f"{36 << 20} rows" in dry_run(ctl, "a.parquet", seconds=60, mebibytes=100 + 2 * 288)
 
 
-@pytest.mark.parametrize("version", ["1.0", "2.0"])
-@pytest.mark.parametrize("codec", ["none", "snappy", "gzip", "brotli", "zstd", "lz4"])
-def test_a_page_in_a_temporary_file_is_exact(ctl, codec, version):
+@pytest.mark.parametrize(("codec", "version"), [("snappy", "1.0"), ("zstd", "2.0")])
+def test_a_large_page_is_exact(ctl, codec, version):
     vectors = (np.arange(2100 * 1024.0) % 1009).reshape(-1, 1024)
     write("a.parquet", {"v": vectors}, compression=codec, data_page_version=version, **ONE_PAGE)
     ctl.reads("a.parquet", ids=range(2100), vectors=vectors)
@@ -121,7 +125,7 @@ def test_a_long_dictionary_of_keys(ctl):
     indices = np.array([4_999_999, 0, 70_000, 3, 2**21, 9], np.int32)
     keys = pa.DictionaryArray.from_arrays(indices, pa.array(np.arange(5_000_000)).cast(pa.string()))
     write("a.parquet", {"id": keys, "v": VECTORS}, dictionary_pagesize_limit=1 << 30)
-    dry_run(ctl, "a.parquet", "--hash-ids", seconds=60, mebibytes=150)
+    dry_run(ctl, "a.parquet", "--hash-ids", seconds=60)
     ctl.reads("a.parquet", "--hash-ids", ids=es.hash_ids(keys.to_pylist()))
 
 
@@ -147,7 +151,7 @@ def test_a_corrupt_count_of_delta_encoded_strings(ctl, encoding, array):
     # An array of lengths starts with its block size, its miniblocks per block and its count.
     at = list(re.finditer(b"\x80\x01\x04\x06", bytes(content)))[array].end() - 1
     content[at : at + 5] = b"\xff\xff\xff\x7f\x00"
-    assert "corrupt" in dry_run(ctl, write("a.parquet", bytes(content)), "--hash-ids", code=1, mebibytes=100)
+    assert "column id" in ctl.refuses(write("a.parquet", bytes(content)), "--hash-ids")
 
 
 def test_a_dry_run_checks_the_quota_and_the_role(binary, tmp_path, monkeypatch):

@@ -13,6 +13,10 @@ use super::error::{failed, malformed};
 use super::spill::spill_error;
 
 const XZ_MEMORY_KIB: u32 = 256 << 10;
+/// Unpacking may write this many times the size of the input. It is deflate's limit, so every gzip and zip file fits.
+const UNPACKED_RATIO_MAX: u64 = 1032;
+/// Smaller input may still unpack to this size.
+const UNPACKED_BYTES_MIN: u64 = 64 << 20;
 
 pub(crate) type Stream = Box<dyn Read + Send>;
 
@@ -123,7 +127,11 @@ pub(crate) fn read_bytes(input: &mut impl Read, count: u64, out: &mut Vec<u8>) -
 
 /// One unnamed file for everything that is unpacked, so that a killed import leaves nothing behind.
 #[derive(Default)]
-pub(crate) struct Scratch(Option<Arc<File>>);
+pub(crate) struct Scratch {
+    file: Option<Arc<File>>,
+    /// Of the user's files so far, as they are stored.
+    pub(crate) input_bytes: u64,
+}
 
 impl Scratch {
     /// The same content, uncompressed and verified.
@@ -131,12 +139,20 @@ impl Scratch {
         if blob.codec.is_none() && blob.crc32.is_none() {
             return Ok(blob);
         }
-        let mut file = match &self.0 {
+        let mut file = match &self.file {
             Some(file) => file.clone(),
-            None => self.0.insert(Arc::new(tempfile::tempfile().map_err(spill_error)?)).clone(),
+            None => self.file.insert(Arc::new(tempfile::tempfile().map_err(spill_error)?)).clone(),
         };
         let start = file.stream_position().map_err(spill_error)?;
-        let bytes = io::copy(&mut blob.open()?, &mut file).map_err(failed(&blob.path, "unpack to TMPDIR"))?;
+        let room = self.input_bytes.saturating_mul(UNPACKED_RATIO_MAX).max(UNPACKED_BYTES_MIN) - start;
+        let bytes = io::copy(&mut blob.open()?.take(room), &mut file);
+        let bytes = bytes.map_err(failed(&blob.path, "unpack to TMPDIR"))?;
+        if bytes == room {
+            let what = format!(
+                "it unpacks to over {UNPACKED_RATIO_MAX} times its size: if it is intact, unpack it first"
+            );
+            return Err(malformed(&blob.path, what));
+        }
         Ok(Blob { path: blob.path, store: Store::Scratch(file), start, bytes, codec: None, crc32: None })
     }
 }

@@ -130,6 +130,9 @@ impl Opener<'_> {
         if depth > NESTING_MAX {
             return Err(malformed(&blob.path, "its archives are nested too deeply: unpack it first"));
         }
+        if depth == 0 {
+            self.scratch.input_bytes += blob.bytes;
+        }
         let format = Format::of(&blob)?;
         let is_streamed = match format {
             Format::Empty | Format::Foreign(_) => true,

@@ -30,21 +30,9 @@ mod names;
 mod npy;
 mod pandas;
 #[cfg(feature = "parquet")]
-mod parquet_buffer;
-#[cfg(feature = "parquet")]
-mod parquet_codec;
-#[cfg(feature = "parquet")]
-mod parquet_encoding;
-#[cfg(feature = "parquet")]
 mod parquet_file;
 #[cfg(feature = "parquet")]
-mod parquet_footer;
-#[cfg(feature = "parquet")]
-mod parquet_input;
-#[cfg(feature = "parquet")]
 mod parquet_leaf;
-#[cfg(feature = "parquet")]
-mod parquet_pages;
 mod parts;
 mod rows;
 mod safetensors;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use evershard_proto::limits::DIM_MAX;
 use parquet::errors::ParquetError;
-use parquet::file::metadata::ParquetMetaData;
+use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -15,13 +15,16 @@ use super::error::malformed;
 use super::field::{Decode, Field, InputFile, Kind};
 use super::parquet_leaf::{Leaf, kind_of, wrong};
 use super::unread::{Holds, Unread};
-use super::{ImportError, pandas, parquet_footer};
+use super::{ImportError, pandas};
 
 const SPARK_VECTOR: [&str; 4] = ["type", "size", "indices", "values"];
 
 pub(crate) fn open(blob: &Blob) -> Result<InputFile, ImportError> {
     let path = &blob.path;
-    let metadata = Arc::new(parquet_footer::read(blob).map_err(|error| malformed(path, error.to_string()))?);
+    let metadata = ParquetMetaDataReader::new().parse_and_finish(blob).map_err(|error| {
+        malformed(path, format!("{error}. If other tools read the file, write it again with PyArrow"))
+    })?;
+    let metadata = Arc::new(metadata);
     let text = |key: &str| {
         metadata.file_metadata().key_value_metadata()?.iter().find(|entry| entry.key == key)?.value.clone()
     };

@@ -1,20 +1,46 @@
 //! Decodes one leaf column of one Parquet row group by its logical type.
 
+use std::io::{BufReader, Read};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use half::f16;
 use parquet::basic::{ConvertedType, LogicalType, Type};
 use parquet::column::reader::{ColumnReader, get_column_reader};
 use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::RowGroupMetaData;
+use parquet::file::reader::{ChunkReader, Length};
+use parquet::file::serialized_reader::SerializedPageReader;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor};
 
-use super::blob::Blob;
+use super::blob::{Blob, Section};
 use super::cell::{Cell, Convert, uuid};
 use super::field::Kind;
-use super::parquet_input::PAGE_BYTES_MAX;
-use super::parquet_pages::{Pages, READ_VALUES_MAX, TOO_WIDE};
+
+/// Values in one read of rows. A few run-length encoded bytes can declare billions.
+const READ_VALUES_MAX: u64 = 1 << 21;
+const TOO_WIDE: &str = "a row has millions of values";
+
+impl Length for Blob {
+    fn len(&self) -> u64 {
+        self.bytes
+    }
+}
+
+impl ChunkReader for Blob {
+    type T = BufReader<Section>;
+
+    fn get_read(&self, start: u64) -> Result<Self::T> {
+        Ok(BufReader::new(self.slice(start, self.bytes.saturating_sub(start))?.section()?))
+    }
+
+    fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
+        let mut section = self.slice(start, length as u64)?.section()?;
+        let mut bytes = vec![0; length];
+        section.read_exact(&mut bytes)?;
+        Ok(bytes.into())
+    }
+}
 
 pub(crate) fn wrong(reason: impl Into<String>) -> ParquetError {
     ParquetError::General(reason.into())
@@ -54,7 +80,6 @@ fn from_bytes<'a>(raw: &'a [u8], column: &ColumnDescriptor) -> Result<Cell<'a>> 
         (Some(LogicalType::Float16), Ok(raw)) => {
             Cell::Float(f16::from_le_bytes(raw).into(), f16::MANTISSA_DIGITS)
         }
-        _ if raw.len() as u64 > PAGE_BYTES_MAX => return Err(wrong("a string is larger than 128 MiB")),
         _ => Cell::Text(raw),
     })
 }
@@ -62,22 +87,31 @@ fn from_bytes<'a>(raw: &'a [u8], column: &ColumnDescriptor) -> Result<Cell<'a>> 
 pub(crate) struct Leaf {
     column: ColumnDescPtr,
     reader: ColumnReader,
-    /// Shared with [`Pages`].
-    fetched: Arc<AtomicU64>,
 }
 
 impl Leaf {
     pub(crate) fn open(blob: &Blob, group: &RowGroupMetaData, place: usize) -> Result<Self> {
-        let column = group.schema_descr().column(place);
-        let fetched = Arc::new(AtomicU64::new(0));
-        let pages = Pages::open(blob, group, place, fetched.clone())?;
-        Ok(Leaf { reader: get_column_reader(column.clone(), Box::new(pages)), column, fetched })
+        let chunk = group.column(place);
+        // Some writers store 0 if there is no dictionary.
+        let dictionary = chunk.dictionary_page_offset().filter(|offset| *offset != 0);
+        // The crate panics at a negative range.
+        blob.slice(
+            dictionary.unwrap_or(chunk.data_page_offset()).try_into()?,
+            chunk.compressed_size().try_into()?,
+        )?;
+        let rows = u64::try_from(group.num_rows())?;
+        if u64::try_from(chunk.num_values())? > rows.saturating_mul(READ_VALUES_MAX) {
+            return Err(wrong(TOO_WIDE));
+        }
+        let chunk = chunk.clone().into_builder().set_dictionary_page_offset(dictionary).build()?;
+        let pages = SerializedPageReader::new(Arc::new(blob.clone()), &chunk, rows as usize, None)?;
+        let column = chunk.column_descr_ptr();
+        Ok(Leaf { reader: get_column_reader(column.clone(), Box::new(pages)), column })
     }
 
     /// The values of the next `rows` rows, and how many each row has. A null or empty row has none.
     pub(crate) fn read<T>(&mut self, rows: usize, convert: Convert<T>) -> Result<(Vec<T>, Vec<usize>)> {
         let (column, mut definitions, mut repetitions) = (&*self.column, Vec::new(), Vec::new());
-        self.fetched.store(0, Ordering::Relaxed);
         let is_unsigned = matches!(column.converted_type(), ConvertedType::UINT_32 | ConvertedType::UINT_64);
         // A few lists at a time, because each can be far longer than the first.
         let step = if column.max_rep_level() > 0 { 2 } else { rows };

@@ -1,8 +1,11 @@
-//! Splits text into records. CSV libraries hide blank lines and repair stray quotes, and import has to report both.
+//! Splits text into records. `csv_core` reads the quoted cells.
+//!
+//! It is given one line at a time, because import must see blank lines and comments, and bounds the size of a record.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::ops::Range;
 
+use csv_core::ReadFieldResult;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use memchr::{memchr, memchr_iter, memchr2};
 
@@ -79,6 +82,9 @@ pub(super) fn decode(blob: &Blob) -> io::Result<Text> {
 pub(super) struct Records<R> {
     input: R,
     dialect: Dialect,
+    parser: csv_core::Reader,
+    /// The parser's output.
+    unquoted: Vec<u8>,
     line: u64,
     skipped: u64,
     /// The comment lines so far.
@@ -92,8 +98,18 @@ pub(super) struct Records<R> {
 impl<R: BufRead> Records<R> {
     /// Starts after `skipped` lines.
     pub(super) fn new(input: R, dialect: Dialect, skipped: u64) -> io::Result<Self> {
-        let mut records =
-            Records { input, dialect, line: 0, skipped, comments: 0, line_end: b"", wanted: CELLS_MAX };
+        let parser = csv_core::ReaderBuilder::new().delimiter(dialect.separator).build();
+        let mut records = Records {
+            input,
+            dialect,
+            parser,
+            unquoted: Vec::new(),
+            line: 0,
+            skipped,
+            comments: 0,
+            line_end: b"",
+            wanted: CELLS_MAX,
+        };
         while records.line < skipped && records.append_line(&mut Vec::new())? {}
         Ok(records)
     }
@@ -185,49 +201,59 @@ impl<R: BufRead> Records<R> {
     /// Adds the cell whose quote opens at `start`, and returns its end.
     fn quoted_cell(&mut self, record: &mut Record, start: usize) -> io::Result<usize> {
         const STRAY: &str = "has a quote that is not closed on that line: pass --quotes false if quotes are ordinary characters, or --quotes true if the cell continues";
-        let (separator, line_end, mut at, mut has_escapes) =
-            (self.dialect.separator, record.bytes.len(), start + 1, false);
-        let close = loop {
-            match memchr(b'"', &record.bytes[at..]).map(|found| at + found) {
-                Some(found) if record.bytes.get(found + 1) == Some(&b'"') => {
-                    (at, has_escapes) = (found + 2, true)
-                }
-                Some(found) => break found,
-                None => {
-                    at = record.bytes.len();
-                    record.bytes.extend_from_slice(self.line_end);
-                    if !self.append_line(&mut record.bytes)? {
-                        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, record.error("has a quote that is never closed: pass --quotes false if quotes are ordinary characters")));
-                    }
-                }
-            }
-        };
+        let separator = self.dialect.separator;
+        let line_end = record.bytes.len();
+        let (end, length) = self.unquote(record, start)?;
         let bytes = &record.bytes;
-        let end = memchr(separator, &bytes[close..]).map_or(bytes.len(), |at| close + at);
-        let ends_there = bytes[close + 1..end].trim_ascii().is_empty();
-        if close > line_end && !self.dialect.trusts_quotes {
+        // Its last quote closes it, and all between are doubled.
+        let quotes = |text: &[u8]| memchr_iter(b'"', text).count();
+        let is_closed = bytes[start..end].trim_ascii_end().ends_with(b"\"")
+            && quotes(&bytes[start..end]) == 2 + 2 * quotes(&self.unquoted[..length]);
+        if end > line_end && !self.dialect.trusts_quotes {
             // The rest of the first line is the rest of a row if it has as many cells as follow the closing quote.
             let rest = || bytes[start..line_end].split(|byte| *byte == separator).skip(1);
-            let is_row = rest().count() == memchr_iter(separator, &bytes[close..]).count()
+            let is_row = rest().count() == memchr_iter(separator, &bytes[end..]).count()
                 && rest().any(|cell| {
                     !cell.starts_with(b" ") && (number(cell).is_some() || crate::list::length(cell).is_some())
                 });
-            if !ends_there || is_row || (separator == b'\t' && bytes[start..close].contains(&b'\t')) {
+            if !is_closed || is_row || (separator == b'\t' && bytes[start..end].contains(&b'\t')) {
                 return Err(record.error(STRAY));
             }
         }
         // `"Heat" (1995)` is not a quoted cell, and keeps its quotes.
-        let mut cell = if ends_there { start + 1..close } else { start..end };
-        if ends_there && has_escapes {
-            (at, cell.end) = (cell.start, cell.start);
-            while at < close {
-                record.bytes[cell.end] = record.bytes[at];
-                at += 1 + usize::from(record.bytes[at] == b'"');
-                cell.end += 1;
-            }
+        let mut cell = start..end;
+        if is_closed {
+            let padding = end - start - bytes[start..end].trim_ascii_end().len();
+            cell = start + 1..start + 1 + length - padding;
+            record.bytes[cell.clone()].copy_from_slice(&self.unquoted[..cell.len()]);
         }
         record.cells.push(cell);
         Ok(end)
+    }
+
+    /// Parses the cell at `start` into `self.unquoted`, with further lines if it continues. Returns its end and its length.
+    fn unquote(&mut self, record: &mut Record, start: usize) -> io::Result<(usize, usize)> {
+        const OPEN: &str =
+            "has a quote that is never closed: pass --quotes false if quotes are ordinary characters";
+        let mut at = start;
+        let mut length = 0;
+        self.parser.reset();
+        loop {
+            let line_end = record.bytes.len();
+            record.bytes.extend_from_slice(if self.line_end.is_empty() { b"\n" } else { self.line_end });
+            self.unquoted.resize(self.unquoted.len().max(record.bytes.len()), 0);
+            let (result, read, written) =
+                self.parser.read_field(&record.bytes[at..], &mut self.unquoted[length..]);
+            at += read;
+            length += written;
+            if matches!(result, ReadFieldResult::Field { .. }) {
+                record.bytes.truncate(line_end);
+                return Ok((at - 1, length));
+            }
+            if !self.append_line(&mut record.bytes)? {
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, record.error(OPEN)));
+            }
+        }
     }
 }
 
