@@ -7,7 +7,7 @@ from typing import Any
 
 from evershard._diagnostics import mistakes
 from evershard._local_state import call
-from evershard._local_state.mirror import check_option, require_support
+from evershard._local_state.mirror import check_option
 from evershard._local_state.objects import Objects
 from evershard.errors import InvalidArgument
 from evershard.job import Worker
@@ -43,9 +43,9 @@ def resume(
     the workers stop, for a checkpoint, and for `load`. It takes 4/3 of the state's size, and twice that during an
     upload.
 
-    From cluster version 14, frozen parameters of at least 64 KiB, and 4 MiB together, are uploaded once by this call,
-    and are in no copy or mirror while they stay unchanged. That excludes DTensors and the jobs of several independent
-    workers. A restart downloads only those whose values the objects lack.
+    Frozen parameters of at least 64 KiB, and 4 MiB together, are uploaded once by this call, and are in no copy or
+    mirror while they stay unchanged. That excludes DTensors and the jobs of several independent workers. A restart
+    downloads only those whose values the objects lack.
 
     If no server has space for a mirror, the default tries again each minute. Independent workers have a mirror each.
     If the mirror's server fails, the rank sends the state to another at its next step, or within about five seconds of
@@ -76,7 +76,7 @@ def resume(
 
     Raises:
         LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.
-        InvalidArgument: the job's settings do not suit DDP, or ``mirror=True`` lacks cluster version 12.
+        InvalidArgument: the job's settings do not suit DDP.
         DeadlineExceeded: a server has the state in memory, but cannot store it, for example because of a quota.
         TypeError: an object has no state, or one that cannot be saved. An object other than a model, an optimizer or a
             scheduler is first saved, and checked, by the first tick.
@@ -90,8 +90,6 @@ def resume(
     if if_lost not in ("error", "continue"):
         raise InvalidArgument(f"if_lost is 'error' or 'continue', not {if_lost!r}")
     check_option(mirror)
-    if mirror:
-        require_support(worker.job.cluster.routing()["cluster_version"])
     clock = call.start(worker, Objects(objects), None, if_lost=if_lost, directory=directory, mirror=mirror).clock
     mistakes.watch(worker, objects)
     return clock

@@ -447,7 +447,7 @@ class Cluster:
         """Takes a ``Run`` back to its last complete checkpoint from before a step. No other run changes.
 
         It discards the run's later steps, and fences its workers, which continue from there when they start again.
-        It runs ``evershardctl run rewind``, and needs the admin role in the namespace and cluster version 12.
+        It runs ``evershardctl run rewind``, and needs the admin role in the namespace.
 
         Args:
             before_step: the checkpoint has a lower ``run.step``. Only those of the run's current stage count, and none

@@ -323,8 +323,6 @@ class CheckpointEvery:
         keep_hourly, keep_daily: also keeps the newest checkpoint of each of so many hours, and days in UTC.
         prune_archive: also deletes the archived log that no checkpoint at any of the cluster's targets needs. It
             requires one of those rules.
-
-    The last three need cluster version 12.
     """
 
     url: str

@@ -27,7 +27,7 @@ from evershard._local_state.objects import Objects
 from evershard._local_state.rescue import Rescue
 from evershard._local_state.snapshot import Snapshot
 from evershard._local_state.state import State
-from evershard._local_state.store import MIRRORS_FROM, Record, Store
+from evershard._local_state.store import Record, Store
 from evershard._local_state.table import Stored, frozen_ids
 from evershard._local_state.team import Team, TickRanks
 from evershard._local_state.tracker import Tracker
@@ -37,8 +37,6 @@ from evershard._torch.ranks import pace, world_size
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
 from evershard.job import Worker, step_of
 
-#: From this cluster version on, a fenced worker can upload its state.
-_HANDOVER_FROM = 10
 #: How long a worker that lacks the state waits for that upload to begin, and how long if its predecessor was live.
 HANDOVER_SECONDS, LIVE_HANDOVER_SECONDS = 1.0, 5.0
 
@@ -67,9 +65,7 @@ def start(
         copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
         wait = LIVE_HANDOVER_SECONDS if replaces_live else HANDOVER_SECONDS
         run, before, copier = _begin(worker, kept, team, store, copies, if_lost, wait)
-        if kept.cluster_version >= _HANDOVER_FROM:
-            store.outlast_fencing()
-        store.has_mirrors = kept.cluster_version >= MIRRORS_FROM
+        store.outlast_fencing()
         sender = None if team.rank else Mirror(store, copies, mirror)
         if sender is not None and clock:
             sender.replenish()
@@ -100,12 +96,6 @@ def load_alone(worker: Worker, kept: Objects) -> None:
         raise LocalStateLost(f"the cluster lacks the local state of job {worker.job.name!r}: start all of its ranks")
     with Fetcher(worker.job.cluster, worker.job.name, kept.parameters) as fetch:
         kept.load(Snapshot(data), worker.rank, worker.job.workers, fetch)
-
-
-def set_extended(worker: Worker, is_extended: bool) -> None:
-    """Sets whether release 0.4.0 refuses a state that all of the job's workers share."""
-    with _first_store(worker) as store:
-        store.set_extended(is_extended)
 
 
 def _first_store(worker: Worker) -> contextlib.closing[Store]:
@@ -147,15 +137,15 @@ def _begin(
         # The rank that uploads first must be a writer, which can read its copies even if they are deleted.
         copies.claim(run, 0)
     # All ranks have joined after this exchange, so an earlier worker can only add an upload to the record.
-    own = [clock, run, unused, worker.job.cluster.routing()["cluster_version"]]
+    own = [clock, run, unused]
     starts = [json.loads(one) for one in team.gather(json.dumps(own).encode())]
     if any(start[0] != clock for start in starts):
         raise RuntimeError(f"the ranks are at the clocks {[start[0] for start in starts]}: restart all of them")
-    _, run, unused, kept.cluster_version = starts[0]
+    _, run, unused = starts[0]
     record = store.read()[1]
     before = record.run_of(clock) or unused
     data = _find(team, store, copies, record, clock) if clock else None
-    if clock and data is None and kept.cluster_version >= _HANDOVER_FROM:
+    if clock and data is None:
         with team.patiently():
             record = record if team.rank else store.await_upload(clock, wait)
             data = _download(store, record, clock) if record.version and not team.rank else None
@@ -179,14 +169,13 @@ def _begin(
     if is_writer:
         copies.prune(run, before)
     # Independent workers have a record each, so none of them would know when the rows of a tensor can be removed.
-    has_references = kept.cluster_version >= keeping.REFERENCES_FROM and team.size == worker.job.workers
+    has_references = team.size == worker.job.workers
     uploads = Uploads(worker.job.cluster, store) if has_references and team.rank == 0 else None
     if has_references:
         kept.frozen = keeping.Frozen(team, kept.parameters, uploads, clock)
     if team.rank == 0:
         needed = [frozen_ids(*one) for one in {(one.first_id, one.size) for one in references}]
-        is_extended = kept.is_extended or bool(store.attached)
-        strays = store.begin(run, clock, before, worker.job.workers, is_extended, data, needed)
+        strays = store.begin(run, clock, before, worker.job.workers, data, needed)
         if uploads is not None:
             uploads.adopt(references, strays, clock)
         Rescue(copies).prune(before, clock)

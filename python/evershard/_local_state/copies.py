@@ -33,7 +33,7 @@ from evershard.errors import EvershardError
 _HEADER = struct.Struct("<16sQQ")
 #: While the boot id is blank, the rest of the header identifies the write.
 TOKEN_BYTES = 16
-#: Ends the slot in the name of a file that has a checksum. Release 0.4.0 reads such files, but writes none.
+#: Ends the slot in the name of a file that has a checksum. Those that release 0.4.0 wrote have none.
 _SEALED = ".crc"
 _SHARED_MEMORY = Path("/dev/shm")
 #: DataLoaders and NCCL need shared memory too. Copies leave this share of it free, or this many bytes if that is less.

@@ -15,8 +15,8 @@ import time
 import numpy as np
 
 from evershard._local_state.copies import Copies
-from evershard._local_state.store import MIRRORS_FROM, Store
-from evershard.errors import EvershardError, InvalidArgument, TooLarge
+from evershard._local_state.store import Store
+from evershard.errors import EvershardError, TooLarge
 
 DEFAULT_BYTES_MAX = 16 << 20
 #: From the end of one background upload to the next.
@@ -25,17 +25,11 @@ UPLOAD_SECONDS = 180.0
 REFUSED_SECONDS = 60.0
 #: Steps that are closer than this replace a lost copy by themselves.
 _IDLE_SECONDS = 1.0
-_UPGRADE = "upgrade the cluster and run `evershardctl cluster raise-version`"
 
 
 def check_option(option: object) -> None:
     if not isinstance(option, (bool, type(None))):
         raise TypeError(f"mirror must be True, False or None, not {option!r}")
-
-
-def require_support(version: int) -> None:
-    if version < MIRRORS_FROM:
-        raise InvalidArgument(f"mirror=True needs cluster version {MIRRORS_FROM}, not {version}: {_UPGRADE}")
 
 
 class Mirror:
@@ -108,7 +102,7 @@ class Mirror:
     def _takes(self, size: int) -> bool:
         if self._option is not None:
             return self._option
-        return self._store.has_mirrors and size <= DEFAULT_BYTES_MAX and time.monotonic() >= self._refused_until
+        return size <= DEFAULT_BYTES_MAX and time.monotonic() >= self._refused_until
 
     def _put(self, run: str, clock: int, data: np.ndarray) -> None:
         try:
@@ -121,10 +115,8 @@ class Mirror:
             self._say_unmirrored("the servers have refused it", str(error))
 
     def _explain(self, size: int) -> None:
-        if self._option is None and size <= DEFAULT_BYTES_MAX:
-            if not self._store.has_mirrors:
-                self._say_unmirrored(f"that needs cluster version {MIRRORS_FROM}", _UPGRADE)
-        elif not self._has_checkpoints:
+        is_refused = self._option is None and size <= DEFAULT_BYTES_MAX
+        if not (is_refused or self._has_checkpoints):
             too_large = f"its {size / 2**20:.1f} MiB exceed the default limit of {DEFAULT_BYTES_MAX >> 20} MiB"
             reason = too_large if self._option is None else "it has mirror=False"
             self._say_unmirrored(reason, "pass mirror=True, or schedule checkpoints with checkpoints=")

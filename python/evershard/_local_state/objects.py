@@ -44,8 +44,6 @@ from evershard.errors import StateWarning
 _COMPARED_BYTES_MIN = 8192
 #: Sharing a copy takes two more exchanges. It pays from this size, and from this much for each rank.
 _SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK = 16 << 20, 1 << 20
-#: From this cluster version on, a state may have common NumPy arrays and the generators of devices.
-_EXTENDED_FROM = 9
 _MODULE_STATES = (dict, collections.OrderedDict)
 
 
@@ -72,14 +70,10 @@ class Objects:
         self._objects = [_unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
         self.parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
         self.device = next((one.device for one in self.parameters), torch.device("cpu"))
-        #: Decides the format. All ranks must have the same.
-        self.cluster_version = 0
         #: Replaces the pairing by position: turns the saved states into pairs of an object and its state.
         self.fit: Callable[[list[Any]], list[Any]] | None = None
         #: False once the parameters under DDP were found to differ between the ranks.
         self.trusts_ddp = True
-        #: Whether release 0.4.0 would misread the state.
-        self.is_extended = False
         #: If any rank has a doubt that those parameters are equal, all call `on_doubt` in `save`. That may raise, and
         #: returns whether a difference is temporary, so that one version is still enough.
         self.has_doubt = False
@@ -140,12 +134,7 @@ class Objects:
         is_equal, differ = True, False
         if team.size > 1:
             text, digests = framed(tree), [digest_of([buffer]) for buffer in buffers]
-            takes_arrays = self.cluster_version >= _EXTENDED_FROM
-            large = {
-                at: digests[at]
-                for at, buffer in enumerate(buffers)
-                if len(buffer) >= _COMPARED_BYTES_MIN and (takes_arrays or rest.values[at][0] == "tensor")
-            }
+            large = {at: digests[at] for at, buffer in enumerate(buffers) if len(buffer) >= _COMPARED_BYTES_MIN}
             if shares:
                 common.parts[:] = common.buffers()
             own = [
@@ -258,7 +247,7 @@ class Objects:
 
     def _get_generator(self, generator: torch.Generator) -> Any:
         """PyTorch's default generator stands for those of the model's devices too."""
-        if generator is not torch.default_generator or not self._of_devices or self.cluster_version < _EXTENDED_FROM:
+        if generator is not torch.default_generator or not self._of_devices:
             return generator.get_state()
         return [generator.get_state(), *(one.get_state() for one in self._of_devices)]
 

@@ -18,12 +18,10 @@ if TYPE_CHECKING:
     from evershard import _evershard
     from evershard.cluster import Cluster
 
-#: The second has the same fields. It stops release 0.4.0, which would misread the state or delete its attachments.
-_FORMAT, _EXTENDED_FORMAT = 1, 2
+#: Both have the same fields. A record is written in the last one.
+_FORMATS = (1, 2)
 _ATTEMPTS = 16
 _POLL_SECONDS, _UPLOAD_SECONDS_MAX = 0.1, 1800.0
-#: From this cluster version on, nodes keep mirrors and write the uploads.
-MIRRORS_FROM = 12
 _MIRROR_SLOTS = 2
 #: How long a restart waits for a node whose attempts to store a mirror fail.
 FAILING_SECONDS_MAX = 30.0
@@ -39,16 +37,14 @@ class Record:
     stored: list[Stored] = dataclasses.field(default_factory=list)
     version: int = 0
     is_shared: bool = False
-    is_extended: bool = False
 
     @classmethod
     def parse(cls, encoded: bytes) -> Record:
         fields = json.loads(encoded)
-        found = fields.pop("format")
-        if found not in (_FORMAT, _EXTENDED_FORMAT):
+        if fields.pop("format") not in _FORMATS:
             raise EvershardError("the job's local state has a newer format: upgrade the evershard package")
         stored = [Stored(*one) for one in fields.pop("stored")]
-        return cls(**fields, stored=stored, is_extended=found == _EXTENDED_FORMAT)
+        return cls(**fields, stored=stored)
 
     def valid(self) -> list[Stored]:
         return [one for one in self.stored if self.run_of(one.clock) == one.run]
@@ -72,8 +68,6 @@ class Store:
         self._table = StateTable(self._cluster, job)
         #: For a `Run`, whose table has notes: the attachments to keep.
         self.attached: Sequence[Stored] | None = None
-        #: Whether the cluster had `MIRRORS_FROM` when the run began.
-        self.has_mirrors = False
         self._native_mirror: _evershard.MirrorHandle | None = None
         self._has_mirrored = False
         self._rows: int | None = None
@@ -81,7 +75,8 @@ class Store:
     def another(self) -> Store:
         """The same state through a separate connection."""
         other = Store(self._cluster, self.job, self.handle, self.rank, self.is_shared)
-        other.attached, other._records, other.has_mirrors = self.attached, self._records, self.has_mirrors
+        other.attached = self.attached
+        other._records = self._records
         return other
 
     def outlast_fencing(self) -> None:
@@ -110,7 +105,7 @@ class Store:
         """Whether a node takes an upload, or the table has changed since the last call. False if that is unknown."""
         before = self._rows
         try:
-            if self.has_mirrors and self._cluster._connection().is_uploading(self.job, self.rank):
+            if self._cluster._connection().is_uploading(self.job, self.rank):
                 return True
             self._rows = self._table.size()
         except EvershardError:
@@ -146,7 +141,6 @@ class Store:
         clock: int,
         before: str,
         workers: int,
-        is_extended: bool,
         loaded: bytes | None,
         frozen: Sequence[np.ndarray],
     ) -> np.ndarray:
@@ -162,7 +156,7 @@ class Store:
         self._table.create()
         for _ in range(_ATTEMPTS):
             previous = self.read()[1]
-            record = Record(run, clock, before, version=previous.version, is_extended=is_extended)
+            record = Record(run, clock, before, version=previous.version)
             usable = [one for one in previous.stored if one.clock < clock or (one.clock, one.run) == (clock, before)]
             record.stored = sorted(usable, key=lambda one: one.clock)[-1:]
             with contextlib.suppress(Conflict):
@@ -185,13 +179,12 @@ class Store:
         if (data := read()) is None:
             return False
         with contextlib.suppress(TooLarge):
-            if self.has_mirrors:
-                return self._node().store(run, clock, np.frombuffer(data, np.uint8))
+            return self._node().store(run, clock, np.frombuffer(data, np.uint8))
         self._upload_rows(run, clock, data)
         return True
 
     def _upload_rows(self, run: str, clock: int, data: bytes) -> None:
-        """Does a node's work, on an older cluster or for a state that fits into no node's ``mirror_bytes``."""
+        """Does a node's work, for a state that fits into no node's ``mirror_bytes``."""
         new = self._table.put(self.rank, run, clock, data)
         for _ in range(_ATTEMPTS):
             now, record = self.read()
@@ -207,15 +200,6 @@ class Store:
             for old in (one for one in known if one.clock < first):
                 self._table.remove(self.rank, old)
             return
-        raise Conflict("other workers keep changing the record of the job's local state")
-
-    def set_extended(self, is_extended: bool) -> None:
-        for _ in range(_ATTEMPTS):
-            clock, record = self.read()
-            with contextlib.suppress(Conflict):
-                if record.version and record.is_extended != is_extended:
-                    self._write(clock, dataclasses.replace(record, is_extended=is_extended))
-                return
         raise Conflict("other workers keep changing the record of the job's local state")
 
     def download(self, rank: int, stored: Stored) -> bytes | None:
@@ -241,7 +225,7 @@ class Store:
         self.index(clock, record)
         fields = {name: getattr(record, name) for name in ("run", "since", "before", "stored")}
         clocks = [one.clock for one in record.valid()]
-        encoded = json.dumps({"format": _EXTENDED_FORMAT if record.is_extended else _FORMAT, **fields}).encode()
+        encoded = json.dumps({"format": _FORMATS[-1], **fields}).encode()
         self._records.set((self.rank, self.is_shared, self._table.name), record.version + 1, clocks, encoded)
 
 

@@ -1,8 +1,7 @@
 """The table that holds a job's local state as bytes.
 
 It has the uploaded states, and the frozen tensors that they refer to. A `Run` adds notes, which are JSON at fixed ids,
-and attachments, which notes refer to. So all of them are saved, restored, followed and dropped together. Release 0.4.0
-deletes notes and attachments when it starts.
+and attachments, which notes refer to. So all of them are saved, restored, followed and dropped together.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ PAUSE_SECONDS_MAX = 20.0
 START_SECONDS, OUTAGE_SECONDS = 10.0, 300.0
 #: The process cannot exit during a poll.
 POLL_SECONDS = 1.0
-#: In one request. Below cluster version 10, also in a stream.
+#: In one request.
 PARTITIONS_MAX = 16_384
 
 
@@ -38,7 +38,7 @@ class View(NamedTuple):
     missing: Collection[int]
     #: The loop adds those of `missing` that it has finished, and the next request asks the job to forget them.
     gone: list[int]
-    #: False below cluster version 9.
+    #: As the job's reply says.
     keeps_fingerprints: bool
 
     def end(self, name: str) -> int | None:

@@ -17,8 +17,6 @@ from evershard._local_state.frozen.uploads import Uploads
 from evershard._local_state.frozen.watching import Watcher
 from evershard._local_state.team import Team
 
-#: From this cluster version on, a state may have references. Release 0.8.0 refuses such a state.
-REFERENCES_FROM = 14
 #: Copying is cheaper for a smaller tensor, and for frozen tensors that are smaller together.
 TENSOR_BYTES_MIN, TOTAL_BYTES_MIN = 64 << 10, 4 << 20
 

@@ -43,8 +43,7 @@ class GeneratorStates:
     def before_loop(self, loop: int) -> None:
         marks = self._at.marks
         ended = sorted(key for key in marks if EPOCH_START <= key < loop)
-        # Release 0.4.0 needs all marks in the state.
-        if not self._job.is_extended or len(ended) < 2:
+        if len(ended) < 2:
             return
         if marks[ended[-1]] == marks[ended[-2]]:
             del marks[ended.pop()]

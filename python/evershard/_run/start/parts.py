@@ -10,7 +10,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard import _seat
-from evershard._local_state import mirror
 from evershard._local_state.table import Note
 from evershard._local_state.team import Team
 from evershard._run.loop.progress import OpenSteps
@@ -18,7 +17,7 @@ from evershard._run.ranks import launch, start_watch
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.peers import Peers
 from evershard._run.ranks.watchdog import Watchdog
-from evershard._run.start import arguments, restoring, stages, tables
+from evershard._run.start import arguments, stages, tables
 from evershard._run.start.warm_start import WarmStart
 from evershard._run.stored import attempt, description, layers
 from evershard._run.stored.membership import Membership
@@ -35,10 +34,6 @@ class Parts:
 
     def __init__(self, cluster: Cluster, name: str, module: nn.Module, given: arguments.Arguments):
         given.check(name, module)
-        if given.if_lost == "restore":
-            restoring.require_support(cluster)
-        if given.mirror:
-            mirror.require_support(cluster.routing()["cluster_version"])
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
         options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}

@@ -13,20 +13,10 @@ from evershard._run.stored.cursor import decode
 from evershard._run.stored.membership import Membership
 from evershard._torch.optim import Optimizer
 from evershard._torch.tables import rules
-from evershard.cluster import Cluster
 from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, Unavailable
 from evershard.job import step_of
 
-_RESTORES_FROM = 10
 _RETRY_SECONDS, _TURN_SECONDS_MAX = 0.5, 300.0
-
-
-def require_support(cluster: Cluster) -> None:
-    if (version := cluster.routing()["cluster_version"]) < _RESTORES_FROM:
-        raise InvalidArgument(
-            f"if_lost='restore' needs cluster version {_RESTORES_FROM}, and this cluster has {version}: upgrade it "
-            "and run `evershardctl cluster raise-version`"
-        )
 
 
 def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team) -> str:

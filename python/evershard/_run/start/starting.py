@@ -77,7 +77,6 @@ class Start:
         script_settings = progress.at.settings
         kept = Objects([progress, *objects])
         kept.fit = functools.partial(stages.fit, member.name, stage, progress, objects)
-        kept.is_extended = member.is_extended
 
         # 3. Return the tables to the last commit, if a load_state_dict() has changed them since.
         with parts.team.patiently():

@@ -11,15 +11,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from evershard import _seat
-from evershard._local_state.call import set_extended
 from evershard._local_state.table import Note, StateTable
 from evershard._run.stored import attempt, ownership, saved, slurm_tasks
 from evershard.errors import Conflict, EvershardError, Fenced, JobAborted, PartialPush, SessionExpired, UnknownTable
 from evershard.job import Job, Worker, fenced_writes, lease_of, set_lease_rule, silence_seconds, step_of
 from evershard.launch import from_environment
 
-#: From this cluster version on, release 0.4.0 need not be able to continue a run.
-_EXTENDED_FROM = 10
 #: This many digests fit into a note that is written atomically.
 _LAUNCH_IDS_MAX = 400
 
@@ -42,8 +39,6 @@ class Membership:
         self.launch_id = launch_id and hashlib.blake2b(launch_id.encode(), digest_size=10).hexdigest()
         #: Read here, because ``fresh=True`` drops the note.
         self._launch_ids: list[str] = self.table.read(Note.IDENTITY).get("launch_ids", []) if self.found else []
-        #: Whether release 0.4.0 must refuse the run's state, even without a journal.
-        self.is_extended = stage is not None or self.cluster.routing()["cluster_version"] >= _EXTENDED_FROM
         #: Whether this rank has restarted without the others, which had finished.
         self.is_alone = False
         self.silence_seconds = silence_seconds(job)
@@ -148,22 +143,6 @@ class Membership:
         set_lease_rule(trial, "keep")
         with contextlib.suppress(Conflict, JobAborted):
             step_of(trial.worker(self.rank)).abandon()
-
-    def note_journal(self, is_used: bool) -> None:
-        """Release 0.4.0 would ignore the journal of a load, so it must refuse the run while there is one."""
-        if self.is_extended:
-            return
-        own, step = self.join(), step_of(self.join())
-        if not (step.has_left or step.is_abandoned):
-            return set_extended(own, is_used)
-        # Only a worker can change the record.
-        first = saved.workers_of(self.cluster, self.name)[0]
-        if first["state"] != "live" or first["epoch"] == own.epoch:
-            worker = self._definition.worker(self.rank)
-            try:
-                set_extended(worker, is_used)
-            finally:
-                worker.leave() if step.has_left else step_of(worker).abandon()
 
     def identify(self, is_new: bool) -> None:
         """Records the launch. The state table of a new job may be left from an earlier one."""

@@ -19,8 +19,6 @@ from evershard._run.stored.layers import plain_key
 from evershard.cluster import Cluster
 from evershard.errors import DeadlineExceeded, InvalidArgument, LocalStateLost, UnknownJob
 
-#: From this cluster version on, a reader can ask for a job's record and for an upload.
-_READABLE_FROM = 10
 _POLL_SECONDS = 0.05
 _FOLLOWER = "evershard.follow"
 #: The position of the model among a run's objects.
@@ -41,15 +39,14 @@ def fetch_layers(
 ) -> dict[str, Any]:
     """Those of the last commit before the call, or of a later one. Frozen ones that are in `own` are not downloaded."""
     deadline, wanted = time.monotonic() + timeout, 0
-    can_ask = cluster.routing()["cluster_version"] >= _READABLE_FROM
     may_be_mirrored = True
     while True:
         workers = workers_of(cluster, name)
-        if workers and can_ask:
+        if workers:
             clock, record = cluster._connection().local_state(name, wanted)
             states = Record.parse(record).valid() if record else []
         else:
-            clock, states = _indexed(cluster, name, workers)
+            clock, states = _indexed(cluster, name)
         if not clock:
             raise LocalStateLost(f"run {name!r} has committed no step yet, so it has no layers: load it later")
         # A restore can set the clock back.
@@ -71,11 +68,6 @@ def fetch_layers(
                 f"run {name!r} has stopped at clock {clock} without uploading the layers that belong to its rows: "
                 "start it again on one of its hosts, or restore a checkpoint"
             )
-        if workers and newest is None and not can_ask:
-            raise LocalStateLost(
-                f"reading run {name!r} while it trains needs cluster version {_READABLE_FROM}: stop it, or upgrade "
-                "the cluster and run `evershardctl cluster raise-version`"
-            )
         if time.monotonic() > deadline:
             source = "its first rank" if workers else "`evershardctl checkpoint follow`"
             raise DeadlineExceeded(f"the layers of run {name!r} did not arrive within {timeout:g} s: check {source}")
@@ -88,16 +80,17 @@ def _is_withheld(cluster: Cluster, name: str) -> bool:
     return b"%d" % zlib.crc32(name.encode()) in listed.split(b",")
 
 
-def _indexed(cluster: Cluster, name: str, workers: list[dict[str, Any]]) -> tuple[int, list[Stored]]:
+def _indexed(cluster: Cluster, name: str) -> tuple[int, list[Stored]]:
+    """The clock and the uploads on a following cluster, which has no jobs."""
     index = StateTable(cluster, name).read(Note.INDEX)
-    if not workers and not index:
+    if not index:
         if _is_withheld(cluster, name):
             raise LocalStateLost(
                 f"run {name!r} is incomplete in the checkpoint that this copy follows, so the copy has no layers that "
                 "belong to its rows: start the run again, and wait for its next checkpoint"
             )
         raise UnknownJob(f"run {name!r} does not exist in this namespace: see `evershardctl run list`")
-    return (workers[0] if workers else index)["clock"], [Stored(*one) for one in index.get("stored", ())]
+    return index["clock"], [Stored(*one) for one in index.get("stored", ())]
 
 
 def _layers(

@@ -15,7 +15,7 @@ from evershard.errors import StateWarning
 
 
 def warn_of_shared_rows(name: str, table: str) -> None:
-    """For plain rows alone, which release 0.4.0 also wrote."""
+    """For a state that has only plain rows."""
     warnings.warn(
         f"load_state_dict() overwrites table {table!r}, which several independent workers of run {name!r} have begun "
         "to train. The layers stay as they are, a crash does not undo it, and a restart may repeat it: pass the "

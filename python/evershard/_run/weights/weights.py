@@ -131,7 +131,6 @@ class Weights(local_layers.Listener):
         if journal is not None and not self._job.rank and (has_loaded or journal.attached):
             step_of(self._job.join()).drain()
             journal.clear()
-            self._job.note_journal(is_used=False)
 
     def before_lookup(self) -> None:
         if self.lacks_layers and not self._has_warned:
@@ -246,7 +245,6 @@ class Weights(local_layers.Listener):
             require_current(job.worker)
         self._note_load([table.name])
         if (journal := self._open_journal()) is not None:
-            job.note_journal(is_used=True)
             journal.save_rows(table, ids)
 
     def _note_load(self, tables: list[str]) -> None:
