@@ -29,7 +29,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         est.run_trainer(cluster, "grpo", trainer, rule, keep=["_step", "_buffered_inputs", (callback, "best"), rng])
 
     You can add plain values and generators at a restart, and a new stage starts them as the script sets them. Objects
-    with ``state_dict()`` follow the rules of `Run.keep`: each start needs the same ones in the same order.
+    with ``state_dict()`` follow the rules of `Run.keep`: each start needs the same ones.
 
     A start that finds its run finished gives a `DataWarning` if its data or its trainer's arguments differ, as in the
     next fold of a cross-validation. It compares the dataset's length and 16 samples, which it reads from the dataset's

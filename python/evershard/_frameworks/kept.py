@@ -1,7 +1,7 @@
 """``run_trainer(keep=)``: more state of a trainer, its callbacks and its script.
 
 Plain values and generators are stored by name, so a restart may add entries. Objects with a ``state_dict()`` go to
-`Run.keep`, which matches them by their order.
+`Run.keep`, which needs the same ones in each start.
 """
 
 from __future__ import annotations

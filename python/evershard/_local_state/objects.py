@@ -66,8 +66,7 @@ class Objects:
         ]
         self.ddps = list(dict.fromkeys(one for one in wrappers if isinstance(one, DistributedDataParallel)))
         self._dense = [member for member in members if isinstance(member, DenseParameters)]
-        # The state of a `DenseParameters` is on the cluster.
-        self._objects = [_unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
+        self.reorder(objects)
         self.parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
         self.device = next((one.device for one in self.parameters), torch.device("cpu"))
         #: Replaces the pairing by position: turns the saved states into pairs of an object and its state.
@@ -91,6 +90,11 @@ class Objects:
         self._layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
         self._of_devices = generators_of(tensors)
         self._home = next((one.device for one in tensors if one.device.type not in ("cpu", "meta")), None)
+
+    def reorder(self, objects: Sequence[Any]) -> None:
+        """Sets the order in which the constructor's objects are saved. Only `fit` may change it."""
+        # The state of a `DenseParameters` is on the cluster.
+        self._objects = [_unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
 
     def check(self) -> None:
         """Raises if a model, optimizer or scheduler cannot be saved.

@@ -181,6 +181,10 @@ class Run:
         It has ``state_dict()`` and ``load_state_dict()``, is a metric of torchmetrics, or is a random generator of
         PyTorch, NumPy or Python. The metrics inside the model are kept anyway, unless they collect samples in lists.
 
+        The state is stored under the object's class and the script's names for it, such as ``ema`` or
+        ``metrics["train"]``. So a later start may reorder these calls, or rename the variables. Objects of one class
+        that have no such names at the first loop are told apart by their order.
+
         It may also be an iterator that outlives an epoch. Use the result in its place. A restart then reads and drops
         the items of earlier starts, so the iterator must repeat them, with a seed and a generator of its own::
 

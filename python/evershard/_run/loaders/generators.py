@@ -54,12 +54,16 @@ def set_state(generator: Any, state: Any) -> None:
 
 
 class Generators:
-    """The global generators, those of the model's devices, and those that the program has named."""
+    """The global generators, those of the model's devices, and those that the program has named.
+
+    Their positions are a stored format, so `named` has None in the place of one that is no longer kept.
+    """
 
     def __init__(self, named: Iterable[Any], parameters: Iterable[torch.Tensor]):
         self._of_devices = generators_of(parameters)
-        self.all = [torch.default_generator, np.random, random, *named, *self._of_devices]
-        self._by_number = dict(enumerate(self.all))
+        places = [torch.default_generator, np.random, random, *named, *self._of_devices]
+        self._by_number = {at: generator for at, generator in enumerate(places) if generator is not None}
+        self.all = list(self._by_number.values())
         self._initial = {at: state_of(one) for at, one in self._by_number.items()}
         #: The initial states of those that the loops have drawn from. A script without a seed starts with others.
         self.drawn: Draws = {}
@@ -88,7 +92,7 @@ class Generators:
 
     def item_counts(self) -> dict[int, int]:
         """The states of the kept iterators."""
-        return {at: one.wanted for at, one in enumerate(self.all) if isinstance(one, ItemCount)}
+        return {at: one.wanted for at, one in self._by_number.items() if isinstance(one, ItemCount)}
 
     @contextlib.contextmanager
     def replaying(self) -> Iterator[None]:

@@ -29,11 +29,18 @@ def is_scheduler(one: Any) -> bool:
     return isinstance(getattr(one, "optimizer", None), torch.optim.Optimizer) and not is_wrapper
 
 
-def fit(name: str, stage: str | None, progress: Progress, objects: Sequence[Any], states: list[Any]) -> list[Any]:
-    """Pairs of an object and the state to load into it. `states` begins with that of `progress`."""
-    stored, *states = states or [None]
+def require_position(name: str, progress: Progress, states: list[Any]) -> dict[str, Any]:
+    """The state of `progress`, which is the first of a run's states."""
+    stored = states[0] if states else None
     if not isinstance(stored, dict) or stored.get("version") != progress.at.version:
         raise ValueError(f"job {name!r} was not trained by this version of Run: use another name, or fresh=True")
+    return stored
+
+
+def fit(
+    name: str, stage: str | None, progress: Progress, objects: Sequence[Any], stored: dict[str, Any], states: list[Any]
+) -> list[Any]:
+    """Pairs of an object and the state to load into it. `stored` is that of `progress`, and `states` are the others."""
     history = json.loads(stored.setdefault("stages", "[null]"))
     require_open(name, stage, history)
     if stage != history[-1]:
@@ -99,6 +106,6 @@ def _with_options(own: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
 def _require_count(name: str, objects: Sequence[Any], states: list[Any]) -> None:
     if len(objects) != len(states):
         raise ValueError(
-            f"run {name!r} had other schedulers or kept objects: create the same ones in the same order, or start "
-            "again with fresh=True. A new stage= can change the schedulers"
+            f"run {name!r} had other schedulers or kept objects: create the same ones, or start again with "
+            "fresh=True. A new stage= can change the schedulers"
         )

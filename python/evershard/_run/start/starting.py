@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import functools
-import json
+import threading
 import warnings
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-import torch
-
 from evershard._local_state import call
 from evershard._local_state.objects import Objects
 from evershard._local_state.tracker import Tracker
-from evershard._run.loaders import generators
 from evershard._run.loaders.kept_iterator import ItemCount
 from evershard._run.loaders.loaders import Loaders
 from evershard._run.loaders.replays import Replays
@@ -25,13 +21,11 @@ from evershard._run.loop.loops import Started
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.other_optimizers import OtherOptimizers
 from evershard._run.loop.progress import Progress
-from evershard._run.loop.script_changes import ScriptChanges, can_keep
-from evershard._run.start import catching_up, restoring, settings, stages, watching
+from evershard._run.start import catching_up, restoring, settings, watching
+from evershard._run.start.contents import Contents
 from evershard._run.start.parts import Parts
 from evershard._run.stored import description, ownership
-from evershard._run.stored.position import Position
 from evershard._run.stored.saved import is_live
-from evershard._torch.optim import schedulers
 from evershard._torch.ranks import pace
 from evershard.errors import LocalStateLost, StateWarning
 
@@ -45,6 +39,7 @@ class Start:
     def __init__(self, parts: Parts, run: object):
         self._parts = parts
         self._run_id = id(run)
+        self._thread = threading.get_ident()
         self.replays = Replays(parts.watchdog.beat, parts.say)
         self.kept: list[Any] = []
         self.after_step: list[tuple[Callable[[], Any], int]] = []
@@ -61,7 +56,6 @@ class Start:
         """
         parts = self._parts
         member = parts.member
-        stage = parts.given.stage
         if parts.steps.count():
             raise RuntimeError("the optimizer has stepped before the run's first loop: train inside run.batches()")
         if any(isinstance(one, ItemCount) and one.iterator() is None for one in self.kept):
@@ -72,15 +66,14 @@ class Start:
         if parts.peers is not None:
             parts.peers.note_joined()
 
-        # 2. List what the run keeps. A stored state must fit these objects, or begin a new stage.
-        progress, objects = self._collect(values)
-        script_settings = progress.at.settings
-        kept = Objects([progress, *objects])
-        kept.fit = functools.partial(stages.fit, member.name, stage, progress, objects)
+        # 2. List what the run keeps. The load pairs the stored states with these objects, also in a new stage.
+        contents = Contents(parts, self.kept, values, self.after_step, self._thread)
+        progress = contents.progress
+        kept = contents.local_state
 
         # 3. Return the tables to the last commit, if a load_state_dict() has changed them since.
         with parts.team.patiently():
-            attached = parts.weights.recover(worker.clock, stage)
+            attached = parts.weights.recover(worker.clock, member.stage)
 
         # 4. Find the local state of that clock on a host or the cluster, and load it. Each tick keeps it from now on.
         tracker = None
@@ -100,9 +93,9 @@ class Start:
         progress.hold()
 
         # 7. Prepare the commits, record this start, and compare the script's settings with the stored ones.
-        started = self._assemble(progress, kept, objects, values)
+        started = self._assemble(progress, kept, contents.objects, values)
         self._announce(progress, has_loaded)
-        settings.compare(member.name, progress.at.settings, script_settings)
+        settings.compare(member.name, progress.at.settings, contents.settings)
         return started
 
     def close(self) -> None:
@@ -111,25 +104,6 @@ class Start:
         if self._waits is not None:
             self._waits.close()
         self._parts.member.close()
-
-    def _collect(self, values: dict[Any, Any]) -> tuple[Progress, list[Any]]:
-        """The objects whose states follow that of the progress. Their order is a stored format."""
-        parts, optimizer = self._parts, self._parts.optimizer
-        attached = optimizer.attached_schedulers()
-        named = [one for one in self.kept if isinstance(one, generators.KINDS)]
-        others = [one for one in self.kept if not isinstance(one, generators.KINDS)]
-        objects = list({id(one): one for one in (parts.module, optimizer, *attached, *others)}.values())
-        optimizers = [one for one in objects[2:] if isinstance(one, torch.optim.Optimizer)]
-        unlisted = [one for of in optimizers for one in schedulers.of(of) if id(one) not in map(id, objects)]
-        unlisted = list(filter(can_keep, unlisted))
-        changes = ScriptChanges(values, objects, parts.local, unlisted)
-        random = generators.Generators(named, parts.module.parameters())
-        listed = {at: one for at, one in enumerate(objects) if stages.is_scheduler(one)}
-        asked = settings.describe(optimizer, parts.local, optimizers, [*listed.values(), *unlisted])
-        at = Position(stages=json.dumps([parts.given.stage]), settings=asked, schedulers=list(listed))
-        is_driven = parts.given.driver is not None
-        progress = Progress(at, optimizer.worker, parts.steps, objects, random, changes, self.after_step, is_driven)
-        return progress, objects
 
     def _track(self, kept: Objects, attached: Any, may_restore: bool) -> Tracker | None:
         """Loads the state, and keeps it at each tick. Returns None if the run must restore a checkpoint first."""

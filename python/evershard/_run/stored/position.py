@@ -80,6 +80,8 @@ class Position:
     #: See epoch_data.py and ranks/divergence.py.
     samples: dict[int, LoopStart] = dataclasses.field(default_factory=dict)
     own_layers: list[str] = dataclasses.field(default_factory=list)
+    #: JSON with the names of the kept objects and generators, or empty. See start/contents.py.
+    labels: str = ""
     #: Stored only if it has entries. For each read beyond `batches`: the generators before it, if it drew from them.
     ahead: list[Draws | None] = dataclasses.field(default_factory=list)
 

@@ -1,0 +1,147 @@
+"""Lists the objects whose states a run keeps, and pairs them with the stored states by name.
+
+The states are stored as a list, and other parts of a state refer to positions in it. So a restart first puts the
+script's objects into the stored order. A state without names, as up to release 0.9.0, is paired by position.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from evershard._local_state.objects import Objects
+from evershard._run.loaders.generators import KINDS, Generators
+from evershard._run.loaders.kept_iterator import ItemCount
+from evershard._run.loop.progress import Progress
+from evershard._run.loop.script_changes import ScriptChanges, can_keep
+from evershard._run.start import settings, stages
+from evershard._run.start.parts import Parts
+from evershard._run.stored.position import Position
+from evershard._run.values import names, variables
+from evershard._run.values.names import Label
+from evershard._torch.optim import schedulers
+
+#: The model and the run's optimizer come first, and need no names.
+_FIRST_NAMED = 2
+
+
+class Contents:
+    """What one start keeps.
+
+    Args:
+        declared: the arguments of `Run.keep`.
+        values: ``run.state``.
+        thread: the one whose variables name the objects.
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        declared: Sequence[Any],
+        values: dict[Any, Any],
+        after_step: Sequence[tuple[Callable[[], object], int]],
+        thread: int,
+    ):
+        self._parts = parts
+        self._values = values
+        optimizer = parts.optimizer
+        others = [kept for kept in declared if not isinstance(kept, KINDS)]
+        listed = (parts.module, optimizer, *optimizer.attached_schedulers(), *others)
+        #: Those with a ``state_dict()``. Their states follow that of the progress.
+        self.objects: list[Any] = list({id(kept): kept for kept in listed}.values())
+        #: Random generators and kept iterators. None holds the place of one that the script no longer keeps.
+        self._generators: list[Any] = [kept for kept in declared if isinstance(kept, KINDS)]
+        self._labels = self._find_labels(thread)
+        at, generators, changes = self._describe()
+        is_driven = parts.given.driver is not None
+        self.progress = Progress(
+            at, optimizer.worker, parts.steps, self.objects, generators, changes, after_step, is_driven
+        )
+        #: Those of the script. The load replaces the position's with the stored ones.
+        self.settings = at.settings
+        self.local_state = Objects([self.progress, *self.objects])
+        self.local_state.fit = self._fit
+
+    def _find_labels(self, thread: int) -> dict[int, Label]:
+        """By the ``id()`` of each object and generator."""
+        named = [*self.objects[_FIRST_NAMED:], *self._generators]
+        script = variables.Script(is_caller=self._parts.given.driver is None)
+        # The script has a variable for the result of keep(), and not for its count.
+        visible = [kept.iterator() if isinstance(kept, ItemCount) else kept for kept in named]
+        return dict(zip(map(id, named), names.labels_of(visible, script.variables(thread) if named else [])))
+
+    def _describe(self) -> tuple[Position, Generators, ScriptChanges]:
+        """The parts of the progress, which depend on the order of the objects."""
+        parts = self._parts
+        objects = self.objects
+        optimizers = [kept for kept in objects[_FIRST_NAMED:] if isinstance(kept, torch.optim.Optimizer)]
+        of_optimizers = (scheduler for optimizer in optimizers for scheduler in schedulers.of(optimizer))
+        unlisted = [found for found in of_optimizers if id(found) not in map(id, objects) and can_keep(found)]
+        listed = {index: kept for index, kept in enumerate(objects) if stages.is_scheduler(kept)}
+        labels = {
+            "objects": [self._labels[id(kept)] for kept in objects[_FIRST_NAMED:]],
+            "generators": [self._labels.get(id(kept)) for kept in self._generators],
+        }
+        at = Position(
+            stages=json.dumps([parts.given.stage]),
+            settings=settings.describe(parts.optimizer, parts.local, optimizers, [*listed.values(), *unlisted]),
+            schedulers=list(listed),
+            labels=json.dumps(labels) if any(labels.values()) else "",
+        )
+        changes = ScriptChanges(self._values, objects, parts.local, unlisted)
+        return at, Generators(self._generators, parts.module.parameters()), changes
+
+    def _fit(self, states: list[Any]) -> list[Any]:
+        """Pairs of an object and the state to load into it."""
+        name = self._parts.member.name
+        stored = stages.require_position(name, self.progress, states)
+        if stored.get("labels"):
+            try:
+                self._arrange(stored)
+            except names.AmbiguousNames as error:
+                raise ValueError(
+                    f"run {name!r} cannot tell which stored states belong to {error}, because both their names and "
+                    "their order have changed: restore the names, or the order of the calls of keep(), and change the "
+                    "other after the next commit"
+                ) from None
+        # The next commit has today's names.
+        stored["labels"] = self.progress.at.labels
+        return stages.fit(name, self._parts.given.stage, self.progress, self.objects, stored, states[1:])
+
+    def _arrange(self, stored: dict[str, Any]) -> None:
+        """Puts the objects and generators into the order of the stored position."""
+        before = list(map(id, (*self.objects, *self._generators)))
+        labels = json.loads(stored["labels"])
+        is_same_stage = json.loads(stored["stages"])[-1] == self._parts.given.stage
+        old = {index: Label(*label) for index, label in enumerate(labels["objects"], _FIRST_NAMED)}
+        new = dict(list(enumerate(self.objects))[_FIRST_NAMED:])
+        if is_same_stage:
+            self._arrange_generators(labels["generators"])
+        else:
+            # A new stage starts its schedulers and generators as the script sets them.
+            old = {index: label for index, label in old.items() if index not in stored["schedulers"]}
+            new = {index: kept for index, kept in new.items() if not stages.is_scheduler(kept)}
+        # `stages.fit` refuses another number of objects.
+        if len(old) == len(new):
+            pairs = names.match(old, {index: self._labels[id(kept)] for index, kept in new.items()})
+            # The script has changed the classes of the others.
+            pairs.update(zip(sorted(new.keys() - pairs.keys()), sorted(old.keys() - set(pairs.values()))))
+            for place, index in zip(new, sorted(new, key=pairs.__getitem__)):
+                self.objects[place] = new[index]
+        if before != list(map(id, (*self.objects, *self._generators))):
+            progress = self.progress
+            progress.at, progress.generators, progress.changes = self._describe()
+            self.settings = progress.at.settings
+            self.local_state.reorder([progress, *self.objects])
+
+    def _arrange_generators(self, labels: list[Any]) -> None:
+        """Those that the script has added come last."""
+        old = {index: Label(*label) for index, label in enumerate(labels) if label is not None}
+        new = dict(enumerate(self._generators))
+        pairs = names.match(old, {index: self._labels[id(kept)] for index, kept in new.items()})
+        placed = {pairs[index]: kept for index, kept in new.items() if index in pairs}
+        added = [kept for index, kept in new.items() if index not in pairs]
+        self._generators = [*map(placed.get, range(len(labels))), *added]
