@@ -316,6 +316,14 @@ def test_reads_see_the_step_before_a_break_and_an_error_commits_nothing(team, tm
     assert commits == [1, 2, 3, 4] and team.jobs()[0]["workers"][0]["clock"] == 4
 
 
+def test_an_unknown_python_refuses_several_ranks_before_it_creates_anything(team, monkeypatch):
+    monkeypatch.setattr(interpreter, "IS_KNOWN", False)
+    monkeypatch.setenv("RANK", "0"), monkeypatch.setenv("WORLD_SIZE", "2")
+    with pytest.raises(RuntimeError, match="cannot commit at a break"):
+        est.Run(team, "run", new_model(), RULE, local=sgd)
+    assert team.jobs() == [] and team.tables() == []
+
+
 def test_a_loader_that_an_epoch_builds_starts_afresh_after_a_restart(team, tmp_path):
     def script(run, point):
         early = Endless()

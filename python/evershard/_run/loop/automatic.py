@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import platform
 import sys
 from collections.abc import Callable
 
 from evershard._run.loop.loop import Loop
 from evershard._torch.compat import interpreter
 from evershard.cluster import Cluster
+
+
+def require_support(name: str) -> None:
+    """For ranks that step together. A late commit would deadlock with their next collective, such as a barrier."""
+    if not interpreter.IS_KNOWN:
+        raise RuntimeError(
+            f"run {name!r} has several ranks, and this version of Evershard cannot commit at a break under "
+            f"{platform.python_implementation()} {platform.python_version()}, so they could deadlock: use CPython 3.15 "
+            "or older, upgrade Evershard, or pass commit='manual' to Run"
+        )
 
 
 class BreakDetection:

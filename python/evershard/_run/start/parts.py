@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard import _seat
 from evershard._local_state.table import Note
 from evershard._local_state.team import Team
+from evershard._run.loop import automatic
 from evershard._run.loop.progress import OpenSteps
 from evershard._run.ranks import launch, start_watch
 from evershard._run.ranks.agreement import Agreement
@@ -36,6 +37,8 @@ class Parts:
         given.check(name, module)
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
+        if given.is_distributed and workers > 1 and given.commit == "auto":
+            automatic.require_support(name)
         options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}
         seat = _seat.current()
         if seat is not None:
