@@ -203,4 +203,4 @@ def test_parquet_with_a_writers_private_metadata(ctl):
     before, after = content[:-8].split(b"\x26\x08\x49")
     length = int.from_bytes(content[-8:-4], "little") + 2
     content = before + b"\x26\x08\x26\x00\x49" + after + length.to_bytes(4, "little") + b"PAR1"
-    ctl.reads(write("a", content), ids=NUMBERS, vectors=VECTORS[:, :1])
+    assert "write it again with PyArrow" in ctl.refuses(write("a", content))

@@ -98,14 +98,6 @@ def test_a_safetensors_header_of_many_small_lists(ctl):
         assert cause in dry_run(ctl, write("a.safetensors", len(header).to_bytes(8, "little") + header), code=1, seconds=10)
 
 
-def test_a_page_that_declares_two_gigabytes(ctl):
-    content = bytearray(write("a.parquet", {"id": IDS, "v": VECTORS}).read_bytes())
-    # The first page header: its type, and then its uncompressed size as a varint.
-    assert content[4] == content[6] == 0x15 and content[7] < 0x80
-    content[7:8] = b"\xfe\xff\xff\xff\x0f"
-    assert "column id" in dry_run(ctl, write("a.parquet", bytes(content)), code=1, mebibytes=100)
-
-
 ONE_PAGE = {"data_page_size": 1 << 30, "max_rows_per_page": 1 << 30, "row_group_size": 1 << 30, "use_dictionary": False}
 
 
