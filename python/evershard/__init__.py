@@ -17,7 +17,7 @@ pickled. After a fork or unpickling they reconnect with a new session.
 docs/reference/cli.md, docs/reference/configuration.md and docs/reference/metrics.md.
 """
 
-from evershard import _moved, errors  # noqa: F401 - _moved registers import aliases
+from evershard import errors
 from evershard._evershard import PendingPush, TensorVersion, __version__
 from evershard.changes import Change, FollowProgress, RowsChanged, TableDropped, TableReset, TensorChanged
 from evershard.cluster import Cluster, connect

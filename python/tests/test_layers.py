@@ -19,7 +19,7 @@ import pytest
 import torch
 
 import evershard as es
-from evershard._torch.compat import patches, private
+from evershard._torch.compat import patches
 
 PACKAGE = Path(__file__).resolve().parents[1] / "evershard"
 LAYERS = ["compat", "device", "tables", "ranks", "pull", "grad", "layers", "model", "optim", "data"]
@@ -358,5 +358,5 @@ def test_pytorch_has_each_private_name():
     known.add("_initial_iter_for_state_dict")  # This is torchdata's.
     known.update(patch.attribute for patch in patches.PATCHES.values() if not patch.module.startswith("torch."))
     missing = {name for name in used - known if not hasattr(torch.ops.aten, name)}
-    assert {"_version", "_task_info", *private.SINCE} <= used
-    assert {name for name in missing if private.SINCE.get(name, (0, 0)) <= patches.VERSION} == set()
+    assert {"_version", "_task_info", "_storage_Use_Count"} <= used
+    assert missing == set()

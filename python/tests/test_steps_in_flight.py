@@ -223,7 +223,7 @@ def test_threads_end_before_what_was_registered_before_them():
     """Such as the end of the servers of an `es.local`: a thread that still asks them would keep the program until its deadline."""
     code = (
         "import atexit, threading\n"
-        "from evershard.steps_in_flight import StepsInFlight\n"
+        "from evershard._step.queue import StepQueue as StepsInFlight\n"
         "from evershard.torch import Prefetch\n"
         "class Handle:\n"
         "    stop_waiting = abandon = lambda self: None\n"

@@ -6,10 +6,7 @@ from torch import nn
 from torch_models import batch, pair
 
 import evershard.torch as est
-from evershard._torch.compat import patches
 from evershard._torch.grad import clipping
-
-pytestmark = pytest.mark.skipif(patches.VERSION < (2, 6), reason="clipping is one function before PyTorch 2.6")
 
 
 def clipped(model, order, is_dense):

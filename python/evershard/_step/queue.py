@@ -346,10 +346,6 @@ class StepQueue:
             return None if self._is_over else self._calls.popleft()
 
 
-#: The name under which ``evershard.steps_in_flight`` exported it.
-StepsInFlight = StepQueue
-
-
 def _waiting_for(pulled: threading.Event) -> Call:
     def wait(_: WorkerHandle) -> None:
         pulled.wait()

@@ -69,17 +69,12 @@ def may_reset(iterator: Any) -> bool | None:
     return code is not None and (bool(code.co_names) if IS_KNOWN else None)
 
 
-def enclosing_node(kind: type) -> tuple[Any, FrameType | None]:
-    """The running autograd node of this class, and its `caller`. Reentrant checkpointing announces no nested pass."""
+def enclosing_node(kind: type) -> Any:
+    """The running autograd node of this class, if any. Reentrant checkpointing announces no nested pass."""
     for frame in _callers():
         if frame.f_code.co_name.startswith("apply") and isinstance(frame.f_locals.get("self"), kind):
-            return frame.f_locals["self"], frame.f_back
-    return None, None
-
-
-def caller() -> FrameType | None:
-    """That of the calling function. It identifies a backward pass in PyTorch 1.13, which does not number them."""
-    return next(_callers(), None)
+            return frame.f_locals["self"]
+    return None
 
 
 def is_exporting() -> bool:

@@ -20,17 +20,14 @@ import torch.library
 
 from evershard.errors import ModelWarning
 
-VERSION = tuple(map(int, re.findall(r"\d+", torch.__version__)[:2]))
-
 
 class Patch(NamedTuple):
     """A function of a module, or a method of one of its classes."""
 
     module: str
-    #: The first of these classes that the module has. Empty for a function.
-    classes: str
+    #: Empty for a function.
+    class_name: str
     attribute: str
-    since: tuple[int, int] = (1, 13)
     #: Whether some versions of its library lack it.
     is_optional: bool = False
 
@@ -38,13 +35,12 @@ class Patch(NamedTuple):
     def applies(self) -> bool:
         if not self.module.startswith("torch."):
             return self.module in sys.modules
-        return self.since <= VERSION and (dist.is_available() or not re.search("distributed|parallel", self.module))
+        return dist.is_available() or not re.search("distributed|parallel", self.module)
 
     def owner(self) -> Any:
         """Raises `AttributeError` or `ImportError` if PyTorch lacks the function."""
         module = importlib.import_module(self.module)
-        names = self.classes.split()
-        owner = getattr(module, next((one for one in names if hasattr(module, one)), names[0])) if names else module
+        owner = getattr(module, self.class_name) if self.class_name else module
         getattr(owner, self.attribute)
         return owner
 
@@ -56,15 +52,15 @@ _PRETRAINED = ("transformers.modeling_utils", "PreTrainedModel")
 _SAVED_MODULE = ("peft.utils.other", "ModulesToSaveWrapper")
 _COLLISIONS = ("torchrec.modules.mc_modules", "MCHManagedCollisionModule")
 PATCHES = {
-    "scale loss": Patch("torch.amp" if hasattr(torch.amp, "GradScaler") else "torch.cuda.amp", "GradScaler", "scale"),
+    "scale loss": Patch("torch.amp", "GradScaler", "scale"),
     # ``clip_grad_norm_`` calls the first two, also in a program that imported it before this package.
-    "total norm": Patch("torch.nn.utils.clip_grad", "", "_get_total_norm", (2, 6)),
-    "clip": Patch("torch.nn.utils.clip_grad", "", "_clip_grads_with_norm_", (2, 6)),
-    "clip by norm": Patch("torch.nn.utils", "", "clip_grads_with_norm_", (2, 6)),
+    "total norm": Patch("torch.nn.utils.clip_grad", "", "_get_total_norm"),
+    "clip": Patch("torch.nn.utils.clip_grad", "", "_clip_grads_with_norm_"),
+    "clip by norm": Patch("torch.nn.utils", "", "clip_grads_with_norm_"),
     "add group": Patch("torch.optim", "Optimizer", "add_param_group"),
     "load optimizer": Patch("torch.optim", "Optimizer", "load_state_dict"),
-    "step scheduler": Patch(_SCHEDULERS, "LRScheduler _LRScheduler", "step"),
-    "new scheduler": Patch(_SCHEDULERS, "LRScheduler _LRScheduler", "__init__"),
+    "step scheduler": Patch(_SCHEDULERS, "LRScheduler", "step"),
+    "new scheduler": Patch(_SCHEDULERS, "LRScheduler", "__init__"),
     "new plateau scheduler": Patch(_SCHEDULERS, "ReduceLROnPlateau", "__init__"),
     "new sequential scheduler": Patch(_SCHEDULERS, "SequentialLR", "__init__"),
     "new chained scheduler": Patch(_SCHEDULERS, "ChainedScheduler", "__init__"),
@@ -106,9 +102,9 @@ PATCHES = {
     "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR),
     "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR),
     # Installed in torchrun, by ``--rdzv-backend evershard``.
-    "run agent": Patch("torch.distributed.elastic.agent.server.api", "SimpleElasticAgent", "run", (2, 6)),
+    "run agent": Patch("torch.distributed.elastic.agent.server.api", "SimpleElasticAgent", "run"),
     # Installed with the first state of a table, because the import is slow.
-    "plan load": Patch("torch.distributed.checkpoint.default_planner", "DefaultLoadPlanner", "set_up_planner", (2, 0)),
+    "plan load": Patch("torch.distributed.checkpoint.default_planner", "DefaultLoadPlanner", "set_up_planner"),
 }
 installed: set[str] = set()
 _kernels = torch.library.Library("aten", "IMPL")
@@ -128,7 +124,7 @@ def wrap(name: str, wrapper: Callable[..., Any]) -> None:
             installed.remove(name)
             return
         warnings.warn(
-            f"the installed {patch.module} lacks {patch.attribute} of {patch.classes or patch.module}, which "
+            f"the installed {patch.module} lacks {patch.attribute} of {patch.class_name or patch.module}, which "
             "evershard.torch adapts to weights on a cluster: use a version that the PyTorch guide lists",
             ModelWarning,
             stacklevel=1,
@@ -154,7 +150,7 @@ def watch_aliases(check: Callable[[torch.Tensor, torch.Tensor], None]) -> None:
         check(target, values)
         return bool(operator.decompose(target, values))
 
-    if "aliases" not in installed and hasattr(operator, "decompose"):
+    if "aliases" not in installed:
         installed.add("aliases")
         _kernels.impl("_has_compatible_shallow_copy_type", kernel, "PythonTLSSnapshot")
 

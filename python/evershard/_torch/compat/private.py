@@ -1,4 +1,4 @@
-"""PyTorch's private functions and attributes, under names of the package. `SINCE` lists those that may be missing."""
+"""PyTorch's private functions and attributes, under names of the package."""
 
 from __future__ import annotations
 
@@ -17,35 +17,6 @@ from torch.utils._mode_utils import no_dispatch as no_dispatch
 from torch.utils._pytree import tree_unflatten as tree_unflatten
 from torch.utils.data import DataLoader
 
-#: The names with a fallback, each with a version of PyTorch from which on it must exist.
-SINCE = {
-    "_backward_pre_hooks": (2, 0),
-    "_checkpoint_wrapped_module": (2, 0),
-    "_clip_grads_with_norm_": (2, 6),
-    "_compiled_call_impl": (2, 1),
-    "_current_graph_task_id": (2, 0),
-    "_device_types": (2, 1),
-    "_disable_dynamo": (2, 1),
-    "_dynamo": (2, 0),
-    "_EmptyStateDictLoadPlanner": (2, 3),
-    "_forward_hooks_always_called": (2, 1),
-    "_fsdp_wrapped_module": (2, 0),
-    "_get_backend": (2, 0),
-    "_get_obj_in_tls": (2, 1),
-    "_get_total_norm": (2, 6),
-    "_global_backward_pre_hooks": (2, 0),
-    "_in_order": (2, 6),
-    "_is_key_in_tls": (2, 1),
-    "_opt_called": (2, 4),
-    "_optimizer_load_state_dict_post_hooks": (2, 1),
-    "_optimizer_load_state_dict_pre_hooks": (2, 1),
-    "_optimizer_step_post_hooks": (2, 0),
-    "_orig_mod": (2, 0),
-    "_post_accumulate_grad_hooks": (2, 1),
-    "_storage_Use_Count": (2, 1),
-    "_will_engine_execute_node": (2, 0),
-}
-
 # Tensors.
 
 version_of = operator.attrgetter("_version")
@@ -58,11 +29,9 @@ unsafe_view = torch.ops.aten._unsafe_view.default
 # The operator without its Python wrapper.
 unsafe_view = getattr(unsafe_view, "_op", unsafe_view)
 #: Decorates code that ``torch.compile`` must run as it is.
-eager: Callable[[Any], Any] = getattr(torch, "_disable_dynamo", lambda function: function)
-#: True in code that ``torch.compile`` is tracing, from PyTorch 2.3 on.
-is_compiling: Callable[[], bool] = getattr(getattr(torch, "compiler", None), "is_compiling", bool)
-#: How many objects refer to the storage at one of `storage_addresses`. None if PyTorch cannot tell.
-storage_users: Callable[[int], int] | None = getattr(torch._C, "_storage_Use_Count", None)
+eager: Callable[[Any], Any] = torch._disable_dynamo
+#: How many objects refer to the storage at one of `storage_addresses`.
+storage_users: Callable[[int], int] = torch._C._storage_Use_Count
 #: Private operations that reach ``__torch_function__``.
 UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
 FOREACH_NORM = "_foreach_norm"
@@ -88,21 +57,20 @@ def take_hooks(weight: torch.Tensor) -> tuple[OrderedDict, OrderedDict]:
     hooks = weight._backward_hooks
     if hooks is not None:
         weight._backward_hooks = None
-    after = getattr(weight, "_post_accumulate_grad_hooks", None) or OrderedDict()
+    after = weight._post_accumulate_grad_hooks or OrderedDict()
     return OrderedDict() if hooks is None else hooks, after
 
 
 # Autograd.
 
-will_run: Callable[[Any], bool] = getattr(torch._C, "_will_engine_execute_node", lambda _: True)
-#: The number of the running backward pass, if PyTorch numbers them.
-pass_number: Callable[[], int | None] = getattr(torch._C, "_current_graph_task_id", lambda: None)
+will_run: Callable[[Any], bool] = torch._C._will_engine_execute_node
+#: The number of the running backward pass, or -1 outside of one.
+pass_number: Callable[[], int] = torch._C._current_graph_task_id
 
 
 def context_of_pass() -> contextvars.Context | None:
     """That of the thread that started the running backward pass. Only recent versions of PyTorch pass it on."""
-    has_context = hasattr(torch._C, "_is_key_in_tls") and torch._C._is_key_in_tls("context")
-    return torch._C._get_obj_in_tls("context") if has_context else None
+    return torch._C._get_obj_in_tls("context") if torch._C._is_key_in_tls("context") else None
 
 
 def at_end_of_pass(callback: Callable[[], None]) -> None:
@@ -153,7 +121,7 @@ class OwnWeights(nn.Module):
         self._load_weights(super()._load_from_state_dict, *args)
 
 
-#: True if ``torch.compile`` watches the calls of this thread, and PyTorch can tell. For `untraced` functions.
+#: True if ``torch.compile`` watches the calls of this thread. For `untraced` functions.
 is_under_compile: Callable[[], Any] = getattr(
     getattr(getattr(torch._C, "_dynamo", None), "eval_frame", None), "get_eval_frame_callback", bool
 )
@@ -161,7 +129,7 @@ is_under_compile: Callable[[], Any] = getattr(
 
 def untraced(function: Callable) -> Callable:
     """As `eager`, but ``torch.compile`` still watches the calls that the function makes."""
-    return torch._disable_dynamo(function, False) if hasattr(torch, "_disable_dynamo") else function
+    return torch._disable_dynamo(function, False)
 
 
 def route_calls(module: nn.Module, function: Callable) -> None:
@@ -196,8 +164,9 @@ def remove_hooks(module: nn.Module, ids: Iterable[int], after_forward: int | Non
     del module._state_dict_hooks[after_save], module._load_state_dict_pre_hooks[before_load]
     for hook in before_forward:
         del module._forward_pre_hooks[hook]
-    for hooks in ("_forward_hooks", "_forward_hooks_always_called"):
-        vars(module).get(hooks, {}).pop(after_forward, None)
+    if after_forward is not None:
+        module._forward_hooks.pop(after_forward, None)
+        module._forward_hooks_always_called.pop(after_forward, None)
 
 
 def override_conversion(module: nn.Module, function: Callable | None) -> None:
@@ -218,22 +187,19 @@ def convert_plainly(module: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
 
 def load_hooks_of(optimizer: torch.optim.Optimizer) -> tuple[list[Callable], list[Callable]]:
     """Those before and after ``load_state_dict()``."""
-    names = ("_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks")
-    before, after = (list(getattr(optimizer, name, {}).values()) for name in names)
-    return before, after
+    before = optimizer._optimizer_load_state_dict_pre_hooks
+    after = optimizer._optimizer_load_state_dict_post_hooks
+    return list(before.values()), list(after.values())
 
 
 def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    """False before PyTorch 2, and for a wrapper that has skipped the constructor of its base class."""
-    return "_optimizer_step_post_hooks" in vars(optimizer) and hasattr(optimizer, "register_step_post_hook")
+    """False for a wrapper that has skipped the constructor of its base class."""
+    return "_optimizer_step_post_hooks" in vars(optimizer)
 
 
 def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
     """Keeps a scheduler from warning that it steps before its optimizer."""
     optimizer._opt_called = True
-    # Before PyTorch 2.4, a scheduler counts the optimizer's steps there instead.
-    if vars(optimizer).get("_step_count") == 0:
-        optimizer._step_count = 1
 
 
 # Ranks, checkpoints and loaders.
@@ -249,7 +215,7 @@ def default_store() -> Any:
 def collective_counter(group: Any) -> Callable[[], int] | None:
     """The result counts the collectives that this rank has entered. None unless all of the group's backends do."""
     try:
-        backends = list(map(group._get_backend, group._device_types)) if hasattr(group, "_device_types") else [group]
+        backends = list(map(group._get_backend, group._device_types))
         counters = [backend._get_sequence_number_for_group for backend in {id(one): one for one in backends}.values()]
 
         def count() -> int:

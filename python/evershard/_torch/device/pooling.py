@@ -188,7 +188,7 @@ def private_memory(grads: Sequence[torch.Tensor]) -> list[torch.Tensor] | None:
 
     Most gradients are columns of one matrix, so there are few storages.
     """
-    if private.storage_users is None or {grad.layout for grad in grads} != {torch.strided}:
+    if {grad.layout for grad in grads} != {torch.strided}:
         return None
     addresses = private.storage_addresses(grads)
     users, memory = collections.Counter(addresses), []

@@ -61,7 +61,7 @@ def after_backward(deliver: Callable[[list], None], values: list) -> None:
 
 
 class _Batch:
-    def __init__(self, deliver: Callable[[list], None], task: int | None):
+    def __init__(self, deliver: Callable[[list], None], task: int):
         self.deliver = deliver
         #: The number of the pass. Passes are numbered in the order they start, on whatever thread they run.
         self.task = task
@@ -70,21 +70,14 @@ class _Batch:
     def finish(self) -> None:
         _thread.batch = None
         with Span(OTHER):
-            (node, caller), thread = interpreter.enclosing_node(BackwardCFunction), threading.get_ident()
+            node = interpreter.enclosing_node(BackwardCFunction)
         if node is None:
             self.deliver(self.values)
             return
 
         def resume(*_: Any) -> None:
             # A later pass may reach the same node: another nested one, or any after the outer pass failed.
-            task = private.pass_number()
-            if task is not None and self.task is not None:
-                is_outer = task < self.task
-            elif thread == threading.get_ident():
-                is_outer = interpreter.caller() is caller
-            else:
-                raise RuntimeError("reentrant checkpointing across devices needs PyTorch 2: use use_reentrant=False")
-            if is_outer:
+            if private.pass_number() < self.task:
                 for hook in hooks:
                     hook.remove()
                 values, self.values = self.values, []

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import torch
+from torch.compiler import is_compiling
 
-from evershard._torch.compat.private import is_compiling
 from evershard._torch.grad.gradient import Gradient, reading_scalars_once
 from evershard._torch.grad.handle import Handle
 from evershard.timing import OPERATIONS, Span

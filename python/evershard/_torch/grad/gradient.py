@@ -288,7 +288,7 @@ class Gradient(View):
             return cls.compute(func, name, *with_host_operands(args, kwargs))
         # The operation only ever sets its flag, so the flag need not be read.
         has_overflow = torch.zeros(1, device="cpu")
-        cls.compute(_unscale, name, *with_host_operands((args[0], has_overflow, *args[2:]), kwargs))
+        cls.compute(func, name, *with_host_operands((args[0], has_overflow, *args[2:]), kwargs))
         if has_overflow:
             args[1].fill_(1)
         return None
@@ -376,14 +376,6 @@ def with_host_operands(args: tuple, kwargs: dict) -> tuple[tuple, dict]:
     read = _read(scalars)
     rest, kwargs = replace((args[1:], kwargs), lambda one: read.get(id(one), one), torch.Tensor)
     return (args[0], *rest), kwargs
-
-
-def _unscale(tensors: list[torch.Tensor], has_overflow: torch.Tensor, factor: torch.Tensor) -> None:
-    """The operation of ``GradScaler``, which has no kernel for the CPU before PyTorch 2.3."""
-    for tensor in tensors:
-        if not tensor.isfinite().all():
-            has_overflow.fill_(1)
-        tensor.mul_(factor)
 
 
 def _is_mixed(gradients: list[Gradient], args: tuple) -> bool:

@@ -69,8 +69,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         if type(weight) is not nn.Parameter:
             return handle
         handle.__dict__ = {**vars(weight), **vars(handle)}
-        # This needs PyTorch 2.3, and a parameter that no graph refers to.
-        with contextlib.suppress(AttributeError, RuntimeError):
+        # This needs a parameter that no graph refers to.
+        with contextlib.suppress(RuntimeError):
             torch.utils.swap_tensors(weight, handle)
             return weight
         if weight.is_meta:

@@ -14,7 +14,6 @@ from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tup
 import torch
 from torch import nn
 
-from evershard._moved import renamed_attributes
 from evershard._torch.compat import private
 from evershard.errors import AlreadyClosed, ModelWarning, UnknownTable
 from evershard.tensor import Tensor
@@ -272,10 +271,6 @@ class DenseParameters(Member):
 
     def prepare_tensors(self, overwrite: bool = False) -> None:
         """Opens the buffers' tensors and publishes initial values, on first use."""
-        if not hasattr(self, "_layers"):
-            # An older pickle. Its module may still be incomplete while this object is unpickled.
-            self._creates = False
-            self._attach()
         if self._is_prepared and not overwrite:
             return
         tensors, buffers = list(self.tensors.values()), self.shared_buffers
@@ -344,9 +339,8 @@ class DenseParameters(Member):
         return {**vars(self), **NO_CONTEXT, "_loaded": {}, "_called": frozenset(), "_has_pushed": False, "_is_running": False}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
-        vars(self).update(renamed_attributes(state, _buffers="shared_buffers"), _is_stale=True, _loaded={})
-        if "_handles" in state:
-            self._bind()
+        vars(self).update(state, _is_stale=True, _loaded={})
+        self._bind()
 
     def __deepcopy__(self, memo: Dict[int, Any]) -> "DenseParameters":
         # PyTorch refuses to copy tensors that have a graph. A layer's hooks lead here before its values are copied.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from functools import partial
 from typing import Any
@@ -15,9 +14,6 @@ from evershard._torch.compat.private import eager
 from evershard._torch.layers.restarts import LOADED_ROWS
 from evershard._torch.layers.state import local_only
 from evershard.errors import AlreadyClosed, StateWarning
-
-#: Older versions of PyTorch skip a forward hook after an error.
-_ALWAYS = dict.fromkeys({"always_call"} & inspect.signature(nn.Module.register_forward_hook).parameters.keys(), True)
 
 
 def layers_of(module: nn.Module) -> list[DenseLayer]:
@@ -43,7 +39,7 @@ class DenseLayer:
             owner.register_forward_pre_hook(partial(_before_forward, self)).id,
         )
         if owner is dense.module:
-            self._last_hook = owner.register_forward_hook(partial(_after_forward, self), **_ALWAYS).id
+            self._last_hook = owner.register_forward_hook(partial(_after_forward, self), always_call=True).id
 
     def remove(self) -> None:
         """Removes the hooks, the handles and the pulled values."""

@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from torch import fx, nn
 
-from evershard._moved import renamed_attributes
 from evershard._torch.compat import private
 from evershard._torch.layers import in_place, state as torch_state
 from evershard.definitions import FTRL
@@ -329,8 +328,7 @@ class Rows(Member, private.OwnWeights):
         return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED, "_copying": self.weight_handle.copy_with_module()}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
-        # Older pickles have neither options nor a handle.
-        super().__setstate__({**OPTIONS, "weight_handle": Handle(torch.empty(0, device="cpu")), **renamed_attributes(state)})
+        super().__setstate__(state)
         vars(self).pop("_copying", None)
         self.normalize_sizes()
         if not torch_state.materializing.get():

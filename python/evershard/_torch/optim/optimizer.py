@@ -46,8 +46,6 @@ from evershard.timing import OTHER, SET_OPTIONS, Span, timed
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
 _RATE_MIN, _RATE_MAX = float(np.finfo(np.float32).tiny), float(np.finfo(np.float32).max)
-#: The default of ``zero_grad()``, which changed in PyTorch 2.
-_SETS_TO_NONE = not torch.__version__.startswith("1.")
 
 
 @dataclasses.dataclass
@@ -313,7 +311,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @eager
     @timed(OTHER)
-    def zero_grad(self, set_to_none: bool = _SETS_TO_NONE) -> None:
+    def zero_grad(self, set_to_none: bool = True) -> None:
         """As in PyTorch."""
         # PyTorch would first build each table's `.grad`.
         for weight in self.table_weights if set_to_none else ():
@@ -689,8 +687,6 @@ class Optimizer(torch.optim.Optimizer):
 def _carry_rates(worker: Any, changed: list[tuple[_Weight, tuple]], writes: bool) -> list[tuple[_Weight, tuple]]:
     """Has the worker's steps carry each rate that is its table's only change. Returns the other changes."""
     step, cluster, rest = step_of(worker), worker.job.cluster, []
-    if writes and not step.handle.carries_rates:
-        return changed
     for weight, wanted in changed:
         table, earlier, rate = weight.table, weight.published, wanted[2].get("lr", math.inf)
         is_alone = earlier is not None and (*earlier[:2], {**earlier[2], "lr": rate}) == wanted

@@ -9,9 +9,9 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from torch import nn
+from torch.compiler import is_compiling
 
 from evershard._step.threads import Local
-from evershard._torch.compat.private import is_compiling
 
 #: The running calls of wrapped methods, outermost first: the id of the module, and a token.
 _thread = Local(calls=list)

@@ -41,8 +41,8 @@ def world_size() -> int:
 
 def device_for(group: Any, weights: torch.device) -> torch.device:
     """Where the group's collectives need their tensors."""
-    # get_backend() is "undefined" after a plain init_process_group(). PyTorch 1.13 has only that function.
-    backends = str(getattr(dist, "get_backend_config", dist.get_backend)(group))
+    # get_backend() is "undefined" after a plain init_process_group().
+    backends = str(dist.get_backend_config(group))
     kinds = [entry.partition(":")[0] for entry in backends.split(",") if ":" in entry]
     if "cpu" in kinds or (not kinds and backends != "nccl"):
         return torch.device("cpu")

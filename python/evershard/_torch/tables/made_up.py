@@ -82,7 +82,7 @@ def find_among(ids: np.ndarray, rows: torch.Tensor, table: str, namespace: str) 
 
 def _storage_of(weight: torch.Tensor) -> StorageWeakRef:
     """While the reference exists, no other storage gets its `cdata`."""
-    return StorageWeakRef(weight.untyped_storage() if hasattr(weight, "untyped_storage") else weight.storage())
+    return StorageWeakRef(weight.untyped_storage())
 
 
 def _has_values(weight: Any) -> bool:
