@@ -59,7 +59,6 @@ nav:
       - reference/python-torch.md
       - reference/run-details.md
       - reference/building-blocks.md
-      - reference/superseded.md
       - reference/python.md
       - reference/cli.md
       - reference/configuration.md

@@ -32,35 +32,23 @@ BLOCKS = {
     "Loading data": "pipeline pipeline_trainer timings PartitionDataset",
     "torchrun": "from_environment Launch job_from_environment",
 }
-SUPERSEDED = {
-    "Groups": "EmbeddingGroup Accumulation",
-    "Prefetching": "Prefetch Prefetched",
-}
 ABOUT_BLOCKS = """`Run` is built from these calls of ``evershard.torch``, which also work in a loop of your own
 (docs/guide/training-modes.md). ``EmbeddingCollection`` and ``EmbeddingBagCollection`` need TorchRec.
 
-With an `Optimizer`, ``backward()`` accumulates gradients and ``step()`` pushes them. Modules without one push in
-``backward()`` (docs/reference/superseded.md).
+``backward()`` accumulates gradients, and only the ``step()`` of an `Optimizer` pushes them.
 
-A push returns when a quorum of replicas has it, or raises an `EvershardError`. If the optimizer, module or group has a
+A push returns when a quorum of replicas has it, or raises an `EvershardError`. If the optimizer or module has a
 ``worker``, the push is part of that worker's step: it only starts, and ``worker.tick()`` waits for it and raises its
 errors."""
-ABOUT_SUPERSEDED = """These calls of ``evershard.torch`` remain stable and give no warning, but a new program should use
-their successors.
-
-They belong to an older style, which `Optimizer` supersedes. Without an `Optimizer`, each ``backward()`` ends with one
-summed push of the rank's own gradients, except for modules in eval mode or in an ``accumulate()`` block. Gradient
-clipping, schedulers and ``GradScaler`` then skip the tables."""
 #: Not in `__all__`, because they need TorchRec.
 OPTIONAL = ("EmbeddingBagCollection", "EmbeddingCollection")
 #: Protocols, and classes that other calls return. Their constructors are not public.
 RETURNED = {"Cluster", "LocalCluster", "Table", "Tensor", "TensorVersion", "PendingPush", "Job", "Worker"}
-RETURNED |= {"Accumulation", "Launch", "Prefetched", "TableCheckpoints", "StreamReader", "StreamSource"}
+RETURNED |= {"Launch", "TableCheckpoints", "StreamReader", "StreamSource"}
 #: Documented members without an underscore that only the package calls. Listing one would make it stable.
 INTERNAL = re.compile(
-    r"\w+\.(numbers|accumulation|[gs]et_extra_state)|Accumulation\.add|Prefetched\.(rows_for|requests)"
-    r"|EmbeddingGroup\.(plan|pull)_requests|DenseParameters\.prepare_tensors"
-    r"|Embedding(Bag)?\.(?!(forward|from_pretrained|accumulate|worker|table)$)\w+"
+    r"\w+\.(numbers|[gs]et_extra_state)|DenseParameters\.prepare_tensors"
+    r"|Embedding(Bag)?\.(?!(forward|from_pretrained|worker|table)$)\w+"
     r"|Optimizer\.(?!(step|zero_grad|add_param_group|(load_)?state_dict|param_groups|state|worker)$)\w+"
     r"|TableCheckpoints\.(?!prune$)\w+"
 )
@@ -202,10 +190,8 @@ def pages(directory: Path) -> dict[str, str]:
     blocks.update({name: package[f"_torch.model.collections.{name}"] for name in OPTIONAL})
     exported = {value.path for value in (*client.values(), *blocks.values())}
     runs = take(blocks, RUNS)
-    superseded = take(blocks, SUPERSEDED)
     return {
         "python-torch.md": page("PyTorch API", description(package["torch"]), runs, RUNS, exported),
         "building-blocks.md": page("PyTorch building blocks", ABOUT_BLOCKS, blocks, BLOCKS, exported),
-        "superseded.md": page("Superseded PyTorch calls", ABOUT_SUPERSEDED, superseded, SUPERSEDED, exported),
         "python.md": page("Python API", description(package), client, CLIENT, exported),
     }

@@ -5,8 +5,8 @@ shards, and a tick. In the middle of each run the node that leads the most shard
 one tick's return to the next one's. The same staleness is used in two ways:
 
 - gate: all of it lets workers be ahead of each other (`job(staleness=s)`); pulls, pushes and ticks are waited for in each step;
-- flight: one step of it does that; the rest is halved: pulls that far ahead (`Prefetch(depth=)`), and pushes and ticks
-  that far behind (`worker(steps_in_flight=)`).
+- flight: one step of it does that; the rest is halved: rows that stale (`est.pipeline(staleness=)`), and pushes and
+  ticks that far behind (`worker(steps_in_flight=)`).
 
 There are three servers with fsync. Workers are threads of one process, each with its own connection.
 """
@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from statistics import mode
 from typing import Iterator, NamedTuple
 
@@ -31,7 +31,7 @@ from system_evershard import local
 from workload import Workload
 
 import evershard as es
-from evershard.torch import Embedding, EmbeddingGroup, Prefetch
+import evershard.torch as est
 
 WORKERS, SHARDS, DIM, IDS, BATCH = 4, 8, 16, 100_000, 256
 #: The first steps connect, and make rows.
@@ -68,16 +68,18 @@ def one_kill(cluster: es.LocalCluster, name: str, slack: Slack, args: cli.Args) 
     def worker_of(rank: int) -> Iterator[runner.Operation]:
         ids = Workload(rows=IDS, batch=BATCH, zipf=0).ids()
         with es.connect(cluster.endpoints, timeout=60) as client:
-            group = EmbeddingGroup({"row": Embedding(table=client.create_table(name, DIM, es.Adagrad(lr=0.1), es.Zeros()))})
+            model = est.Embedding(table=client.create_table(name, DIM, es.Adagrad(lr=0.1), es.Zeros()))
             job = client.job(name, workers=WORKERS, staleness=slack.gate, lease=30.0)
             with job.worker(rank, steps_in_flight=slack.in_flight) as worker:
-                group.worker = worker
-                with Prefetch(group, ({"row": batch} for batch in ids), depth=slack.ahead) as ready:
+                optimizer = est.Optimizer(model, worker)
+                with closing(iter(est.pipeline(model, ids, staleness=slack.ahead))) as ready:
 
                     def step() -> None:
-                        rows = group(next(ready))["row"]
+                        rows = model(next(ready))
                         time.sleep(args.step_ms / 1e3)
                         rows.sum().backward()
+                        optimizer.step()
+                        optimizer.zero_grad()
                         worker.tick()
 
                     clients.append(client)
@@ -105,7 +107,7 @@ def options(add: cli.Add) -> None:
     add("--step-ms", type=float, default=50.0, help="what a step computes")
     add("--steps", type=int, default=100, help="a run lasts as long as this many steps compute")
     add("--repeats", type=int, default=3, help="runs, each with one kill, for each line")
-    add("--of-any", type=int, default=20, help="steps in flight and batches ahead where there is no bound")
+    add("--of-any", type=int, default=20, help="steps in flight and staleness of the pipeline where there is no bound")
 
 
 def run(args: cli.Args) -> None:

@@ -1,4 +1,4 @@
-"""Step time of the PyTorch modules with 26 tables and 3 replicas, relative to a hand-written EmbeddingGroup.
+"""Step time of the PyTorch modules with 26 tables and 3 replicas, relative to a converted model.
 
 The model has no dense layers, which would hide the differences.
 The collection is measured only if TorchRec is installed.
@@ -12,7 +12,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 import cli
 import monitor
@@ -41,16 +40,6 @@ class Model(nn.Module):
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         ids = (ids + 1) % ROWS if self.computes_ids else ids
         return torch.cat([table(ids[:, at]) for at, table in enumerate(self.tables)], 1)
-
-
-def group_step(cluster: es.Cluster, kind: Any) -> Step:
-    tables = {
-        name: cluster.create_table(f"{kind.__name__}.{name}", DIM, RULE, es.Constant(1)) for name in FEATURES
-    }
-    group = est.EmbeddingGroup({name: kind(ROWS, table=table) for name, table in tables.items()})
-    return lambda ids: (
-        torch.cat(list(group(dict(zip(FEATURES, ids.split(1, 1)))).values()), 1).sum().backward()
-    )
 
 
 def optimizer_step(model: nn.Module, forward: Callable[[torch.Tensor], torch.Tensor]) -> Step:
@@ -98,22 +87,19 @@ def options(add: cli.Add) -> None:
 
 
 def run(args: cli.Args) -> None:
-    # Each variant with the name of its baseline.
-    variants: dict[str, tuple[Callable[[es.Cluster], Step], str]] = {
-        "group": (partial(group_step, kind=est.Embedding), "group"),
-        "converted": (partial(converted_step, computes_ids=False), "group"),
-        "converted, computed ids": (partial(converted_step, computes_ids=True), "group"),
+    variants: dict[str, Callable[[es.Cluster], Step]] = {
+        "converted": partial(converted_step, computes_ids=False),
+        "converted, computed ids": partial(converted_step, computes_ids=True),
     }
     if importlib.util.find_spec("torchrec"):
-        variants["group of bags"] = (partial(group_step, kind=est.EmbeddingBag), "group of bags")
-        variants["collection"] = (collection_step, "group of bags")
+        variants["collection of bags"] = collection_step
     print(f"PyTorch {torch.__version__}, batch {args.batch}, median step")
     medians = {}
     with system.local(3) as cluster:
-        for name, (make, baseline) in variants.items():
+        for name, make in variants.items():
             worker = partial(client, make, cluster, args.batch)
             medians[name] = runner.measure(worker, monitor.pids(cluster), 1, args.seconds)["p50_ms"]
-            print(f"{name:24} {medians[name]:7.1f} ms   {medians[baseline] / medians[name]:.2f} x speed of {baseline}")
+            print(f"{name:24} {medians[name]:7.1f} ms   {medians['converted'] / medians[name]:.2f} x speed")
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ class Stream:
             worker.tick()
 
     A thread reads and decodes the next batch during ``tick``, which waits for it. So ``decode`` never overlaps the rest
-    of the loop, except under ``Prefetch``. One empty step records a partition's move to another worker, or an offset
+    of the loop. One empty step records a partition's move to another worker, or an offset
     that advances without events. Under DDP the ranks agree on each step with a small collective, every 50 ms while the
     stream is quiet, and an idle rank derives its empty batch from one pickled event of another rank.
 

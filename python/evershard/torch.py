@@ -2,7 +2,7 @@
 
 Most programs need only :class:`Run` (docs/guide/training-loop.md), or :func:`run_trainer` under Lightning and
 transformers. The calls that they are built from, such as :func:`convert`, :class:`Optimizer`, :func:`resume` and
-:func:`pipeline`, are in docs/reference/building-blocks.md, and older calls are in docs/reference/superseded.md.
+:func:`pipeline`, are in docs/reference/building-blocks.md.
 docs/reference/python.md has clusters, tables, update rules and errors.
 """
 
@@ -20,26 +20,19 @@ from evershard._run.reading import load
 from evershard._run.run import Run
 from evershard._run.start.starting import Start
 from evershard._frameworks.choosing import run_trainer
-from evershard._torch.grad import Accumulating, Accumulation, send  # noqa: F401 - existing import paths
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
 from evershard._torch.data import PartitionDataset, pipeline
 from evershard._frameworks.pipelines import pipeline_trainer
-from evershard._torch.layers import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup
-from evershard._torch.pull import Prefetch, Prefetched
-from evershard._torch.layers import Rows, ids_of  # noqa: F401 - existing import paths
+from evershard._torch.layers import DenseParameters, Embedding, EmbeddingBag
 from evershard.timing import timings
 
 __all__ = [
-    "Accumulation",
     "DenseParameters",
     "Embedding",
     "EmbeddingBag",
-    "EmbeddingGroup",
     "Launch",
     "Optimizer",
     "PartitionDataset",
-    "Prefetch",
-    "Prefetched",
     "Run",
     "TableCheckpoints",
     "convert",
@@ -57,6 +50,13 @@ __all__ = [
     "timings",
 ]
 
+#: The upgrade step for each name that was removed.
+_REMOVED = {
+    "EmbeddingGroup": "keep the embeddings in an nn.ModuleDict, call each one, and train them with Optimizer(model)",
+    "Accumulation": "Optimizer(model) accumulates gradients until its step()",
+    **dict.fromkeys(("Prefetch", "Prefetched"), "loop over pipeline(model, batches) or Run.batches(batches)"),
+}
+
 patches.install()
 Start.make_observers = observers_of
 
@@ -66,4 +66,7 @@ def __getattr__(name: str) -> Any:
         from evershard._torch.model import collections
 
         return getattr(collections, name)
+    if name in _REMOVED:
+        # ``from evershard.torch import ...`` would drop the message of an AttributeError.
+        raise ImportError(f"evershard.torch.{name} was removed: {_REMOVED[name]}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

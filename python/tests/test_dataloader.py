@@ -6,7 +6,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 import evershard as es
-from evershard.torch import Embedding, EmbeddingGroup, Prefetch
+from evershard.torch import Embedding, Optimizer, pipeline
 
 SIZE, DIM = 24, 4
 # "forkserver" pickles the dataset as "spawn" does, but imports PyTorch only once.
@@ -103,15 +103,17 @@ def test_modules_and_local_clusters_go_along(rows, method):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_a_loader_with_workers_behind_a_prefetch(rows, method):
+def test_a_loader_with_workers_behind_a_pipeline(rows, method):
     """The loader's processes make batches, a thread pulls rows for them, and the model trains."""
     loader = DataLoader(Looked(rows), batch_size=4, num_workers=2, multiprocessing_context=method)
-    group = EmbeddingGroup({"e": Embedding(table=rows)})
-    with Prefetch(group, loader, lambda batch: {"e": batch[0]}, depth=2) as prefetch:
-        for batch in prefetch:
-            out = group(batch)["e"]
-            assert torch.equal(out[:, 0], -batch.batch[0].float())
-            out.sum().backward()
+    module = Embedding(table=rows)
+    optimizer = Optimizer(module)
+    for batch in pipeline(module, loader, staleness=2):
+        out = module(batch[0])
+        assert torch.equal(out[:, 0], -batch[0].float())
+        out.sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
     assert np.all(rows.pull(np.arange(SIZE))[:, 0] == -np.arange(SIZE) - 1)
 
 

@@ -47,18 +47,20 @@ SCRIPT = f"""
 import os, sys
 import torch
 import evershard as es
-from evershard.torch import Embedding, from_environment, job_from_environment
+from evershard.torch import Embedding, Optimizer, from_environment, job_from_environment
 
 here = from_environment()
 cluster = es.connect(sys.argv[1])
 module = Embedding(table=cluster.table(sys.argv[2]))
 job = job_from_environment(cluster, sys.argv[2])
 with job.worker(here.rank) as worker:
-    module.worker = worker
+    optimizer = Optimizer(module, worker)
     begins_at = int(worker.cursor or b"0")
     print("rank", here.rank, "restart", here.restart_count, "begins at", begins_at, flush=True)
     for step in range(begins_at, {STEPS}):
         module(torch.tensor([here.rank, 9])).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
         if (here.rank, here.restart_count, step) == (1, 0, {DIES_AT}):
             # Its gradients of this step may be with the leaders already.
             os._exit(3)

@@ -236,7 +236,7 @@ def test_a_folder_of_the_run_imports_only_earlier_ones():
         "from evershard._torch.pull import ahead\nahead._fetch",
         "optimizer._own_groups",
         "getattr(handle, '_grad_view')",
-        "self._current_accumulation()",
+        "self._has_own_copy()",
         "cluster._native",
     ],
 )

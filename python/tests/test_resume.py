@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 import evershard as es
+import evershard.torch as est
 from evershard.demo import data, model
 
 CHECKPOINT_EVERY, STEPS_AFTER, WORKERS = 20, 20, 2
@@ -18,12 +19,14 @@ def work(endpoints, rank, train, steps, every):
     cluster = es.connect(endpoints, timeout=60)
     net = model.Recommender(model.create_tables(cluster, "demo"), "demo")
     with cluster.job("demo", workers=WORKERS, checkpoints=every).worker(rank) as member:
-        net.group.worker = member
+        optimizer = est.Optimizer(net, member)
         for step in range(int(member.cursor or b"0"), steps):
             # For dropout, and for the batch: what a step does depends on nothing but its number.
             torch.manual_seed(step * 2 + rank)
             rows = np.random.default_rng([step, rank]).integers(0, len(train), 64)
-            model.train_step(net, train.take(rows), lambda: member.tick(b"%d" % (step + 1)))
+            model.train_step(net, train.take(rows), optimizer.step)
+            optimizer.zero_grad()
+            member.tick(b"%d" % (step + 1))
 
 
 def start(cluster, train, steps, every=None):

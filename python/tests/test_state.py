@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import evershard as es
-from evershard.torch import Embedding, EmbeddingBag, EmbeddingGroup
+from evershard.torch import Embedding, EmbeddingBag
 
 
 def make(cluster, name, dim=3):
@@ -18,14 +18,14 @@ def test_a_state_names_the_tables_and_loads_where_they_are_the_same(cluster, nam
     users, tags = make(cluster, f"{name}-users"), make(cluster, f"{name}-tags", 5)
     model = lambda: nn.ModuleDict(  # noqa: E731
         {
-            "group": EmbeddingGroup({"user": Embedding(table=users), "tags": EmbeddingBag(table=tags)}),
+            "group": nn.ModuleDict({"user": Embedding(table=users), "tags": EmbeddingBag(table=tags)}),
             "head": nn.Linear(8, 1),
         }
     )
     saved = model()
     state = saved.state_dict()
-    assert state["group.embeddings.user._extra_state"] == {"table": users.name, "number": users.number, "dim": 3}
-    assert state["group.embeddings.tags._extra_state"] == {"table": tags.name, "number": tags.number, "dim": 5}
+    assert state["group.user._extra_state"] == {"table": users.name, "number": users.number, "dim": 3}
+    assert state["group.tags._extra_state"] == {"table": tags.name, "number": tags.number, "dim": 5}
     assert {key for key, value in state.items() if isinstance(value, torch.Tensor)} == {"head.weight", "head.bias"}
     file = io.BytesIO()
     torch.save(state, file)

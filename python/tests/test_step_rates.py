@@ -10,7 +10,7 @@ from test_torch_overlap import OPTIMIZERS, ROW, add_one, patient  # noqa: F401
 from test_torch_pipeline import batches, counter
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
-from torch_models import on_ranks
+from torch_models import Tables, on_ranks
 
 import evershard as es
 import evershard.torch as est
@@ -42,7 +42,7 @@ def halving(optimizer, steps=1000):
 def test_every_optimizer_keeps_its_bits(team, monkeypatch, patient, loop):  # noqa: F811
     def train(label):
         tables = [team.create_table(f"{label}{at}", 3, rule, es.Normal(seed=at)) for at, rule in enumerate(OPTIMIZERS)]
-        group = est.EmbeddingGroup({str(at): est.Embedding(table=one) for at, one in enumerate(tables)})
+        group = Tables({str(at): est.Embedding(table=one) for at, one in enumerate(tables)})
         with team.job(label, 1, **job).worker(0, **joining) as worker:
             optimizer, data = est.Optimizer(group, worker), batches()[:7]
             scheduler = LambdaLR(optimizer, lambda step: [1, 0.7, 0.7, 0, 1.3, 1, 0.1, 0.1][step])

@@ -12,7 +12,6 @@ import torch
 from processes import freeze
 
 import evershard as es
-from evershard.torch import Embedding, EmbeddingGroup, Prefetch
 
 IDS = np.array([7], dtype=np.uint64)
 ONES = -np.ones((1, 4), dtype=np.float32)
@@ -197,24 +196,18 @@ def test_in_step_nothing_is_in_flight(cluster, sgd, name):
 
 
 def test_a_cluster_that_stands_still_holds_up_no_step_that_is_in_flight(binary, tmp_path):
-    """The server is stopped, and so is everything but the worker: which trains what it has pulled ahead."""
+    """The server is stopped, and so is everything but the worker: which goes on pushing and ticking."""
     with es.local(1, 1, str(tmp_path)) as cluster:
         table = cluster.create_table("t", dim=4, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
-        group = EmbeddingGroup({"e": Embedding(table=table)})
         with cluster.job("j", workers=1, staleness=1).worker(0, steps_in_flight=6) as worker:
-            group.worker = worker
-            batches = [{"e": torch.tensor([7])}] * 20
-            with Prefetch(group, batches, depth=6) as ready:
-                assert ready.staleness == 1 + 6 + 6
-                for step, batch in enumerate(ready):
-                    if step == 5:
-                        until(lambda: ready.waiting == 6)
-                        assert worker.clock == 5
-                        freeze(cluster.pid(1))
-                    if step == 11:
-                        os.kill(cluster.pid(1), signal.SIGCONT)
-                    (-group(batch)["e"].sum()).backward()
-                    worker.tick(b"%d" % step)
+            for step in range(20):
+                if step == 5:
+                    assert worker.clock == 5
+                    freeze(cluster.pid(1))
+                if step == 11:
+                    os.kill(cluster.pid(1), signal.SIGCONT)
+                worker.push_many_async([(table, [7], np.full((1, 4), -1.0))])
+                worker.tick(b"%d" % step)
             assert worker.clock == 20
         assert np.all(table.pull(IDS) == 20)
 
@@ -223,21 +216,17 @@ def test_threads_end_before_what_was_registered_before_them():
     """Such as the end of the servers of an `es.local`: a thread that still asks them would keep the program until its deadline."""
     code = (
         "import atexit, threading\n"
-        "from evershard._step.queue import StepQueue as StepsInFlight\n"
-        "from evershard.torch import Prefetch\n"
+        "from evershard._step.queue import StepQueue\n"
         "class Handle:\n"
         "    stop_waiting = abandon = lambda self: None\n"
-        "class Group:\n"
-        "    worker = None\n"
-        "    _plan = _pull = lambda self, what: []\n"
         "def running():\n"
         "    return sorted(thread.name for thread in threading.enumerate() if thread.name.startswith('evershard'))\n"
         "atexit.register(lambda: print(running()))\n"
-        "kept = StepsInFlight(Handle(), 1), Prefetch(Group(), [{}] * 3)\n"
+        "kept = StepQueue(Handle(), 1)\n"
         "print(running())\n"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
-    assert done.stdout.splitlines() == ["['evershard-prefetch', 'evershard-steps']", "[]"], done.stderr
+    assert done.stdout.splitlines() == ["['evershard-steps']", "[]"], done.stderr
 
 
 @pytest.mark.parametrize("workers", [1, 2])

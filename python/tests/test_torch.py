@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch_models import Tables, learn
 
 import evershard as es
-from evershard.torch import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup
+from evershard.torch import DenseParameters, Embedding, EmbeddingBag, Optimizer
 
 ROWS, DIM, LR = 50, 6, 0.1
 ALL = np.arange(ROWS)
@@ -37,7 +38,7 @@ def step(ours, theirs, *inputs, optimizer=None):
     optimizer.zero_grad()
     left, right = ours(*inputs), theirs(*inputs)
     torch.testing.assert_close(left, right, rtol=1e-5, atol=1e-6)
-    loss_of(left).backward()
+    learn(ours, loss_of(left))
     loss_of(right).backward()
     optimizer.step()
 
@@ -71,7 +72,7 @@ def test_padding_may_be_any_id(table):
         module = Embedding(padding_idx=padding, table=table)
         rows = module(np.array([2**64 - 1, 5], np.uint64))
         assert not rows[0].any() and rows[1].any()
-        rows.sum().backward()
+        learn(module, rows.sum())
     assert table.pull([-1, 5], return_exists=True)[1].tolist() == [False, True]
 
 
@@ -101,8 +102,8 @@ def test_per_sample_weights(table):
     ids, offsets = torch.tensor([1, 2, 2, 5, 1]), torch.tensor([0, 2])
     factors = [torch.tensor([1.0, 0.5, 2.0, -1.0, 3.0], requires_grad=True) for _ in range(2)]
     optimizer = torch.optim.SGD(theirs.parameters(), lr=LR)
-    for module, factor in zip((ours, theirs), factors):
-        loss_of(module(ids, offsets, factor)).backward()
+    learn(ours, loss_of(ours(ids, offsets, factors[0])))
+    loss_of(theirs(ids, offsets, factors[1])).backward()
     optimizer.step()
     torch.testing.assert_close(factors[0].grad, factors[1].grad, rtol=1e-5, atol=1e-6)
     same(table, theirs)
@@ -120,11 +121,15 @@ def test_reading_writes_nothing(table):
     assert not table.pull(ALL, return_exists=True)[1].any()
 
 
-def test_backward_twice_pushes_twice(cluster, name):
+def test_backward_twice_counts_twice(cluster, name):
     table = cluster.create_table(name, dim=2, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
-    loss = Embedding(table=table)(torch.tensor([1])).sum()
+    module = Embedding(table=table)
+    optimizer = Optimizer(module)
+    loss = module(torch.tensor([1])).sum()
     loss.backward(retain_graph=True)
     loss.backward()
+    assert table.size() == 0
+    optimizer.step()
     assert table.pull([1]).tolist() == [[-2, -2]]
 
 
@@ -143,7 +148,7 @@ def test_any_id_and_the_range(cluster, table):
 def test_a_table_by_name(cluster, name):
     made = Embedding(None, 3, table=name, cluster=cluster, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
     found = Embedding(table=name, cluster=cluster)
-    made(torch.tensor([1])).sum().backward()
+    learn(made, made(torch.tensor([1])).sum())
     assert found(torch.tensor([1])).tolist() == [[-1, -1, -1]]
     with pytest.raises(ValueError, match="cluster"):
         Embedding(table=name)
@@ -156,13 +161,17 @@ def test_a_table_by_name(cluster, name):
 def test_a_learning_rate_for_the_module(cluster, name):
     table = cluster.create_table(name, dim=2, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
     module = Embedding(table=table, lr=0.5)
-    module(torch.tensor([1])).sum().backward()
+    learn(module, module(torch.tensor([1])).sum())
     module.lr = 0.25
-    module(torch.tensor([1])).sum().backward()
+    with pytest.raises(ValueError, match="param_groups"):
+        module(torch.tensor([1])).sum().backward()
+    module.lr = 0.5
+    module.table_optimizer.table_groups[0]["lr"] = 0.25
+    learn(module, module(torch.tensor([1])).sum())
     assert table.pull([1]).tolist() == [[-0.75, -0.75]]
 
 
-def test_a_group_trains_as_a_local_model(cluster, name):
+def test_tables_and_tensors_train_as_a_local_model(cluster, name):
     """Two embeddings, a bag and two linear layers: all on the cluster, against all local, over ten steps."""
     make = lambda part, dim: cluster.create_table(  # noqa: E731
         f"{name}-{part}", dim=dim, optimizer=es.SGD(lr=LR), initializer=es.Normal(std=0.3, seed=9)
@@ -184,9 +193,8 @@ def test_a_group_trains_as_a_local_model(cluster, name):
     dense = DenseParameters(layers, cluster, f"{name}-net", optimizer=es.SGD(lr=LR))
     dense.initialize()
     assert list(layers.parameters()) == []
-    group = EmbeddingGroup(
+    group = Tables(
         {"user": Embedding(table=tables["user"]), "item": Embedding(table=tables["item"]), "tags": EmbeddingBag(table=tables["tags"])},
-        dense=dense,
     )
     random = torch.Generator().manual_seed(1)
     for _ in range(10):
@@ -199,7 +207,7 @@ def test_a_group_trains_as_a_local_model(cluster, name):
         )
         torch.testing.assert_close(ours, theirs, rtol=1e-4, atol=1e-5)
         optimizer.zero_grad()
-        loss_of(ours).backward()
+        learn(nn.ModuleList([group, layers]), loss_of(ours))
         loss_of(theirs).backward()
         optimizer.step()
     for key, table in tables.items():
@@ -236,7 +244,7 @@ def test_dense_parameters_leave_frozen_ones_alone_and_keep_shared_ones_shared(cl
         dense.pull()
         optimizer.zero_grad()
         torch.testing.assert_close(ours(x), theirs(x), rtol=1e-4, atol=1e-5)
-        loss_of(ours(x)).backward()
+        learn(ours, loss_of(ours(x)))
         loss_of(theirs(x)).backward()
         optimizer.step()
     dense.pull()
@@ -278,7 +286,7 @@ def test_dense_parameters_keep_shape_and_dtype(cluster, name):
         dense.pull()
         weight = layers[1].weight
         assert weight.dtype == torch.bfloat16
-        (weight * 2**-10).sum().backward()
+        learn(layers, (weight * 2**-10).sum())
     moved = theirs["1.weight"].float().numpy() - 8 * 2**-10
     np.testing.assert_array_equal(tensors["1.weight"].pull(), moved)
     # Another worker finds them as they are, and another module does not fit.
@@ -307,7 +315,7 @@ def test_dense_parameters_of_two_workers_train_as_one_process(cluster, name):
                 dense = DenseParameters(ours, cluster, name, worker=worker)
                 for batch in batches[rank]:
                     dense.pull()
-                    loss_of(ours(batch)).backward()
+                    learn(ours, loss_of(ours(batch)))
                     worker.tick()
         except Exception as error:  # noqa: BLE001 - told by the thread that waits
             failures.append(error)
@@ -328,34 +336,19 @@ def test_dense_parameters_of_two_workers_train_as_one_process(cluster, name):
         torch.testing.assert_close(trained[key], value, rtol=1e-4, atol=1e-5)
 
 
-def test_a_part_of_the_group_that_took_no_part_in_the_loss_gets_no_push(cluster, name):
+def test_a_table_that_took_no_part_in_the_loss_gets_no_push(cluster, name):
     tables = [cluster.create_table(f"{name}-{i}", dim=2, optimizer=es.SGD(lr=1.0)) for i in range(2)]
-    group = EmbeddingGroup({"a": Embedding(table=tables[0]), "b": Embedding(table=tables[1])})
-    group({"a": torch.tensor([1]), "b": torch.tensor([1])})["a"].sum().backward()
+    group = Tables({"a": Embedding(table=tables[0]), "b": Embedding(table=tables[1])})
+    learn(group, group({"a": torch.tensor([1]), "b": torch.tensor([1])})["a"].sum())
     assert tables[0].pull([1], return_exists=True)[1].all()
     assert not tables[1].pull([1], return_exists=True)[1].any()
-    group.embeddings["a"].eval()
-    assert not group({"a": torch.tensor([1])})["a"].requires_grad
-    with pytest.raises(KeyError):
-        group({"c": torch.tensor([1])})
 
 
-def test_a_worker_that_only_a_part_of_the_group_has_is_refused(cluster, name):
-    """Its gradients would be applied at once, past the steps of its job."""
-    group = EmbeddingGroup({"e": Embedding(table=cluster.create_table(name, dim=2, optimizer=es.SGD(lr=1.0)))})
-    with cluster.job(name, workers=1).worker(0) as worker:
-        group.embeddings["e"].worker = worker
-        with pytest.raises(ValueError, match="of the group"):
-            group({"e": torch.tensor([1])})
-        group.worker = worker
-        assert group({"e": torch.tensor([1])})["e"].shape == (1, 2)
-
-
-def test_a_failed_push_is_raised_by_backward(cluster, name):
+def test_a_failed_push_is_raised_by_step(cluster, name):
     table = cluster.create_table(name, dim=2, optimizer=es.SGD(lr=1.0))
-    output = Embedding(table=table)(torch.tensor([1]))
+    module = Embedding(table=table)
     with pytest.raises(es.NonFiniteGradient):
-        (output * float("nan")).sum().backward()
+        learn(module, module(torch.tensor([1])).sum() * float("nan"))
 
 
 def test_modules_of_two_workers_train_one_model_in_step(cluster, table, name):
@@ -369,10 +362,10 @@ def test_modules_of_two_workers_train_one_model_in_step(cluster, table, name):
     def run(rank):
         try:
             with job.worker(rank) as worker:
-                ours = EmbeddingGroup({"e": Embedding(ROWS, table=table)})
+                ours = Embedding(ROWS, table=table)
                 ours.worker = worker
                 for number, batch in enumerate(batches[rank]):
-                    loss_of(ours({"e": batch})["e"], number).backward()
+                    learn(ours, loss_of(ours(batch), number))
                     worker.tick(b"%d" % number)
         except Exception as error:  # noqa: BLE001 - told by the thread that waits
             failures.append(error)
@@ -391,13 +384,10 @@ def test_modules_of_two_workers_train_one_model_in_step(cluster, table, name):
     same(table, theirs)
 
 
-def test_a_worker_is_of_the_same_cluster_and_takes_no_learning_rate(cluster, table, name):
+def test_a_worker_is_of_the_same_cluster(cluster, table, name):
     with cluster.job(name, workers=1, staleness=0).worker(0) as worker:
-        ours = Embedding(ROWS, table=table, lr=0.5)
+        ours = Embedding(ROWS, table=table)
         ours.worker = worker
-        with pytest.raises(ValueError, match="schedule"):
-            ours(torch.tensor([1]))
-        ours.lr = None
         worker.job.cluster, cluster_of_the_table = None, worker.job.cluster
         with pytest.raises(ValueError, match="of the cluster"):
             ours(torch.tensor([1]))

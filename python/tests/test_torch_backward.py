@@ -1,14 +1,13 @@
-"""Modules without an Optimizer: one push per backward pass, group context, inputs and warnings."""
+"""A backward pass only collects gradients, and needs an Optimizer. Also the modules' inputs and warnings."""
 
 import warnings
 from functools import partial
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from torch_models import ADAGRAD, DIM, ROWS, adagrad, assert_same
+from torch_models import ADAGRAD, DIM, ROWS, adagrad, assert_same, learn
 
 import evershard as es
 import evershard.torch as est
@@ -28,11 +27,14 @@ GRAPHS = {
 
 @pytest.mark.filterwarnings("ignore:None of the inputs")
 @pytest.mark.parametrize("graph", GRAPHS)
-def test_a_backward_pass_is_one_push(small, name, calls, graph):
+def test_a_step_is_one_push_of_the_whole_pass(small, name, calls, graph):
     ours = est.Embedding(ROWS, DIM, table=small.create_table(name, DIM, ADAGRAD, es.Constant(0.5)))
     plain = nn.Embedding.from_pretrained(torch.full((ROWS, DIM), 0.5), freeze=False)
+    optimizer = est.Optimizer(ours)
     for module in (ours, plain):
         GRAPHS[graph](lambda x, m=module: m(IDS) * x, torch.ones(DIM, requires_grad=True)).sum().backward()
+    assert "push_many" not in calls
+    optimizer.step()
     adagrad(plain).step()
     assert calls.count("push_many") == 1
     assert_same(ours, plain)
@@ -41,53 +43,68 @@ def test_a_backward_pass_is_one_push(small, name, calls, graph):
 @pytest.mark.parametrize("wrap", [reentrant, lambda f, x: f(x)])
 def test_a_failed_pass_pushes_nothing_then_or_later(sgd, wrap):
     module, x = est.Embedding(table=sgd), torch.ones(4, requires_grad=True).clone()
+    est.Optimizer(module)
     failing = torch.ones(4, requires_grad=True).clone()
     failing.register_hook(lambda _: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         (wrap(lambda x: module([1]) * x, x) + failing).sum().backward()
-    (module([2]) * x).sum().backward()
+    learn(module, (module([2]) * x).sum())
     assert sgd.pull([1, 2])[:, 0].tolist() == [0, -1]
 
 
-def test_members_share_the_groups_step_and_accumulation(cluster, sgd, name):
-    member, layer = est.Embedding(table=sgd), nn.Linear(1, 1, bias=False)
-    nn.init.zeros_(layer.weight)
-    dense = est.DenseParameters(layer, cluster, name, optimizer=es.SGD(lr=1.0))
-    group = est.EmbeddingGroup({"a": member}, dense)
+@pytest.mark.parametrize("kind", ["bare", "converted", "reader", "dense", "in a job"])
+def test_backward_without_an_optimizer_raises_and_changes_nothing(small, name, kind):
+    if kind == "dense":
+        model = nn.Linear(4, 1)
+        est.DenseParameters(model, small, name, optimizer=ADAGRAD)
+    elif kind in ("converted", "reader"):
+        model = est.convert(nn.Embedding(ROWS, DIM), small, ADAGRAD, name=name)
+    else:
+        model = est.Embedding(ROWS, table=small.create_table(name, DIM, ADAGRAD, es.Constant(0.5)))
+    if kind == "reader":
+        model = est.convert(nn.Embedding(ROWS, DIM), small, name=name)
+    inputs = IDS.float() if kind == "dense" else IDS
+    before = est.materialize(model)
+    with small.job(name, 1).worker(0) as worker:
+        model.worker = worker if kind == "in a job" else None
+        with pytest.raises(RuntimeError, match=rf"reached \['{name}.*Optimizer\(model, local=your_optimizer\)"):
+            model(inputs).sum().backward()
+        worker.tick()
+    assert_same(model, before)
+    factor = torch.ones(1, requires_grad=True)
+    model.requires_grad_(False)
+    if kind == "dense":
+        model._cluster_layers[0].dense.pull()
+    (model(inputs) * factor).sum().backward()
+    torch.testing.assert_close(factor.grad[0], before(inputs).sum())
 
-    def backward():
-        dense.pull()
-        (member([1]).sum() + layer.weight.sum()).backward()
-        return sgd.pull([1])[0, 0], dense.state_dict()["weight"].item()
 
-    for _ in range(2):
-        group.worker = cluster.job(name, 1).worker(0)
-        assert backward() == (0, 0)
-    group.worker.tick()
-    group.worker.leave()
-    with group.accumulate():
-        assert backward() == (-1, -1)
-    assert backward() == (-3, -3)
+def test_a_removed_call_names_its_successor(sgd):
+    with pytest.raises(ImportError, match=r"ModuleDict.*Optimizer\(model\)"):
+        from evershard.torch import EmbeddingGroup  # noqa: F401
+    with pytest.raises(ImportError, match=r"pipeline\(model, batches\)"):
+        est.Prefetch(None, [])
+    with pytest.raises(RuntimeError, match=r"Optimizer\(model\)"):
+        est.Embedding(table=sgd).accumulate()
 
 
-@pytest.mark.parametrize("has_optimizer", [False, True])
-def test_backward_trains_only_its_inputs(small, name, has_optimizer):
+def test_backward_trains_only_its_inputs(small, name):
     tables = est.convert(nn.ModuleDict({key: nn.Embedding(ROWS, DIM) for key in "ab"}), small, es.SGD(), name=name)
     layer = nn.Linear(DIM, 1)
     dense = est.DenseParameters(layer, small, name, optimizer=es.SGD())
-    group = est.EmbeddingGroup(dict(tables.items()), dense)
-    optimizer = est.Optimizer(group) if has_optimizer else None
+    optimizer = est.Optimizer(nn.ModuleList([tables, layer]))
 
     def weights():
         return {**dense.state_dict(), **{key: table.weight.detach().clone() for key, table in tables.items()}}
 
     for chosen in ("a", "weight", "output"):
-        rows, before = group({"a": IDS, "b": IDS}), weights()
+        dense.pull()
+        rows = {key: table(IDS) for key, table in tables.items()}
+        before = weights()
         inputs = {"a": tables["a"].weight, "weight": layer.weight, "output": rows["b"]}
         layer(rows["a"] + rows["b"]).sum().backward(inputs=[inputs[chosen]])
-        if optimizer:
-            optimizer.step()
-            optimizer.zero_grad()
+        optimizer.step()
+        optimizer.zero_grad()
         assert {key for key, now in weights().items() if not torch.equal(now, before[key])} == {chosen} - {"output"}
 
 
@@ -99,21 +116,9 @@ def test_freezing_reaches_tables_and_dense_parameters(cluster, sgd, name):
         model.requires_grad_(trains)
         dense.pull()
         assert model[0](IDS).requires_grad == model[1].weight.requires_grad == trains
-    group = est.EmbeddingGroup({"frozen": model[0].requires_grad_(False)}, dense)
-    model[1](group({"frozen": IDS})["frozen"]).sum().backward()
+    model[0].requires_grad_(False)
+    learn(model, model(IDS).sum())
     assert sgd.size() == 0
-
-
-@pytest.mark.parametrize("rest", [(), (None,), (torch.arange(4.0),)])
-def test_a_bags_arguments_survive_a_dataloader(sgd, rest):
-    weight, arguments = torch.randn(ROWS, DIM), (IDS, torch.arange(4), *rest)
-    sgd.assign(np.arange(ROWS), weight)
-    group = est.EmbeddingGroup({"a": est.EmbeddingBag(ROWS, mode="sum", table=sgd)})
-    loaded = next(iter(torch.utils.data.DataLoader([{"a": arguments}], batch_size=None)))
-    for model in (group, est.materialize(group)):
-        torch.testing.assert_close(
-            model(loaded)["a"], nn.EmbeddingBag.from_pretrained(weight, mode="sum")(*arguments)
-        )
 
 
 @pytest.mark.parametrize(
@@ -147,7 +152,6 @@ def test_traps_warn_once(small, name, optimizer, initializer, tables, remedy):
     with es.connect(small.endpoints) as client, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", UserWarning)
         for table in tables:
-            est.Embedding(table=client.create_table(name + table, DIM, optimizer, initializer))(
-                IDS
-            ).sum().backward()
+            module = est.Embedding(table=client.create_table(name + table, DIM, optimizer, initializer))
+            learn(module, module(IDS).sum())
     assert [remedy in str(w.message) for w in caught if issubclass(w.category, UserWarning)] == [True]

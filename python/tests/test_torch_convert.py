@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch_models import ADAGRAD, DIM, ROWS, Net, assert_same, batch, on_ranks, pair, train
+from torch_models import ADAGRAD, DIM, ROWS, Net, assert_same, batch, learn, on_ranks, pair, train
 
 import evershard as es
 import evershard.torch as est
@@ -69,7 +69,7 @@ def test_a_step_is_one_pull_and_one_push(small, name, calls):
     ours, _ = pair(small, name)
     ours(batch(0))
     calls.clear()
-    ours(ids=batch(1)).backward()
+    learn(ours, ours(ids=batch(1)))
     assert calls == ["pull_many", "push_many"]
 
 
@@ -96,7 +96,7 @@ def test_all_ranks_convert_and_a_restart_keeps_trained_rows(small, name, monkeyp
     def start(rank):
         with es.connect(small.endpoints) as cluster:
             model = nn.Embedding.from_pretrained(torch.full((ROWS, DIM), 100.0 * rank), freeze=False)
-            est.convert(model, cluster, es.SGD(lr=1.0), name=name)(torch.arange(ROWS)).sum().backward()
+            learn(model, est.convert(model, cluster, es.SGD(lr=1.0), name=name)(torch.arange(ROWS)).sum())
 
     on_ranks(4, start)
     start(9)
@@ -234,7 +234,7 @@ def test_tables_that_are_named_after_a_wrapper_are_resumed(small, name):
 
 def test_a_plain_model_loads_a_state_that_has_the_rows(small, name):
     ours, _ = pair(small, name)
-    ours(batch(0)).backward()
+    learn(ours, ours(batch(0)))
     plain, state = Net(), ours.state_dict()
     plain.load_state_dict(state)
     assert_same(ours, plain)
@@ -271,7 +271,7 @@ def test_safetensors_takes_the_state(small, name):
     safetensors = pytest.importorskip("safetensors.torch")
     ours, plain = pair(small, name)
     saved = safetensors.save(ours.state_dict())
-    ours(batch(0)).backward()
+    learn(ours, ours(batch(0)))
     ours.load_state_dict(safetensors.load(saved))
     assert_same(ours, plain)
 
@@ -283,7 +283,7 @@ def test_a_state_fits_after_restoring_tables(binary, tmp_path):
         state = ours.state_dict()
         cluster.checkpoint(tmp_path.as_uri(), "best")
         dense.pull()
-        ours(batch(0)).backward()
+        learn(ours, ours(batch(0)))
         cluster.restore(tmp_path.as_uri(), "best", tables=cluster.tables())
         ours.load_state_dict(state)
         assert_same(ours, plain)

@@ -4,14 +4,13 @@ import multiprocessing
 import os
 import pickle
 import random
-import threading
 from itertools import islice
 
 import pytest
 import torch
 from test_partitions import RANGES, SAMPLES, counter, counts, push
 from torch.utils.data import DataLoader
-from torch_models import adagrad, assert_same, batch, on_ranks, pair
+from torch_models import adagrad, assert_same, batch, learn, on_ranks, pair
 
 import evershard.torch as est
 from evershard._data.open_step import open_step_of
@@ -114,26 +113,20 @@ def test_a_loader_process_that_fails_ends_the_loop(small, name):
 
 
 @pytest.mark.parametrize("processes", [0, 2])
-def test_prefetch_reads_ahead_and_each_sample_counts_once(small, name, processes):
+def test_a_pipeline_reads_ahead_and_each_sample_counts_once(small, name, processes):
     table, job = counter(small, name), small.job(name, 2, 1)
     options = {"num_workers": processes, "multiprocessing_context": "fork" if processes else None}
 
     def run(rank):
         with job.worker(rank, steps_in_flight=rank) as worker:
-            group, pulled = est.EmbeddingGroup({"ids": est.Embedding(table=table)}), threading.Semaphore(0)
-            group.worker = worker
+            module = est.Embedding(table=table)
+            module.worker = worker
             dataset = est.PartitionDataset(worker, RANGES, 4)
-            loader = DataLoader(dataset, None, **(options if rank else {}))
-            with est.Prefetch(group, loader, lambda ids: pulled.release() or {"ids": ids}, depth=2) as ready:
-                next(ready)
-                assert all(pulled.acquire(timeout=60) for _ in range(3))
-            worker.tick()
-            batches = iter(loader)
+            batches = iter(DataLoader(dataset, None, **(options if rank else {})))
             for stop in (3, None):
-                with est.Prefetch(group, batches, lambda ids: {"ids": ids}, depth=2) as ready:
-                    for rows in islice(ready, stop):
-                        (-group(rows)["ids"].sum()).backward()
-                        worker.tick()
+                for ids in islice(est.pipeline(module, batches, staleness=1), stop):
+                    learn(module, -module(ids).sum())
+                    worker.tick()
 
     on_ranks(2, run)
     assert (counts(table) == 1).all()
@@ -175,12 +168,10 @@ def test_what_would_miscount_is_refused(small, name):
             iter(DataLoader(est.PartitionDataset(worker, [range(9)], 2, lookahead=1), 2))
         with pytest.raises(TypeError, match="num_workers=0"):
             pickle.dumps(dataset)
-        group = est.EmbeddingGroup({"user": pair(small, name)[0].user})
-        group.worker = worker
-        with est.Prefetch(group, wrapping, lambda ids: {"user": ids}) as ready:
-            next(ready)
-            with pytest.raises(RuntimeError, match="depth=0"):
-                worker.tick()
+        ahead = iter(wrapping)
+        next(ahead)
+        with pytest.raises(RuntimeError, match="after each batch"):
+            next(ahead)
         assert next(iter(dataset)).tolist() == [0, 1]
 
 
@@ -188,12 +179,7 @@ def test_a_tick_before_the_push_is_refused(small, name):
     model = pair(small, name)[0].item
     with small.job(name, 1).worker(0) as worker:
         model.worker = worker
-        batches = iter(est.PartitionDataset(worker, [range(5)], 2))
-        with model.accumulate():
-            model(next(batches)).sum().backward()
-            with pytest.raises(RuntimeError, match="accumulate"):
-                worker.tick()
-        worker.tick()
+        batches = iter(est.PartitionDataset(worker, [range(3)], 2))
         optimizer = est.Optimizer(model)
         model(next(batches)).sum().backward()
         with pytest.raises(RuntimeError, match="not pushed"):

@@ -6,7 +6,7 @@ import pickle
 import pytest
 import torch
 from torch import nn
-from torch_models import ADAGRAD, adagrad, assert_same, batch, on_ranks
+from torch_models import ADAGRAD, adagrad, assert_same, batch, learn, on_ranks
 
 import evershard.torch as est
 
@@ -20,17 +20,15 @@ def backward(model, seed):
     model(batch(seed) / 10).square().mean().backward()
 
 
-@pytest.mark.parametrize("with_optimizer", [False, True])
-def test_a_reader_gets_the_trained_weights_and_buffers(small, name, with_optimizer):
+def test_a_reader_gets_the_trained_weights_and_buffers(small, name):
     ours, plain, reader = make(), make(), make(1)
     dense, optimizer = est.DenseParameters(ours, small, name, optimizer=ADAGRAD), adagrad(plain)
-    optimizers = [optimizer, est.Optimizer(ours)] if with_optimizer else [optimizer]
+    optimizers = [optimizer, est.Optimizer(ours)]
     for step in range(5):
-        with dense.accumulate():
-            for seed in (step, step + 10):
-                dense.pull()
-                backward(ours, seed)
-                backward(plain, seed)
+        for seed in (step, step + 10):
+            dense.pull()
+            backward(ours, seed)
+            backward(plain, seed)
         for each in optimizers:
             each.step()
             each.zero_grad()
@@ -45,10 +43,12 @@ def test_a_repeated_step_changes_buffers_once(small, name, aggregate):
 
     def run(rank):
         dense = est.DenseParameters(models[rank], small, name, optimizer=ADAGRAD)
+        optimizer = est.Optimizer(models[rank])
         for _ in range(2):
-            dense.worker = job.worker(rank)
+            optimizer.worker = job.worker(rank)
             dense.pull()
             backward(models[rank], rank)
+            optimizer.step()
         dense.worker.tick()
         dense.worker.leave()
         backward(plain[rank], rank)
@@ -59,16 +59,6 @@ def test_a_repeated_step_changes_buffers_once(small, name, aggregate):
     torch.testing.assert_close(
         state["0.running_var"], (plain[0][0].running_var + plain[1][0].running_var) / 2
     )
-
-
-def test_prefetched_buffers_do_not_undo_later_updates(small, name):
-    ours, plain = make(), make()
-    group = est.EmbeddingGroup({}, est.DenseParameters(ours, small, name, optimizer=ADAGRAD))
-    for seed, pulled in enumerate(list(est.Prefetch(group, [{}] * 4))):
-        group(pulled)
-        backward(ours, seed)
-        backward(plain, seed)
-    torch.testing.assert_close(group.dense.state_dict()["0.running_mean"], plain[0].running_mean)
 
 
 def test_weights_follow_to(small, name):
@@ -84,7 +74,7 @@ def test_saving_and_loading(small, name):
     dense = est.DenseParameters(ours, small, name, optimizer=ADAGRAD)
     dense.pull()
     state = copy.deepcopy(ours.state_dict())
-    backward(ours, 0)
+    learn(ours, ours(batch(0) / 10).square().mean())
     with pytest.warns(UserWarning, match="DenseParameters.load_state_dict"):
         ours.load_state_dict(state)
     dense.load_state_dict(state)

@@ -7,7 +7,7 @@ import pickle
 import pytest
 import torch
 from torch import nn
-from torch_models import ADAGRAD, ADMISSION, DIM, ROWS, Net, adagrad, admitted, batch, repeated_ids
+from torch_models import ADAGRAD, ADMISSION, DIM, ROWS, Net, adagrad, admitted, batch, learn, repeated_ids
 
 import evershard as es
 import evershard.torch as est
@@ -35,7 +35,7 @@ def test_admission_applies_from_the_first_step_and_after_a_restart(small, name, 
     for expected in ([7, 8], [4, 5, 6, 7, 8]):
         with es.connect(small.endpoints) as client:
             module = est.convert(nn.Embedding(9, DIM, padding_idx=0), client, ADAGRAD, **options)
-            module(torch.cat([repeated_ids(0), torch.zeros(9, dtype=torch.int64)])).sum().backward()
+            learn(module, module(torch.cat([repeated_ids(0), torch.zeros(9, dtype=torch.int64)])).sum())
             assert admitted(module.table) == expected
             rows = module(torch.arange(3))
             assert not rows[0].any() and 0 < rows[1:].abs().max() < 0.6
@@ -62,7 +62,7 @@ def test_max_norm_admits_nothing(small, name):
     plain = nn.Embedding(9, DIM, max_norm=0.01, device="meta")
     module = est.convert(plain, small, ADAGRAD, name=name, admission=ADMISSION)
     for expected in ([7, 8], [4, 5, 6, 7, 8]):
-        module(repeated_ids(0)).sum().backward()
+        learn(module, module(repeated_ids(0)).sum())
         assert admitted(module.table) == expected
 
 
@@ -125,9 +125,9 @@ def test_an_unbounded_model_is_materialized_with_its_ids(small, name):
 def test_materialized_bags_skip_padding_and_count_unknown_ids(small, name, mode, stored):
     table = small.create_table(name, 2, ADAGRAD, es.Zeros())
     table.assign(stored, -1 - torch.arange(2.0 * len(stored)).view(-1, 2))
-    group = est.EmbeddingGroup({"bag": est.EmbeddingBag(mode=mode, padding_idx=2**64 - 1, table=table)})
-    inputs = {"bag": [torch.tensor([3, -1, 4, 2**40, -5, -1, -1]), torch.tensor([0, 3, 3, 6])]}
-    torch.testing.assert_close(est.materialize(group)(inputs), group(inputs))
+    bag = est.EmbeddingBag(mode=mode, padding_idx=2**64 - 1, table=table)
+    inputs = (torch.tensor([3, -1, 4, 2**40, -5, -1, -1]), torch.tensor([0, 3, 3, 6]))
+    torch.testing.assert_close(est.materialize(bag)(*inputs), bag(*inputs))
 
 
 def test_an_empty_placeholder_converts_and_a_shared_weight_is_not_materialized(small, name):

@@ -7,7 +7,7 @@ import warnings
 import pytest
 import torch
 from torch import nn
-from torch_models import DIM, ROWS, Net, adagrad, assert_same, batch, pair
+from torch_models import DIM, ROWS, Net, adagrad, assert_same, batch, learn, pair
 
 import evershard as es
 import evershard.torch as est
@@ -32,7 +32,7 @@ def test_a_whole_table_is_pulled_once_between_writes_of_any_client(small, name):
         table.assign([3], torch.ones(1, DIM))
         assert rows_pulled(small, weight.sum) == 1
         changes = [lambda: table.push([4], torch.ones(1, DIM)), lambda: table.remove([5]), table.clear]
-        for change in (lambda: None, lambda: module(batch(0)).sum().backward(), *changes):
+        for change in (lambda: None, lambda: learn(module, module(batch(0)).sum()), *changes):
             change()
             assert weight.tolist() == table.pull(range(ROWS)).tolist()
             assert weight[2:-1].tolist() == table.pull(range(2, ROWS - 1)).tolist()

@@ -84,6 +84,7 @@ def test_a_mask_applies_to_grad_itself(small, name):
 )
 def test_what_is_no_mask_is_refused(small, name, code, error, text):
     model, _ = large(small, name)
+    est.Optimizer(model)
     model[0].weight.register_hook(lambda grad: masked(code, grad))
     with pytest.raises(error, match=text):
         model(batch(0)).sum().backward()

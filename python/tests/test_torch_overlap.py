@@ -18,7 +18,7 @@ from test_long_runs import node  # noqa: F401
 from test_run import team  # noqa: F401
 from test_torch_pipeline import batches, counter, run
 from torch import nn
-from torch_models import ADAGRAD, Net, adagrad, batch, on_ranks
+from torch_models import ADAGRAD, Net, Tables, adagrad, batch, on_ranks
 
 import evershard as es
 import evershard.torch as est
@@ -99,7 +99,7 @@ def test_every_optimizer_row_type_and_rule_keeps_its_bits(small, name, patient, 
             small.create_table(f"{label}-{at}", 3, rule, es.Normal(std=1.0, seed=at), **rest)
             for at, (rule, rest) in enumerate(kinds)
         ]
-        group, seen = est.EmbeddingGroup({str(at): est.Embedding(table=one) for at, one in enumerate(tables)}), []
+        group, seen = Tables({str(at): est.Embedding(table=one) for at, one in enumerate(tables)}), []
         with small.job(label, 1, **job).worker(0) as worker:
             optimizer = est.Optimizer(group, worker)
             for ids in est.pipeline(group, batches()[:7], overlap=overlap):

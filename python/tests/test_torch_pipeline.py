@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 from torch.utils.data import DataLoader
-from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, batch, on_ranks, pair, train
+from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, batch, learn, on_ranks, pair, train
 
 import evershard as es
 import evershard.torch as est
@@ -64,7 +64,7 @@ def test_only_changed_rows_are_pulled_again(small, name):
     module.table.assign(ids, torch.ones(10, 100, 1))
     before = small.stats()["rows_pulled"]
     for part in est.pipeline(module, ids):
-        module(part).sum().backward()
+        learn(module, module(part).sum())
     assert small.stats()["rows_pulled"] - before == 1000
 
 
@@ -78,7 +78,7 @@ def test_expected_and_unexpected_lookups_see_both_stages_of_a_push(small, name, 
             assert torch.equal(module(torch.arange(700).flip(0)).flatten(), counts.flip(0))
         rows = module(ids)
         assert torch.equal(rows.flatten(), counts[ids])
-        (-rows).sum().backward()
+        learn(module, (-rows).sum())
         counts[ids] += 1
     assert module.table.pull(range(700)).ravel().tolist() == counts.tolist()
     # The first push has no plan yet, and the last no next batch.
@@ -178,7 +178,7 @@ def test_rows_lack_at_most_the_stated_number_of_steps(cluster, name, staleness):
     for step, ids in enumerate(est.pipeline(module, [torch.zeros(1, dtype=torch.long)] * 50, staleness=staleness)):
         count = module(ids)
         assert step - staleness <= count.item() <= step
-        (-count).sum().backward()
+        learn(module, (-count).sum())
     with es.connect(cluster.endpoints) as other:
         assert other.table(name).pull([0]).item() == 50
 
@@ -199,7 +199,7 @@ def test_no_batch_is_lost_to_a_break_or_an_error_of_the_loader(small, name):
     for last in (4, None):
         with contextlib.nullcontext() if last else pytest.raises(OSError, match="unreadable"):
             for ids in piped:
-                (-module(ids)).sum().backward()
+                learn(module, (-module(ids)).sum())
                 seen.append(ids.item())
                 if ids.item() == last:
                     break
@@ -216,7 +216,7 @@ def test_a_failed_push_is_raised_by_the_next_lookup(small, name):
             output = modules[step > 4](ids)
             if step == 4:
                 other.drop_table(name)
-            (-output).sum().backward()
+            learn(modules, (-output).sum())
             reached.append(step)
     assert reached == list(range(8)) and modules[1].table.pull(range(4, 8)).ravel().tolist() == [0, 1, 1, 1]
 

@@ -16,6 +16,7 @@ import pytest
 import torch
 from torch.utils import data
 from torch.utils.data import DataLoader
+from torch_models import learn
 
 import evershard as es
 import evershard.torch as est
@@ -67,7 +68,7 @@ def observe(make, wrap, module):
             except OSError as error:
                 world.log.append(type(error))
                 continue
-            (-module(ids_of(batch))).sum().backward()
+            learn(module, (-module(ids_of(batch))).sum())
             world.steps += 1
             world.log.append((repr(batch), getattr(loader, "position", None)))
             world.draw()
@@ -221,7 +222,7 @@ def test_the_step_changes_the_batches_that_follow(module):
         for step, ids in enumerate(itertools.chain(wrap(batches), wrap(loader))):
             rows = module(ids + 0)
             assert rows.flatten().tolist() == module.table.pull(ids).ravel().tolist()
-            (-rows).sum().backward()
+            learn(module, (-rows).sum())
             found.append(ids.tolist())
             batches[(step + 1) % 7] += 1
             loader.dataset.add_(1)
@@ -244,7 +245,7 @@ def test_a_loader_sees_the_previous_step_through_another_client(small, module, m
 
         loader = DataLoader(IDS, None, sampler=counts()) if is_sampler else (IDS[at] for at in counts())
         for ids in est.pipeline(module, loader):
-            (-module(ids)).sum().backward()
+            learn(module, (-module(ids)).sum())
 
 
 def test_a_break_closes_a_generator_at_once(module):
@@ -271,7 +272,7 @@ def test_a_break_ends_the_pipeline_although_an_error_is_kept(module, calls):
         list(batches)
     next(batches)
     del batches
-    module(IDS).sum().backward()
+    learn(module, module(IDS).sum())
     assert "push_many" in calls and kept.traceback
 
 
@@ -314,7 +315,7 @@ def test_an_independent_loader_is_read_ahead_on_request(module, calls, make):
         for limit in (3, 9, 9, 9):
             with contextlib.suppress(OSError):
                 for ids in itertools.islice(loader, limit):
-                    (-module(ids)).sum().backward()
+                    learn(module, (-module(ids)).sum())
                     found.append(ids.tolist())
             found.append("end")
         return found

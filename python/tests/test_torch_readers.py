@@ -8,7 +8,7 @@ import torch
 from conftest import CALM
 from teams import eventually
 from torch import nn
-from torch_models import ADAGRAD, DIM, ROWS, Net, batch
+from torch_models import ADAGRAD, DIM, ROWS, Net, Tables, batch, learn
 
 import evershard as es
 import evershard.torch as est
@@ -35,7 +35,7 @@ def test_every_lookup_has_the_modules_consistency(small, name, terms, levels, ca
         reader = est.convert(Net(), other, name=name, **options)
         reader.head = trainer.head
         modules = {"one": est.Embedding(table=reader.item.table, **options)}
-        group = est.EmbeddingGroup({**modules, "bag": est.EmbeddingBag(table=reader.item.table, **options)})
+        group = Tables({**modules, "bag": est.EmbeddingBag(table=reader.item.table, **options)})
         batches = [batch(seed) for seed in range(4)]
         losses, bags = [trainer(ids) for ids in batches], [trainer.history(ids) for ids in batches]
         del levels[:], calls[:]
@@ -46,7 +46,7 @@ def test_every_lookup_has_the_modules_consistency(small, name, terms, levels, ca
         # The pipelines pull nothing from the leaders besides.
         assert pulled[1] - pulled[0] == pulled[2] - pulled[1] == pulled[3] - pulled[2]
         inputs = [{"one": ids, "bag": ids} for ids in batches]
-        for loader in (inputs, est.Prefetch(group, inputs)):
+        for loader in (inputs, est.pipeline(group, inputs)):
             torch.testing.assert_close([group(one)["bag"] for one in loader], bags)
         assert levels == [terms] * (4 * (3 * 3 + 2 * 2)) and not calls
         assert not hasattr(est.materialize(reader).user, "consistency")
@@ -111,13 +111,13 @@ USES = {
 @pytest.mark.parametrize("use", USES)
 def test_a_readers_layers_follow_its_rows(small, name, optimizer, mode, use):
     trainer, _ = towers(small, name)
-    trainer(batch(0)).mean().backward()
+    learn(trainer, trainer(batch(0)).mean())
     with es.connect(small.endpoints) as other:
         reader, layers = towers(other, name, optimizer)
         layers.pull()
         USES[use](reader.eval(), batch(0))
         for seed in range(3):
-            trainer(batch(seed)).square().mean().backward()
+            learn(trainer, trainer(batch(seed)).square().mean())
             with mode():
                 output = USES[use](reader, batch(9))
             torch.testing.assert_close(output, USES[use](est.materialize(trainer).eval(), batch(9)))
@@ -129,7 +129,7 @@ def test_layers_beside_the_embeddings_follow_too(small, name):
     with es.connect(small.endpoints) as other:
         reader, _ = towers(other, name, None, "top")
         for seed in range(3):
-            trainer(batch(seed)).square().mean().backward()
+            learn(trainer, trainer(batch(seed)).square().mean())
             torch.testing.assert_close(*(USES["layer"](one, batch(9)) for one in (reader, est.materialize(trainer))))
 
 
@@ -153,7 +153,7 @@ def test_an_evaluation_before_the_first_step_keeps_the_gradients(small, name):
     before = layers.state_dict()["top.weight"]
     with torch.inference_mode():
         model(batch(0))
-    model.top.weight.sum().backward()
+    learn(model, model.top.weight.sum())
     assert (layers.state_dict()["top.weight"] < before).all()
 
 
@@ -164,5 +164,5 @@ def test_a_model_without_lookups_keeps_the_values_that_it_pulled(small, name):
         reader = nn.Linear(3, 1).eval()
         est.DenseParameters(reader, other, name).pull()
         before = reader(torch.ones(3))
-        layers.module(torch.ones(3)).backward()
+        learn(layers.module, layers.module(torch.ones(3)))
         assert reader(torch.ones(3)) == before

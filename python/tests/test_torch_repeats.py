@@ -1,6 +1,5 @@
 """Every way to train counts the repeats of an id as `Table.push` does. test_torch_sharded.py has the DDP cases."""
 
-import contextlib
 import math
 
 import numpy as np
@@ -8,7 +7,7 @@ import pytest
 import torch
 from teams import eventually
 from torch import nn
-from torch_models import ADMISSION, admitted, repeated_ids
+from torch_models import ADMISSION, Tables, admitted, learn, repeated_ids
 
 import evershard as es
 import evershard.torch as est
@@ -25,7 +24,7 @@ def table(small, name):
 def by_module(table, steps):
     module = est.Embedding(table=table)
     for ids in steps:
-        module(ids).sum().backward()
+        learn(module, module(ids).sum())
 
 
 def by_name(table, steps):
@@ -36,35 +35,30 @@ def by_name(table, steps):
 def by_pytorch_arithmetic(table, steps):
     module = est.Embedding(table=table, dtype=torch.float64)
     for ids in steps:
-        module(ids).sum().backward()
+        learn(module, module(ids).sum())
 
 
 def by_padded_bags(table, steps):
     module = est.EmbeddingBag(mode="sum", padding_idx=0, table=table)
     for ids in steps:
-        module(torch.stack([ids, 0 * ids], 1)).sum().backward()
+        learn(module, module(torch.stack([ids, 0 * ids], 1)).sum())
 
 
-def by_group(table, steps, feed=lambda group, batches: batches):
-    group = est.EmbeddingGroup({"one": est.Embedding(table=table), "bag": est.EmbeddingBag(mode="sum", table=table)})
-    for batch in feed(group, [{"one": ids[:18], "bag": ids[18:].view(3, -1)} for ids in steps]):
-        sum(rows.sum() for rows in group(batch).values()).backward()
-
-
-def by_prefetch(table, steps):
-    by_group(table, steps, est.Prefetch)
+def by_group(table, steps):
+    group = Tables({"one": est.Embedding(table=table), "bag": est.EmbeddingBag(mode="sum", table=table)})
+    for ids in steps:
+        learn(group, sum(rows.sum() for rows in group({"one": ids[:18], "bag": ids[18:].view(3, -1)}).values()))
 
 
 def by_accumulation(table, steps):
     module = est.Embedding(table=table)
+    optimizer = est.Optimizer(module)
     for ids in steps:
-        with contextlib.suppress(KeyError), module.accumulate():
-            module(ids).sum().backward()
-            raise KeyError
-        with module.accumulate():
-            # More passes than the counts keep apart.
-            for one in ids.split(1):
-                module(one).sum().backward()
+        # More passes than the counts keep apart.
+        for one in ids.split(1):
+            module(one).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def by_optimizer(table, steps, worker=None, staleness=None, before=lambda *_: None, after=lambda _: None, look=None):
@@ -104,7 +98,7 @@ def replace_grad(module):
 
 PATHS = {
     **{path.__name__: (path, {}) for path in (by_module, by_name, by_pytorch_arithmetic, by_padded_bags, by_group)},
-    **{path.__name__: (path, {}) for path in (by_prefetch, by_accumulation, by_optimizer, by_job)},
+    **{path.__name__: (path, {}) for path in (by_accumulation, by_optimizer, by_job)},
     "pipeline": (by_optimizer, {"staleness": 0}),
     "stale pipeline": (by_optimizer, {"staleness": 2}),
     "stale job": (by_job, {"staleness": 1}),
@@ -144,7 +138,7 @@ def test_repeats_change_no_bit_and_send_no_more_rows(small, name):
         table = small.create_table(name + suffix, 3, es.Adam(lr=0.1), es.Constant(0.3), eviction=eviction)
         module, before = est.Embedding(table=table), small.stats()["rows_pushed"]
         for seed in range(3):
-            module(repeated_ids(seed)).sin().cumsum(0).sum().backward()
+            learn(module, module(repeated_ids(seed)).sin().cumsum(0).sum())
         results.append((table.pull(np.arange(9)).tobytes(), small.stats()["rows_pushed"] - before))
     assert results[0] == results[1]
 
@@ -152,8 +146,9 @@ def test_repeats_change_no_bit_and_send_no_more_rows(small, name):
 def test_a_skipped_row_is_not_admitted_by_its_repeats(small, name):
     table = small.create_table(name, 2, RULE, es.Zeros(), "skip_row", es.Admission(filter_freq=2))
     for _ in range(2):
-        rows = est.Embedding(table=table)(torch.tensor([1, 1, 1, 2, 2, 2]))
-        rows.backward(torch.tensor([[math.nan, 1.0]] * 3 + [[1.0, 1.0]] * 3))
+        module = est.Embedding(table=table)
+        rows = module(torch.tensor([1, 1, 1, 2, 2, 2]))
+        learn(module, (rows * torch.tensor([[math.nan, 1.0]] * 3 + [[1.0, 1.0]] * 3)).sum())
     assert admitted(table) == [2]
 
 
@@ -189,7 +184,7 @@ def test_max_rows_keeps_the_ids_with_most_repeats(binary, tmp_path):
     with es.local(1, 1, str(tmp_path), durability="memory", server_args=["--eviction-interval-ms=50"]) as cluster:
         plain = nn.Embedding(9, 2, padding_idx=8, device="meta")
         module = est.convert(plain, cluster, RULE, eviction=es.Eviction(max_rows=3))
-        module(torch.tensor([0, 1, 2, 3, 4, 5, 6, 7, 8] + [1, 4, 6, 8] * 5)).sum().backward()
+        learn(module, module(torch.tensor([0, 1, 2, 3, 4, 5, 6, 7, 8] + [1, 4, 6, 8] * 5)).sum())
         eventually(lambda: module.table.size() == 3)
         assert admitted(module.table) == [1, 4, 6]
         assert not module(torch.tensor([8])).any()

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR
-from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch, pair
+from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch, learn, pair
 
 import evershard as es
 import evershard.torch as est
@@ -123,13 +123,13 @@ def test_a_constructed_module_resumes_on_a_new_cluster(cluster, name, tmp_path):
         return module
 
     first = make(cluster)
-    first(ids).sum().backward()
+    learn(first, first(ids).sum())
     saved = safetensors.save(first.state_dict())
     with es.local(1, 2) as other:
         second = make(other)
         second.load_state_dict(safetensors.load(saved))
         for module in (first, second):
-            module(ids).sum().backward()
+            learn(module, module(ids).sum())
             trained.append(module(ids))
     assert torch.equal(*trained) and trained[0].all()
 

@@ -6,7 +6,7 @@ import pickle
 import pytest
 import torch
 from torch import nn
-from torch_models import adagrad, assert_same, batch, pair
+from torch_models import adagrad, assert_same, batch, learn, pair
 
 import evershard as es
 import evershard.torch as est
@@ -83,6 +83,6 @@ def test_a_restart_keeps_dense_weights_that_were_trained_to_zero(small, name):
         return model
 
     model = start()
-    model(torch.ones(2)).sum().backward()
+    learn(model, model(torch.ones(2)).sum())
     assert not model(torch.ones(2)).any()
     assert not start()(torch.ones(2)).any()

@@ -1,4 +1,4 @@
-"""Streams with `est.pipeline`, `Prefetch`, DDP and `est.resume`. Event i adds 1 to row i."""
+"""Streams with `est.pipeline`, DDP and `est.resume`. Event i adds 1 to row i."""
 
 import contextlib
 import datetime
@@ -16,6 +16,7 @@ from test_leased_ranks import EPOCHS, SAMPLES, Counted, count, counter, counts, 
 from test_streams import SYNC_SECONDS, Log, Stop, Stoppable, frequent_syncs, is_trained, until, write  # noqa: F401
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch_models import learn
 
 import evershard as es
 import evershard.torch as est
@@ -24,9 +25,7 @@ from evershard._data.stream import watch
 EVENTS = EPOCHS * SAMPLES
 
 
-@pytest.mark.parametrize(
-    ("staleness", "reader"), [(0, "exact"), (0, "stale"), (None, "stale"), (0, "prefetch"), (1, "prefetch")]
-)
+@pytest.mark.parametrize(("staleness", "reader"), [(0, "exact"), (0, "stale"), (None, "stale"), (1, "stale")])
 def test_what_was_read_ahead_is_trained_without_a_later_event(small, name, staleness, reader):
     table = small.create_table(name, 1, es.SGD(lr=1.0), es.Zeros())
     job, log = small.job(name, 1, staleness), Log(a=range(0, 50), b=range(50, 101))
@@ -34,15 +33,11 @@ def test_what_was_read_ahead_is_trained_without_a_later_event(small, name, stale
 
     def train(worker):
         batches = es.Stream(source, 4, 0.01, collate=torch.tensor).batches(worker)
-        group = est.EmbeddingGroup({"id": est.Embedding(table=table)})
-        group.worker = worker
+        module = est.Embedding(table=table)
+        module.worker = worker
         with worker, contextlib.suppress(Stop):
-            if reader == "prefetch":
-                batches = est.Prefetch(group, batches, lambda ids: {"id": ids}, depth=3)
-            else:
-                batches = est.pipeline(group, batches, staleness=int(reader == "stale"))
-            for batch in batches:
-                (-group(batch if reader == "prefetch" else {"id": batch})["id"].sum()).backward()
+            for ids in est.pipeline(module, batches, staleness=int(reader == "stale")):
+                learn(module, -module(ids).sum())
                 worker.tick()
 
     def pulled(total):

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional
-from torch_models import ADAGRAD, DIM, ROWS, adagrad, assert_same, batch, train
+from torch_models import ADAGRAD, DIM, ROWS, adagrad, assert_same, batch, learn, train
 
 import evershard as es
 import evershard.torch as est
@@ -130,8 +130,6 @@ def test_a_subclass_that_stays_local_says_why(small, name):
 def test_nothing_skips_the_forward_of_a_subclass(small, name):
     options = {"name": name, "subclasses": True, "unbounded": True, "initializer": es.Normal()}
     module = est.convert(Scaled(), small, ADAGRAD, **options)
-    with pytest.raises(TypeError, match="skip the forward"):
-        est.EmbeddingGroup({"words": module})({"words": batch(0)})
     with pytest.raises(ValueError, match="custom forward"):
         est.materialize(module)
 
@@ -162,7 +160,7 @@ def test_a_model_with_weights_continues_on_a_table_with_an_initializer(small, na
     with pytest.raises(ValueError, match="initializer= needs weights on the meta device"):
         est.convert(large("cpu", ROWS), small, ADAGRAD, **options)
     model = est.convert(large(rows=ROWS), small, ADAGRAD, **options)
-    sum(module(batch(0)).sum() for module in model).backward()
+    learn(model, sum(module(batch(0)).sum() for module in model))
     assert_same(est.convert(large("cpu", ROWS), small, ADAGRAD, **options), est.materialize(model))
 
 

@@ -75,10 +75,6 @@ def test_sums_keep_their_bits_and_order_whenever_they_are_merged(monkeypatch, by
 @contextlib.contextmanager
 def one_step(cluster, name, dim, route):
     module = est.Embedding(table=cluster.create_table(name, dim, es.SGD(lr=1), es.Zeros()))
-    if route == "block":
-        with module.accumulate():
-            yield module
-        return
     if route == "run":
         with est.Run(cluster, name, module) as run:
             for _ in run.batches([0]):
@@ -92,7 +88,7 @@ def one_step(cluster, name, dim, route):
     optimizer.step()
 
 
-@pytest.mark.parametrize("route", ["optimizer", "hook", "block", "run"])
+@pytest.mark.parametrize("route", ["optimizer", "hook", "run"])
 @pytest.mark.parametrize("passes", [1, 200])
 def test_each_row_is_merged_only_a_few_times(small, name, monkeypatch, route, passes):
     def counted(parts, merged=row_sum.merged):
@@ -110,11 +106,10 @@ def test_each_row_is_merged_only_a_few_times(small, name, monkeypatch, route, pa
     assert (module.table.pull(ids) == -1).all()
 
 
-@pytest.mark.parametrize("route", ["optimizer", "block"])
-def test_a_long_accumulation_takes_memory_for_its_distinct_ids(small, name, route):
+def test_a_long_accumulation_takes_memory_for_its_distinct_ids(small, name):
     rows, dim, rng = 512, 256, np.random.default_rng(0)
     batches = [rng.permutation(rows)[: rows // 2] for _ in range(200)]
-    with one_step(small, name, dim, route) as module:
+    with one_step(small, name, dim, "optimizer") as module:
         module(batches[0]).sum().backward()
         tracemalloc.start()
         try:

@@ -10,7 +10,7 @@ import warnings
 import pytest
 import torch
 from torch import nn
-from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch, pair
+from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch, learn, pair
 
 import evershard as es
 import evershard.torch as est
@@ -70,7 +70,7 @@ def test_a_second_convert_applies_to_what_is_still_local(client, name):
         est.convert(model, client, es.Adagrad(lr=0.1), name=f"{name}b", max_pull_bytes=0)
         assert model["user"].weight.clone().shape == (ROWS, 1)
     before = torch.cat([module(ids) for module in model.values()])
-    (3 * before).sum().backward()
+    learn(model, (3 * before).sum())
     moved = before - torch.cat([module(ids) for module in model.values()])
     torch.testing.assert_close(moved.flatten(), torch.tensor([0.06, 0.1]))
     assert [module.table.name for module in model.values()] == [f"{name}.user", f"{name}b.item"]
@@ -89,22 +89,6 @@ def test_a_conflict_names_only_what_the_user_changed(client, name, devices):
     if devices[0] == "meta":
         with pytest.raises(es.Conflict, match="seed="):
             est.convert(nn.Embedding(ROWS, DIM, device=devices[1]), client, es.SGD(lr=0.1), name=name, seed=1)
-
-
-def test_a_missing_optimizer_warns(client, name):
-    ours, _ = pair(client, name)
-    adagrad(ours)
-    with warns_once("local=optimizer"):
-        for step in range(2):
-            ours(batch(step)).backward()
-
-
-def test_an_evaluator_that_trains_warns(small, client, name):
-    pair(small, name)
-    reader = est.convert(Net(), client, name=name)
-    with warns_once("converted without an optimizer"):
-        for step in range(2):
-            reader(batch(step)).backward()
 
 
 def test_reset_parameters_reaches_the_table(client, name):
@@ -152,7 +136,7 @@ def test_materialize_is_independent_of_a_wrapped_forward(client, name):
     function = ours.forward.__func__
     ours.forward = types.MethodType(functools.wraps(function)(lambda *args: 2 * function(*args)), ours)
     copied = est.materialize(ours)
-    ours(batch(0)).backward()
+    learn(ours, ours(batch(0)))
     torch.testing.assert_close(copied(batch(0)), 2 * plain(batch(0)))
     bound = ours.forward
     ours.forward = lambda ids: bound(ids)

@@ -10,6 +10,7 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
+from evershard._torch.layers import find_members
 
 ROWS, DIM = 20, 4
 # A positive accumulator keeps Adagrad from amplifying rounding errors in gradients near zero.
@@ -35,6 +36,21 @@ class Net(nn.Module):
     def forward(self, ids):
         rows = self.user(ids[:, 0]) * self.item(ids[:, 1]) + self.history(ids)
         return (self.head(rows) - ids[:, :1] % 2).square().mean()
+
+
+class Tables(nn.ModuleDict):
+    """Calls the embedding of each name with its ids, or its tuple of arguments."""
+
+    def forward(self, inputs):
+        return {key: self[key](*one) if isinstance(one, tuple) else self[key](one) for key, one in inputs.items()}
+
+
+def learn(model, loss):
+    """One step of the model's weights on the cluster, with the Optimizer that it has, or else a new one."""
+    optimizer = find_members(model)[0].table_optimizer or est.Optimizer(model)
+    loss.backward()
+    optimizer.step()
+    optimizer.zero_grad()
 
 
 def batch(seed):

@@ -64,17 +64,11 @@ class LeasedBatches:
         self._is_over = False
         self._pause = _PAUSE_MIN
 
-    @property
-    def waiting(self) -> int:
-        """The steps that were read ahead and not yet taken."""
-        return len(self._ready)
-
     def read_ahead(self) -> Leased | None:
         """Reads one more step, which a later ``next()`` returns. It binds nothing, and runs no tick or collective.
 
         Returns None before the first ``next()``, and if nothing can be read now; only ``next()`` can tell the end of
-        the data, and it raises an error of this call in its turn. Another thread may call this while each
-        ``next()`` only takes what it has returned.
+        the data, and it raises an error of this call in its turn.
         """
         if self._started is None or self._error is not None:
             return None

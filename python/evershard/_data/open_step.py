@@ -18,8 +18,8 @@ from evershard.errors import InvalidArgument
 ONE_BATCH_PER_TICK = (
     "leased data needs one worker.tick() after each batch, in the thread that took the batch. Use micro_batches= to "
     "accumulate gradients, and lookahead=1 if a framework takes the next batch before it trains one. To read ahead, "
-    "give the leased data itself to DataLoader(batch_size=None), pipeline() or Prefetch; anything in between needs "
-    "DataLoader(batch_size=None, num_workers=0) and Prefetch(depth=0)"
+    "give the leased data itself to DataLoader(batch_size=None) or pipeline(); anything in between needs "
+    "DataLoader(batch_size=None, num_workers=0)"
 )
 
 

@@ -4,7 +4,7 @@ A small DLRM crossed with NeuMF: six categorical features, each an embedding of 
 pairwise dot products, next to the embeddings themselves, go through a multilayer perceptron to one logit.
 
 Each feature has a table. The perceptron's layers are either local, for DDP, or dense tensors on the servers, so that
-independent workers train one model. Each training step is one pull and one push, of all of them together.
+independent workers train one model.
 
 Not here: where the data come from, and who runs the steps.
 """
@@ -12,14 +12,14 @@ Not here: where the data come from, and who runs the steps.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Optional
+from typing import Any, Optional
 
 import numpy as np
 import torch
 from torch import nn
 
 import evershard as es
-from evershard.torch import DenseParameters, Embedding, EmbeddingBag, EmbeddingGroup
+from evershard.torch import DenseParameters, Embedding, EmbeddingBag
 
 from evershard.demo.data import Ratings
 
@@ -50,6 +50,20 @@ def create_tables(
     return tables
 
 
+class Features(nn.Module):
+    """Looks up all features. In a run, the lookups of one call share a round trip."""
+
+    def __init__(self, tables: dict[str, es.Table]):
+        super().__init__()
+        self.embeddings = nn.ModuleDict({name: Embedding(table=tables[name]) for name in FEATURES if name != "genre"})
+        self.genre = EmbeddingBag(table=tables["genre"], mode="mean")
+
+    def forward(self, inputs: dict[str, Any]) -> torch.Tensor:
+        """The result of `inputs_of` to ``float32[n, len(FEATURES), DIM]``."""
+        rows = [embedding(inputs[name]) for name, embedding in self.embeddings.items()]
+        return torch.stack([*rows, self.genre(*inputs["genre"])], dim=1)
+
+
 class Recommender(nn.Module):
     """Ratings to logits. Constructing it draws the initial dense layers from the seed: the same in every worker.
 
@@ -70,24 +84,17 @@ class Recommender(nn.Module):
         self.dense = None if local else DenseParameters(
             self.layers, cluster, f"{prefix}.dense", optimizer=es.Adagrad(lr=DENSE_LR), gradient_encoding=encoding
         )
-        self.group = EmbeddingGroup(
-            {
-                name: EmbeddingBag(table=tables[name], mode="mean") if name == "genre" else Embedding(table=tables[name])
-                for name in FEATURES
-            },
-            dense=self.dense,
-        )
+        self.features = Features(tables)
         self._pairs = torch.triu_indices(len(FEATURES), len(FEATURES), offset=1)
 
     def forward(self, ratings: Ratings) -> torch.Tensor:
         """Logits, ``float32[n]``."""
-        embedded = self.group(inputs_of(ratings))
-        stacked = torch.stack([embedded[name] for name in FEATURES], dim=1)
+        stacked = self.features(inputs_of(ratings))
         dots = torch.bmm(stacked, stacked.transpose(1, 2))[:, self._pairs[0], self._pairs[1]]
         return self.layers(torch.cat([stacked.flatten(1), dots], dim=1)).squeeze(1)
 
 
-def inputs_of(ratings: Ratings) -> dict[str, object]:
+def inputs_of(ratings: Ratings) -> dict[str, Any]:
     """The arguments of each embedding."""
     return {**{name: getattr(ratings, name) for name in FEATURES if name != "genre"}, "genre": ratings.genre_bags()}
 
@@ -95,11 +102,11 @@ def inputs_of(ratings: Ratings) -> dict[str, object]:
 def train_step(
     model: Recommender,
     batch: Ratings,
-    end_step: Callable[[], None] = lambda: None,
+    end_step: Callable[[], None],
     acknowledged: Callable[[], None] = lambda: None,
     ddp: Optional[nn.parallel.DistributedDataParallel] = None,
 ) -> tuple[float, int]:
-    """Pull, forward, backward, push, and whatever ends the step; calls `acknowledged` after the pull and after the step.
+    """Pull, forward, backward, and `end_step`, which pushes; calls `acknowledged` after the pull and after the step.
 
     Gradients are summed over the batch, not averaged: a row's gradient then does not shrink with the batch size.
     They are also summed over the ranks of `ddp`, the model's wrapper.
@@ -113,7 +120,8 @@ def train_step(
     (loss if ddp is None else loss * ddp.process_group.size()).backward()
     end_step()
     acknowledged()
-    return float(loss.detach()) / len(batch), 2 * model.group.last_rows
+    ids = {**inputs_of(batch), "genre": batch.genre_bags()[0]}
+    return float(loss.detach()) / len(batch), 2 * sum(len(np.unique(one)) for one in ids.values())
 
 
 def predict(model: Recommender, ratings: Ratings, batch: int = 2048) -> np.ndarray:

@@ -14,7 +14,7 @@ from on_device import DEVICE, traffic
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
-from torch_models import ADAGRAD, DIM, ROWS, on_ranks
+from torch_models import ADAGRAD, DIM, ROWS, learn, on_ranks
 
 import evershard as es
 import evershard.torch as est
@@ -104,23 +104,20 @@ def test_a_step_has_the_cpus_result_and_little_traffic(small, name, tmp_path, op
 
 
 @counted
-def test_ids_on_the_device_take_a_wait_for_each_lookup_or_group(small, name):
+def test_ids_on_the_device_take_a_wait_for_each_lookup(small, name):
     class Fields(Clicks):
         def forward(self, fields):
             return sum(table(fields[at]).sum() for at, table in enumerate(self.tables))
 
     model = est.convert(Fields(5), small, ADAGRAD, name=name).to(DEVICE)
-    group = est.EmbeddingGroup({str(at): est.EmbeddingBag(table=one.table) for at, one in enumerate(model.tables)})
-    group.to(DEVICE)
+    est.Optimizer(model)
     for ids in batches(5)[:3]:
         fields = {at: column.contiguous().to(DEVICE, torch.int32 if at else None) for at, column in enumerate(ids.T)}
         traffic.clear()
         model(fields).backward()
     # The prediction, five lookups and the gradients.
     assert traffic == {"up": 1, "down": 7, "waits": 7}
-    traffic.clear()
-    sum(one.sum() for one in group({str(at): (ids, [0, 3]) for at, ids in fields.items()}).values()).backward()
-    assert traffic == {"up": 1, "down": 2, "waits": 2}
+
 
 
 @pytest.mark.parametrize("place", ["cpu", DEVICE])
@@ -285,6 +282,7 @@ def test_the_backward_thread_acts_for_the_thread_that_started_the_pass(small, na
 
     def loop(number):
         model = est.convert(Clicks(2), small, ADAGRAD, name=f"{name}-{number}").to(DEVICE)
+        est.Optimizer(model)
         for ids in est.pipeline(model, batches(2)[:2]):
             own = (threading.get_ident(), ahead.engine_of(small))
 
@@ -305,33 +303,34 @@ def test_the_backward_thread_acts_for_the_thread_that_started_the_pass(small, na
 def test_a_checkpointed_block_that_takes_only_ids_gets_its_gradient(small, name):
     module = est.Embedding(table=small.create_table(name, 1, es.SGD(lr=1.0), es.Zeros()), device=DEVICE)
     for _ in range(3):
-        checkpoint(lambda _: module([1]), torch.ones(1, requires_grad=True), use_reentrant=True).cpu().sum().backward()
+        rows = checkpoint(lambda _: module([1]), torch.ones(1, requires_grad=True), use_reentrant=True)
+        learn(module, rows.cpu().sum())
     assert module.table.pull([1]).item() == -3
 
 
-def test_the_error_of_a_push_by_the_backward_thread_reaches_the_loop(small, name):
+def test_the_error_of_a_deferred_push_reaches_the_loop(small, name):
     model = est.convert(Clicks(2), small, ADAGRAD, name=name).to(DEVICE)
     with pytest.raises(es.UnknownTable), es.connect(small.endpoints) as other:
         for ids in est.pipeline(model, batches(2)[:1]):
             loss = model(ids)
             other.drop_table(model.history.table.name)
-            loss.backward()
+            learn(model, loss)
             has_deferred = bool(small._deferred.pending)
     assert has_deferred
 
 
-def test_dense_tensors_share_the_copies_of_the_rows(small, name):
+def test_dense_tensors_share_a_copy(small, name):
     results = []
     for device in (DEVICE, "cpu"):
         torch.manual_seed(0)
         layers, title = nn.Sequential(nn.Linear(DIM, 3), nn.Linear(3, 1)).to(device), f"{name}-{len(results)}"
         table = small.create_table(title, DIM, ADAGRAD, es.Constant(0.5))
         dense = est.DenseParameters(layers, small, f"{title}-layers", optimizer=ADAGRAD)
-        group = est.EmbeddingGroup({"item": est.Embedding(table=table, device=device)}, dense)
+        model = nn.Sequential(est.Embedding(table=table, device=device), layers)
         for ids in batches(1)[:3]:
             before = copy.copy(traffic)
-            layers(group({"item": ids})["item"]).square().mean().backward()
-        assert traffic is None or device == "cpu" or traffic - before == {"up": 1, "down": 1, "waits": 1}
+            learn(model, model(ids).square().mean())
+        assert traffic is None or device == "cpu" or traffic - before == {"up": 2, "down": 1, "waits": 1}
         results.append([torch.from_numpy(table.pull(np.arange(ROWS))), *dense.state_dict().values()])
     assert_equal(*results)
 

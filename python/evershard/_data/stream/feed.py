@@ -52,7 +52,7 @@ class _Short(NamedTuple):
 
 
 class _Guarded:
-    """A reader and the lock of its feed. The loop, the helper and `Prefetch` read, and the sync thread closes."""
+    """A reader and the lock of its feed. The loop and the helper read, and the sync thread closes."""
 
     def __init__(self, reader: StreamReader):
         self.reader, self.lock, self.is_closed = reader, threading.Lock(), False

@@ -52,7 +52,6 @@ _PRETRAINED = ("transformers.modeling_utils", "PreTrainedModel")
 _SAVED_MODULE = ("peft.utils.other", "ModulesToSaveWrapper")
 _COLLISIONS = ("torchrec.modules.mc_modules", "MCHManagedCollisionModule")
 PATCHES = {
-    "scale loss": Patch("torch.amp", "GradScaler", "scale"),
     # ``clip_grad_norm_`` calls the first two, also in a program that imported it before this package.
     "total norm": Patch("torch.nn.utils.clip_grad", "", "_get_total_norm"),
     "clip": Patch("torch.nn.utils.clip_grad", "", "_clip_grads_with_norm_"),

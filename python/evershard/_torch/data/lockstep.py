@@ -127,12 +127,12 @@ def _find_group(worker: Worker) -> tuple[Any, torch.device]:
         gc.collect()
     models = [(model, find_members(model)) for model in _models]
     for member in (member for _, members in models for member in members):
-        if member.table_optimizer is not None and member.effective_worker() is worker:
+        if member.table_optimizer is not None and member.worker is worker:
             step_of(worker).holders.add(member.table_optimizer)
     for optimizer in _sharing(worker):
         return optimizer.table_ranks().group, optimizer.table_weights[0].handle.like.device  # type: ignore[union-attr]
     for model, members in models:
-        workers = {member.effective_worker() for member in members} - {None}
+        workers = {member.worker for member in members} - {None}
         # Nothing ties local layers to a worker, so a model in training whose ranks fit the job is taken to be its own.
         fits = step_of(worker).is_summed and worker.job.workers == dist.get_world_size(model.process_group)
         if worker in workers or (not workers and model.training and fits):

@@ -200,7 +200,7 @@ class Steps:
                 cluster._deferred.write_rates()
 
     def _workers(self) -> set[Any]:
-        return {member.effective_worker() for member in self._settings.members} - {None}
+        return {member.worker for member in self._settings.members} - {None}
 
     def _overlapped(self, workers: set[Any]) -> dict[Any, bool | None]:
         """As `Engine.workers`."""
@@ -221,7 +221,7 @@ class Steps:
         step, size = step_of(worker), worker.job.workers
         if size == 1 or step.tick_ranks is not None:
             return True
-        optimizers = {one.table_optimizer for one in self._settings.members if one.effective_worker() is worker}
+        optimizers = {one.table_optimizer for one in self._settings.members if one.worker is worker}
         groups = [ranks.group for one in optimizers if one is not None and (ranks := one.table_ranks()) is not None]
         return step.on_dead_worker != "continue" and size in map(dist.get_world_size, groups)
 

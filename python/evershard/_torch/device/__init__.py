@@ -16,7 +16,6 @@ from evershard._torch.device.pooling import (
     find_distinct,
     gather,
     pool,
-    pool_ahead,
     pool_on_arrival,
     private_memory,
     receive_output,

@@ -131,12 +131,6 @@ def pool(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[torch.Tensor]:
     return outputs
 
 
-def pool_ahead(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> None:
-    """Makes the outputs now, and keeps each for the next `pool` of its lookup."""
-    for (pooling, _), output in zip(lookups, pool(lookups)):
-        pooling.found.gathered = output
-
-
 def pool_on_arrival(module: Embedder, found: Distinct) -> None:
     """Has the pull of a large lookup make its output too. `receive_output` gets that, unless the rows change."""
     is_large = len(found.inverse) * found.table.dim >= BACKGROUND_FLOATS_MIN

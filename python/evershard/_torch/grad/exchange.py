@@ -1,7 +1,4 @@
-"""Connects pulled rows to autograd, and routes their gradients at the end of the backward pass.
-
-A gradient goes to the module's `Optimizer`, else to an open ``accumulate()`` block, else into one summed push.
-"""
+"""Connects pulled rows to autograd, and gives their gradients to the `Optimizer` when the backward pass ends."""
 
 from __future__ import annotations
 
@@ -20,7 +17,6 @@ from evershard._step.threads import Lane
 from evershard._torch.compat.private import eager, unsafe_view, will_run
 from evershard._torch.device import Distinct, Download, Pooling, Shipment, pool, private_memory, sum_gradients
 from evershard._torch.grad import local_layers
-from evershard._torch.grad.accumulate import Accumulation
 from evershard._torch.grad.backward import after_backward
 from evershard._torch.grad.gradient import PendingSums
 from evershard._torch.grad.handle import Handle
@@ -29,12 +25,9 @@ from evershard._torch.grad.row_sum import RowSum
 from evershard._torch.pull import ahead
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import combined, count
-from evershard.errors import LoopWarning
 from evershard.job import Worker, step_of
 from evershard.timing import OTHER, Span, timed
 
-#: Set from when an enabled ``GradScaler`` scales a loss until the next gradients are delivered.
-loss_scaling = threading.Event()
 #: Between overlapped steps, fewer gradients are not worth waking a second thread.
 HALVED_FLOATS_MIN = 1 << 19
 _calls = itertools.count()
@@ -68,7 +61,6 @@ class _Route(NamedTuple):
 
     request: Request
     worker: Any
-    group: Any
     #: Grows with each call of a module. Gradients are added in descending order, however they share autograd nodes.
     call: int
 
@@ -83,14 +75,13 @@ def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
         return []
     cluster = requests[0].table.cluster
     if any(request.table.cluster is not cluster for request in requests):
-        raise ValueError("the tables of an EmbeddingGroup must belong to one cluster")
+        raise ValueError("tables that are looked up together must belong to one cluster")
     return ahead.read(cluster, [(request.table, request.ids, request.found) for request in requests])
 
 
 def run(
     requests: Sequence[Request],
     training: Sequence[bool],
-    group: Any = None,
     rows: Sequence[torch.Tensor] | None = None,
     are_calls: bool = False,
 ) -> list[Any]:
@@ -98,7 +89,7 @@ def run(
 
     With `are_calls`, their gradients are added in the order that a call for each request would give.
     """
-    workers = [_worker_of(request, group) for request in requests]
+    workers = [_worker_of(request) for request in requests]
     values = list(pull(requests) if rows is None else rows)
     native = {at: (request.pooling, values[at]) for at, request in enumerate(requests) if request.pooling}
     for at, output in zip(native, pool(list(native.values()))):
@@ -109,7 +100,7 @@ def run(
     if torch.is_grad_enabled():
         call = next(_calls)
         routes = {
-            at: _Route(request, workers[at], group, next(_calls) if are_calls else call)
+            at: _Route(request, workers[at], next(_calls) if are_calls else call)
             for at, request in enumerate(requests)
             if _is_trained(request, training[at])
         }
@@ -165,25 +156,21 @@ def hand_over(tracked: Tracked, training: bool, shape: tuple) -> torch.Tensor | 
     """The output for ids of this shape. None if the lookup takes no gradient after all, and must use `run`."""
     request, output, routes, at = tracked
     if torch.is_grad_enabled() and _is_trained(request, training):
-        routes[at] = _Route(request, _worker_of(request, None), None, next(_calls))
+        routes[at] = _Route(request, _worker_of(request), next(_calls))
         return output if len(shape) == 1 else unsafe_view(output, (*shape, request.table.dim))
     request.found.gathered = output.detach()  # type: ignore[union-attr]
     return None
 
 
 def _is_trained(request: Request, training: bool) -> bool:
-    """With an Optimizer, ``eval()`` does not stop gradients, as in PyTorch."""
+    """As in PyTorch, ``eval()`` does not stop gradients, except in a module that no Optimizer trains."""
     member = request.member
     return (training or member.table_optimizer is not None) and request.handle.is_trained and not member.is_read_only
 
 
-def _worker_of(request: Request, group: Any) -> Any:
-    worker = getattr(group, "worker", None) or request.member.effective_worker()
+def _worker_of(request: Request) -> Worker | None:
+    worker = request.member.worker
     if worker is not None:
-        if request.lr is not None and request.member.table_optimizer is None:
-            raise ValueError(
-                f"a worker cannot push to {request.table.name!r} with lr=: remove it, and give the table a schedule"
-            )
         if worker.job.cluster is not request.table.cluster:
             raise ValueError(
                 f"table {request.table.name!r} and the worker use different connections: call job() of the cluster "
@@ -276,7 +263,7 @@ def _sums(requests: list[Request], grads: Download, part: slice = slice(None)) -
 def _start_sums(requests: list[Request], originals: list[torch.Tensor], grads: Download) -> PendingSums | None:
     """Has a pipeline compute `_sums`, if nothing needs them yet."""
     engine = ahead.engine_of(requests[0].table.cluster) if requests else None
-    if engine is None or [one for one in requests if one.member.table_optimizer is None or one.handle.hooks]:
+    if engine is None or [one for one in requests if one.handle.hooks]:
         return None
     is_overlapped = any(engine.workers.values())
     if world_size() and not is_overlapped:
@@ -323,13 +310,13 @@ def _after_hooks(gradients: list) -> Iterator[tuple]:
     grads = Download(originals)
     pending = _start_sums(requests, originals, grads)
     ready = [] if pending else _sums(requests, grads)
-    for at, ((request, worker, group, _), _) in enumerate(gradients):
+    for at, ((request, worker, _), _) in enumerate(gradients):
         ids = request.ids if request.padding is None else np.delete(request.ids, request.padding)
         found = request.found
         rows: Any = (pending, at) if pending else ready[at]
         counts = () if found is None else count(request.table, found.ids, found.inverse, request.padding)
         if not request.handle.hooks:
-            yield request, worker, group, ids, rows, counts
+            yield request, worker, ids, rows, counts
             continue
         *_, total, counted = hooked.get(id(request.handle), (None, ()))
         if ids is None:
@@ -337,33 +324,10 @@ def _after_hooks(gradients: list) -> Iterator[tuple]:
         else:
             total = total or RowSum()
             total.add(ids, rows)
-        hooked[id(request.handle)] = (request, worker, group, total, combined(counted, counts))
-    for request, worker, group, total, counts in hooked.values():
+        hooked[id(request.handle)] = (request, worker, total, combined(counted, counts))
+    for request, worker, total, counts in hooked.values():
         ids, rows = total.total() if isinstance(total, RowSum) else (None, total)
-        yield (request, worker, group, *request.handle.run_hooks(ids, rows), counts)
-
-
-def _warn_before_push(request: Request, worker: Any) -> None:
-    """Warns if a push by ``backward()`` is probably not what the program expects."""
-    warn = request.table.cluster._catalog.warn_once
-    if loss_scaling.is_set():
-        warn(
-            "backward() pushes gradients before GradScaler can unscale them: "
-            "create an evershard.torch.Optimizer and pass it to scaler.step()",
-            LoopWarning,
-        )
-    elif request.member.is_table_reader:
-        warn(
-            "backward() trains the tables of a model that was converted without an optimizer: call "
-            "requires_grad_(False) or eval() to only read them, or create an evershard.torch.Optimizer to train them",
-            LoopWarning,
-        )
-    elif request.handle.is_in_local_optimizer or (worker is None and request.member.lists_handles and world_size() > 1):
-        warn(
-            "backward() updates the tables at once, so clipping, accumulation, schedulers and averaging over ranks "
-            "skip them: use evershard.torch.Optimizer(model, local=optimizer) in place of the optimizer",
-            LoopWarning,
-        )
+        yield (request, worker, *request.handle.run_hooks(ids, rows), counts)
 
 
 @eager
@@ -372,37 +336,34 @@ def _deliver(gradients: list) -> None:
         _route(sorted(gradients, key=lambda gradient: -gradient[0].call))
 
 
+def _require_optimizers(requests: list[Request]) -> None:
+    if names := sorted({request.table.name for request in requests if request.member.table_optimizer is None}):
+        raise RuntimeError(
+            f"backward() has reached {names}, which only an evershard.torch.Optimizer can train: create "
+            "optimizer = evershard.torch.Optimizer(model, local=your_optimizer), and call its step() and zero_grad() "
+            "after backward(). To only read these weights, call requires_grad_(False) on their modules"
+        )
+
+
 def _route(gradients: list) -> None:
-    pushes: dict[tuple, Accumulation] = {}
+    _require_optimizers([route.request for route, _ in gradients])
     optimizers = set()
     held: tuple = ()
-    for request, worker, group, ids, rows, counts in _after_hooks(gradients):
-        member, optimizer = request.member, request.member.table_optimizer
-        if optimizer is not None and optimizer not in optimizers:
+    for request, worker, ids, rows, counts in _after_hooks(gradients):
+        optimizer = request.member.table_optimizer
+        if optimizer not in optimizers:
             optimizers.add(optimizer)
             optimizer.before_table_gradients()
         if ids is not None and not len(ids):
             continue
-        if optimizer is not None:
-            optimizer.add_table_gradient(request, ids, rows, counts)
-        else:
-            cluster = request.table.cluster
-            _warn_before_push(request, worker)
-            sums = member._current_accumulation(group) or pushes.setdefault(
-                (cluster, worker), Accumulation(member)
-            )
-            sums.add(cluster, worker, [(request.table, ids, rows, request.lr)], counts)
-            sums._members.add(member)
-        # Most tables have the worker and the holder of the one before.
-        if worker is not None and held != (worker, optimizer or sums) and isinstance(worker, Worker):
-            held = (worker, optimizer or sums)
-            step_of(worker).holders.add(held[1])
-    loss_scaling.clear()
+        optimizer.add_table_gradient(request, ids, rows, counts)
+        # Most tables have the worker and the optimizer of the one before.
+        if worker is not None and held != (worker, optimizer) and isinstance(worker, Worker):
+            held = (worker, optimizer)
+            step_of(worker).holders.add(optimizer)
     # All ranks must run their collectives in the same order.
     for optimizer in sorted(optimizers, key=lambda optimizer: optimizer.table_weights[0].table.name):
         optimizer.after_table_gradients()
-    for sums in pushes.values():
-        sums._send()
     hooked = [route.request.handle for route, _ in gradients if route.request.handle.post_hooks]
     for handle in {id(handle): handle for handle in hooked}.values():
         for hook in list(handle.post_hooks.values()):

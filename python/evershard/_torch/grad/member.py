@@ -5,15 +5,13 @@ Programs subclass the modules and the optimizer, so these names must be unlikely
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import numpy as np
 import torch
 
-from evershard._torch.grad.accumulate import Accumulating, Accumulation
 from evershard._torch.grad.handle import Handle
 from evershard._torch.ranks import HasRanks
 from evershard._torch.tables import Counts
@@ -22,8 +20,8 @@ from evershard.table import Table
 from evershard.tensor import Tensor
 
 #: Attributes that belong to one process and are not copied or pickled.
-NO_CONTEXT: dict[str, Any] = dict.fromkeys(("worker", "accumulation", "table_optimizer", "start_check", "read_check"))
-NO_CONTEXT.update(member_of=(), state_origins=())
+NO_CONTEXT: dict[str, Any] = dict.fromkeys(("worker", "table_optimizer", "start_check", "read_check"))
+NO_CONTEXT.update(state_origins=())
 
 
 class TableRun(Protocol):
@@ -96,13 +94,12 @@ class StartCheck(Protocol):
     def record(self, members: Sequence[Member]) -> list[str]: ...
 
 
-class Member(Accumulating):
-    """Has weights on the cluster, and may belong to any number of `EmbeddingGroup` objects."""
+class Member:
+    """Has weights on the cluster."""
 
     lr: float | None
     worker: Worker | None = None
     table_optimizer: TableOptimizer | None = None
-    member_of: weakref.WeakSet | tuple[()] = ()
     #: Set by `include_tables`.
     table_checkpoints: Checkpoints | None = None
     #: Whether the handles are among the module's parameters.
@@ -132,18 +129,11 @@ class Member(Accumulating):
         """Opens the tables by name again, after a restore has replaced them."""
         raise NotImplementedError
 
-    def join_group(self, group: Accumulating) -> None:
-        if group not in self.member_of:
-            self.member_of = weakref.WeakSet([*self.member_of, group])
-
-    def effective_worker(self) -> Worker | None:
-        """Its own, or that of its groups."""
-        if self.worker is not None or not self.member_of:
-            return self.worker
-        workers = [g.worker for g in self.member_of if g.worker is not None and not step_of(g.worker).has_left]
-        if len({(worker.job.name, worker.rank) for worker in workers}) > 1:
-            raise ValueError("this module is in groups with different workers: call it through one group")
-        return max(workers, key=lambda worker: worker.epoch, default=None)
+    def accumulate(self) -> NoReturn:
+        raise RuntimeError(
+            "accumulate() was removed: create an evershard.torch.Optimizer(model), and call its step() and "
+            "zero_grad() where the block ended"
+        )
 
     def effective_run(self) -> TableRun | None:
         return None if self.table_optimizer is None else self.table_optimizer.table_run
@@ -158,19 +148,15 @@ class Member(Accumulating):
     def is_in_job(self) -> bool:
         if (run := self.effective_run()) is not None and not run.is_over:
             return True
-        return (worker := self.effective_worker()) is not None and not step_of(worker).has_left
+        return self.worker is not None and not step_of(self.worker).has_left
 
     def step_marker(self) -> tuple:
         """Changes with each step, also with one that another rank pushes or that a tick applies."""
-        optimizer, worker = self.table_optimizer, self.effective_worker()
+        optimizer, worker = self.table_optimizer, self.worker
         step = None if worker is None or worker.steps_in_flight else step_of(worker)
         # Reads may miss ticks that run in the background, and asking for the clock would wait for them.
         clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.open_clock
         return optimizer and optimizer.push_stamp, clock
-
-    def _current_accumulation(self, group: Accumulating | None) -> Accumulation | None:
-        owners = (self, *self.member_of) if group is None else (group, self, *self.member_of)
-        return next((owner.accumulation for owner in owners if owner.accumulation is not None), None)
 
     def before_whole_read(self) -> None:
         if self.table_optimizer is not None:

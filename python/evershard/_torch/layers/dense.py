@@ -48,14 +48,14 @@ class DenseParameters(Member):
     """The parameters of a module, each kept on the cluster as a tensor, so that all workers train the same ones.
 
     The module's trainable ``Parameter`` objects are taken out (frozen ones and empty ones stay; shared ones stay shared);
-    before each use the values come from the cluster as plain tensors (:meth:`pull`, or together with an
-    :class:`EmbeddingGroup`), all in one round trip, and ``backward()`` pushes their gradients together. A parameter is the
+    before each use the values come from the cluster as plain tensors (:meth:`pull`), all in one round trip.
+    An :class:`Optimizer` of the module, or of a model that contains it, trains them. A parameter is the
     tensor ``<name>.<its name in module.named_parameters()>``, of its own shape and dtype (``float32``, ``float16`` or
     ``bfloat16``; the servers keep ``float32``, so that small steps are not lost).
 
-    After a push, calling one of the layers pulls first, unless :meth:`pull` or a group has done so.
+    After a push, calling one of the layers pulls first, unless :meth:`pull` has done so.
 
-    A reader's values follow its rows. Until it pushes, and without a worker or an :class:`Optimizer`, each call of a module
+    A reader's values follow its rows. Without a worker or an :class:`Optimizer`, each call of a module
     that contains embeddings pulls first, and so does a layer that is called by itself after a lookup. With ``optimizer``,
     that applies only in eval mode or without gradients. Tensors are always read from the leaders.
 
@@ -72,7 +72,7 @@ class DenseParameters(Member):
         cluster: an :class:`evershard.Cluster`.
         name: of the model: what its tensors' names begin with.
         optimizer: create the tensors (idempotent), as :meth:`evershard.Cluster.create_tensor`. None: they exist.
-        lr: learning rate of every push, in place of the tensors'; may be changed between steps.
+        lr: the initial rate of their group in the :class:`Optimizer`, in place of the tensors'.
         gradient_encoding: how gradients travel, as for :meth:`evershard.Tensor.with_encoding`.
         worker: as for :class:`Embedding`.
 
@@ -84,10 +84,11 @@ class DenseParameters(Member):
 
         dense = DenseParameters(net, cluster, "net", optimizer=es.Adam(lr=1e-3))
         with job.worker(rank) as worker:
-            dense.worker = worker
+            optimizer = Optimizer(net, worker)
             ...
-            dense.pull()
-            loss_of(net(batch)).backward()      # one push
+            loss_of(net(batch)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
             worker.tick()
     """
 
@@ -95,7 +96,6 @@ class DenseParameters(Member):
     _is_stale = True
     #: Whether the last pull was implicit, and its values have no gradient.
     _lacks_graph = False
-    _has_pushed = False
     #: Whether a call of the whole module is running.
     _is_running = False
     #: For a reader: the layers called since the last pull, and the client's count of pulled rows after it.
@@ -185,9 +185,6 @@ class DenseParameters(Member):
 
     def _pull_if_stale(self, owner: nn.Module) -> None:
         """Called before a layer's ``forward``."""
-        if owner is self.module and self.member_of:
-            # Its `forward` is about to pull through the group.
-            return
         trains = torch.is_grad_enabled() and (self.training or self.table_optimizer is not None)
         is_reader = self._is_only_read(trains)
         try:
@@ -203,9 +200,8 @@ class DenseParameters(Member):
             self._is_running |= owner is self.module
 
     def _is_only_read(self, trains: bool) -> bool:
-        """False in a group too, which pulls the values with its rows."""
-        is_trained = self._has_pushed or self.table_optimizer is not None or self.worker is not None
-        return not (is_trained or self.member_of or (trains and self._creates))
+        is_trained = self.table_optimizer is not None or self.worker is not None
+        return not (is_trained or (trains and self._creates))
 
     def _lags_rows(self, owner: nn.Module) -> bool:
         """Whether a call of this layer may meet rows that are newer than the values."""
@@ -292,7 +288,7 @@ class DenseParameters(Member):
             keep = partial(self.shared_buffers.pulled_excess.__setitem__, name)
             plans.append(Request(self, _FROZEN, tensor, None, None, keep))
         for name, tensor in self.shared_buffers.tensors.items():
-            load = partial(self.shared_buffers.load, name, self.effective_worker(), self.shared_buffers.version)
+            load = partial(self.shared_buffers.load, name, self.worker, self.shared_buffers.version)
             plans.append(Request(self, _FROZEN, tensor, None, None, load))
         return plans
 
@@ -330,13 +326,13 @@ class DenseParameters(Member):
             private.parameters_of(layer.owner).update(layer.handles)
 
     def after_table_push(self, worker: Any) -> None:
-        self._is_stale = self._has_pushed = True
+        self._is_stale = True
         self.shared_buffers.publish(worker)
         super().after_table_push(worker)
 
     def __getstate__(self) -> Dict[str, Any]:
         warn_shared()
-        return {**vars(self), **NO_CONTEXT, "_loaded": {}, "_called": frozenset(), "_has_pushed": False, "_is_running": False}
+        return {**vars(self), **NO_CONTEXT, "_loaded": {}, "_called": frozenset(), "_is_running": False}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         vars(self).update(state, _is_stale=True, _loaded={})

@@ -7,7 +7,6 @@ from torch import nn
 from evershard._torch.grad import Member
 from evershard._torch.layers import restarts, ties
 from evershard._torch.layers.dense_layer import layers_of
-from evershard._torch.layers.modules import EmbeddingGroup
 from evershard._torch.layers.rows import Rows
 
 
@@ -17,8 +16,6 @@ def find_members(model: nn.Module) -> list[Member]:
     for module in model.modules():
         if isinstance(module, Rows):
             members.append(module)
-        elif isinstance(module, EmbeddingGroup) and module.dense is not None:
-            members.append(module.dense)
         members.extend(layer.dense for layer in layers_of(module))
     return list(dict.fromkeys(members))
 

@@ -1,24 +1,21 @@
-"""`Embedding`, `EmbeddingBag` and `EmbeddingGroup`: from a module's arguments to requests for rows."""
+"""`Embedding` and `EmbeddingBag`: from a module's arguments to requests for rows."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 from torch.nn import functional
 
-from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
 from evershard._torch.device import Distinct, download
-from evershard._torch.grad import NO_CONTEXT, Accumulating, Request, pull, run
-from evershard._torch.layers.dense import DenseParameters
+from evershard._torch.grad import Request, run
 from evershard._torch.layers.lookahead import lookup, on_device, take_prepared
 from evershard._torch.layers.rows import Rows, ids_of
-from evershard._torch.pull import Prefetched, ahead
+from evershard._torch.pull import ahead
 from evershard.timing import OTHER, Span
 
 _ID_DTYPES = (torch.int64, torch.int32)
@@ -28,27 +25,15 @@ class _InvalidOffsets(ValueError, RuntimeError):
     """PyTorch raises either of the two, depending on the mistake."""
 
 
-def arguments_of(value: Any, is_bag: bool) -> tuple:
-    """A group's input as a member's arguments. A ``DataLoader`` turns a tuple into a list of tensors."""
-    if isinstance(value, list) and value and isinstance(value[0], torch.Tensor) and value[0].dim():
-        has_weights = len(value) == 3 and (value[2] is None or _is_floating(value[2]))
-        if (len(value) == 1 and (not is_bag or value[0].dim() == 2)) or (
-            is_bag and (len(value) == 2 or has_weights)
-        ):
-            return tuple(value)
-    return value if isinstance(value, tuple) else (value,)
-
-
-def _is_floating(values: Any) -> bool:
-    return (values if isinstance(values, torch.Tensor) else torch.as_tensor(values, device="cpu")).is_floating_point()
-
-
 def _embed(module: Any, shape: tuple, indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
     return functional.embedding(indices.view(shape), weight, padding, scale_grad_by_freq=module.scale_grad_by_freq)
 
 
 class Embedding(Rows):
     """``torch.nn.Embedding`` over a table of the cluster: ids of any shape ``S`` to ``float32[*S, dim]``.
+
+    An :class:`Optimizer` trains the table. Without one, a ``backward()`` that reaches it raises ``RuntimeError``,
+    unless the module is frozen or in eval mode.
 
     Until `convert` or an `Optimizer` has seen this module, it has no ``weight`` and loads no plain state. Its state is
     a dict that safetensors rejects, which `include_tables` turns into a tensor that refers to the rows.
@@ -60,7 +45,7 @@ class Embedding(Rows):
         table: an :class:`evershard.Table`, or the name of one in ``cluster``.
         cluster: an :class:`evershard.Cluster`, for a table given by name.
         optimizer, initializer: create the table (idempotent), as :meth:`evershard.Cluster.create_table`.
-        lr: learning rate of every push, in place of the table's; may be changed between steps.
+        lr: the initial rate of its group in the :class:`Optimizer`, in place of the table's.
         gradient_encoding: as for :meth:`evershard.Table.with_encoding`; the table handle's by default.
         max_norm, norm_type, scale_grad_by_freq: as in PyTorch.
         sparse: has no effect, because only the rows that were used are ever updated.
@@ -199,7 +184,7 @@ class EmbeddingBag(Rows):
 
     def _plan(self, input: Any, offsets: Any = None, per_sample_weights: torch.Tensor | None = None) -> tuple[Any, ...]:
         """The flat ids, and the other arguments of `_request`."""
-        if isinstance(input, (list, tuple)) and len(arguments_of(list(input), True)) > 1:
+        if _looks_like_arguments(input):
             raise TypeError(
                 "pass ids and offsets as separate arguments, or join equal bags with torch.stack()"
             )
@@ -275,6 +260,13 @@ class EmbeddingBag(Rows):
         return _forward(self, input, offsets, per_sample_weights)
 
 
+def _looks_like_arguments(input: object) -> bool:
+    """Whether it may be a bag's ids, offsets and weights in one list, which would read as bags of ids."""
+    if not (isinstance(input, (list, tuple)) and input and isinstance(input[0], torch.Tensor) and input[0].dim()):
+        return False
+    return len(input) == 2 or (len(input) == 3 and (input[2] is None or torch.as_tensor(input[2]).is_floating_point()))
+
+
 def _are_offsets_on(device: torch.device, offsets: Any) -> bool:
     is_there = isinstance(offsets, torch.Tensor) and offsets.device == device
     return is_there and offsets.dim() == 1 and offsets.dtype in _ID_DTYPES
@@ -313,94 +305,3 @@ def requests_for(lookups: Sequence[tuple[Any, tuple]]) -> list[Request]:
     plans = [(module, *module._plan(*arguments)) for module, arguments in lookups]
     found = ahead.distinct([plan[:2] for plan in plans])
     return [module._request(one, *rest) for (module, _, *rest), one in zip(plans, found)]
-
-
-class EmbeddingGroup(Accumulating, nn.Module):
-    """Several embeddings pulled at the same time, and their gradients pushed together: tables share messages.
-
-    Superseded by :class:`Optimizer`, which pushes the gradients of all of a model's tables together, and by
-    :func:`pipeline`, which pulls their rows together. A :class:`Run` has both.
-
-    A member that is called directly also uses the group's worker and its ``accumulate()`` block.
-
-    Args:
-        embeddings: name -> :class:`Embedding` or :class:`EmbeddingBag`, all of one cluster.
-        dense: a :class:`DenseParameters` that is pulled and pushed along with them.
-
-    Example::
-
-        group = EmbeddingGroup({"user": Embedding(table=users), "genre": EmbeddingBag(table=genres)})
-        out = group({"user": user_ids, "genre": (genre_ids, offsets)})
-        loss_of(out["user"], out["genre"]).backward()      # one push for both tables
-    """
-
-    def __init__(
-        self, embeddings: Mapping[str, Embedding | EmbeddingBag], dense: DenseParameters | None = None
-    ):
-        super().__init__()
-        self.embeddings = nn.ModuleDict(dict(embeddings))
-        self.dense = dense
-        #: As for :class:`Embedding`; counts for all that is in the group, which needs none of its own.
-        self.worker: Any = None
-        #: Distinct rows that the last forward pass pulled, over all tables.
-        self.last_rows = 0
-
-    def _members(self) -> list[Any]:
-        """Returns the members, and links those that were added since the last call."""
-        members: list[Any] = [part for part in (*self.embeddings.values(), self.dense) if part is not None]
-        for member in members:
-            member.join_group(self)
-        return members
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        super().__setattr__(name, value)
-        if name in ("dense", "worker", "accumulation"):
-            self._members()
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED}
-
-    @eager
-    def forward(self, inputs: Mapping[str, Any] | Prefetched) -> dict[str, torch.Tensor]:
-        """Outputs by name, for the inputs by name: ids, or a tuple of the embedding's arguments. Or for what a
-        :class:`Prefetch` gave, whose rows are here already."""
-        with Span("lookup"):
-            return self._forward(inputs)
-
-    def _forward(self, inputs: Mapping[str, Any] | Prefetched) -> dict[str, torch.Tensor]:
-        rows = None
-        if isinstance(inputs, Prefetched):
-            rows, requests = inputs.rows_for(self), inputs.requests
-            inputs = inputs.inputs
-        else:
-            requests = self.plan_requests(inputs)
-        trains = [self.training and self.embeddings[name].training for name in inputs]
-        if self.dense is not None:
-            trains.extend([self.training] * (len(requests) - len(trains)))
-        self.last_rows = sum(len(request.ids) for request in requests if request.ids is not None)
-        if not requests:
-            return {}
-        return dict(zip(inputs, run(requests, trains, self, rows)))
-
-    def plan_requests(self, inputs: Mapping[str, Any]) -> list[Request]:
-        """What a forward pass pulls, in the order of `inputs`; the dense parameters last."""
-        for part in self._members():
-            if part.worker is not None and part.worker is not self.worker:
-                # Its gradients would be pushed past the worker's steps.
-                raise ValueError(
-                    "a module's worker differs from its EmbeddingGroup's: set only the worker of the group"
-                )
-        unknown = [name for name in inputs if name not in self.embeddings]
-        if unknown:
-            raise KeyError(f"the group has no embedding {', '.join(unknown)}: choose from {list(self.embeddings)}")
-        members = [(self.embeddings[name], value) for name, value in inputs.items()]
-        if any(getattr(one, "is_moved_subclass", False) for one, _ in members):
-            raise TypeError("an EmbeddingGroup would skip the forward of a converted subclass: call that module itself")
-        requests = requests_for([(one, arguments_of(value, isinstance(one, EmbeddingBag))) for one, value in members])
-        if self.dense is not None:
-            requests.extend(self.dense._plans())
-        return requests
-
-    def pull_requests(self, requests: list[Request]) -> list[torch.Tensor]:
-        """The rows that a forward pass with these requests needs."""
-        return pull(requests)

@@ -92,8 +92,6 @@ class Rows(Member, private.OwnWeights):
     #: Whether this process has held all rows, so that an exported model can have them whatever their size.
     was_in_memory = False
     has_bags = False
-    #: Whether `convert` has kept the methods of the module's own class.
-    is_moved_subclass = False
     consistency = "leader"
     max_staleness_ms: Optional[int] = None
     weight_handle: Handle
@@ -262,10 +260,10 @@ class Rows(Member, private.OwnWeights):
     def _renormalize(self, ids: np.ndarray, max_norm: float, rows: torch.Tensor, is_trained: bool) -> None:
         """Applies ``max_norm`` to the rows, and in training also to the table."""
         if is_trained:
-            worker = self.effective_worker()
+            worker = self.worker
             if worker is not None and not step_of(worker).is_summed:
                 raise ValueError("max_norm would overwrite other workers' updates: use staleness=0, or normalize the output")
-            # Prefetched rows are too old to be written back.
+            # Rows that were pulled early may be too old to be written back.
             current, exists = self.table.pull(ids, return_exists=True)
             rows.data.copy_(torch.from_numpy(current))
         before = rows.data.clone()

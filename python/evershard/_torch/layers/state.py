@@ -209,10 +209,10 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
     namespace = module.table.cluster.namespace
     if is_ours and checkpoints is None and record.get("namespace", namespace) != namespace:
         # This is another table of the same name. Readers and workers may still be using a fork of it.
-        is_ours = module.is_table_reader or module.effective_worker() is not None
+        is_ours = module.is_table_reader or module.worker is not None
     if is_ours or (saved is not None and weight is None):
         has_rows = weight is not None or "checkpoint" in record
-        is_own = record.get("origin") in module.state_origins and module.effective_worker() is None
+        is_own = record.get("origin") in module.state_origins and module.worker is None
         may_write = checkpoints is not None or is_own
         # Frameworks load a state straight back, which resumes nothing.
         with restarts.loading([] if record.get("origin") in module.state_origins else [module]):

@@ -24,7 +24,6 @@ from evershard._torch.layers import (
     CollectionLookahead,
     Embedding,
     EmbeddingBag,
-    EmbeddingGroup,
     Rows,
     TableWeight,
     check_consistency,
@@ -116,8 +115,10 @@ def convert(
 
     A new table also gets the state of a matching optimizer that has trained the module. One rank uploads each table. If
     it dies, another takes over its lock, the job ``evershard.initialize.*``, after 10 s. For ``if_exists="replace"`` or
-    ``"error"`` with several processes, initialize ``torch.distributed`` first and convert on all ranks. Without
-    `optimizer`, ``backward()`` in training mode still updates the tables, and warns.
+    ``"error"`` with several processes, initialize ``torch.distributed`` first and convert on all ranks.
+
+    Only an :class:`Optimizer` trains the tables. Without one, a ``backward()`` that reaches them raises
+    ``RuntimeError``, unless their modules are frozen or in eval mode.
 
     ``embedding.weight`` stays the same object. ``.data``, ``detach()`` and views pull nothing until they are used, and
     show later updates. ``clone()``, ``deepcopy`` and ``torch.save`` copy the values, and ``numpy()`` is a read-only
@@ -487,7 +488,7 @@ def _moves_unused_rows(optimizer: Any) -> bool:
 
 
 def _batches_lookups(module: nn.Module) -> bool:
-    if "forward" in vars(module) or isinstance(module, (EmbeddingGroup, nn.ModuleDict, nn.ModuleList)):
+    if "forward" in vars(module) or isinstance(module, (nn.ModuleDict, nn.ModuleList)):
         return False
     return any(isinstance(child, Rows) for child in module.modules())
 

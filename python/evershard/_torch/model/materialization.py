@@ -6,7 +6,6 @@ import contextlib
 import copy
 import functools
 import types
-from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -21,9 +20,7 @@ from evershard._torch.layers import (
     DenseParameters,
     Embedding,
     EmbeddingBag,
-    EmbeddingGroup,
     Rows,
-    arguments_of,
     layers_of,
     lookahead,
 )
@@ -35,21 +32,6 @@ _CLUSTER_ATTRIBUTES = (
     "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset is_read_only "
     "was_in_memory _initializer"
 )
-
-
-class LocalGroup(nn.Module):
-    """An `EmbeddingGroup` after `materialize`."""
-
-    embeddings: nn.ModuleDict
-
-    def forward(self, inputs: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-        outputs = {}
-        for name, value in inputs.items():
-            arguments = arguments_of(value, isinstance(self.embeddings[name], (nn.EmbeddingBag, MappedEmbeddingBag)))
-            outputs[name] = self.embeddings[name](
-                *(a if a is None else torch.as_tensor(a) for a in arguments)
-            )
-        return outputs
 
 
 class _DetachingCopies(TorchFunctionMode):
@@ -118,8 +100,6 @@ def _copy(model: nn.Module, device: torch.device | None) -> nn.Module:
                 f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
                 "stores in another order: look ids up by calling the embedding"
             )
-        elif type(module) is EmbeddingGroup:
-            module.__class__ = LocalGroup  # type: ignore[assignment]
         elif "_plain_class" in vars(type(module)):
             module.__class__ = module._plain_class
     return plain

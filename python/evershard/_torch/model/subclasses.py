@@ -54,7 +54,7 @@ def combined(own: type[nn.Module], converted: type[nn.Module]) -> type[nn.Module
         return _new, (own, converted), module.__getstate__()
 
     if (own, converted) not in _combined:
-        members = {"__module__": __name__, "__reduce_ex__": reduce, "_plain_class": own, "is_moved_subclass": True}
+        members = {"__module__": __name__, "__reduce_ex__": reduce, "_plain_class": own}
         metaclass: Any = type(own)
         _combined[own, converted] = metaclass(own.__name__, (own, converted), members)
     return _combined[own, converted]

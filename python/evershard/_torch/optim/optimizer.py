@@ -29,7 +29,7 @@ from evershard._torch.grad import (
     StepGuard,
     TableRun,
     local_optimizers,
-    send,
+    push,
     summary,
 )
 from evershard._torch.layers import members_of
@@ -106,7 +106,7 @@ _MISSING = {
 
 
 class Optimizer(torch.optim.Optimizer):
-    """Makes ``backward()`` accumulate the gradients of a model's tables, and ``step()`` push them together.
+    """Trains a model's tables: ``backward()`` accumulates their gradients, and ``step()`` pushes them together.
 
     It also covers the model's `DenseParameters`. There is one parameter group for each initial learning rate.
     As in PyTorch, gradients stay until ``zero_grad()``, and ``eval()`` does not stop them.
@@ -264,10 +264,10 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def worker(self) -> Any:
-        """The worker of the model's modules and groups. Assigning a new one after a rejoin discards all gradients."""
+        """The worker of the model's modules. Assigning a new one after a rejoin discards all gradients."""
         if self.table_run is not None:
             self.table_run.join()
-        workers = {member.effective_worker() for member in self.table_members} - {None}
+        workers = {member.worker for member in self.table_members} - {None}
         if len(workers) > 1:
             raise ValueError("the model's modules have different workers: assign one to Optimizer.worker")
         return next(iter(workers), None)
@@ -276,8 +276,7 @@ class Optimizer(torch.optim.Optimizer):
     def worker(self, worker: Any) -> None:
         is_rejoining = any(member.worker not in (None, worker) for member in self.table_members)
         for member in self.table_members:
-            for owner in (member, *member.member_of):
-                owner.worker = worker
+            member.worker = worker
         if worker is not None:
             step_of(worker).holders.add(self)
             if self._distributed == "sharded" and step_of(worker).is_summed:
@@ -590,7 +589,7 @@ class Optimizer(torch.optim.Optimizer):
     def _send(self, worker: Any, factor: int) -> None:
         items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
         self._publish(worker, changed)
-        send(self._cluster, worker, items)
+        push(self._cluster, worker, items)
 
     def _send_share(self, ranks: ShardedRanks, worker: Any, factor: int) -> None:
         items: list[tuple] = []
@@ -610,7 +609,7 @@ class Optimizer(torch.optim.Optimizer):
             prepare()
             StepGuard.of(worker).push(ranks, items, state)
         else:
-            ranks.push(state, prepare, lambda: send(self._cluster, worker, items))
+            ranks.push(state, prepare, lambda: push(self._cluster, worker, items))
         ranks.stamp = ranks.token
 
     def _plan(self, worker: Any, factor: int, pending_of: Callable[[Handle], Any]) -> tuple[list[Any], list[Any]]:

@@ -18,7 +18,6 @@ from evershard._torch.grad import (
     clipping,
     local_layers,
     local_optimizers,
-    loss_scaling,
 )
 from evershard._torch.layers import Rows, find_members, layers_of
 from evershard._torch.optim import groups, kept_state, schedulers
@@ -35,7 +34,6 @@ def install() -> None:
     if Cluster.restore is _record_restore:
         return
     wrappers: dict[str, Any] = {
-        "scale loss": _record_scale,
         "total norm": clipping.norm_of_rows,
         "clip": clipping.scale_rows,
         "clip by norm": clipping.scale_rows,
@@ -144,12 +142,6 @@ def _record_restore(*args: Any, **kwargs: Any) -> Any:
     report = _WRAPPED_RESTORE(*args, **kwargs)
     kept_state.record_restore()
     return report
-
-
-def _record_scale(original: Any, self: Any, outputs: Any) -> Any:
-    if self.is_enabled():
-        loss_scaling.set()
-    return original(self, outputs)
 
 
 def _broadcast_local(original: Any, group: Any, tensors: list, *args: Any, **kwargs: Any) -> Any:

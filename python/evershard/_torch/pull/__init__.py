@@ -6,4 +6,3 @@ A `Prediction` finds the ids of coming lookups in a batch, and a pipeline's `Eng
 
 from evershard._torch.pull import ahead
 from evershard._torch.pull.prediction import Key, Plan, Prediction, Step, key_of
-from evershard._torch.pull.prefetch import Prefetch, Prefetched

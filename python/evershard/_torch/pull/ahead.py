@@ -40,8 +40,9 @@ os.register_at_fork(after_in_child=lambda: state.engines.clear())
 class Reader(Protocol):
     """What this layer needs of a `Member`."""
 
+    worker: Worker | None
+
     def cluster_weights(self) -> Sequence[tuple[Any, object]]: ...
-    def effective_worker(self) -> Worker | None: ...
     def step_marker(self) -> tuple: ...
 
 
@@ -358,7 +359,7 @@ def is_stale(module: Reader, found: Distinct, writes: int | None) -> bool:
         return False
     if writes == cluster._unsettled().messages_acked() and not cluster._deferred.pending:
         return False
-    return not getattr(module.effective_worker(), "steps_in_flight", 0)
+    return not getattr(module.worker, "steps_in_flight", 0)
 
 
 def settle(cluster: Any, lookups: Sequence[Distinct | None]) -> None:
