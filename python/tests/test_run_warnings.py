@@ -160,13 +160,26 @@ def rebuilding(rebuild):
     "rebuild",
     [lambda run: sgd(run.model.parameters()), lambda run: est.Optimizer(run.model)],
 )
-def test_a_new_optimizer_is_reported(team, tmp_path, rebuild):
-    with pytest.raises(es.LoopWarning, match="rebuild_optimizer"):
+def test_a_new_optimizer_is_refused(team, tmp_path, rebuild):
+    with pytest.raises(RuntimeError, match="rebuild_optimizer"):
         train(team, tmp_path, "run", rebuilding(rebuild))
 
 
+def test_a_new_optimizer_of_only_the_layers_is_reported(team, tmp_path):
+    with pytest.raises(es.LoopWarning, match="tables have stopped training"):
+        train(team, tmp_path, "run", rebuilding(lambda run: sgd(run.model[2].parameters())))
+
+
+def test_an_optimizer_for_the_tables_of_an_ended_run_is_refused(team, tmp_path):
+    with est.Run(team, "run", new_model(), RULE, local=sgd, directory=tmp_path) as run:
+        looping(lambda run: run.batches([IDS]))(run, bool)
+    backward(run, IDS)
+    with pytest.raises(RuntimeError, match="their run has ended"):
+        sgd(run.module.parameters()).step()
+
+
 @pytest.mark.parametrize("keeps", [False, True])
-@pytest.mark.parametrize("first, match", [(0, "tables have stopped training"), (1, "after its last commit")])
+@pytest.mark.parametrize("first, match", [(0, "was given the tables"), (1, "after its last commit")])
 def test_a_late_change_to_an_early_optimizer_is_reported(team, tmp_path, keeps, first, match):
     def script(run, point, at=2):
         spare = (run.keep if keeps else lambda one: one)(sgd(list(run.model.parameters())[first:]))
@@ -174,7 +187,7 @@ def test_a_late_change_to_an_early_optimizer_is_reported(team, tmp_path, keeps, 
             run.optimizer.zero_grad(), backward(run, ids), (spare if run.batch == at else run.optimizer).step()
         return run.step
 
-    with pytest.raises(es.LoopWarning, match=match):
+    with pytest.raises(es.LoopWarning if first else RuntimeError, match=match):
         train(team, tmp_path, "run", script)
     assert not first or train(team, tmp_path, "committed", lambda *both: script(*both, at=1)) == 2
 

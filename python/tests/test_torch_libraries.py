@@ -13,8 +13,6 @@ import evershard as es
 import evershard.torch as est
 from evershard._torch.tables import whole_tables
 
-needs_hooks = pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs the optimizer hooks of PyTorch 2")
-
 
 def rows_pulled(cluster, action):
     before = cluster.stats()["rows_pulled"]
@@ -84,17 +82,48 @@ def steps(model, other):
         optimizer.zero_grad()
 
 
-@needs_hooks
-@pytest.mark.parametrize("given", ["all", "tables", "with a rate", "before convert"])
-def test_an_optimizer_that_edits_gradients_warns_once(small, name, given):
+@pytest.mark.parametrize("given", ["all", "tables", "later", "before convert", "to an earlier Optimizer"])
+@pytest.mark.parametrize("make", [torch.optim.Adam, lambda parameters: Custom(parameters, halve)])
+def test_an_optimizer_that_was_given_a_table_raises_before_it_steps(small, name, make, given):
     model = Net() if given == "before convert" else pair(small, name)[0]
-    parameters = model.user.parameters() if given == "tables" else model.parameters()
-    editor = Custom(parameters, halve, **({"lr": 0.1} if given == "with a rate" else {}))
-    if given == "before convert":
+    other = make({"tables": model.user, "later": model.head}.get(given, model).parameters())
+    if given == "later":
+        other.add_param_group({"params": model.user.parameters()})
+    elif given == "before convert":
         est.convert(model, small, es.SGD(), name=name)
-    with pytest.warns(es.OptimizerWarning, match=f"Custom edits gradients, but not those of .*{name}.user") as said:
-        steps(model, editor)
-    assert len(said) == 1
+    elif given == "to an earlier Optimizer":
+        est.Optimizer(model, local=other)
+    before = est.materialize(model)
+    with pytest.raises(RuntimeError, match=f"was given the tables .*{name}.user.*local=optimizer.*only their param"):
+        steps(model, other)
+    assert_same(model, before)
+
+
+@pytest.mark.parametrize("given", ["layers", "frozen tables"])
+def test_an_optimizer_without_trained_tables_matches_pytorch(small, name, given):
+    models = pair(small, name)
+    for model in models:
+        if given == "frozen tables":
+            model.user.requires_grad_(False)
+            model.item.requires_grad_(False)
+        steps(model, torch.optim.SGD((model.head if given == "layers" else model).parameters(), lr=0.1))
+    assert_same(*models)
+
+
+def test_an_optimizer_inside_the_local_one_may_be_given_the_tables(small, name):
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, inner):
+            super().__init__(inner.param_groups, {})
+            self.inner = inner
+
+        def step(self):
+            self.inner.step()
+
+    ours, plain = pair(small, name)
+    for model, optimizer in ((ours, est.Optimizer(ours, local=Wrapper(adagrad(ours)))), (plain, adagrad(plain))):
+        model(batch(0)).backward()
+        optimizer.step()
+    assert_same(ours, plain)
 
 
 def test_an_editor_that_is_given_the_tables_back_matches_pytorch(small, name):
@@ -106,23 +135,6 @@ def test_an_editor_that_is_given_the_tables_back_matches_pytorch(small, name):
         steps(ours, editor)
     steps(plain, Custom(plain.parameters(), halve))
     assert_same(ours, plain)
-
-
-@pytest.mark.filterwarnings("error::evershard.OptimizerWarning")
-@pytest.mark.parametrize(
-    ("action", "options"),
-    [
-        (lambda weight: weight.data.sub_(weight.grad.mul_(0.1)), {}),
-        (lambda weight: weight.grad.add_(weight.data), {"lr": 0.0}),
-        (lambda weight: weight.grad.zero_(), {"lr": 0.1}),
-    ],
-    ids=["updates", "warms up", "accumulates"],
-)
-def test_an_optimizer_of_weights_does_not_warn(small, name, action, options):
-    model, _ = pair(small, name)
-    other = Custom(model.parameters(), action, **options)
-    steps(model, other)
-    assert len(other.param_groups[0]["params"]) == 2
 
 
 def test_a_wrapper_without_hooks_still_drops_the_tables(small, name):

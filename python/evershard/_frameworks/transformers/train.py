@@ -28,7 +28,6 @@ from evershard._frameworks.lightning.private import wrap, wrapping
 from evershard._frameworks.sources import Sources
 from evershard._frameworks.transformers import checks as transformers_checks
 from evershard._frameworks.transformers import data as transformers_data
-from evershard._frameworks.transformers import other_trainers
 from evershard._frameworks.transformers import private as transformers
 from evershard._frameworks.transformers.state import Place, TrainerState
 from evershard._frameworks.transformers.stops import Stops
@@ -119,7 +118,6 @@ class _Training:
             finalize=self._finalize,
         )
         with self._cleanup as cleanup:
-            cleanup.enter_context(other_trainers.allowing(trainer))
             cleanup.enter_context(transformers.driving(trainer, wrappers))
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_train_begin", self._begin_training))
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_substep_end", self._end_batch))

@@ -90,16 +90,11 @@ class OtherOptimizers:
 
     def _warn_of_replacement(self, optimizer: Any) -> bool:
         """It has stepped in a batch in which the run's optimizer has not."""
-        given = {id(one) for group in local_optimizers.plain_groups(optimizer) for one in group}
-        if not given & _ids_in(self._main):
+        if not _ids_in(optimizer) & _ids_in(self._main):
             return False
-        kind, handles = type(optimizer).__name__, [one.handle for one in self._main.table_weights]
-        # PyTorch would have trained these tables. One with only other layers than the run's complements that.
-        misses_tables = any(one.is_trained and id(one) in given for one in handles)
-        misses_tables &= self._main.has_unpushed_gradients
-        is_complement = _ids_in(optimizer) and not _ids_in(optimizer) & _ids_in(self._main)
+        kind = type(optimizer).__name__
         is_new = optimizer not in self._at_start and optimizer in self._earlier and not self._keeps(optimizer, False)
-        if not is_new and (is_complement or not misses_tables):
+        if not is_new:
             self._uncommitted = kind
             return False
         self._uncommitted = ""

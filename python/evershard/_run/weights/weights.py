@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import nn
 
-from evershard._frameworks.transformers import other_trainers
 from evershard._local_state.table import Note, Stored
 from evershard._local_state.tracker import Tracker
 from evershard._run.loop.progress import Progress
@@ -66,7 +65,6 @@ class Weights(local_layers.Listener):
         self.is_over = self._is_discarding = self._is_mixed = self._has_warned = False
         optimizer.table_run = self
         local_layers.listeners.add(self)
-        other_trainers.watch()
 
     @property
     def lacks_layers(self) -> bool:

@@ -85,8 +85,6 @@ PATCHES = {
     # Installed with the first loop over leased data.
     "backward": Patch("torch.autograd", "", "backward"),
     "dispatch": Patch("accelerate.data_loader", "DataLoaderDispatcher", "_fetch_batches"),
-    # Installed by a run, once the script has used this class.
-    "trainer batches": Patch("transformers.trainer", "Trainer", "get_batch_samples"),
     # Installed with a new or converted embedding.
     "read pretrained": Patch(*_PRETRAINED, "_load_pretrained_model", is_optional=True),
     "finish pretrained": Patch(*_PRETRAINED, "_finalize_model_loading", is_optional=True),

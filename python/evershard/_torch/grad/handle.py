@@ -44,8 +44,6 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     has_carried_state = False
     #: The optimizer steps in which it had a gradient.
     steps = 0
-    #: See kept_state.py.
-    trainer: Any = None
     max_bytes = MAX_PULL_BYTES
     #: During ``torch.autograd.grad``: the ids and gradients that would otherwise be delivered.
     captured: list | None = None

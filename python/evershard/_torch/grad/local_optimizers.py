@@ -1,6 +1,7 @@
 """Keeps handles out of PyTorch's own optimizers, and remembers where they were.
 
-A handle in a second optimizer would be updated twice. The positions let a state of plain PyTorch load.
+Only an `evershard.torch.Optimizer` trains tables. So another optimizer that was given a trained table raises at its
+step, unless it is the ``local=`` of one. The positions let a state of plain PyTorch load.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from typing import Any
 
 import torch
 
+from evershard._torch.compat import private
 from evershard._torch.compat.interpreter import live_objects
-from evershard._torch.grad import ended_runs, gradient_editors
 from evershard._torch.grad.handle import Handle
 
 _known: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
@@ -47,9 +48,8 @@ def remove_handles(optimizer: Any) -> None:
     for number, group in enumerate(optimizer.param_groups):
         if not any(isinstance(one, Handle) for one in group["params"]):
             continue
-        if not had_handles(optimizer):
-            gradient_editors.watch(optimizer)
-        ended_runs.watch(optimizer, [one for one in group["params"] if isinstance(one, Handle)])
+        if not had_handles(optimizer) and private.has_step_hooks(optimizer):
+            optimizer.register_step_pre_hook(_refuse_tables)
         vars(optimizer).setdefault("_plain_groups", {}).setdefault(number, list(group["params"]))
         for at, one in reversed(list(enumerate(group["params"]))):
             if isinstance(one, Handle):
@@ -57,6 +57,39 @@ def remove_handles(optimizer: Any) -> None:
                 optimizer.state.pop(one, None)
                 for key in {"params", "param_names"} & group.keys():
                     del group[key][at]
+
+
+@private.eager
+def _refuse_tables(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    """Precedes each step of an optimizer that was given handles."""
+    given = [one for group in plain_groups(optimizer) for one in group if isinstance(one, Handle)]
+    for handle in given:
+        trainer = handle.source.member.table_optimizer
+        # An optimizer that steps inside the trainer's step is a part of its local one.
+        if trainer is not None and (trainer.local_optimizer is optimizer or trainer.is_half_stepped):
+            return
+    # The script has put these back, to edit their gradients.
+    present = {id(one) for group in optimizer.param_groups for one in group["params"]}
+    missed = [one for one in given if one.is_trained and id(one) not in present]
+    if missed:
+        names = sorted({one.source.table.name for one in missed})
+        raise RuntimeError(
+            f"this {type(optimizer).__name__} was given the tables {names}, and cannot train them: "
+            f"{_remedy_for(missed[0])}. If it should step only other layers, give it only their parameters. If it only "
+            "edits gradients, append each embedding's weight to its param_groups[0]['params']"
+        )
+
+
+def _remedy_for(handle: Handle) -> str:
+    run = handle.source.member.effective_run()
+    if run is None:
+        return "step evershard.torch.Optimizer(model, local=optimizer) in its place"
+    if run.is_over:
+        return "their run has ended, so train in a new stage= of it, or train evershard.torch.materialize(model)"
+    return (
+        "step run.optimizer, which run.rebuild_optimizer(lr=...) starts afresh. For a trainer of transformers or "
+        "Lightning, use evershard.torch.run_trainer() in place of the Run"
+    )
 
 
 def had_handles(optimizer: Any) -> bool:

@@ -65,7 +65,10 @@ class TableOptimizer(HasRanks, Protocol):
 
     push_stamp: int
     table_run: TableRun | None
+    is_half_stepped: bool
 
+    @property
+    def local_optimizer(self) -> torch.optim.Optimizer | None: ...
     @property
     def table_weights(self) -> Sequence[TrainedWeight]: ...
     def before_table_gradients(self) -> None: ...

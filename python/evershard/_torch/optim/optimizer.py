@@ -17,7 +17,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._frameworks.lightning import rate_monitor
-from evershard._frameworks.transformers import other_trainers
 from evershard._step.rates import Rate
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
@@ -34,7 +33,7 @@ from evershard._torch.grad import (
 )
 from evershard._torch.layers import members_of
 from evershard._torch.optim import groups as script_groups
-from evershard._torch.optim import kept_state, optimizer_state, schedulers
+from evershard._torch.optim import optimizer_state, schedulers
 from evershard._torch.optim.rebuilding import accepts_parameters
 from evershard._torch.ranks import Ranks, pace, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts
@@ -111,8 +110,11 @@ class Optimizer(torch.optim.Optimizer):
     It also covers the model's `DenseParameters`. There is one parameter group for each initial learning rate.
     As in PyTorch, gradients stay until ``zero_grad()``, and ``eval()`` does not stop them.
 
-    Every other optimizer drops the tables, so that none is updated twice. Give them back to one that only edits
-    gradients, such as a task balancer: ``balancer.param_groups[0]["params"].append(model.user.weight)``.
+    The tables' optimizer state is on the servers, so a new `Optimizer` continues with it.
+
+    Any optimizer of PyTorch other than `local` raises ``RuntimeError`` at its ``step()`` if it was given a table that
+    is not frozen, because it cannot train that. Give it only local parameters. If it only edits gradients, as a task
+    balancer does, put the tables back: ``balancer.param_groups[0]["params"].append(model.user.weight)``.
 
     Under ``torch.distributed``, every rank must use a table in each backward pass. ``no_sync()`` works, and so does
     ``join()`` outside a job. Without ``torch.distributed``, clipping and overflow checks see only this worker's
@@ -194,11 +196,9 @@ class Optimizer(torch.optim.Optimizer):
         #: Changes with each push, so that a loaded state shows whether the tables have moved on.
         earlier = self.table_members[0].table_optimizer
         if earlier is not None and earlier.table_run is not None and earlier.table_run.is_training:
-            warnings.warn(
-                "this Optimizer takes the tables from a Run, which commits only the steps of run.optimizer: use "
-                "run.rebuild_optimizer(lr=...)",
-                LoopWarning,
-                stacklevel=3,
+            raise RuntimeError(
+                "a new Optimizer would take the tables from a Run, which commits only the steps of run.optimizer: use "
+                "run.rebuild_optimizer(lr=...)"
             )
         self.push_stamp: int = secrets.randbits(62) if earlier is None else earlier.push_stamp
         by_rate: dict[float | None, list[_Weight]] = {}
@@ -350,8 +350,6 @@ class Optimizer(torch.optim.Optimizer):
         for hook in before:
             state_dict = hook(self, dict(state_dict)) or state_dict
         optimizer_state.load(self, state_dict)
-        for weight in self.table_weights:
-            weight.handle.trainer = None
         for hook in after:
             hook(self)
 
@@ -446,8 +444,6 @@ class Optimizer(torch.optim.Optimizer):
         self.table_passes += 1
         if self._checks is not None:
             self._checks.before_pass(self)
-        if self.table_run is not None:
-            other_trainers.watch()
 
     def add_table_gradient(self, source: GradientSource, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
         weight = self._by_name[source.table.name]
@@ -563,15 +559,13 @@ class Optimizer(torch.optim.Optimizer):
         self.last_job_step, self.has_unpushed_gradients = step, False
         if step is not None:
             step_of(worker).stepped.add(id(self))
-        trained, no_lookups = [], Occurrences()
+        no_lookups = Occurrences()
         for weight in self.table_weights:
             handle = weight.handle
             handle.is_applied, handle.occurrences = True, no_lookups
             if handle.stored_gradient is not None and not handle.is_blank:
                 follows_clock = worker is not None and rules.counts_steps(weight.table)
                 handle.steps = (step_of(worker).open_clock if follows_clock else handle.steps) + 1
-                trained.append(weight)
-        kept_state.record_step(self, trained, worker)
         for member in self.table_members:
             member.after_table_push(worker)
         if self._checks is not None:

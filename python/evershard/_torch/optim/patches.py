@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import warnings
 from typing import Any
 
@@ -20,19 +19,14 @@ from evershard._torch.grad import (
     local_optimizers,
 )
 from evershard._torch.layers import Rows, find_members, layers_of
-from evershard._torch.optim import groups, kept_state, schedulers
+from evershard._torch.optim import groups, schedulers
 from evershard._torch.optim.optimizer import Optimizer
 from evershard._torch.tables import rules
-from evershard.cluster import Cluster
 from evershard.errors import OptimizerWarning
-
-_WRAPPED_RESTORE = Cluster.restore
 
 
 def install() -> None:
     """Installs the wrappers; idempotent."""
-    if Cluster.restore is _record_restore:
-        return
     wrappers: dict[str, Any] = {
         "total norm": clipping.norm_of_rows,
         "clip": clipping.scale_rows,
@@ -58,7 +52,6 @@ def install() -> None:
     local_optimizers.find_existing()
     timing.profiler_range = _profiler_range
     threads.find_owner = backward.find_starter
-    Cluster.restore = _record_restore  # type: ignore[method-assign]
 
 
 def _profiler_range(name: str) -> Any:
@@ -135,13 +128,6 @@ def _record_load(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
     result = original(self, *args, **kwargs)
     local_layers.after_load(self)
     return result
-
-
-@functools.wraps(_WRAPPED_RESTORE)
-def _record_restore(*args: Any, **kwargs: Any) -> Any:
-    report = _WRAPPED_RESTORE(*args, **kwargs)
-    kept_state.record_restore()
-    return report
 
 
 def _broadcast_local(original: Any, group: Any, tensors: list, *args: Any, **kwargs: Any) -> Any:
