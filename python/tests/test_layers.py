@@ -252,7 +252,7 @@ def test_each_export_is_used_by_another_layer():
 @functools.cache
 def own_names():
     """The private names that the package defines, or stores on objects of PyTorch."""
-    stored = {"_cluster_buffers", "_cluster_layers", "_plain_class", "_plain_groups"}
+    stored = {"_cluster_buffers", "_cluster_layers", "_loading_tables", "_plain_class", "_plain_groups"}
     return stored | {name for name, parts in definitions().items() if parts != {"compat"}}
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from torch import nn
+from torch.nn.modules.module import register_module_module_registration_hook
 
 from evershard._frameworks.transformers import private as transformers
 from evershard._torch.compat import patches
@@ -30,7 +31,7 @@ _loading: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary(
 
 def install() -> None:
     """transformers imports its models late, but ``from_pretrained()`` builds the embeddings before it loads them."""
-    patches.wrap("new embedding", _watch_and_build)
+    register_module_module_registration_hook(_watch_at_embedding)
 
 
 def watch() -> None:
@@ -43,9 +44,9 @@ def watch() -> None:
     patches.wrap("load adapter's module", _load_renamed_rows)
 
 
-def _watch_and_build(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-    watch()
-    original(*args, **kwargs)
+def _watch_at_embedding(parent: nn.Module, name: str, child: nn.Module | None) -> None:
+    if isinstance(child, nn.Embedding):
+        watch()
 
 
 def _read_records(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -55,8 +55,13 @@ def _note_pass(original: Any, sampler: Any) -> Any:
     return original(sampler)
 
 
-patches.wrap("set epoch", _note_call)
-patches.wrap("iterate sampler", _note_pass)
+def _watch_samplers() -> None:
+    patches.wrap("set epoch", _note_call)
+    patches.wrap("iterate sampler", _note_pass)
+
+
+# Training before a run may use its sampler, and also needs an optimizer.
+patches.first_optimizer.add(_watch_samplers)
 
 
 def parts_of(loader: Any) -> list[Any]:

@@ -1,6 +1,7 @@
 """The functions of PyTorch and its frameworks that the package wraps, because they have no hooks.
 
-Each wrapper lives with its topic, and leaves models without weights on a cluster as they were.
+Each wrapper lives with its topic, and leaves models without weights on a cluster as they were. The import
+installs five of them. `PATCHES` says what installs the others.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import importlib
 import inspect
 import re
 import sys
+import threading
 import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -45,6 +47,34 @@ class Patch(NamedTuple):
         return owner
 
 
+class FirstUse:
+    """Installers that wait until the program first needs their wrappers."""
+
+    def __init__(self) -> None:
+        self._waiting: list[Callable[[], None]] = []
+        self._is_used = False
+        self._lock = threading.RLock()
+
+    def add(self, install: Callable[[], None]) -> None:
+        with self._lock:
+            if self._is_used:
+                install()
+            else:
+                self._waiting.append(install)
+
+    def install(self) -> None:
+        """Returns when all of them have run, also if another thread runs them."""
+        if not self._is_used:
+            with self._lock:
+                while self._waiting:
+                    self._waiting.pop(0)()
+                self._is_used = True
+
+
+#: The process creates its first optimizer of any kind, or its first weight on a cluster.
+first_optimizer = FirstUse()
+first_weight = FirstUse()
+
 _DDP = ("torch.nn.parallel", "DistributedDataParallel")
 _SCHEDULERS = "torch.optim.lr_scheduler"
 _MONITOR = ("LearningRateMonitor", "_check_duplicates_and_update_name")
@@ -52,40 +82,39 @@ _PRETRAINED = ("transformers.modeling_utils", "PreTrainedModel")
 _SAVED_MODULE = ("peft.utils.other", "ModulesToSaveWrapper")
 _COLLISIONS = ("torchrec.modules.mc_modules", "MCHManagedCollisionModule")
 PATCHES = {
-    # ``clip_grad_norm_`` calls the first two, also in a program that imported it before this package.
-    "total norm": Patch("torch.nn.utils.clip_grad", "", "_get_total_norm"),
-    "clip": Patch("torch.nn.utils.clip_grad", "", "_clip_grads_with_norm_"),
-    "clip by norm": Patch("torch.nn.utils", "", "clip_grads_with_norm_"),
+    # Installed by the import.
     "add group": Patch("torch.optim", "Optimizer", "add_param_group"),
-    "load optimizer": Patch("torch.optim", "Optimizer", "load_state_dict"),
-    "step scheduler": Patch(_SCHEDULERS, "LRScheduler", "step"),
     "new scheduler": Patch(_SCHEDULERS, "LRScheduler", "__init__"),
+    "load module": Patch("torch.nn", "Module", "load_state_dict"),
+    "load embedding": Patch("torch.nn", "Embedding", "_load_from_state_dict"),
+    "load bag": Patch("torch.nn", "EmbeddingBag", "_load_from_state_dict"),
+    # Installed by `first_optimizer`. These schedulers do not call their base class.
     "new plateau scheduler": Patch(_SCHEDULERS, "ReduceLROnPlateau", "__init__"),
     "new sequential scheduler": Patch(_SCHEDULERS, "SequentialLR", "__init__"),
     "new chained scheduler": Patch(_SCHEDULERS, "ChainedScheduler", "__init__"),
-    # These check the lengths of their lists before they call their base class.
+    "set epoch": Patch("torch.utils.data", "DistributedSampler", "set_epoch"),
+    "iterate sampler": Patch("torch.utils.data", "DistributedSampler", "__iter__"),
+    # Installed by `first_weight`. ``clip_grad_norm_`` calls the first two, also if the program imported it earlier.
+    "total norm": Patch("torch.nn.utils.clip_grad", "", "_get_total_norm"),
+    "clip": Patch("torch.nn.utils.clip_grad", "", "_clip_grads_with_norm_"),
+    "clip by norm": Patch("torch.nn.utils", "", "clip_grads_with_norm_"),
+    "requires grad": Patch("torch.nn", "Module", "requires_grad_"),
+    "broadcast": Patch("torch.distributed", "", "_broadcast_coalesced"),
+    "DDP parameters": Patch(*_DDP, "_build_params_for_reducer"),
+    "DDP join": Patch(*_DDP, "join_hook"),
+    "step scheduler": Patch(_SCHEDULERS, "LRScheduler", "step"),
+    # Likewise. These check the lengths of their lists before they call their base class.
     "new lambda scheduler": Patch(_SCHEDULERS, "LambdaLR", "__init__"),
     "new multiplying scheduler": Patch(_SCHEDULERS, "MultiplicativeLR", "__init__"),
     "new cyclic scheduler": Patch(_SCHEDULERS, "CyclicLR", "__init__"),
     "new one-cycle scheduler": Patch(_SCHEDULERS, "OneCycleLR", "__init__"),
     "plateau scheduler's lists": Patch(_SCHEDULERS, "ReduceLROnPlateau", "__init__"),
-    "requires grad": Patch("torch.nn", "Module", "requires_grad_"),
-    "load module": Patch("torch.nn", "Module", "load_state_dict"),
-    "load plain module": Patch("torch.nn", "Module", "load_state_dict"),
-    "load embedding": Patch("torch.nn", "Embedding", "_load_from_state_dict"),
-    "load bag": Patch("torch.nn", "EmbeddingBag", "_load_from_state_dict"),
-    "new embedding": Patch("torch.nn", "Embedding", "__init__"),
-    "broadcast": Patch("torch.distributed", "", "_broadcast_coalesced"),
-    "new DDP": Patch(*_DDP, "__init__"),
-    "DDP parameters": Patch(*_DDP, "_build_params_for_reducer"),
-    "DDP join": Patch(*_DDP, "join_hook"),
-    "set epoch": Patch("torch.utils.data", "DistributedSampler", "set_epoch"),
-    "iterate sampler": Patch("torch.utils.data", "DistributedSampler", "__iter__"),
+    # Installed with the first `PartitionDataset`.
     "iterate loader": Patch("torch.utils.data", "DataLoader", "__iter__"),
     # Installed with the first loop over leased data.
     "backward": Patch("torch.autograd", "", "backward"),
     "dispatch": Patch("accelerate.data_loader", "DataLoaderDispatcher", "_fetch_batches"),
-    # Installed with a new or converted embedding.
+    # Installed when an embedding is converted, or added to a module.
     "read pretrained": Patch(*_PRETRAINED, "_load_pretrained_model", is_optional=True),
     "finish pretrained": Patch(*_PRETRAINED, "_finalize_model_loading", is_optional=True),
     "save pretrained": Patch(*_PRETRAINED, "save_pretrained", is_optional=True),

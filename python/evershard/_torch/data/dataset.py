@@ -68,6 +68,7 @@ class PartitionDataset(IterableDataset):
         read: Callable[[Any], Iterable[Any]] | None = None,
         **options: Any,
     ):
+        patches.wrap("iterate loader", _iterate)
         #: Assign a new one after joining the job again.
         self.worker = worker
         self._data = Partitions(partitions, batch_size, read, **{"collate": default_collate, **options})
@@ -166,5 +167,4 @@ def _iterate(original: Any, loader: DataLoader) -> Any:
     return original(loader)
 
 
-patches.wrap("iterate loader", _iterate)
 lockstep.install()

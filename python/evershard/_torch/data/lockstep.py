@@ -9,11 +9,13 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch import nn
+from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._data import leased_batches
 from evershard._data.open_step import Leased, Pass, open_step_of
-from evershard._torch.compat import patches, private
+from evershard._torch.compat import private
 from evershard._torch.grad import empty_steps
 from evershard._torch.layers import find_members
 from evershard._torch.optim import Optimizer, current_optimizers
@@ -26,14 +28,15 @@ _models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.Weak
 
 
 def install() -> None:
-    """Makes leased data follow DDP; idempotent."""
-    patches.wrap("new DDP", _remember)
+    """Makes leased data follow DDP."""
+    register_module_module_registration_hook(_remember)
     leased_batches.find_ranks = Lockstep
 
 
-def _remember(original: Any, self: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
-    original(self, *args, **kwargs)
-    _models[self] = None
+def _remember(parent: nn.Module, name: str, child: nn.Module | None) -> None:
+    """DDP's constructor registers the module that it wraps."""
+    if isinstance(parent, DistributedDataParallel) and name == "module":
+        _models[parent] = None
 
 
 @private.eager

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from evershard._torch.compat import private
+from evershard._torch.compat import patches, private
 from evershard._torch.device import upload
 from evershard._torch.grad.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
@@ -53,6 +53,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     _grad_view: Gradient | None = None
 
     def __init__(self, data: torch.Tensor, requires_grad: bool = True):
+        patches.first_weight.install()
         #: A plain empty tensor of the same dtype and device.
         self.like = _empty_like(data)
         self.hooks: OrderedDict = OrderedDict()

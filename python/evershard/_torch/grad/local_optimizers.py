@@ -6,6 +6,8 @@ step, unless it is the ``local=`` of one. The positions let a state of plain PyT
 
 from __future__ import annotations
 
+import functools
+import warnings
 import weakref
 from collections.abc import Iterator
 from typing import Any
@@ -15,30 +17,34 @@ import torch
 from evershard._torch.compat import private
 from evershard._torch.compat.interpreter import live_objects
 from evershard._torch.grad.handle import Handle
+from evershard._torch.tables import rules
+from evershard.errors import OptimizerWarning
 
 _known: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
 
 
-def find_existing() -> None:
+@functools.cache
+def _find_older() -> None:
     """Records the optimizers that were created before this package was imported."""
     _known.update(live_objects(lambda one: issubclass(type(one), torch.optim.Optimizer)))
 
 
 def existing() -> list[Any]:
     """PyTorch's optimizers in this process, other than those of this package."""
+    _find_older()
     return list(_known.values())
 
 
 def holding(parameter: torch.Tensor) -> Iterator[Any]:
     """The optimizers that were given this parameter."""
-    for optimizer in list(_known.values()):
+    for optimizer in existing():
         if any(one is parameter for group in getattr(optimizer, "param_groups", ()) for one in group["params"]):
             yield optimizer
 
 
 def parameters() -> list[list[torch.Tensor]]:
     """The local parameters of each optimizer."""
-    groups = (getattr(optimizer, "param_groups", ()) for optimizer in list(_known.values()))
+    groups = (getattr(optimizer, "param_groups", ()) for optimizer in existing())
     return [[one for group in some for one in group["params"] if not isinstance(one, Handle)] for some in groups]
 
 
@@ -50,6 +56,8 @@ def remove_handles(optimizer: Any) -> None:
             continue
         if not had_handles(optimizer) and private.has_step_hooks(optimizer):
             optimizer.register_step_pre_hook(_refuse_tables)
+            optimizer.register_load_state_dict_pre_hook(_before_load, prepend=True)
+            optimizer.register_load_state_dict_post_hook(_after_load, prepend=True)
         vars(optimizer).setdefault("_plain_groups", {}).setdefault(number, list(group["params"]))
         for at, one in reversed(list(enumerate(group["params"]))):
             if isinstance(one, Handle):
@@ -90,6 +98,28 @@ def _remedy_for(handle: Handle) -> str:
         "step run.optimizer, which run.rebuild_optimizer(lr=...) starts afresh. For a trainer of transformers or "
         "Lightning, use evershard.torch.run_trainer() in place of the Run"
     )
+
+
+def _before_load(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+    """Sets the tables' part of a plain state aside, until PyTorch has accepted the rest."""
+    rest, tables = split_plain(optimizer, saved)
+    for handle, (_, state) in tables.items():
+        rules.slots_in(state, handle.source.table)
+    vars(optimizer)["_loading_tables"] = tables
+    return rest
+
+
+def _after_load(optimizer: torch.optim.Optimizer) -> None:
+    for handle, (group, state) in vars(optimizer).pop("_loading_tables").items():
+        table = handle.source.table
+        rules.import_state(table, state)
+        if group.get("lr") != getattr(rules.rule_of(table), "lr", None):
+            warnings.warn(
+                f"the saved learning rate {group.get('lr')} does not apply to {table.name!r}: load the state into "
+                "evershard.torch.Optimizer(model, local=optimizer)",
+                OptimizerWarning,
+                stacklevel=4,
+            )
 
 
 def had_handles(optimizer: Any) -> bool:

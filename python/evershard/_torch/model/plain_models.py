@@ -1,5 +1,6 @@
-"""Lets a plain model load the state of a converted one, if that has the rows or a trainer has saved them with it.
+"""Wraps ``load_state_dict()``, which has no hook for all modules.
 
+A plain model loads the state of a converted one, if that has the rows or a trainer has saved them with it.
 The state keeps the entry that names each table, because that entry stops an evaluator or a restarted worker from
 rolling the table back. PyTorch's embeddings ignore it instead.
 """
@@ -14,6 +15,7 @@ from torch import nn
 
 from evershard._torch.compat import patches
 from evershard._torch.compat.interpreter import is_loading_hub_model
+from evershard._torch.grad import local_layers
 from evershard._torch.layers import decode, file_rows, names_table
 from evershard._torch.tables import checkpoint_rows, made_up
 from evershard.errors import EvershardError, StateWarning
@@ -23,20 +25,27 @@ def install() -> None:
     """Overrides the loading method that PyTorch's embeddings inherit."""
     patches.wrap("load embedding", _load)
     patches.wrap("load bag", _load)
-    patches.wrap("load plain module", _load_with_rows)
+    patches.wrap("load module", _load_module)
 
 
-def _load_with_rows(original: Any, self: Any, state_dict: Any, strict: bool = True, *args: Any, **kwargs: Any) -> Any:
+def _load_module(original: Any, self: Any, state_dict: Any, strict: bool = True, *args: Any, **kwargs: Any) -> Any:
+    local_layers.before_load(self, state_dict)
+    result = original(self, _with_saved_rows(self, state_dict, strict), strict, *args, **kwargs)
+    local_layers.after_load(self)
+    return result
+
+
+def _with_saved_rows(model: nn.Module, state: Any, strict: bool) -> Any:
     """With ``strict=False``, a script may want only the layers, and then open the tables with `convert`."""
-    found = [one for one in file_rows.references(self, state_dict) if _is_unexpected_record(one.module, one.record)]
+    found = [one for one in file_rows.references(model, state) if _is_unexpected_record(one.module, one.record)]
     if found := [one for one in found if strict or not one.module.weight.is_meta]:
         try:
-            state_dict = _with_rows(state_dict, found)
+            return _with_rows(state, found)
         except (EvershardError, RuntimeError) as error:
             if strict:
                 raise
             warnings.warn(f"load_state_dict() has loaded only the layers: {error}", StateWarning, stacklevel=1)
-    return original(self, state_dict, strict, *args, **kwargs)
+    return state
 
 
 def _with_rows(state: Any, references: list[file_rows.Reference]) -> Any:

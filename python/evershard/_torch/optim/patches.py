@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 import torch
@@ -10,29 +9,26 @@ import torch
 from evershard import timing
 from evershard._step import threads
 from evershard._torch.compat import patches, private
-from evershard._torch.grad import (
-    REMEDY,
-    Remote,
-    backward,
-    clipping,
-    local_layers,
-    local_optimizers,
-)
+from evershard._torch.grad import REMEDY, Remote, backward, clipping, local_optimizers
 from evershard._torch.layers import Rows, find_members, layers_of
 from evershard._torch.optim import groups, schedulers
 from evershard._torch.optim.optimizer import Optimizer
-from evershard._torch.tables import rules
-from evershard.errors import OptimizerWarning
 
 
 def install() -> None:
-    """Installs the wrappers; idempotent."""
+    """Installs what must precede a conversion. The other wrappers wait for the first weight on a cluster."""
+    patches.wrap("add group", _add_local_parameters)
+    schedulers.install()
+    patches.first_weight.add(_wrap_for_handles)
+    timing.profiler_range = _profiler_range
+    threads.find_owner = backward.find_starter
+
+
+def _wrap_for_handles() -> None:
     wrappers: dict[str, Any] = {
         "total norm": clipping.norm_of_rows,
         "clip": clipping.scale_rows,
         "clip by norm": clipping.scale_rows,
-        "add group": _add_local_parameters,
-        "load optimizer": _load_plain_state,
         "step scheduler": _step_all_groups,
         "new lambda scheduler": _with_table_values,
         "new multiplying scheduler": _with_table_values,
@@ -40,7 +36,6 @@ def install() -> None:
         "new one-cycle scheduler": _with_table_values,
         "plateau scheduler's lists": _with_table_values,
         "requires grad": _requires_grad_with_handles,
-        "load module": _record_load,
         "broadcast": _broadcast_local,
         "DDP parameters": _expect_dense_handles,
         "DDP join": _join_with_tables,
@@ -48,10 +43,6 @@ def install() -> None:
     for name, wrapper in wrappers.items():
         patches.wrap(name, wrapper)
     patches.watch_aliases(_refuse_aliases)
-    schedulers.install()
-    local_optimizers.find_existing()
-    timing.profiler_range = _profiler_range
-    threads.find_owner = backward.find_starter
 
 
 def _profiler_range(name: str) -> Any:
@@ -64,29 +55,10 @@ def _refuse_aliases(target: torch.Tensor, values: torch.Tensor) -> None:
 
 
 def _add_local_parameters(original: Any, self: Any, param_group: Any) -> None:
+    patches.first_optimizer.install()
     original(self, param_group)
     if not isinstance(self, Optimizer):
         local_optimizers.remove_handles(self)
-
-
-def _load_plain_state(original: Any, self: Any, state_dict: Any) -> None:
-    if not local_optimizers.had_handles(self):
-        return original(self, state_dict)
-    state_dict, tables = local_optimizers.split_plain(self, state_dict)
-    for handle, (_, state) in tables.items():
-        rules.slots_in(state, handle.source.table)
-    original(self, state_dict)
-    for handle, (group, state) in tables.items():
-        table = handle.source.table
-        rules.import_state(table, state)
-        if group.get("lr") != getattr(rules.rule_of(table), "lr", None):
-            warnings.warn(
-                f"the saved learning rate {group.get('lr')} does not apply to {table.name!r}: load the state into "
-                "evershard.torch.Optimizer(model, local=optimizer)",
-                OptimizerWarning,
-                stacklevel=3,
-            )
-    return None
 
 
 def _step_all_groups(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
@@ -121,13 +93,6 @@ def _requires_grad_with_handles(original: Any, self: Any, requires_grad: bool = 
             for handle in layer.handles.values():
                 handle.requires_grad_(requires_grad)
     return original(self, requires_grad)
-
-
-def _record_load(original: Any, self: Any, *args: Any, **kwargs: Any) -> Any:
-    local_layers.before_load(self, args[0] if args else kwargs.get("state_dict"))
-    result = original(self, *args, **kwargs)
-    local_layers.after_load(self)
-    return result
 
 
 def _broadcast_local(original: Any, group: Any, tensors: list, *args: Any, **kwargs: Any) -> Any:

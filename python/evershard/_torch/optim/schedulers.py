@@ -12,7 +12,12 @@ _known: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
 def install() -> None:
-    for name in ("new scheduler", "new plateau scheduler", "new sequential scheduler", "new chained scheduler"):
+    patches.wrap("new scheduler", _remember)
+    patches.first_optimizer.add(_wrap_other_constructors)
+
+
+def _wrap_other_constructors() -> None:
+    for name in ("new plateau scheduler", "new sequential scheduler", "new chained scheduler"):
         patches.wrap(name, _remember)
 
 
