@@ -23,7 +23,8 @@ def resume(
     """Loads the state that `objects` had at the job's clock, and keeps it at every ``worker.tick()`` from then on.
 
     Call it on every rank, after the objects are built and before the first step. Returns the clock.
-    It discards the gradients of an interrupted step, and from then on warns of mistakes in the loop.
+    It discards the gradients of an interrupted step, and from then on raises ``RuntimeError`` for a loop that a
+    restart would change, such as one that ticks between the passes of a step, or does not keep its optimizer.
 
     Under DDP, the job must sum or average its BSP steps, with one worker for each rank. The ranks must tick equally
     often, and ``on_dead_worker="continue"`` acts as ``"wait"``. With three or more ranks, DDP's buckets are fixed in

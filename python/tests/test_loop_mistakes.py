@@ -1,4 +1,4 @@
-"""A loop over `resume` and ``tick()`` warns of its mistakes, and correct loops that resemble them do not."""
+"""A loop over `resume` and ``tick()`` reports its mistakes, and correct loops that resemble them pass."""
 
 import contextlib
 import warnings
@@ -51,8 +51,8 @@ def loop(cluster, directory, how, is_restart):
             optimizer.worker = worker
         if how == "advanced scheduler":
             scheduler.last_epoch = first
-        for step in range(0 if how == "from 0" else first, 12 if is_restart else RESTART_AT):
-            loss = model(BATCHES[step % RESTART_AT if how == "epochs" else step]).pow(2).mean()
+        for step in range(first, 12 if is_restart else RESTART_AT):
+            loss = model(BATCHES[step]).pow(2).mean()
             if how == "discarded gradients":
                 model.zero_grad(set_to_none=step % 2 == 0)
             loss.backward()
@@ -82,22 +82,46 @@ def warnings_of(small, name, directory, how):
     "how, category, text",
     [
         ("no tick under SSP", es.LoopWarning, "without a tick"),
-        ("tick while accumulating", es.LoopWarning, "gradients of an earlier step"),
-        ("no worker", es.LoopWarning, "pushes outside job"),
         ("all are scheduled by the inner optimizer", es.LoopWarning, "scheduler of the local optimizer"),
-        ("from 0", es.LoopWarning, "first batches again"),
         ("early read", es.LoopWarning, "weights were read after step"),
-        ("no model", es.StateWarning, "lose the model's local parameters"),
-        ("no optimizer", es.StateWarning, "lose the state of the local optimizer"),
-        ("inner optimizer", es.StateWarning, "lose the scheduled learning rates"),
-        ("no scheduler", es.StateWarning, "LambdaLR had taken 4 steps"),
-        ("replaced", es.StateWarning, "are new"),
-        ("renamed", es.StateWarning, "are new"),
     ],
 )
 def test_a_mistake_warns(small, name, tmp_path, how, category, text):
     first = warnings_of(small, name, tmp_path, how)[0]
     assert first.category is category and text in str(first.message)
+
+
+@pytest.mark.parametrize(
+    "how, text, clock",
+    [
+        ("tick while accumulating", "gradients of an earlier step", 1),
+        ("no worker", "would push outside job", 0),
+        ("no model", "lose the model's local parameters", 1),
+        ("no optimizer", "lose the state of the local optimizer", 1),
+        ("inner optimizer", "lose the scheduled learning rates", 1),
+        ("no scheduler", "LambdaLR had taken 4 steps", RESTART_AT),
+        ("replaced", "are new", RESTART_AT),
+        ("renamed", "are new", RESTART_AT),
+    ],
+)
+def test_a_loop_that_a_restart_would_change_is_refused(small, name, tmp_path, how, text, clock):
+    with pytest.raises(RuntimeError, match=text):
+        warnings_of(small, name, tmp_path, how)
+    with es.connect(small.endpoints, namespace=name) as cluster:
+        assert cluster.job("job", 1, 0).describe()["workers"][0]["clock"] == clock
+
+
+def test_a_table_that_is_first_trained_after_a_restart_may_be_empty(small, name, tmp_path):
+    for is_restart in (False, True):
+        model = nn.Sequential(nn.Embedding(64, 2, device="meta"), nn.Linear(2, 1))
+        est.convert(model, small, es.SGD(lr=0.1), name=name)[0].requires_grad_(is_restart)
+        with small.job(name, 1).worker(0) as worker:
+            optimizer = est.Optimizer(model, worker, local=torch.optim.SGD(model.parameters(), lr=0.1))
+            assert est.resume(worker, model, optimizer, directory=tmp_path) == is_restart
+            model(BATCHES[0]).sum().backward()
+            optimizer.step()
+            worker.tick()
+        assert bool(model[0].table.size()) == is_restart
 
 
 @pytest.mark.parametrize(
@@ -112,7 +136,6 @@ def test_a_mistake_warns(small, name, tmp_path, how, category, text):
         "advanced scheduler",
         "only the layers are scheduled",
         "discarded gradients",
-        "epochs",
     ],
 )
 def test_a_correct_loop_does_not_warn(small, name, tmp_path, how):

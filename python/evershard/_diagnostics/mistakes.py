@@ -1,10 +1,13 @@
-"""Warns of mistakes in a loop that `resume` keeps. Each check waits for a fact that no correct program produces."""
+"""Refuses a loop whose restart would be wrong, in a run or under `resume`.
+
+Each error follows from a fact, and precedes the push that would do harm. Two checks only warn: a correct program may
+log from a stale lookup, and a worker that leaves without a tick has nothing left to refuse.
+"""
 
 from __future__ import annotations
 
 import warnings
 import weakref
-import zlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,16 +15,12 @@ import torch
 from torch import nn
 
 from evershard._step.hooks import Hook, Slot
-from evershard._torch.grad import Member, Remote, SparseRows
+from evershard._torch.grad import Member, Remote
 from evershard._torch.layers import find_members, restarts
 from evershard._torch.optim import schedulers
 from evershard._torch.optim.optimizer import Optimizer, current_optimizers
-from evershard._torch.ranks import world_size
-from evershard.errors import LoopWarning, StateWarning
+from evershard.errors import LoopWarning
 from evershard.job import Worker, step_of
-
-#: A job's first steps identify the start of its data if their ids differ, and are at least this many.
-_OPENING_STEPS, _OPENING_IDS_MIN = 4, 16
 
 
 def watch(worker: Worker, objects: Sequence[Any], is_run: bool = False) -> None:
@@ -36,7 +35,7 @@ def watch(worker: Worker, objects: Sequence[Any], is_run: bool = False) -> None:
 
 
 class Checks(Hook):
-    """Those of one worker. Each warns once."""
+    """Watches one worker and the optimizers of its kept objects."""
 
     def __init__(self, worker: Worker, objects: Sequence[Any], is_run: bool):
         self._step, self._job = weakref.proxy(step_of(worker)), worker.job.name
@@ -48,25 +47,24 @@ class Checks(Hook):
         self._members = list(dict.fromkeys(members))
         self._optimizers: list[Optimizer] = []
         self._find_optimizers()
-        #: The schedulers that existed before the load, and so should have their state.
-        self._schedulers = {one: weakref.WeakSet(one.attached_schedulers()) for one in self._optimizers}
-        self._steps_at_start = {one: one._history["steps"] for one in self._optimizers}
-        self._recent: dict[Optimizer, list[int]] = {}
+        #: The schedulers that existed before the load, and so should have their state. A run keeps them itself.
+        self._schedulers = {one: weakref.WeakSet(one.attached_schedulers()) for one in self._optimizers if not is_run}
         #: The optimizers that had gradients at the last tick, and those that have added to such gradients.
         self._had_gradients: set[Optimizer] = set()
         self._carries: set[Optimizer] = set()
         self._ticks = 0
+        self._pushes = 0
         self._warned: set[str] = set()
 
     def check_tables(self) -> None:
-        trained = [one for one in self._members if any(handle.is_trained for _, handle in one.cluster_weights())]
+        # The steps are those of the loaded state.
+        trained = [one for one in self._members if any(handle.steps for _, handle in one.cluster_weights())]
         if self._step.first_clock and trained and all(map(_is_new, trained)):
             names = sorted({table.name for one in trained for table, _ in one.cluster_weights()})
             remedy = "" if self._is_run else " and pass if_exists='resume'"
-            self._warn(
+            raise RuntimeError(
                 f"job {self._job!r} continues at clock {self._step.first_clock} with its trained local state, but the "
-                f"tables {names} are new: keep their name{remedy}, or start a job of another name",
-                StateWarning,
+                f"tables {names} are new: keep their name{remedy}, or start a job of another name"
             )
 
     def before_lookup(self) -> None:
@@ -75,10 +73,10 @@ class Checks(Hook):
                 kind = type(scheduler).__name__
                 saved = [count for name, count in optimizer._history["schedulers"] if name == kind]
                 if saved and min(saved) > 0 and getattr(scheduler, "last_epoch", None) == 0:
-                    self._warn(
+                    raise RuntimeError(
                         f"the {kind} had taken {min(saved)} steps before job {self._job!r} restarted, and now starts "
-                        "again: advance it, and pass it to resume() from the start of a job",
-                        StateWarning,
+                        "again: advance it, and pass it to resume() from the start of a job. To begin a new schedule, "
+                        "create it after resume()"
                     )
         self._schedulers = {}
 
@@ -109,42 +107,22 @@ class Checks(Hook):
         self.before_gradients(optimizer)
         if optimizer in self._carries:
             remedy = "call step() last in a batch" if self._is_run else "call worker.tick() only after step()"
-            self._warn(f"step() pushes gradients of an earlier step of the job, which a restart would lose: {remedy}")
+            raise RuntimeError(
+                f"step() would push gradients of an earlier step of the job, which a restart would lose: {remedy}"
+            )
         if worker is None and self._step.is_summed:
-            self._warn(
-                f"the Optimizer pushes outside job {self._job!r}, so a restart applies a step to the tables twice: "
+            raise RuntimeError(
+                f"the Optimizer would push outside job {self._job!r}, so a restart could apply a step twice: "
                 "create it with Optimizer(model, worker)"
             )
-
-    def after_push(self, optimizer: Optimizer) -> None:
-        """Notices a loop that starts again from the first batch, as soon as that cannot be a new epoch."""
-        history, before = optimizer._history, self._steps_at_start.get(optimizer, 0)
-        number, opening = history["steps"] - 1, history["opening"]
-        # Only then do the ranks have the same ids.
-        if self._is_run or (world_size() > 1 and optimizer._distributed is not True):
-            return
-        if number == len(opening) < _OPENING_STEPS:
-            opening.append(_ids_of(optimizer))
-        elif before >= _OPENING_STEPS == len({checksum for checksum, _ in opening}) and (
-            number < 3 * before and number % before < _OPENING_STEPS
-        ):
-            recent = self._recent.setdefault(optimizer, [])
-            recent.append(_ids_of(optimizer)[0])
-            expected = [checksum for checksum, _ in opening]
-            # If the restart fell on the end of an epoch, the data would start again after as many steps.
-            has_restarted = recent[:_OPENING_STEPS] == expected and len(recent) == 2 * _OPENING_STEPS
-            is_certain = sum(count for _, count in opening) >= _OPENING_IDS_MIN
-            if has_restarted and is_certain and not {*recent[_OPENING_STEPS:]} & {*expected}:
-                self._warn(
-                    f"job {self._job!r} was restarted after {before} steps, and has trained its first batches again: "
-                    "start the loop at the clock that resume() returns"
-                )
+        self._pushes += 1
+        if not self._is_run and self._pushes & (self._pushes - 1) == 0:
+            self._check_objects()
 
     def after_tick(self, clock: int | None) -> None:
         self._ticks += 1
         if self._ticks & (self._ticks - 1) == 0:
             self._find_optimizers()
-            self._check_objects()
         self._had_gradients = {one for one in self._optimizers if one.has_unpushed_gradients}
 
     def before_leave(self) -> None:
@@ -182,16 +160,15 @@ class Checks(Hook):
                 if any(id(one) in given for one in schedulers.of(optimizer)):
                     missing.append("the scheduled learning rates")
             if missing:
-                self._warn(
+                raise RuntimeError(
                     f"a restart of job {self._job!r} would lose {' and '.join(missing)}: pass the model and the "
-                    "evershard.torch.Optimizer to resume()",
-                    StateWarning,
+                    "evershard.torch.Optimizer to resume()"
                 )
 
-    def _warn(self, message: str, category: type[Warning] = LoopWarning) -> None:
+    def _warn(self, message: str) -> None:
         if message not in self._warned:
             self._warned.add(message)
-            warnings.warn(message, category, stacklevel=2)
+            warnings.warn(message, LoopWarning, stacklevel=2)
 
 
 def is_transparent(one: Any) -> bool:
@@ -214,13 +191,3 @@ def _is_unapplied(handle: Any) -> bool:
     if gradient is None or handle.is_applied:
         return False
     return bool(gradient.any())
-
-
-def _ids_of(optimizer: Optimizer) -> tuple[int, int]:
-    """A checksum of the step's ids, and their number."""
-    checksum = count = 0
-    for weight in optimizer.table_weights:
-        gradient = weight.handle.stored_gradient
-        if isinstance(gradient, SparseRows):
-            checksum, count = zlib.crc32(gradient.ids.tobytes(), checksum), count + len(gradient.ids)
-    return checksum, count

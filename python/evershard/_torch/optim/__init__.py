@@ -1,7 +1,7 @@
 """The `Optimizer`, which pushes the gradients that handles have accumulated.
 
-Its parameter groups stand for the tables' update rules, which run on the servers. `mistakes` warns of loops that a
-restart would change, and `patches` adapts PyTorch's optimizers, schedulers and DDP to handles.
+Its parameter groups stand for the tables' update rules, which run on the servers. `patches` adapts
+PyTorch's optimizers, schedulers and DDP to handles.
 """
 
 from evershard._torch.optim import own_state, patches, schedulers

@@ -191,7 +191,7 @@ class Optimizer(torch.optim.Optimizer):
         self.first_passes = 0
         #: For mistakes.py: its checks, and what `resume` keeps for them.
         self._checks: Any = None
-        self._history: dict[str, Any] = {"steps": 0, "opening": [], "schedulers": []}
+        self._history: dict[str, Any] = {"steps": 0, "schedulers": []}
         self._local_rates = _rates_of(local)
         #: Changes with each push, so that a loaded state shows whether the tables have moved on.
         earlier = self.table_members[0].table_optimizer
@@ -570,7 +570,6 @@ class Optimizer(torch.optim.Optimizer):
             member.after_table_push(worker)
         if self._checks is not None:
             self._history["steps"] += 1
-            self._checks.after_push(self)
 
     def _accept_assigned_zeros(self) -> None:
         """They count as in PyTorch, except in a step of only zeros, by which libraries create optimizer state."""
