@@ -12,7 +12,7 @@ from torch import nn
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
 from evershard._torch.layers.restarts import LOADED_ROWS
-from evershard._torch.layers.state import local_only
+from evershard._torch.layers.state import local_only, report_unloaded
 from evershard.errors import AlreadyClosed, StateWarning
 
 
@@ -87,11 +87,9 @@ class DenseLayer:
         for name, current in self.pull().items():
             saved = state.pop(prefix + name, None)
             if saved is None or not torch.equal(saved.to(current), current):
-                warnings.warn(
-                    f"load_state_dict() did not restore the weights of {self.dense.name!r} on the cluster: "
+                report_unloaded(
+                    f"did not restore the weights of {self.dense.name!r} on the cluster",
                     "use DenseParameters.load_state_dict() or cluster.restore()",
-                    StateWarning,
-                    stacklevel=1,
                 )
         return None
 

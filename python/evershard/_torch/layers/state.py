@@ -10,7 +10,7 @@ table that fits in memory, and the save warns of the others. A loader makes up t
 never replace a table's: see tables/made_up.py. A run with ``plain_files=True`` exports rows without ``_extra_state``.
 
 A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
-after `include_tables`.
+after `include_tables`. Otherwise a load with ``strict=True`` raises, unless the table has the state's rows already.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ local_only = ContextVar("local_only", default=False)
 describe_rows: ContextVar[Callable[[Any], dict[str, Any]] | None] = ContextVar("describe_rows", default=None)
 #: By module: the record whose rows its run has loaded, at the start of the current ``load_state_dict()``.
 preloaded: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
+_is_strict = ContextVar("is_strict", default=False)
 _exports = ContextVar("exports", default=False)
 _NAMES = ("table", "namespace", "path", "initializer")
 
@@ -61,6 +62,23 @@ def exporting() -> Iterator[None]:
         yield
     finally:
         _exports.reset(token)
+
+
+@contextlib.contextmanager
+def loading_with(strict: bool) -> Iterator[None]:
+    """Surrounds a ``load_state_dict()``, because PyTorch does not pass its argument on to the modules."""
+    token = _is_strict.set(strict)
+    try:
+        yield
+    finally:
+        _is_strict.reset(token)
+
+
+def report_unloaded(problem: str, remedy: str) -> None:
+    """The state has weights that the load leaves as they are on the cluster."""
+    if _is_strict.get():
+        raise RuntimeError(f"load_state_dict() {problem}: {remedy}. To load only the local layers, pass strict=False")
+    warnings.warn(f"load_state_dict() {problem}: {remedy}", StateWarning, stacklevel=1)
 
 
 def remedy_for(member: Any) -> str:
@@ -222,13 +240,16 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
                 # After a write, the optimizer's state would restore the table again.
                 if weight is not None and not module.saves_rows and upload.has_values(module.table, weight):
                     return
-            elif not (weight is not None and may_write):
-                reason = "the tables may have other users" if has_rows else "the state only names the tables"
+            elif not has_rows:
                 warnings.warn(
-                    f"load_state_dict() restored no rows, because {reason}: {remedy_for(module)}",
+                    f"load_state_dict() restored no rows, because the state only names the tables: {remedy_for(module)}",
                     StateWarning,
                     stacklevel=1,
                 )
+                return
+            elif weight is None or not may_write:
+                if weight is None or not upload.has_values(module.table, weight):
+                    report_unloaded("restored no rows, because the tables may have other users", remedy_for(module))
                 return
     if weight is not None:
         with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
@@ -246,12 +267,7 @@ def _load_named(module: Any, found: made_up.MadeUp) -> None:
     if can_restore or preloaded.get(module) == found.record:
         load(module, None, found.record)
     else:
-        warnings.warn(
-            f"load_state_dict() has not changed table {module.table.name!r}, because {found.problem}: "
-            f"{remedy_for(module)}",
-            StateWarning,
-            stacklevel=1,
-        )
+        report_unloaded(f"has not changed table {module.table.name!r}, because {found.problem}", remedy_for(module))
 
 
 def _warn_of_overwrite(table: Any, weight: torch.Tensor, found: made_up.MadeUp) -> None:

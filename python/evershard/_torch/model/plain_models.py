@@ -16,7 +16,7 @@ from torch import nn
 from evershard._torch.compat import patches
 from evershard._torch.compat.interpreter import is_loading_hub_model
 from evershard._torch.grad import local_layers
-from evershard._torch.layers import decode, file_rows, names_table
+from evershard._torch.layers import decode, file_rows, loading_with, names_table
 from evershard._torch.tables import checkpoint_rows, made_up
 from evershard.errors import EvershardError, StateWarning
 
@@ -30,7 +30,8 @@ def install() -> None:
 
 def _load_module(original: Any, self: Any, state_dict: Any, strict: bool = True, *args: Any, **kwargs: Any) -> Any:
     local_layers.before_load(self, state_dict)
-    result = original(self, _with_saved_rows(self, state_dict, strict), strict, *args, **kwargs)
+    with loading_with(strict):
+        result = original(self, _with_saved_rows(self, state_dict, strict), strict, *args, **kwargs)
     local_layers.after_load(self)
     return result
 
