@@ -345,8 +345,7 @@ def cases(cluster, directory):
     for case in (training, interruptions, dense_parameters, late_join, local_layers, independent_workers, refusals):
         case(cluster)
     steps_without_backward(cluster)
-    if hasattr(torch.amp, "GradScaler"):
-        overflow(cluster)
+    overflow(cluster)
 
 
 def test_ranks_step_together(binary, tmp_path):

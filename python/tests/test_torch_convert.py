@@ -150,15 +150,13 @@ def test_what_cannot_work_names_the_alternative(small, name):
     tools = [torch.fx.symbolic_trace]
     if hasattr(torch.jit, "script"):
         tools += [torch.jit.script, lambda model: torch.jit.trace(model, batch(0))]
-    if hasattr(torch, "export"):
-        tools.append(lambda model: torch.export.export(model, (batch(0),)))
+    tools.append(lambda model: torch.export.export(model, (batch(0),)))
     for tool in tools:
         with pytest.raises(RuntimeError, match="materialize"):
             tool(ours)
         tool(est.materialize(ours))
 
 
-@pytest.mark.skipif(not hasattr(torch, "compile"), reason="needs PyTorch 2")
 def test_compile_matches(small, name):
     ours, plain = pair(small, name)
     compiled = {ours: torch.compile(ours, backend="aot_eager"), plain: plain}
@@ -198,7 +196,7 @@ def wrappers():
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
     found = {"module": nn.DataParallel, "_checkpoint_wrapped_module": checkpoint_wrapper}
-    return {**found, "_orig_mod": partial(torch.compile, backend="eager")} if hasattr(torch, "compile") else found
+    return {**found, "_orig_mod": partial(torch.compile, backend="eager")}
 
 
 def tables_of(cluster, name):
@@ -250,10 +248,10 @@ def test_saving_and_loading(small, name):
     best, state = est.materialize(ours), copy.deepcopy(ours.state_dict())
     assert b"evershard" not in pickle.dumps(best) and best.item.weight is best.history.weight
     assert all(type(value) is torch.Tensor for value in state.values())
-    ours(batch(0)).backward()
+    learn(ours, ours(batch(0)))
     ours.load_state_dict(state)
     assert_same(ours, plain)
-    ours(batch(0)).backward()
+    learn(ours, ours(batch(0)))
     ours.load_state_dict(best.state_dict())
     assert_same(ours, plain)
     with small.job(name, 1).worker(0) as worker:

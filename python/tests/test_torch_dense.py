@@ -75,7 +75,7 @@ def test_saving_and_loading(small, name):
     dense.pull()
     state = copy.deepcopy(ours.state_dict())
     learn(ours, ours(batch(0) / 10).square().mean())
-    with pytest.warns(UserWarning, match="DenseParameters.load_state_dict"):
+    with pytest.raises(RuntimeError, match=r"DenseParameters\.load_state_dict"):
         ours.load_state_dict(state)
     dense.load_state_dict(state)
     with pytest.warns(UserWarning, match="materialize"):

@@ -151,8 +151,10 @@ def test_made_up_rows_reach_no_trained_table(cluster, name):
     model, optimizer = start(cluster, name)
     train(model, optimizer, range(2))
     loaded = from_pretrained(without_rows(model))
-    with pytest.warns(es.StateWarning, match="has not changed table"):
+    with pytest.raises(RuntimeError, match="has not changed table"):
         model.load_state_dict(loaded.state_dict())
+    with pytest.warns(es.StateWarning, match="has not changed table"):
+        model.load_state_dict(loaded.state_dict(), strict=False)
     model.user.weight_handle.max_bytes = 1 << 20
     with pytest.raises(ValueError, match="not loaded from their file"):
         model.user.weight.data.copy_(loaded.user.weight)

@@ -26,7 +26,8 @@ def has_meta(one):
 
 
 def has_kernel():
-    return torch._C._dispatch_has_kernel_for_dispatch_key("aten::_has_compatible_shallow_copy_type", "PythonTLSSnapshot")
+    operator = "aten::_has_compatible_shallow_copy_type"
+    return torch._C._dispatch_has_kernel_for_dispatch_key(operator, "PythonTLSSnapshot")
 
 
 def is_ours(value):

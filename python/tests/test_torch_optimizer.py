@@ -3,7 +3,6 @@
 import contextlib
 import datetime
 import sys
-import warnings
 
 import pytest
 import torch
@@ -32,7 +31,7 @@ def factor(step):
 @pytest.mark.parametrize("clip", CLIPS)
 def test_accumulation_clipping_and_schedulers(small, name, calls, clip):
     ours, plain = pair(small, name)
-    for model, optimizers in ((ours, [adagrad(ours), est.Optimizer(ours)]), (plain, [adagrad(plain)])):
+    for model, optimizers in ((ours, [adagrad(ours.head), est.Optimizer(ours)]), (plain, [adagrad(plain)])):
         schedulers = [LambdaLR(optimizer, factor) for optimizer in optimizers]
         for step in range(STEPS):
             for part in range(2):
@@ -46,7 +45,6 @@ def test_accumulation_clipping_and_schedulers(small, name, calls, clip):
     assert_same(ours, plain)
 
 
-@pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="GradScaler needs a GPU before PyTorch 2.3")
 def test_an_overflow_skips_the_whole_step(small, name):
     ours, plain = pair(small, name)
     for model, optimizer in ((ours, est.Optimizer(ours, local=adagrad(ours))), (plain, adagrad(plain))):
@@ -63,8 +61,6 @@ def test_an_overflow_skips_the_whole_step(small, name):
             scaler.update()
             model.zero_grad()
     assert_same(ours, plain)
-    with pytest.warns(UserWarning, match="before GradScaler"):
-        scaler.scale(est.Embedding(table=ours.user.table)([1]).sum()).backward()
 
 
 @pytest.mark.parametrize("set_to_none", [False, True])
@@ -111,46 +107,15 @@ def test_a_scheduler_in_a_job_through_a_restart(small, name):
         est.convert(Net(), small, es.Adagrad(lr=0.7), name=name)
 
 
-@pytest.mark.parametrize("case", ["new", "same worker", "new job", "stateless", "loaded", "joined again", "new model"])
-def test_a_second_optimizer_warns_of_kept_state_unless_it_resumes(small, name, case):
-    def train(optimizer):
-        model(batch(0)).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        if worker:
-            worker.tick()
-
-    with es.connect(small.endpoints) as cluster, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        model, _ = pair(cluster, name, optimizer=es.SGD() if case == "stateless" else ADAGRAD)
-        worker = cluster.job(name, 1).worker(0) if case in ("same worker", "new job", "joined again") else None
-        first = est.Optimizer(model, worker)
-        train(first)
-        if case in ("new job", "joined again"):
-            worker = cluster.job(name + "-tune" * (case == "new job"), 1).worker(0)
-        elif case == "new model":
-            model = est.convert(Net(), cluster, ADAGRAD, name=name, if_exists="resume")
-        second = est.Optimizer(model, worker)
-        if case == "loaded":
-            second.load_state_dict(first.state_dict())
-        train(second)
-        train(second)
-    said = [one for one in caught if "optimizer state" in str(one.message)]
-    assert len(said) == (case in ("new", "same worker", "new job"))
-
-
-def test_a_new_optimizer_after_a_restore_resumes_without_a_warning(binary, tmp_path):
-    with es.local(1, 1, durability="memory") as cluster, warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*optimizer state")
-        model, _ = pair(cluster, "restored")
-        first = est.Optimizer(model)
-        model(batch(0)).backward()
-        first.step()
-        cluster.checkpoint(f"file://{tmp_path}", "saved")
-        cluster.restore(f"file://{tmp_path}", "saved")
-        est.Optimizer(model).step()
-        with pytest.warns(UserWarning, match="optimizer state"):
-            est.Optimizer(model).step()
+def test_a_second_optimizer_continues_with_the_tables_state(small, name):
+    ours, plain = pair(small, name)
+    local, theirs = adagrad(ours), adagrad(plain)
+    for step in range(2):
+        for model, optimizer in ((ours, est.Optimizer(ours, local=local)), (plain, theirs)):
+            model(batch(step)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    assert_same(ours, plain)
 
 
 def test_the_state_restores_rates_and_the_local_optimizer(small, name):

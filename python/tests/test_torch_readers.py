@@ -140,8 +140,7 @@ def test_a_reader_pulls_its_layers_once_per_call_also_after_an_error(small, name
         reader.eval()(batch(0))
         with pytest.raises(IndexError):
             reader(batch(0) + ROWS)
-        # Older versions call no hook after an error.
-        for use in ("layer", "call") if torch.__version__ >= "2.1" else ("call",):
+        for use in ("layer", "call"):
             del calls[:]
             USES[use](reader, batch(1))
             assert calls == ["pull_many"] * 2

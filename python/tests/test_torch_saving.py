@@ -140,8 +140,15 @@ def test_only_the_saver_rolls_back_without_include_tables(cluster, name):
     saved = through_a_file([ours.state_dict(), optimizer.state_dict()])
     run(ours, optimizer, range(2))
     for rule in (None, ADAGRAD):
-        with pytest.warns(UserWarning, match="restored no rows.*include_tables"):
-            est.convert(Net(), cluster, rule, name=name, if_exists="resume").load_state_dict(saved[0])
+        other = est.convert(Net(), cluster, rule, name=name, if_exists="resume")
+        with pytest.raises(RuntimeError, match=r"restored no rows.*include_tables.*strict=False"):
+            other.load_state_dict(saved[0])
+        with pytest.warns(es.StateWarning, match="restored no rows"):
+            other.load_state_dict(saved[0], strict=False)
+        assert torch.equal(other.head.weight, plain.head.weight)
+        # The tables have this state's rows already.
+        other.load_state_dict(ours.state_dict())
+        assert_same(other, undisturbed(2))
     assert_same(ours, undisturbed(2))
     ours.load_state_dict(saved[0])
     assert_same(ours, plain)
@@ -202,7 +209,7 @@ def test_rows_of_another_namespace_load_without_include_tables(cluster, name):
     theirs = est.convert(undisturbed(2), cluster, ADAGRAD, name=name)
     with es.connect(cluster.endpoints, namespace=name) as client:
         ours, plain = pair(client, name)
-        with pytest.warns(UserWarning, match="restored no rows"):
+        with pytest.raises(RuntimeError, match="restored no rows"):
             est.convert(Net(), client, name=name).load_state_dict(theirs.state_dict())
         assert_same(ours, plain)
         ours.load_state_dict(theirs.state_dict())
@@ -218,8 +225,8 @@ def test_a_table_of_another_name_loads_or_says_what_differs(cluster, name, tmp_p
 
     theirs, ours = make("a"), make("b", es.SGD(lr=0.1, momentum=0.5))
     empty = theirs.state_dict()
-    theirs([1]).sum().backward()
-    ours([2]).sum().backward()
+    learn(theirs, theirs([1]).sum())
+    learn(ours, ours([2]).sum())
     with pytest.warns(UserWarning, match="initial values|optimizer state") as said:
         ours.load_state_dict(theirs.state_dict())
     assert len(said) == 2 and ours.table.size() == 1 and torch.equal(ours([1]), theirs([1]))
@@ -443,16 +450,14 @@ def test_a_plain_run_continues(cluster, name, kind):
     assert_same(ours, plain)
 
 
-def test_a_plain_state_loads_into_a_separate_local_optimizer(cluster, name):
+def test_a_plain_state_loads_into_the_local_optimizer_before_it_is_wrapped(cluster, name):
     ours, plain = pair(cluster, name)
-    theirs, local, tables = adagrad(plain), adagrad(ours), est.Optimizer(ours)
+    theirs, local = adagrad(plain), adagrad(ours)
     run(plain, theirs, range(3))
     ours.load_state_dict(plain.state_dict())
     local.load_state_dict(through_a_file(theirs.state_dict()))
     run(plain, theirs, [3])
-    ours(batch(3)).backward()
-    local.step()
-    tables.step()
+    run(ours, est.Optimizer(ours, local=local), [3])
     assert_same(ours, plain)
 
 

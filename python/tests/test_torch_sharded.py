@@ -169,7 +169,7 @@ def check_each_row_is_pushed_once(cluster):
 def check_clipping(cluster):
     def train(run):
         norms, parameters = [], list(run.model.parameters())
-        options = [{}] if torch.__version__ < "2" else [{}, {"foreach": True}]
+        options = [{}, {"foreach": True}]
         for order, option in itertools.product((2, 1, math.inf, 3, 0.5), options):
             run.backward()
             norms.append(clip_grad_norm_(parameters, 0.3, order, **option))
@@ -199,8 +199,7 @@ def check_an_overflow_in_one_share_skips_all(cluster):
         assert scales[-2] == 256
         return scales
 
-    if hasattr(torch.amp, "GradScaler"):
-        compare(cluster, train, atol=1e-6, job={})
+    compare(cluster, train, atol=1e-6, job={})
 
 
 def check_join(cluster):

@@ -143,8 +143,7 @@ class Run:
             self.kept.append(copy.deepcopy(self.model.state_dict()))
 
     def differentiate(self, weight, draw):
-        # PyTorch 1.13 skips a weight's hooks here.
-        if weight.requires_grad and (not self.hooks or hasattr(torch, "compile")):
+        if weight.requires_grad:
             return torch.autograd.grad(self.model(batch(draw.randrange(99))), weight)[0]
 
 
@@ -247,8 +246,7 @@ def test_what_was_set_up_before_convert_applies(small, name, has_graph):
         model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.Linear(DIM, 1))
         model.penalized, optimizer = [model[0].weight], adagrad(model)
         hook = model[0].weight.register_hook(lambda grad: grad * MASK)
-        if hasattr(torch.Tensor, "register_post_accumulate_grad_hook"):
-            model[0].weight.register_post_accumulate_grad_hook(lambda weight: seen.append(weight.grad.norm()))
+        model[0].weight.register_post_accumulate_grad_hook(lambda weight: seen.append(weight.grad.norm()))
         for step in range(6):
             if step == 2 and converts:
                 view = model[0].weight[:1] if has_graph else None

@@ -106,7 +106,6 @@ def torchrun(logs, restarts, *arguments):
     if restarts:
         launcher = ["-m", "torch.distributed.run", "--nproc_per_node=2", f"--max_restarts={restarts}"]
         launcher += ["--master_addr=127.0.0.1", f"--master_port={port}", "--monitor_interval=0.2", "--run_path"]
-        # PyTorch 1.13 on Python 3.11 cannot parse its own defaults for these options.
         arguments = [*launcher, "--redirects=1", "--tee=1", f"--log_dir={logs}", *arguments]
     else:
         shared = {**environments[0], "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2"}

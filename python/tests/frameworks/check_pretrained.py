@@ -48,7 +48,7 @@ def test_an_optimizer_of_all_layers_leaves_the_tables_to_their_rule(small, name,
     torch.testing.assert_close(weights, expected, rtol=0, atol=0)
 
 
-def test_a_later_trainer_warns_and_both_remedies_train_the_tables(small, name, tmp_path):
+def test_a_later_trainer_raises_and_both_remedies_train_the_tables(small, name, tmp_path):
     model = llama()
     first = finish(small, name, trainer_in(tmp_path, model, **SGD))
     plain = est.materialize(model)
@@ -56,7 +56,7 @@ def test_a_later_trainer_warns_and_both_remedies_train_the_tables(small, name, t
     second = finish(small, name, trainer_in(tmp_path, model, samples(12), **SGD), stage="second")
     assert not torch.equal(first[EMBEDDING], second[EMBEDDING])
     torch.testing.assert_close(second, plain.state_dict(), rtol=1e-4, atol=1e-5)
-    with pytest.warns(es.OptimizerWarning, match="embed_tokens'] belong to a run that has ended"):
+    with pytest.raises(RuntimeError, match=r"embed_tokens'].*their run has ended"):
         trainer_in(tmp_path, model, **SGD).train()
     model.model.embed_tokens.requires_grad_(False)
     trainer_in(tmp_path, model, **SGD).train()
@@ -174,7 +174,7 @@ def test_a_file_with_records_does_not_roll_back_the_table_of_its_run(small, name
     last = finish(small, name, trainer)[EMBEDDING]
     older = weights_in(tmp_path / "output" / "checkpoint-1")
     other = est.convert(llama(), small, rule, name=name, if_exists="resume")
-    with pytest.warns(es.StateWarning, match="restored no rows, because the tables may have other users"):
+    with pytest.raises(RuntimeError, match="restored no rows, because the tables may have other users"):
         other.load_state_dict(older)
     assert torch.equal(est.materialize(other).state_dict()[EMBEDDING], last)
     plain = llama()

@@ -174,7 +174,8 @@ def test_the_rate_finder_leaves_no_trace(cluster, tmp_path, size):
     assert_same(*models)
 
 
-def test_the_trainer_of_transformers_refuses_a_run(cluster, tmp_path):
+@pytest.mark.parametrize("has_own_optimizer", [False, True])
+def test_the_trainer_of_transformers_refuses_a_run(cluster, tmp_path, has_own_optimizer):
     import transformers
 
     class Model(Net):
@@ -184,8 +185,9 @@ def test_the_trainer_of_transformers_refuses_a_run(cluster, tmp_path):
     samples = [{"ids": ids, "labels": 0} for ids in batch(0)]
     arguments = transformers.TrainingArguments(tmp_path, max_steps=3, use_cpu=True, report_to=[], disable_tqdm=True)
     run = est.Run(cluster, "run", Model(), ADAGRAD, local=torch.optim.Adam, directory=tmp_path)
-    trainer = transformers.Trainer(run.model, arguments, None, samples, optimizers=(run.optimizer, None))
-    with pytest.raises(TypeError, match=r"run_trainer.*include_tables"), run:
+    optimizers = (None if has_own_optimizer else run.optimizer, None)
+    trainer = transformers.Trainer(run.model, arguments, None, samples, optimizers=optimizers)
+    with pytest.raises(RuntimeError, match="run_trainer"), run:
         trainer.train()
     assert [worker["clock"] for worker in cluster.job("run", 1).describe()["workers"]] == [0]
 

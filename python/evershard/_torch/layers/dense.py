@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import warnings
-from functools import partial
+from functools import cache, partial
 from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tuple
 
 import torch
@@ -31,7 +31,12 @@ from evershard._torch.layers.weight import TensorWeight
 __all__ = ["DenseParameters"]
 
 _DTYPES = {torch.float32: "float32", torch.float16: "float16", torch.bfloat16: "bfloat16"}
-_FROZEN = Handle(torch.empty(0, device="cpu"), requires_grad=False)
+
+
+@cache
+def _buffer_handle() -> Handle:
+    """Stands for all buffers. Creating it on import would install the wrappers that wait for the first handle."""
+    return Handle(torch.empty(0, device="cpu"), requires_grad=False)
 
 
 class _Place(NamedTuple):
@@ -286,10 +291,10 @@ class DenseParameters(Member):
         plans = [Request(self, h, t, None, self.lr, partial(self._load, n), operands=()) for n, (t, h) in enumerate(self.cluster_weights())]
         for name, tensor in self.shared_buffers.excess.items():
             keep = partial(self.shared_buffers.pulled_excess.__setitem__, name)
-            plans.append(Request(self, _FROZEN, tensor, None, None, keep))
+            plans.append(Request(self, _buffer_handle(), tensor, None, None, keep))
         for name, tensor in self.shared_buffers.tensors.items():
             load = partial(self.shared_buffers.load, name, self.worker, self.shared_buffers.version)
-            plans.append(Request(self, _FROZEN, tensor, None, None, load))
+            plans.append(Request(self, _buffer_handle(), tensor, None, None, load))
         return plans
 
     def _load(self, number: int, values: torch.Tensor) -> None:

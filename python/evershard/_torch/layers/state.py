@@ -242,7 +242,8 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
                     return
             elif not has_rows:
                 warnings.warn(
-                    f"load_state_dict() restored no rows, because the state only names the tables: {remedy_for(module)}",
+                    f"load_state_dict() restored no rows, because the state only names the tables: "
+                    f"{remedy_for(module)}",
                     StateWarning,
                     stacklevel=1,
                 )
