@@ -529,8 +529,8 @@ class Optimizer(torch.optim.Optimizer):
         if step is not None and step == self.last_job_step:
             raise RuntimeError(
                 "a synchronous job applies one update per tick: call worker.tick() after step(). In a Run, call step() "
-                "at most once per batch of run.batches(), and with commit='manual', call run.commit() after each step(). "
-                "For a trainer of transformers or Lightning, use evershard.torch.run_trainer() in place of the Run"
+                "at most once per batch of run.batches(), and with commit='manual', call run.commit() after each "
+                "step(). For a trainer of transformers or Lightning, use evershard.torch.run_trainer()"
             )
         self._warn_of_missed_group()
         if self._checks is not None:
