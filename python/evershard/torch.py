@@ -19,6 +19,7 @@ from evershard._run.ranks.launch import init_process_group
 from evershard._run.reading import load
 from evershard._run.run import Run
 from evershard._run.start.starting import Start
+from evershard._frameworks import wrappers
 from evershard._frameworks.choosing import run_trainer
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
 from evershard._torch.data import PartitionDataset, pipeline
@@ -58,6 +59,7 @@ _REMOVED = {
 }
 
 patches.install()
+wrappers.install()
 Start.make_observers = observers_of
 
 

@@ -31,15 +31,6 @@ RUN_FOLDERS = ["stored", "ranks", "loaders", "loop", "values", "weights", "start
 UNPORTABLE = ("_torch/compat/", "_launch/heap.py", "_launch/open_files.py", "_run/values/variables.py")
 UNPORTABLE += ("_frameworks/lightning/private.py", "_frameworks/transformers/private.py")
 UNPORTABLE += ("_frameworks/transformers/tested_code.py",)
-#: The files that still break the order. Do not add to this list.
-UNORDERED = (
-    "_diagnostics/mistakes.py",
-    "_frameworks/pipelines.py",
-    "_run/loop/other_optimizers.py",
-    "_run/weights/weights.py",
-    "_torch/model/conversion.py",
-    "_torch/optim/optimizer.py",
-)
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
 CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_set_optimizer", "_settled", "_source", "_unsettled"}
@@ -210,7 +201,6 @@ def test_a_layer_uses_only_the_interfaces_of_earlier_layers():
     found = [
         f"{path}: {intrusion}"
         for path, tree in trees().items()
-        if path not in UNORDERED
         for intrusion in layer_intrusions(part_of(path), tree, path.startswith(UNPORTABLE))
     ]
     assert found == []
@@ -220,9 +210,15 @@ def test_a_folder_of_the_run_imports_only_earlier_ones():
     def place(path):
         return RUN_FOLDERS.index(path.split("/")[1] if path.count("/") > 1 else "run")
 
-    own = {path: tree for path, tree in trees().items() if path.startswith("_run/") and path not in UNORDERED}
+    own = {path: tree for path, tree in trees().items() if path.startswith("_run/")}
     used = [(path, f"{at}/{name}") for path, tree in own.items() for at, name in imports(tree) if at.startswith("_run")]
     assert used and [(path, other) for path, other in used if place(other) > place(path)] == []
+
+
+@pytest.mark.parametrize("core", ["client", "optim", "_local_state", "_run"])
+@pytest.mark.parametrize("outer", ["_diagnostics.stalls", "_launch.heap", "_frameworks.kept", "_tools.check"])
+def test_an_import_of_outer_code_by_the_core_is_found(core, outer):
+    assert list(layer_intrusions(core, ast.parse(f"def late():\n    import evershard.{outer}")))
 
 
 @pytest.mark.parametrize(

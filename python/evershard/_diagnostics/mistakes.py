@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from evershard._local_state.objects import is_transparent
 from evershard._step.hooks import Hook, Slot
 from evershard._torch.grad import Member, Remote
 from evershard._torch.layers import find_members, restarts
-from evershard._torch.optim import schedulers
-from evershard._torch.optim.optimizer import Optimizer, current_optimizers
+from evershard._torch.optim import Optimizer, current_optimizers, schedulers
 from evershard.errors import LoopWarning
 from evershard.job import Worker, step_of
 
@@ -71,7 +71,7 @@ class Checks(Hook):
         for optimizer, found in self._schedulers.items():
             for scheduler in found:
                 kind = type(scheduler).__name__
-                saved = [count for name, count in optimizer._history["schedulers"] if name == kind]
+                saved = [count for name, count in optimizer.step_history["schedulers"] if name == kind]
                 if saved and min(saved) > 0 and getattr(scheduler, "last_epoch", None) == 0:
                     raise RuntimeError(
                         f"the {kind} had taken {min(saved)} steps before job {self._job!r} restarted, and now starts "
@@ -134,22 +134,22 @@ class Checks(Hook):
 
     def on_leave(self, has_left: bool) -> None:
         for optimizer in self._optimizers:
-            if optimizer._checks is self:
-                optimizer._checks = None
+            if optimizer.loop_checks is self:
+                optimizer.loop_checks = None
 
     def _find_optimizers(self) -> None:
         found = [*(member.table_optimizer for member in self._members), *self._step.holders]
         self._optimizers = current_optimizers(found)
         for optimizer in self._optimizers:
-            optimizer._checks = self
+            optimizer.loop_checks = self
 
     def _check_objects(self) -> None:
         """An object of the program's own class may hold anything, and then nothing is known to be missing."""
         if not all(map(is_transparent, self._objects)):
             return
         given = {id(one) for one in self._objects}
-        for optimizer in (one for one in self._optimizers if one._history["steps"]):
-            local, missing = optimizer._local, []
+        for optimizer in (one for one in self._optimizers if one.step_history["steps"]):
+            local, missing = optimizer.local_optimizer, []
             trained = [] if local is None else [one for group in local.param_groups for one in group["params"]]
             if any(one.requires_grad and one not in self.parameters for one in trained):
                 missing.append("the model's local parameters")
@@ -169,15 +169,6 @@ class Checks(Hook):
         if message not in self._warned:
             self._warned.add(message)
             warnings.warn(message, LoopWarning, stacklevel=2)
-
-
-def is_transparent(one: Any) -> bool:
-    """Whether its state is known to have no more than its own parameters and settings."""
-    if isinstance(one, nn.Module):
-        kind = type(one)
-        is_plain = kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state
-        return is_plain or kind.__module__.startswith(("torch", "evershard"))
-    return hasattr(one, "last_epoch") or type(one).__module__.startswith(("torch", "evershard"))
 
 
 def _is_new(member: Member) -> bool:

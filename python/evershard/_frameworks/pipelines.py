@@ -13,8 +13,7 @@ from torch import nn
 
 from evershard._torch.compat.preview import NoPreview, is_inert, preview
 from evershard._torch.compat.private import tree_unflatten
-from evershard._torch.data.batches import warn_of_refusal
-from evershard._torch.data.pipelining import Settings, Steps
+from evershard._torch.data import Settings, Steps, warn_of_refusal
 
 
 def pipeline_trainer(

@@ -278,6 +278,15 @@ class Objects:
         return {tensor.data_ptr() for tensor in dense}
 
 
+def is_transparent(one: Any) -> bool:
+    """Whether its state is known to have no more than its own parameters and settings."""
+    if isinstance(one, nn.Module):
+        kind = type(one)
+        is_plain = kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state
+        return is_plain or kind.__module__.startswith(("torch", "evershard"))
+    return hasattr(one, "last_epoch") or type(one).__module__.startswith(("torch", "evershard"))
+
+
 def _unwrapped(one: Any) -> Any:
     """Wrappers change the keys of a state, and may differ between runs."""
     if isinstance(one, DistributedDataParallel):

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from evershard._diagnostics import mistakes
+from evershard._local_state.objects import is_transparent
 from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
 from evershard._torch.optim import Optimizer, schedulers
@@ -113,7 +113,7 @@ class OtherOptimizers:
         has_state = any(optimizer.state.values()) or schedulers.of(optimizer)
         # The script may save it in an object of its own.
         is_elsewhere = any(isinstance(one, dict) and "param_groups" in one for one in self._values.values())
-        if has_state and not is_elsewhere and all(map(mistakes.is_transparent, self._objects)):
+        if has_state and not is_elsewhere and all(map(is_transparent, self._objects)):
             warnings.warn(
                 f"the script steps a {kind} that run {self._name!r} does not keep, so a restart would lose its state: "
                 "create it before the first loop, and pass it and any module outside the model to run.keep()",

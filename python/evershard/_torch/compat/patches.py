@@ -74,6 +74,8 @@ class FirstUse:
 #: The process creates its first optimizer of any kind, or its first weight on a cluster.
 first_optimizer = FirstUse()
 first_weight = FirstUse()
+#: The installers of _frameworks/wrappers.py, for `wrap_frameworks`.
+of_frameworks: list[Callable[[], None]] = []
 
 _DDP = ("torch.nn.parallel", "DistributedDataParallel")
 _SCHEDULERS = "torch.optim.lr_scheduler"
@@ -124,7 +126,7 @@ PATCHES = {
     # Installed by a job that keeps a local state.
     "save collisions": Patch(*_COLLISIONS, "_save_to_state_dict", is_optional=True),
     "load collisions": Patch(*_COLLISIONS, "_load_from_state_dict", is_optional=True),
-    # Installed by an optimizer with named groups.
+    # Installed by a conversion, or an optimizer with named groups.
     "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR),
     "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR),
     # Installed in torchrun, by ``--rdzv-backend evershard``.
@@ -134,6 +136,12 @@ PATCHES = {
 }
 installed: set[str] = set()
 _kernels = torch.library.Library("aten", "IMPL")
+
+
+def wrap_frameworks() -> None:
+    """Wraps the libraries that the script has imported so far, such as transformers and Lightning."""
+    for install in of_frameworks:
+        install()
 
 
 def wrap(name: str, wrapper: Callable[..., Any]) -> None:

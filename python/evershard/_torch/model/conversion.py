@@ -17,8 +17,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._frameworks.transformers import hugging_face
-from evershard._torch.compat import private
+from evershard._torch.compat import patches, private
 from evershard._torch.grad import MAX_PULL_BYTES, Handle, local_layers, local_optimizers
 from evershard._torch.layers import (
     CollectionLookahead,
@@ -46,7 +45,6 @@ from evershard.tensor import table_dtype_name
 _converted: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
 
 plain_models.install()
-hugging_face.install()
 
 
 class Caller(NamedTuple):
@@ -260,7 +258,7 @@ def move(
     `is_shared`, the caller means to read the tables of another model. `initializer` is for weights on the meta device.
     """
     check_consistency(*terms)
-    hugging_face.watch()
+    patches.wrap_frameworks()
     dtype = table_dtype_name(table_dtype)
     paths = {
         module: plain_path(model, path)

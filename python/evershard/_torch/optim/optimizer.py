@@ -16,9 +16,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._frameworks.lightning import rate_monitor
 from evershard._step.rates import Rate
-from evershard._torch.compat import private
+from evershard._torch.compat import patches, private
 from evershard._torch.compat.private import eager
 from evershard._torch.grad import (
     GradientSource,
@@ -190,8 +189,8 @@ class Optimizer(torch.optim.Optimizer):
         #: In a run: how many of them found no unapplied gradient to add to.
         self.first_passes = 0
         #: For mistakes.py: its checks, and what `resume` keeps for them.
-        self._checks: Any = None
-        self._history: dict[str, Any] = {"steps": 0, "schedulers": []}
+        self.loop_checks: Any = None
+        self.step_history: dict[str, Any] = {"steps": 0, "schedulers": []}
         self._local_rates = _rates_of(local)
         #: Changes with each push, so that a loaded state shows whether the tables have moved on.
         earlier = self.table_members[0].table_optimizer
@@ -323,8 +322,8 @@ class Optimizer(torch.optim.Optimizer):
                 keeps_zeros = any(one.name == "set_to_none" or one.kind is one.VAR_KEYWORD for one in names)
                 self._local.zero_grad(**({"set_to_none": False} if keeps_zeros else {}))
         self.has_unpushed_gradients = False
-        if self._checks is not None:
-            self._checks.after_zero_grad(self)
+        if self.loop_checks is not None:
+            self.loop_checks.after_zero_grad(self)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds local parameters to the `local` optimizer, or raises ``ValueError`` without one."""
@@ -375,7 +374,7 @@ class Optimizer(torch.optim.Optimizer):
             if any("initial_lr" in one for one in local.param_groups):
                 group.initial_rate = group.get("lr")
             if "name" in (*keys, *differing):
-                rate_monitor.watch()
+                patches.wrap_frameworks()
 
     def _warn_of_missed_group(self) -> None:
         groups: Any = self.param_groups
@@ -442,8 +441,8 @@ class Optimizer(torch.optim.Optimizer):
     def before_table_gradients(self) -> None:
         self.has_unpushed_gradients = True
         self.table_passes += 1
-        if self._checks is not None:
-            self._checks.before_pass(self)
+        if self.loop_checks is not None:
+            self.loop_checks.before_pass(self)
 
     def add_table_gradient(self, source: GradientSource, ids: np.ndarray | None, rows: Any, counts: Counts) -> None:
         weight = self._by_name[source.table.name]
@@ -533,8 +532,8 @@ class Optimizer(torch.optim.Optimizer):
                 "step(). For a trainer of transformers or Lightning, use evershard.torch.run_trainer()"
             )
         self._warn_of_missed_group()
-        if self._checks is not None:
-            self._checks.before_push(self, worker)
+        if self.loop_checks is not None:
+            self.loop_checks.before_push(self, worker)
         if self._local is not None and _rates_of(self._local) != self._local_rates:
             self._warn_of_local_scheduler(self._local)
         for checkpoints in {one.table_checkpoints for one in self.table_members if one.table_checkpoints}:
@@ -569,8 +568,8 @@ class Optimizer(torch.optim.Optimizer):
                 handle.steps = (step_of(worker).open_clock if follows_clock else handle.steps) + 1
         for member in self.table_members:
             member.after_table_push(worker)
-        if self._checks is not None:
-            self._history["steps"] += 1
+        if self.loop_checks is not None:
+            self.step_history["steps"] += 1
 
     def _accept_assigned_zeros(self) -> None:
         """They count as in PyTorch, except in a step of only zeros, by which libraries create optimizer state."""

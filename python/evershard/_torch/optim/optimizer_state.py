@@ -41,7 +41,7 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
         counts = [(type(one).__name__, getattr(one, "last_epoch", 0)) for one in optimizer.attached_schedulers()]
         if optimizer._local is not None:
             _add_local(saved, optimizer, len(keys))
-        return {**saved, "history": {**optimizer._history, "schedulers": sorted(set(counts))}}
+        return {**saved, "history": {**optimizer.step_history, "schedulers": sorted(set(counts))}}
     names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
     for key, handle in zip(keys, _handles(optimizer)):
         record = {"stamp": optimizer.push_stamp, "checkpoint": None}
@@ -85,7 +85,7 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
     for handle, loaded in by_handle.items():
         handle.steps = int(loaded.get("step", 0))
     if state.local_only.get():
-        optimizer._history = saved.get("history", optimizer._history)
+        optimizer.step_history = saved.get("history", optimizer.step_history)
         return
 
     def import_all(_: bool) -> None:
