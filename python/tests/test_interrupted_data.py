@@ -91,6 +91,16 @@ def count_shards(cluster):
     return len(cluster.routing()["shards"])
 
 
+def restore_again(cluster, directory, **options):
+    """The new meta leader refuses a restore until it has aborted the interrupted one."""
+
+    def restores():
+        with contextlib.suppress(es.Unavailable):
+            return cluster.restore((directory / "checkpoints").as_uri(), "early", **options)
+
+    assert eventually(restores, 60)
+
+
 def unpack(case, directory):
     # A minimal Debian has no xz program.
     archive = lzma.decompress((FIXTURES / f"{case}.tar.xz").read_bytes())
@@ -120,7 +130,7 @@ def test_a_committed_restore_ends(opened):
 def test_an_uncommitted_restore_changes_nothing_and_can_be_repeated(opened, tmp_path):
     assert_continues(opened, range(STEPS), STEPS)
     assert count_shards(opened) == SHARDS
-    opened.restore((tmp_path / "checkpoints").as_uri(), "early", shards=SHARDS - 1)
+    restore_again(opened, tmp_path, shards=SHARDS - 1)
     assert count_shards(opened) == SHARDS - 1
     assert_continues(opened, range(CHECKPOINT_STEPS), CHECKPOINT_STEPS)
 
@@ -129,7 +139,7 @@ def test_an_uncommitted_restore_changes_nothing_and_can_be_repeated(opened, tmp_
 @pytest.mark.parametrize("case", ["tables-8-filled"])
 def test_an_uncommitted_table_restore_changes_nothing_and_can_be_repeated(opened, tmp_path):
     assert_continues(opened, range(STEPS), STEPS)
-    opened.restore((tmp_path / "checkpoints").as_uri(), "early", tables=["items"])
+    restore_again(opened, tmp_path, tables=["items"])
     assert_continues(opened, range(CHECKPOINT_STEPS), STEPS + 2)
 
 
