@@ -117,11 +117,14 @@ def test_a_program_that_ends_while_its_step_waits_ends(small, name):
 import faulthandler, sys, threading, torch, evershard as es, evershard.torch as est
 cluster = es.connect(sys.argv[1])
 module, job = est.Embedding(table=cluster.table(sys.argv[2])), cluster.job(sys.argv[2], 2)
-module.worker, other = job.worker(0), job.worker(1)
+optimizer = est.Optimizer(module, job.worker(0))
+other = job.worker(1)
 threading.Thread(target=lambda: [other.tick() for _ in range(2)]).start()
 loop = iter(est.pipeline(module, [torch.tensor([0])] * 9, staleness=1))
 for step in range(4):
     module(next(loop)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
     if step < 3:
         module.worker.tick()
 faulthandler.dump_traceback_later(30, exit=True)

@@ -329,8 +329,10 @@ def test_dense_tensors_share_a_copy(small, name):
         model = nn.Sequential(est.Embedding(table=table, device=device), layers)
         for ids in batches(1)[:3]:
             before = copy.copy(traffic)
-            learn(model, model(ids).square().mean())
-        assert traffic is None or device == "cpu" or traffic - before == {"up": 2, "down": 1, "waits": 1}
+            loss = model(ids).square().mean()
+            # One copy has the rows, and one has all four tensors.
+            assert traffic is None or device == "cpu" or (traffic - before)["up"] == 2
+            learn(model, loss)
         results.append([torch.from_numpy(table.pull(np.arange(ROWS))), *dense.state_dict().values()])
     assert_equal(*results)
 

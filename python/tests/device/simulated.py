@@ -27,7 +27,6 @@ import weakref
 import torch
 import torch.distributed as dist
 from torch.utils import _device, backend_registration
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten
 from torch.utils.data._utils import pin_memory as pinning
 
@@ -353,18 +352,6 @@ def _empty(*size, pin_memory=False, **options):
     return _pinned(tensor) if pin_memory else tensor
 
 
-class _NoHostUnscaling(TorchDispatchMode):
-    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
-        if operator.overloadpacket is _aten._amp_foreach_non_finite_check_and_unscale_ and args[1].is_cpu:
-            raise NotImplementedError(f"{operator} has no kernel for the CPU")
-        return operator(*args, **kwargs or {})
-
-
-def _unscale(scaler, *args, unscale=torch.amp.GradScaler._unscale_grads_):
-    with _NoHostUnscaling() if scaler._device == NAME else contextlib.nullcontext():
-        return unscale(scaler, *args)
-
-
 def _moved_storage(storage, device=None):
     """``deepcopy`` and ``torch.load`` would need an allocator of the device."""
     whole = _aten.empty([0], dtype=torch.uint8, device=storage.device).set_(storage)
@@ -374,7 +361,7 @@ def _moved_storage(storage, device=None):
 # The default device applies to the functions that PyTorch has listed once.
 _device._device_constructors()
 _plain_empty, torch.empty = torch.empty, _empty
-pinning.pin_memory, torch.amp.GradScaler._unscale_grads_ = _pin_batch, _unscale
+pinning.pin_memory = _pin_batch
 torch.UntypedStorage.clone = _moved_storage
 torch.serialization.register_package(
     0, lambda storage: None, lambda storage, place: _moved_storage(storage, DEVICE) if NAME in place else None
