@@ -198,5 +198,5 @@ def loads_an_old_checkpoint_beside_the_run(script, is_direct):
     if is_direct:
         script.expect_warning("StateWarning: load_state_dict() restored no rows")
     state = safetensors.torch.load_file(folder / "model.safetensors") if is_direct else older.state_dict()
-    other.load_state_dict(state)
+    other.load_state_dict(state, strict=not is_direct)  # A strict load refuses to skip the file's rows.
     script.expect("rows", rows_of(est.materialize(other)), rows_of(last if is_direct else older))
