@@ -176,6 +176,8 @@ def test_a_file_with_records_does_not_roll_back_the_table_of_its_run(small, name
     other = est.convert(llama(), small, rule, name=name, if_exists="resume")
     with pytest.raises(RuntimeError, match="restored no rows, because the tables may have other users"):
         other.load_state_dict(older)
+    with pytest.warns(es.StateWarning, match="restored no rows"):
+        other.load_state_dict(older, strict=False)
     assert torch.equal(est.materialize(other).state_dict()[EMBEDDING], last)
     plain = llama()
     plain.load_state_dict(older)
