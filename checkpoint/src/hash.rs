@@ -1,5 +1,8 @@
 //! What a file of a checkpoint is named by: the first 16 bytes of BLAKE3 of its bytes, and beside them a crc32.
 //!
+//! From cluster version 15 on, the first half of a name is random. A delayed deletion of an earlier file then cannot hit a
+//! new one with the same content.
+//!
 //! Invariant: a hash has one spelling, 32 lower-case hexadecimal digits.
 
 use std::fmt;
@@ -45,6 +48,20 @@ impl FileHash {
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self::of_digest(&blake3::hash(bytes))
+    }
+
+    /// A name for the same content that no other file has had.
+    #[must_use]
+    pub fn made_unique(mut self) -> Self {
+        let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+        self.0[..BYTES / 2].copy_from_slice(&(high ^ low).to_le_bytes());
+        self
+    }
+
+    /// Whether a file of this name may have content with the hash `found`.
+    #[must_use]
+    pub fn fits(self, found: FileHash) -> bool {
+        self.0[BYTES / 2..] == found.0[BYTES / 2..]
     }
 
     fn of_digest(digest: &blake3::Hash) -> Self {

@@ -203,6 +203,7 @@ impl Newest {
     /// Leaves a checkpoint out from now on.
     pub fn skip(&mut self, name: &CheckpointName) {
         self.known.entry(name.clone()).and_modify(|known| known.is_skipped = true);
+        self.polled.take_if(|(polled, _)| polled.name == *name);
     }
 
     /// When a checkpoint's manifest was stored, in milliseconds since 1970 on the store's clock.

@@ -82,6 +82,15 @@ impl HistoryPoint {
     }
 }
 
+/// The groups of one cluster have their numbers in one block of this size.
+pub const GROUP_BLOCK: u64 = 10_000_000;
+
+/// Names a cluster, given the groups of its shards. The setting `cluster_id` can give two clusters one id, but each draws a
+/// random block of group numbers when it is formed.
+pub fn origin(cluster_id: &str, groups: impl Iterator<Item = u64>) -> String {
+    format!("{cluster_id}/{}", groups.min().unwrap_or(0) / GROUP_BLOCK)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -6,7 +6,10 @@
 /// The lowest version that a node serves: the newest of the previous release.
 pub const CLUSTER_VERSION_MIN: u32 = 14;
 /// The highest version that this build knows.
-pub const CLUSTER_VERSION_MAX: u32 = 14;
+pub const CLUSTER_VERSION_MAX: u32 = CLUSTER_VERSION_SAFE_DEFAULTS;
+/// The cluster version that adds unique names for checkpoint files, lines of descent, guarded tables, saturating 16-bit
+/// weights and the checksums of sessions.
+pub const CLUSTER_VERSION_SAFE_DEFAULTS: u32 = 15;
 
 /// The cluster version that adds admission, eviction and dense tensors.
 pub const CLUSTER_VERSION_ROW_RULES: u32 = 1;

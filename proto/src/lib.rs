@@ -21,6 +21,7 @@ pub mod namespace;
 pub mod persistent;
 pub mod precision;
 pub mod push_body;
+mod retention;
 pub mod role;
 pub mod run;
 pub mod shard_command;

@@ -44,6 +44,8 @@ pub const KIND_PREPARED: u8 = 13;
 pub const KIND_AGE: u8 = 14;
 /// Changes the arithmetic of updates. From cluster version 10 on.
 pub const KIND_LONG_RUN: u8 = 15;
+/// Changes the arithmetic again. From cluster version 15 on.
+pub const KIND_SATURATING: u8 = 16;
 /// The version of all kinds of entries.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -138,6 +140,8 @@ pub enum ShardCommand {
     RelativeClocks,
     /// From here on, update counts never saturate, long sums round stochastically, and subnormal moments become 0.
     LongRun,
+    /// As [`Self::LongRun`]. Also, 16-bit weights saturate, and each session records the checksum of its last push.
+    Saturating,
     /// Announces a table whose rows record when they were written, or continues the time of restored tables.
     Age(v1::age_entry::Change),
     /// Freezes or thaws a shard that is being split, or fills one of its halves.
@@ -239,6 +243,7 @@ impl ShardCommand {
             ShardCommand::Seal => bytes[0] = KIND_SEAL,
             ShardCommand::RelativeClocks => bytes[0] = KIND_RELATIVE_CLOCKS,
             ShardCommand::LongRun => bytes[0] = KIND_LONG_RUN,
+            ShardCommand::Saturating => bytes[0] = KIND_SATURATING,
             ShardCommand::Split(step) => {
                 bytes[0] = KIND_SPLIT;
                 step.encode(&mut bytes);
@@ -293,7 +298,7 @@ impl ShardCommand {
             KIND_CUT => matches!(version, SHARD_COMMAND_VERSION | CUT_VERSION_RECORDED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_LONG_RUN).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_SATURATING).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -381,7 +386,10 @@ impl ShardCommand {
             KIND_SEAL if body.is_empty() => Ok(ShardCommand::Seal),
             KIND_RELATIVE_CLOCKS if body.is_empty() => Ok(ShardCommand::RelativeClocks),
             KIND_LONG_RUN if body.is_empty() => Ok(ShardCommand::LongRun),
-            KIND_SEAL | KIND_RELATIVE_CLOCKS | KIND_LONG_RUN => Err(malformed("unexpected body")),
+            KIND_SATURATING if body.is_empty() => Ok(ShardCommand::Saturating),
+            KIND_SEAL | KIND_RELATIVE_CLOCKS | KIND_LONG_RUN | KIND_SATURATING => {
+                Err(malformed("unexpected body"))
+            }
             KIND_SCRUB => {
                 Ok(ShardCommand::Scrub { scrub_id: word(0).ok_or_else(|| malformed("cut short"))? })
             }
@@ -470,6 +478,7 @@ mod tests {
             ShardCommand::Seal,
             ShardCommand::RelativeClocks,
             ShardCommand::LongRun,
+            ShardCommand::Saturating,
             ShardCommand::Age(v1::age_entry::Change::Order(3)),
             ShardCommand::Evict {
                 table: u32::MAX,

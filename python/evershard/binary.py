@@ -67,7 +67,11 @@ def _candidates() -> Iterator[str]:
             if file.name == "evershard" and os.access(file.locate(), os.X_OK):
                 yield os.path.realpath(file.locate())
     yield from filter(_is_executable, (os.path.join(folder, "evershard") for folder in os.get_exec_path()))
-    yield from filter(_is_executable, (str(start / "bin" / "evershard") for start in _checkouts()))
+    # The checkout whose .venv runs this. Another account could write to the folders around any other environment.
+    prefix = pathlib.Path(sys.prefix)
+    built = prefix.parent / "bin" / "evershard"
+    if _is_executable(str(built)) and built.stat().st_uid == prefix.stat().st_uid:
+        yield str(built)
 
 
 def _is_executable(path: str) -> bool:
@@ -81,9 +85,3 @@ def _is_placeholder(path: str) -> bool:
     except OSError:
         # A binary can be executable without being readable.
         return False
-
-
-def _checkouts() -> list[pathlib.Path]:
-    """Folders that may be a checkout: around the working directory, and the one whose .venv runs this."""
-    here = pathlib.Path.cwd()
-    return [here, *here.parents, pathlib.Path(sys.prefix).parent]

@@ -22,6 +22,7 @@ from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 import numpy as np
 
 from evershard import _evershard, _seat, ctl
+from evershard._async_pushes import AsyncPushes
 from evershard._sandbox import sandbox
 from evershard.arrays import CountedIds, as_ids
 from evershard._step import restores
@@ -104,6 +105,7 @@ class Cluster:
         self._catalog = Catalog()
         self._deferred = Backlog()
         self._native: Optional[_evershard.Connection] = None
+        self._async_pushes: Optional[AsyncPushes] = None
         self._pid = os.getpid()
         # A signal handler that comes while it connects may use the cluster itself.
         self._lock = threading.RLock()
@@ -302,10 +304,11 @@ class Cluster:
     def push_many_async(self, items: Sequence[tuple], *, lr: Optional[float] = None) -> "_evershard.PendingPush":
         """As :meth:`push_many`, but returns at once with a handle; its ``wait()`` returns or raises.
 
-        Pushes apply in the order sent. Drop no handle without ``wait()``: it tells whether the push was applied.
+        Pushes apply in the order sent. If you drop a handle without ``wait()``, a later asynchronous push or
+        :meth:`close` raises its error. Otherwise the exit waits for it, and an error makes the exit status 1.
         """
         native = self._connection()
-        return native.push_begin(self._groups(native, items, lr))
+        return self._push_async(native, self._groups(native, items, lr))
 
     # --- jobs -------------------------------------------------------------------------------------------------------
 
@@ -315,7 +318,7 @@ class Cluster:
         workers: int,
         staleness: Optional[int] = 0,
         *,
-        on_dead_worker: str = "continue",
+        on_dead_worker: Optional[str] = None,
         lease: float = 10.0,
         aggregate: Optional[str] = None,
         sums: str = "f32",
@@ -328,6 +331,7 @@ class Cluster:
             staleness: how many steps the fastest worker may lead the slowest, or None for any number. With 0 (BSP),
                 the gradients of a step are summed in the order of the ranks, and applied once when it ends.
             on_dead_worker: whether the others ``"continue"``, ``"wait"`` for a replacement, or ``"abort"`` the job.
+                By default an existing job keeps its policy. A new one waits under BSP, and continues otherwise.
             lease: the seconds of silence after which a worker is dead. A background thread renews it.
             aggregate: under BSP, ``"sum"`` (the default) applies the sum of the gradients, ``"mean"`` divides it by the
                 number of workers, including those with an empty batch, and ``"apart"`` applies each push on arrival.
@@ -530,9 +534,15 @@ class Cluster:
     # --- life -------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Ends the session and the connections. Waits only for a pipeline's pushes: ``wait()`` for asynchronous pushes first."""
+        """Waits for all pushes, and ends the session and the connections.
+
+        Raises:
+            EvershardError: an asynchronous push has failed, and no ``wait()`` has raised that.
+        """
         try:
             if self._pid == os.getpid():
+                if self._async_pushes is not None:
+                    self._async_pushes.settle()
                 self._deferred.settle()
                 # A failing cluster may be the cause of an exception.
                 if isinstance(sys.exc_info()[1], (type(None), SystemExit)):
@@ -556,9 +566,6 @@ class Cluster:
 
     def __reduce__(self) -> Any:
         options = dict(self._options)
-        if self.namespace == "default":
-            # Releases without namespaces can then load it.
-            del options["namespace"]
         if multiprocessing.context.get_spawning_popen() is None:
             # A model saved with `torch.save` must not contain the token.
             options.pop("token", None)
@@ -595,6 +602,7 @@ class Cluster:
             # A forked child: the parent's threads are gone, and its lock may have been held.
             self._lock, self._native, self._pid = threading.RLock(), None, pid
             self._deferred = Backlog()
+            self._async_pushes = None
         native = self._native
         if native is None:
             with self._lock:
@@ -604,6 +612,12 @@ class Cluster:
                     _seat.fence(native, self.namespace)
                     self._native = native
         return native
+
+    def _push_async(self, native: _evershard.Connection, groups: list) -> _evershard.PendingPush:
+        with self._lock:
+            if self._async_pushes is None:
+                self._async_pushes = AsyncPushes(native)
+        return self._async_pushes.begin(groups)
 
     def _groups(self, native: _evershard.Connection, items: Sequence[tuple], lr: Optional[float], in_job: bool = False) -> list:
         """Pushes as the native module takes them: one for each learning rate, each table once in it."""

@@ -62,7 +62,7 @@ class Job:
         name: str,
         workers: int,
         staleness: Optional[int],
-        on_dead_worker: str,
+        on_dead_worker: Optional[str],
         lease: float,
         aggregate: Optional[str] = None,
         checkpoints: Optional[CheckpointEvery] = None,
@@ -171,7 +171,7 @@ class Worker:
         #: Its fencing epoch: of two that claim the rank, the higher one has it.
         self.epoch: int = handle.epoch
         rates = Rates(functools.partial(_write_rates, job, self.rank, self.epoch))
-        self._step = Step(handle, steps_in_flight, job._sums_steps, job._aggregate == "mean", job._on_dead_worker, rates)
+        self._step = Step(handle, steps_in_flight, job._sums_steps, job._aggregate == "mean", handle.on_dead_worker, rates)
         # The queue's thread does not know the worker, so that forgetting the worker ends it.
         weakref.finalize(self, _stop, weakref.ref(self._step.queue)).atexit = False
 

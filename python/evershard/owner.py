@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from evershard._evershard import Connection
+from evershard._evershard import Connection, PendingPush
 from evershard._step.queue import Backlog
 from evershard.catalog import Catalog
 from evershard.definitions import Optimizer
@@ -30,6 +30,8 @@ class Owner(Protocol):
     def _set_optimizer(self, table: Any, optimizer: Optimizer) -> None: ...
 
     def _set_rules(self, table: Any, admission: Any, eviction: Any) -> None: ...
+
+    def _push_async(self, native: Connection, groups: list[Any]) -> PendingPush: ...
 
     def _groups(
         self, native: Connection, items: Sequence[tuple[Any, ...]], lr: float | None, in_job: bool = False

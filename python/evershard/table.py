@@ -152,7 +152,7 @@ class Table:
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
         self.cluster._catalog.check_push_outside_job(self, lr)
-        return native.push_begin([([(self._encoded(native, encoding), array, rows)], lr)])
+        return self.cluster._push_async(native, [([(self._encoded(native, encoding), array, rows)], lr)])
 
     def push_pull(self, ids: Any, grads: Any, *, lr: Optional[float] = None, updated: bool = False) -> np.ndarray:
         """Pushes gradients and reads the same rows, in one call.
@@ -359,7 +359,7 @@ class Table:
             progress = sys.stderr is not None and sys.stderr.isatty()
         # The import must not overtake a pipeline's last step.
         self.cluster._deferred.settle()
-        report = dict(ctl.run(self.cluster, "table", "import", *flags, "--", *paths, progress=progress))
+        report = dict(ctl.run(self.cluster, "table", "import", "--yes", *flags, "--", *paths, progress=progress))
         for note in report["notes"]:
             logging.getLogger("evershard").info("import into table %r: %s", self.name, note)
         return report

@@ -188,7 +188,7 @@ class Tensor:
         """As :meth:`push`, but returns at once with a handle whose ``wait()`` returns or raises."""
         native = self.cluster._connection()
         self.cluster._catalog.check_push_outside_job(self, lr)
-        return native.push_begin([([self._item(native, grad, start, stop, encoding)], lr)])
+        return self.cluster._push_async(native, [([self._item(native, grad, start, stop, encoding)], lr)])
 
     def assign(self, values: Any, *, start: int = 0, stop: Optional[int] = None) -> None:
         """Sets the tensor, or its rows ``start`` to ``stop``, to ``values``; optimizer state is kept. Exactly once.

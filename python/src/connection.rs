@@ -377,7 +377,7 @@ impl Connection {
         rank: u32,
         workers: u32,
         staleness: Option<u32>,
-        dead_worker: &str,
+        dead_worker: Option<&str>,
         lease: f64,
         aggregate: Option<&str>,
         sums: &str,

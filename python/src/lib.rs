@@ -84,5 +84,7 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<early_step::EarlyStep>()?;
     module.add_class::<kept_rows::KeptRows>()?;
     module.add_class::<pending::PendingPush>()?;
+    module.add_class::<pending::Unseen>()?;
+    module.add_function(wrap_pyfunction!(pending::fail_at_exit, module)?)?;
     module.add_class::<pending::Resume>()
 }

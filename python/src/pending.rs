@@ -5,7 +5,9 @@
 //!
 //! Not here: how a push is settled (tools/client).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use evershard::{Error, PushHandle};
@@ -32,6 +34,8 @@ pub(crate) struct PendingPush {
     progress: ProcessBound<watch::Receiver<Progress>>,
     /// Ends the pause between the stages.
     awaited: Arc<Notify>,
+    /// Whether a caller was told the outcome. [`Unseen`] shares it.
+    is_seen: Arc<AtomicBool>,
 }
 
 impl PendingPush {
@@ -41,7 +45,11 @@ impl PendingPush {
     /// The runtime cannot start.
     pub(crate) fn new(handle: PushHandle) -> PyResult<Self> {
         let (sender, receiver) = watch::channel(Progress::default());
-        let pending = PendingPush { progress: ProcessBound::new(receiver), awaited: Arc::default() };
+        let pending = PendingPush {
+            progress: ProcessBound::new(receiver),
+            awaited: Arc::default(),
+            is_seen: Arc::default(),
+        };
         let awaited = Arc::clone(&pending.awaited);
         runtime()?.spawn(async move {
             let pause = async {
@@ -80,7 +88,9 @@ impl PendingPush {
 impl PendingPush {
     /// Waits until a quorum of replicas has the push; raises what went wrong.
     fn wait(&self, py: Python<'_>) -> PyResult<()> {
-        self.settled(py)?.map_err(|error| exception(py, error))
+        let outcome = self.settled(py)?;
+        self.is_seen.store(true, Ordering::Relaxed);
+        outcome.map_err(|error| exception(py, error))
     }
 
     /// Whether `wait()` would return (or raise) at once.
@@ -97,6 +107,82 @@ impl PendingPush {
             receiver.wait_for(has_moved).await.is_ok_and(|progress| progress.outcome.is_none())
         })
     }
+}
+
+/// A connection's asynchronous pushes whose outcome no caller knows yet, the oldest first.
+#[pyclass(frozen, module = "evershard._evershard")]
+#[derive(Debug, Default)]
+pub(crate) struct Unseen {
+    pushes: Mutex<VecDeque<PendingPush>>,
+}
+
+impl Unseen {
+    fn pushes(&self) -> MutexGuard<'_, VecDeque<PendingPush>> {
+        self.pushes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[pymethods]
+impl Unseen {
+    #[new]
+    fn new() -> Self {
+        Self::default()
+    }
+
+    fn add(&self, push: &PendingPush) -> PyResult<()> {
+        let progress = ProcessBound::new(push.progress.get()?.clone());
+        self.pushes().push_back(PendingPush {
+            progress,
+            awaited: push.awaited.clone(),
+            is_seen: push.is_seen.clone(),
+        });
+        Ok(())
+    }
+
+    /// Forgets the oldest pushes that have ended, and raises the error of one whose handle was dropped.
+    fn check(&self, py: Python<'_>) -> PyResult<()> {
+        let mut pushes = self.pushes();
+        while let Some(oldest) = pushes.pop_front() {
+            let outcome = oldest.progress.get()?.borrow().outcome.clone();
+            match outcome {
+                None => {
+                    pushes.push_front(oldest);
+                    break;
+                }
+                Some(Err(error)) if !oldest.is_seen.load(Ordering::Relaxed) => {
+                    if Arc::strong_count(&oldest.is_seen) > 1 {
+                        // Its caller may still wait for it.
+                        pushes.push_back(oldest);
+                        break;
+                    }
+                    drop(pushes);
+                    return Err(exception(py, error));
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for all pushes, and raises the first error that no caller was told.
+    fn settle(&self, py: Python<'_>) -> PyResult<()> {
+        let pushes = std::mem::take(&mut *self.pushes());
+        let mut outcome = Ok(());
+        for push in pushes.iter().filter(|push| !push.is_seen.load(Ordering::Relaxed)) {
+            outcome = outcome.and(push.settled(py)?);
+        }
+        outcome.map_err(|error| exception(py, error))
+    }
+}
+
+/// Makes the process exit with status 1, after all of Python's exit handlers. Those cannot change the status.
+#[pyfunction]
+pub(crate) fn fail_at_exit() {
+    extern "C" fn exit() {
+        std::process::exit(1);
+    }
+    // SAFETY: the caller holds the GIL, and `exit` uses nothing of the interpreter, which has ended by then.
+    unsafe { pyo3::ffi::Py_AtExit(Some(exit)) };
 }
 
 /// What `PartialPush.retry()` goes on with.

@@ -41,15 +41,16 @@ const STOP_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
 pub(crate) fn options(
     workers: u32,
     staleness: Option<u32>,
-    dead_worker: &str,
+    dead_worker: Option<&str>,
     lease: std::time::Duration,
     aggregate: Option<&str>,
 ) -> PyResult<JobOptions> {
     let dead_worker = match dead_worker {
-        "continue" => DeadWorkerPolicy::Continue,
-        "wait" => DeadWorkerPolicy::Wait,
-        "abort" => DeadWorkerPolicy::Abort,
-        other => {
+        None => None,
+        Some("continue") => Some(DeadWorkerPolicy::Continue),
+        Some("wait") => Some(DeadWorkerPolicy::Wait),
+        Some("abort") => Some(DeadWorkerPolicy::Abort),
+        Some(other) => {
             let what = format!("on_dead_worker is 'continue', 'wait' or 'abort', not {other:?}");
             return Err(InvalidArgument::new_err(what));
         }
@@ -144,6 +145,9 @@ pub(crate) struct WorkerHandle {
     rank: u32,
     #[pyo3(get)]
     epoch: u64,
+    /// The job's policy, as `options` takes it.
+    #[pyo3(get)]
+    on_dead_worker: &'static str,
     /// In seconds.
     #[pyo3(get)]
     lease: f64,
@@ -201,7 +205,12 @@ impl WorkerHandle {
         let (is_abandoned, worker) = (AtomicBool::new(false), ProcessBound::new(Mutex::new(Some(worker))));
         let callers = std::sync::Mutex::default();
         let lease = f64::from(job.definition().lease_ms) / 1e3;
-        Ok(WorkerHandle { rank, epoch, lease, waits_no_more, is_abandoned, callers, worker })
+        let on_dead_worker = match job.definition().dead_worker() {
+            DeadWorkerPolicy::Continue => "continue",
+            DeadWorkerPolicy::Wait => "wait",
+            DeadWorkerPolicy::Abort => "abort",
+        };
+        Ok(WorkerHandle { rank, epoch, on_dead_worker, lease, waits_no_more, is_abandoned, callers, worker })
     }
 
     /// What the worker knows of itself.

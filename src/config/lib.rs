@@ -11,7 +11,7 @@ mod derived;
 mod error;
 mod host;
 mod network;
-mod prefixes;
+pub mod prefixes;
 mod settings;
 mod size;
 mod sources;

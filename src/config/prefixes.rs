@@ -10,7 +10,8 @@ pub(super) fn parse(text: &str) -> Option<Url> {
 }
 
 /// Compares whole path segments: `/backup` does not contain `/backup2`.
-pub(super) fn contains(prefix: &str, location: &str) -> bool {
+#[must_use]
+pub fn contains(prefix: &str, location: &str) -> bool {
     let (Some(prefix), Some(location)) = (parse(prefix), parse(location)) else { return false };
     let below = location.path().strip_prefix(prefix.path().trim_end_matches('/'));
     (prefix.scheme(), prefix.authority()) == (location.scheme(), location.authority())

@@ -267,9 +267,15 @@ settings! { |host|
     #[arg(long, value_name = "BYTES", value_parser = size::parse)]
     #[serde(deserialize_with = "size::deserialize")]
     checkpoint_bytes_per_second: u64 = 100 << 20,
-    /// Allow listening on non-loopback addresses without TLS.
+    /// Without TLS, allow non-loopback addresses and admit every user. By default only the server's user and root
+    /// may connect.
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     insecure: bool = false,
+    /// Without TLS, further host names under which the dashboard and the metrics are served, such as a proxy's.
+    /// IP addresses, `localhost` and the advertised name always work.
+    #[arg(long, value_name = "NAME,NAME", value_delimiter = ',')]
+    #[serde(deserialize_with = "sources::texts")]
+    http_names: Vec<String> = Vec::new(),
     /// Node certificate (PEM). Turns on TLS, which also needs --tls-key, --tls-ca and --access-file. All four
     /// are reloaded when they change. `evershardctl certs init` creates them.
     #[arg(long, value_name = "FILE")]
@@ -287,7 +293,7 @@ settings! { |host|
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     allow_plaintext: bool = false,
     /// Write and read checkpoints only under these URLs, and under --archive. Symbolic links are followed
-    /// [default: anywhere].
+    /// [default: a cluster admin may name any URL, and other tokens only those of existing schedules].
     #[arg(long, value_name = "URL,URL", value_delimiter = ',')]
     #[serde(deserialize_with = "sources::texts")]
     checkpoint_prefixes: Vec<String> = Vec::new(),

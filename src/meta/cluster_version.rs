@@ -9,6 +9,8 @@
 //! Not here: finding out what the nodes' builds know (`group/cluster_version.rs`).
 
 use evershard_model::needed_cluster_version;
+use evershard_model::optimizer::Arithmetic;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::cluster_version::{
     CLUSTER_VERSION_AFTER_LOSS, CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES,
     CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN,
@@ -58,6 +60,16 @@ pub(super) fn orders(state: &MetaState, definition: &TableDefinition) -> bool {
         && definition.eviction.is_some_and(|eviction| eviction.max_rows > 0)
 }
 
+/// The entry that gives a shard the arithmetic of this cluster version, and that arithmetic.
+#[must_use]
+pub fn arithmetic_entry(state: &MetaState) -> Option<(ShardCommand, Arithmetic)> {
+    match state.cluster_version {
+        CLUSTER_VERSION_SAFE_DEFAULTS.. => Some((ShardCommand::Saturating, Arithmetic::Saturating)),
+        CLUSTER_VERSION_IDENTITY.. => Some((ShardCommand::LongRun, Arithmetic::LongRun)),
+        _ => None,
+    }
+}
+
 /// The entries that define a table on a shard, in order.
 #[must_use]
 pub fn definition_entries(
@@ -73,9 +85,7 @@ pub fn definition_entries(
     enable
         .then_some(ShardCommand::RelativeClocks)
         .into_iter()
-        .chain(
-            (state.cluster_version >= CLUSTER_VERSION_IDENTITY && !dropped).then_some(ShardCommand::LongRun),
-        )
+        .chain(arithmetic_entry(state).filter(|_| !dropped).map(|(entry, _)| entry))
         .chain((is_ordered && !dropped).then_some(ShardCommand::Age(Change::Order(table.number))))
         .chain([ShardCommand::Schema { table, dropped }])
         .collect()

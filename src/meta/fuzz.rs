@@ -231,6 +231,8 @@ fn commands() -> Vec<Command> {
         Command::SetClusterRetention(Default::default()),
         Command::RecordTarget("file:///a".into()),
         Command::SetArchiveForSchedules(true),
+        Command::RecordLine(v1::Line { namespace: "*".into(), first_maker: "cluster/7".into() }),
+        Command::GuardTables(v1::TableGuard { job: 1, tables: vec![1, 2] }),
         Command::ReplaceLease(v1::CreateJob {
             definition: Some(v1::JobDefinition { lease_ms: 4000, ..job() }),
         }),

@@ -10,12 +10,6 @@ use evershard_proto::v1::{AdoptClone, ForkArchive, IdentifiedCommand, MetaOutcom
 use super::placement::GROUP_BLOCK;
 use super::state::{apply, refused};
 
-/// Names a cluster, given the groups of its shards. The setting `cluster_id` can give two clusters one id, but each draws a
-/// random block of group numbers when it is formed.
-pub fn origin(cluster_id: &str, groups: impl Iterator<Item = u64>) -> String {
-    format!("{cluster_id}/{}", groups.min().unwrap_or(0) / GROUP_BLOCK)
-}
-
 /// Whether the command is logged as an [`IdentifiedCommand`], from [`CLUSTER_VERSION_IDENTITY`] on.
 pub fn creates(command: &Command) -> bool {
     matches!(

@@ -16,12 +16,14 @@ pub mod cluster_version;
 pub mod decisions;
 #[cfg(test)]
 mod fuzz;
+pub mod guards;
 pub mod handover;
 pub mod identity;
 mod job_definition;
 pub mod jobs;
 pub mod launches;
 pub mod lease;
+pub mod lines;
 pub mod local_state;
 mod machine;
 pub mod moves;

@@ -2,14 +2,13 @@
 //!
 //! Not here: replacing replicas that are lost (`state`).
 
+pub(super) use evershard_proto::ancestry::GROUP_BLOCK;
 use evershard_proto::v1::{self, GroupPlacement, ReplicaPlacement};
 
 use super::moves::META_REPLICAS_MAX;
 use super::state::{META_GROUP, META_SHARD};
 
-/// A cluster numbers its groups from a multiple of this.
-pub(super) const GROUP_BLOCK: u64 = 10_000_000;
-/// How many multiples there are to choose from. All numbers stay exact in JSON.
+/// How many multiples of [`GROUP_BLOCK`] there are to choose from. All numbers stay exact in JSON.
 const BLOCKS: u64 = 9_000_000;
 
 /// Moves the shards' groups to a random block. Clients that do not name their cluster still name a group in each pull and

@@ -249,6 +249,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     state.sessions.clear();
     state.finished_splits.clear();
     state.decisions.clear();
+    state.guards.clear();
     state.version += 1;
     MetaOutcome::default()
 }

@@ -55,6 +55,8 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
             state.is_archive_for_schedules = is_on;
             MetaOutcome::default()
         }
+        Command::RecordLine(line) => super::lines::apply_record(state, line),
+        Command::GuardTables(guard) => super::guards::apply_guard(state, guard),
         Command::AttendLaunch(attend) => super::launches::apply_attend(state, attend),
         Command::ExpireHosts(expire) => super::launches::apply_expire(state, &expire),
         Command::RecordTarget(url) => super::targets::apply_record(state, url),

@@ -23,6 +23,8 @@ pub struct Session {
     pub last: u64,
     /// What became of the last ones, the newest at the back; `None` for applied.
     pub results: VecDeque<Option<Refusal>>,
+    /// The checksum of the last push's body, or 0 if it was not recorded.
+    pub checksum: u32,
 }
 
 /// What to do with a push.
@@ -80,6 +82,17 @@ impl SessionTable {
             session.results.pop_front();
         }
         session.results.push_back(refusal);
+    }
+
+    /// Remembers the checksum of the push that was recorded last.
+    pub fn record_checksum(&mut self, number: u64, checksum: u32) {
+        self.sessions.entry(number).and_modify(|session| session.checksum = checksum);
+    }
+
+    /// The checksum of a session's last push, or 0.
+    #[must_use]
+    pub fn checksum(&self, number: u64) -> u32 {
+        self.sessions.get(&number).map_or(0, |session| session.checksum)
     }
 
     /// Ends every session below `floor` that is not in `live`. A floor never goes back, and what has expired stays so.

@@ -25,7 +25,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use assembly::{Assembly, assemble};
-use evershard_api::access::{IsElsewhere, Keyring, Listener, guarded, refuse_misdirected};
+use evershard_api::access::{
+    IsElsewhere, Keyring, Listener, for_own_names, for_own_user, guarded, refuse_misdirected,
+};
 use evershard_config::ServerConfig;
 use evershard_node::replica::NodeError;
 use evershard_process::vital_threads::{end_if_hung, end_process};
@@ -151,20 +153,28 @@ async fn run_node(
         upgrade,
         manager,
         disk,
-        pages,
+        mut pages,
         agents: unstarted,
         uploads,
         shutdown,
     } = assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
 
+    let (mut routes, health) = with_standard_services(routes)?;
+    if !config.has_tls() {
+        pages = for_own_names(pages, &config);
+    }
+    if !config.has_tls() && !config.insecure {
+        routes = for_own_user(routes, listener.local_addr()?, Protocol::Grpc);
+        pages = for_own_user(pages, http.local_addr()?, Protocol::Http);
+    }
     let mut http = tasks.spawn(http::serve(pages, http, keyring.clone(), doors_stop.clone()));
     // The lanes open before the replicas start, so that peers find them as soon as they are there.
     let mut grpc = tasks.spawn(serve_doors(
         (routes, is_elsewhere),
         listener,
         keyring.clone(),
-        readiness.clone(),
+        (health, readiness.clone()),
         doors_stop.clone(),
     ));
     let mut agents = JoinSet::new();
@@ -291,13 +301,8 @@ async fn tell_when_ready(readiness: &Readiness, mut steps: Stopwatch) {
     tracing::info!(seconds = steps.seconds(), "ready");
 }
 
-async fn serve_doors(
-    (routes, is_elsewhere): (Routes, IsElsewhere),
-    listener: TcpListener,
-    keyring: Option<Arc<Keyring>>,
-    readiness: Readiness,
-    stop: CancellationToken,
-) -> Result<(), ServerError> {
+/// Adds gRPC's health and reflection services.
+fn with_standard_services(routes: Routes) -> Result<(axum::Router, HealthReporter), ServerError> {
     let (health, health_service) = tonic_health::server::health_reporter();
     let reflection = || {
         tonic_reflection::server::Builder::configure()
@@ -311,7 +316,16 @@ async fn serve_doors(
         // Python's grpcio-reflection speaks only this version.
         .add_service(reflection().build_v1alpha().map_err(std::io::Error::other)?)
         .into_axum_router();
+    Ok((routes, health))
+}
 
+async fn serve_doors(
+    (routes, is_elsewhere): (axum::Router, IsElsewhere),
+    listener: TcpListener,
+    keyring: Option<Arc<Keyring>>,
+    (health, readiness): (HealthReporter, Readiness),
+    stop: CancellationToken,
+) -> Result<(), ServerError> {
     let incoming = Listener::new(listener, keyring.as_deref(), Protocol::Grpc).into_stream();
     let served = evershard_raft::tuned(tonic::transport::Server::builder())
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))

@@ -215,6 +215,13 @@ impl ShardMachine {
         self.state.lock().metadata.sessions.last(session)
     }
 
+    /// The last sequence number of a session, and that push's checksum or 0.
+    #[must_use]
+    pub fn last_push(&self, session: u64) -> (u64, u32) {
+        let sessions = &self.state.lock().metadata.sessions;
+        (sessions.last(session), sessions.checksum(session))
+    }
+
     /// What became of a push that was answered before, or whose session has expired; `None` when it is yet to be applied.
     #[must_use]
     pub fn recorded_outcome(&self, session: u64, seq: u64) -> Option<PushOutcome> {

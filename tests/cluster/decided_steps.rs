@@ -103,8 +103,11 @@ impl Run {
         }
         let has_feedback = policy == DeadWorkerPolicy::Wait;
         let lease = Duration::from_secs(if has_feedback { 60 } else { 6 });
-        let job =
-            trainer.client.job("ml", JobOptions { dead_worker: policy, lease, ..in_step(2) }).await.unwrap();
+        let job = trainer
+            .client
+            .job("ml", JobOptions { dead_worker: Some(policy), lease, ..in_step(2) })
+            .await
+            .unwrap();
         let work =
             Work { table: trainer.integers("rows", DIM).await, ids: (0..rows).collect(), has_feedback };
         Run { cluster, trainer, job, work, gate, _home: home }

@@ -183,7 +183,7 @@ async fn a_server_that_stood_still_takes_nobody_for_dead() {
 async fn the_dead_are_left_behind_or_waited_for_or_the_end() {
     let cluster = Cluster::with_shards(1).await;
     for policy in [DeadWorkerPolicy::Continue, DeadWorkerPolicy::Wait, DeadWorkerPolicy::Abort] {
-        let given = JobOptions { dead_worker: policy, lease: LEASE, ..options(2, Some(0)) };
+        let given = JobOptions { dead_worker: Some(policy), lease: LEASE, ..options(2, Some(0)) };
         let (trainer, job, table) = connect(&cluster, given).await;
         let (_other_process, other_job, _) = connect(&cluster, given).await;
         let mut dying = job.worker(0).await.unwrap();

@@ -257,7 +257,7 @@ async fn summed_steps_say_which_rank_contributed_what() {
     let options = JobOptions {
         workers: 2,
         staleness: Some(0),
-        dead_worker: DeadWorkerPolicy::Wait,
+        dead_worker: Some(DeadWorkerPolicy::Wait),
         lease: std::time::Duration::from_secs(60),
         aggregation: Some(Aggregation::Sum),
     };

@@ -120,6 +120,7 @@ impl Feed {
     }
 
     /// Applies a checkpoint. If that is pruned meanwhile, it continues with a newer one, and the token is then at neither.
+    /// One that the token does not [accept](Token::accepts) changes nothing, and is left out from now on.
     ///
     /// # Errors
     /// Of the target or the sink. The last token that was saved stays valid.
@@ -129,6 +130,11 @@ impl Feed {
         content: &Arc<Content>,
         sink: &mut S,
     ) -> Result<(), S::Error> {
+        if !token.accepts(content) {
+            self.newest.skip(&content.name);
+            return Ok(());
+        }
+        token.source = Some((content.line(), content.maker()));
         let is_ahead = token.applying.as_ref().is_some_and(|applying| !applying.leads_to(content));
         let names = BTreeSet::from_iter(followed(content).map(|table| &table.name));
         let gone = Vec::from_iter(token.tables.keys().filter(|name| !names.contains(name)).cloned());
@@ -156,7 +162,7 @@ impl Feed {
         }
         let Pass { token, sink, first, .. } = pass;
         let applying = token.applying.take().filter(|last| *last != first);
-        *token = Token { done: first, applying, tables };
+        *token = Token { done: first, applying, tables, source: token.source.take() };
         sink.save(token, content).await
     }
 

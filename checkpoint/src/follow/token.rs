@@ -26,6 +26,9 @@ pub struct Token {
     pub(super) applying: Option<Position>,
     /// The tables that the copy may have, with their numbers at the source. `None`: nothing is known of its rows.
     pub(super) tables: BTreeMap<String, Option<u32>>,
+    /// The [line](Content::line) and the [maker](Content::maker) of the last checkpoint. `None`: any source is accepted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) source: Option<(String, String)>,
 }
 
 /// The text is not a token.
@@ -39,6 +42,17 @@ impl Token {
     pub fn is_at(&self, content: &Content) -> bool {
         let tables = super::followed(content).map(|table| (table.name.clone(), Some(table.number)));
         self.applying.is_none() && self.done == Position::of(content) && self.tables == tables.collect()
+    }
+
+    /// Whether the checkpoint is of the copy's source, or of a cluster that was restored from it.
+    #[must_use]
+    pub fn accepts(&self, content: &Content) -> bool {
+        self.source.as_ref().is_none_or(|(line, maker)| *line == content.line() || *maker == content.maker())
+    }
+
+    /// Has the copy follow whichever cluster makes the next checkpoint.
+    pub fn forget_source(&mut self) {
+        self.source = None;
     }
 
     /// Whether the feed has sent this table to the copy.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use evershard_proto::ancestry::origin;
 use evershard_proto::precision::Precision;
 use evershard_proto::v1::{JobDefinition, JobStream, RunPosition, TableDefinition};
 use prost::Message;
@@ -67,6 +68,9 @@ pub struct Content {
     /// Where it stands in its cluster's history. From cluster version 10 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<History>,
+    /// If its tables were restored from another cluster: the first cluster of that descent. Use [`Content::line`].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub first_maker: String,
 }
 
 /// Where a checkpoint stands in its cluster's history. A replayed one has the last three fields of its source.
@@ -210,6 +214,18 @@ impl Content {
     #[must_use]
     pub fn log_name(&self) -> String {
         log_name(&self.cluster, self.history.map_or(0, |history| history.archive_fork))
+    }
+
+    /// Names the cluster that made it. Unlike `cluster`, this differs between two clusters with the same settings.
+    #[must_use]
+    pub fn maker(&self) -> String {
+        origin(&self.cluster, self.shards.iter().map(|shard| shard.group))
+    }
+
+    /// Names its line of descent, which a cluster shares with those that were restored from it.
+    #[must_use]
+    pub fn line(&self) -> String {
+        if self.first_maker.is_empty() { self.maker() } else { self.first_maker.clone() }
     }
 
     /// The cluster in which one of its jobs began.

@@ -89,6 +89,7 @@ pub(crate) fn sample() -> Content {
         state_ms: 0,
         archive: String::new(),
         history: None,
+        first_maker: String::new(),
         jobs: vec![JobEntry {
             ancestors: Vec::new(),
             first_cluster: String::new(),
@@ -138,6 +139,14 @@ fn local_state_needs_version_4() {
     content.jobs[0].local_states = vec![10, 2, 24, 1];
     let bytes = golden(env!("CARGO_MANIFEST_DIR"), "manifest-4.json", &encode(&content).expect("valid"));
     assert!(String::from_utf8_lossy(&bytes).contains("\"version\":4,"));
+    assert_eq!(decode(&bytes).expect("valid"), content);
+}
+
+#[test]
+fn cluster_version_15_needs_version_5() {
+    let content = Content { cluster_version: 15, first_maker: "first/7".into(), ..sample() };
+    let bytes = golden(env!("CARGO_MANIFEST_DIR"), "manifest-5.json", &encode(&content).expect("valid"));
+    assert!(String::from_utf8_lossy(&bytes).contains("\"version\":5,"));
     assert_eq!(decode(&bytes).expect("valid"), content);
 }
 

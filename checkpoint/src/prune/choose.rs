@@ -14,7 +14,7 @@
 //! A manual checkpoint among the newest `keep_last` stays even if it is abandoned, because it may have been made as a safeguard
 //! before the restore.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::spare::Completeness;
 use super::summary::{Saved, Summary};
@@ -63,6 +63,24 @@ pub fn choose(all: &[Summary], keep: Keep, now_ms: u64) -> PruneReport {
     let going = BTreeSet::from_iter(&removed);
     kept.retain(|name| !going.contains(name));
     PruneReport { kept, removed, misdated: report.misdated, ..PruneReport::default() }
+}
+
+/// Applies the rules to each line of descent separately, so that one model's checkpoints push out none of another's.
+pub(super) fn choose_in_each_line(all: &[Summary], keep: Keep, now_ms: u64) -> PruneReport {
+    let mut lines = BTreeMap::<&str, Vec<Summary>>::new();
+    for one in all {
+        lines.entry(&one.line).or_default().push(one.clone());
+    }
+    let mut report = PruneReport::default();
+    let mut going = BTreeSet::new();
+    for line in lines.values() {
+        let chosen = choose(line, keep, now_ms);
+        going.extend(chosen.removed);
+        report.misdated.extend(chosen.misdated);
+    }
+    (report.removed, report.kept) =
+        all.iter().map(|one| one.name.clone()).partition(|name| going.contains(name));
+    report
 }
 
 /// A scheduled checkpoint is abandoned if its job is. A manual one is if every job that has advanced in it is.
@@ -128,6 +146,17 @@ mod tests {
         assert_eq!(kept("33321", (2, 0), true), "3--2-");
         assert_eq!(kept("3x32", (3, 0), true), "3-32");
         assert_eq!(kept("xx321", (2, 0), true), "x-32-");
+    }
+
+    #[test]
+    fn each_model_keeps_its_own_last_checkpoints() {
+        let all = Vec::from_iter(["a3", "a2", "a1", "b1"].map(|name| Summary {
+            name: name.parse().unwrap(),
+            line: name[..1].to_owned(),
+            ..Summary::of(&sample())
+        }));
+        let report = choose_in_each_line(&all, Keep::new(2, 0, 0).unwrap(), u64::MAX);
+        assert_eq!(report.removed, ["a1".parse().unwrap()]);
     }
 
     #[test]

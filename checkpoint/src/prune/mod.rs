@@ -153,7 +153,7 @@ async fn decide(target: &Target, keep: Keep) -> Result<PruneReport, TargetError>
     whole.sort_by(|a, b| (b.rank, &b.name).cmp(&(a.rank, &a.name)));
     mark_abandoned(&mut whole, &branches(target).await?);
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    Ok(PruneReport { broken, ..choose(&whole, keep, now_ms) })
+    Ok(PruneReport { broken, ..choose::choose_in_each_line(&whole, keep, now_ms) })
 }
 
 /// The files that checkpoints need, those in `but` left out; or why that cannot be known.

@@ -23,6 +23,8 @@ pub struct Summary {
     /// See [`SCHEDULED_BY`].
     pub scheduled_by: Option<String>,
     pub(super) date_ms: u64,
+    /// See [`Content::line`].
+    pub(super) line: String,
 }
 
 /// A job in a checkpoint.
@@ -69,6 +71,7 @@ impl Summary {
             jobs: content.jobs.iter().map(saved).collect(),
             scheduled_by: content.metadata.get(SCHEDULED_BY).cloned(),
             date_ms: content.date_ms(),
+            line: content.line(),
         }
     }
 

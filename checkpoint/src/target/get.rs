@@ -127,7 +127,7 @@ impl FileStream {
         }
         let what = match () {
             () if found.crc32 != self.file.crc32 => "crc32",
-            () if found.hash != self.file.hash => "hash",
+            () if !self.file.hash.fits(found.hash) => "hash",
             () => return Ok(None),
         };
         Err(TargetError::Damaged { target, path, what })

@@ -60,8 +60,6 @@ pub struct Need {
     pub runs: bool,
     /// This cluster has checkpoints of it here.
     pub owns: bool,
-    /// It does not run while another cluster owns checkpoints of it here.
-    pub yields: bool,
 }
 
 /// Who runs a job's schedule.
@@ -76,8 +74,6 @@ pub enum Standing {
     },
     /// This other cluster.
     Elsewhere(String),
-    /// None, and the job [yields](Need::yields) to this one.
-    Owned(String),
 }
 
 /// Another cluster, as last seen.
@@ -154,13 +150,13 @@ impl Lease {
             other.asked_at = is_asked.then(|| other.asked_at.unwrap_or_else(Instant::now));
         }
         (self.held, self.held_until, self.was_reachable) = (claim.jobs, began + EXPIRES_AFTER * 2 / 3, true);
-        let standing = |job: &String, need| match self.held.contains(job) {
+        let standing = |job: &String| match self.held.contains(job) {
             true => {
                 Some(Standing::Held { until: self.held_until, owners: self.owners(job).cloned().collect() })
             }
-            false => self.obstacle(job, need),
+            false => self.obstacle(job),
         };
-        Ok(needs.iter().filter_map(|(job, need)| Some((job.clone(), standing(job, *need)?))).collect())
+        Ok(needs.keys().filter_map(|job| Some((job.clone(), standing(job)?))).collect())
     }
 
     /// Lets a cluster that is restored later continue at once, or after a few seconds if another node
@@ -187,16 +183,15 @@ impl Lease {
             .map(|(cluster, _)| cluster)
     }
 
-    fn obstacle(&self, job: &str, need: Need) -> Option<Standing> {
+    fn obstacle(&self, job: &str) -> Option<Standing> {
         let holder = self.others.iter().find(|(_, other)| other.claim.jobs.contains(job));
-        let owner = || self.owners(job).next().filter(|_| need.yields).cloned().map(Standing::Owned);
-        holder.map(|(cluster, _)| Standing::Elsewhere(cluster.clone())).or_else(owner)
+        holder.map(|(cluster, _)| Standing::Elsewhere(cluster.clone()))
     }
 
     fn claim(&self, needs: &BTreeMap<String, Need>, may_take: impl Fn(&String) -> bool) -> Claim {
         let mut claim = Claim { cluster: self.cluster.clone(), ..Claim::default() };
         for (job, need) in needs {
-            let is_free = self.held.contains(job) || self.obstacle(job, *need).is_none();
+            let is_free = self.held.contains(job) || self.obstacle(job).is_none();
             let list = if is_free && may_take(job) { &mut claim.jobs } else { &mut claim.waiting };
             list.extend(need.runs.then(|| job.clone()));
             claim.owned.extend(need.owns.then(|| job.clone()));
@@ -318,7 +313,7 @@ mod tests {
     use super::*;
     use crate::testing::directory;
 
-    const RUNS: Need = Need { runs: true, owns: false, yields: false };
+    const RUNS: Need = Need { runs: true, owns: false };
 
     async fn standing(lease: &mut Lease, job: &str, need: Need) -> Option<Standing> {
         lease.renew(&[(job.to_owned(), need)].into()).await.unwrap().remove(job)
@@ -410,20 +405,12 @@ mod tests {
         let lease = |cluster: &str| Lease::new(target.clone(), cluster.to_owned());
         let (mut production, mut copy) = (lease("production"), lease("copy"));
         assert_eq!(standing(&mut production, "job", Need { owns: true, ..Need::default() }).await, None);
-        let inherited = Need { yields: true, ..RUNS };
-        for _ in 0..2 {
-            assert_eq!(
-                standing(&mut copy, "job", inherited).await,
-                Some(Standing::Owned("production".into()))
-            );
-            let_pass(&mut copy, EXPIRES_AFTER);
-        }
         let held = standing(&mut copy, "job", RUNS).await;
         assert!(matches!(held, Some(Standing::Held { owners, .. }) if owners == ["production"]));
 
         production.release(false).await.unwrap();
         copy.release(false).await.unwrap();
-        let held = standing(&mut lease("requeued"), "job", inherited).await;
+        let held = standing(&mut lease("requeued"), "job", RUNS).await;
         assert!(matches!(held, Some(Standing::Held { owners, .. }) if owners.is_empty()));
     }
 }

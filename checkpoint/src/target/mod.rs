@@ -65,6 +65,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ListResult, ObjectMeta, ObjectStoreExt};
@@ -116,6 +117,7 @@ pub struct Target {
     bytes_read: Arc<AtomicU64>,
     /// The tasks that keep and remove markers.
     tasks: TaskTracker,
+    has_unique_names: bool,
 }
 
 impl std::fmt::Debug for Target {
@@ -194,6 +196,12 @@ impl Target {
     #[must_use]
     pub fn tracked_by(self, tasks: TaskTracker) -> Self {
         Target { tasks, ..self }
+    }
+
+    /// The same target, for writing the files of a checkpoint of this cluster version.
+    #[must_use]
+    pub fn at_version(self, cluster_version: u32) -> Self {
+        Target { has_unique_names: cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS, ..self }
     }
 
     /// Waits until its markers are removed, or have expired.

@@ -1,6 +1,7 @@
 //! Opening a target.
 
 use std::num::NonZeroU64;
+use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 
 use object_store::local::LocalFileSystem;
@@ -109,6 +110,7 @@ pub(super) fn open_or_create(
         rate: options.bytes_per_second.map(|rate| Arc::new(Rate::new(rate))),
         bytes_read: Arc::default(),
         tasks: Default::default(),
+        has_unique_names: false,
     };
     if url.scheme() != "file" {
         let (store, root) = bucket(&url, variables).map_err(bad)?;
@@ -118,7 +120,8 @@ pub(super) fn open_or_create(
     if options.create {
         let failed =
             |error: std::io::Error| TargetError::Directory { url: shown.clone(), reason: error.to_string() };
-        std::fs::create_dir_all(&directory).map_err(failed)?;
+        // Other users must not read the rows. The umask decides what the group may do.
+        std::fs::DirBuilder::new().recursive(true).mode(0o770).create(&directory).map_err(failed)?;
     }
     let store = LocalFileSystem::new_with_prefix(&directory)
         .map_err(|error| bad(Failure::of(&error, &[]).reason))?

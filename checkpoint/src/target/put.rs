@@ -29,7 +29,8 @@ pub(super) async fn put(target: &Target, kind: FileKind, bytes: &Bytes) -> Resul
     let mut hasher = FileHasher::default();
     hasher.update(bytes);
     let found = hasher.finish();
-    let file = FileEntry { kind, hash: found.hash, bytes: found.bytes, crc32: found.crc32 };
+    let hash = if target.has_unique_names { found.hash.made_unique() } else { found.hash };
+    let file = FileEntry { kind, hash, bytes: found.bytes, crc32: found.crc32 };
     write(target, &file.path(), bytes).await?;
     Ok(file)
 }

@@ -190,7 +190,7 @@ fn refusals_and_kinds_keep_their_numbers() {
         Refusal::NoSpace("why".to_owned()),
         Refusal::NoRoom,
     ];
-    for (refusal, code) in refusals.into_iter().zip(1u8..) {
+    for (refusal, code) in refusals.into_iter().zip([1, 2, 4, 5, 6, 7, 8, 9]) {
         let body = refusal.encode();
         assert_eq!(body[1], code);
         assert_eq!(Refusal::decode(body).expect("decodes"), refusal);

@@ -35,10 +35,7 @@ async fn guard(
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    let need = match protocol {
-        Protocol::Grpc => policy::of_method(path),
-        Protocol::Http => policy::of_page(path),
-    };
+    let need = policy::of(protocol, path);
     let caller = match origin.transport {
         _ if need == Need::Nothing => return next.run(request).await,
         Transport::Node => return next.run(request).await,
@@ -91,7 +88,7 @@ fn token_in(headers: &HeaderMap) -> Option<String> {
     scheme.eq_ignore_ascii_case("bearer").then(|| value.trim().to_owned())
 }
 
-fn refuse(status: Status, protocol: Protocol, origin: &Origin) -> Response {
+pub(super) fn refuse(status: Status, protocol: Protocol, origin: &Origin) -> Response {
     let text = format!("{}\n", status.message());
     match (protocol, origin.transport) {
         (Protocol::Grpc, _) => status.into_http(),

@@ -6,8 +6,8 @@
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -45,6 +45,8 @@ pub struct Origin {
     pub(super) address: SocketAddr,
     pub(super) transport: Transport,
     is_closed: Arc<AtomicBool>,
+    /// Set once the connection is known to be of the server's user, or of root.
+    pub(super) is_own_user: Arc<OnceLock<()>>,
 }
 
 impl Origin {
@@ -169,7 +171,10 @@ pub struct Connection {
 
 impl Connection {
     fn new(io: impl Io + 'static, address: SocketAddr, transport: Transport) -> Self {
-        Connection { io: Box::pin(io), origin: Origin { address, transport, is_closed: Arc::default() } }
+        Connection {
+            io: Box::pin(io),
+            origin: Origin { address, transport, is_closed: Arc::default(), is_own_user: Arc::default() },
+        }
     }
 }
 

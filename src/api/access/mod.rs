@@ -1,7 +1,7 @@
 //! Authentication and authorization for both ports.
 //!
 //! `listener` terminates TLS, `guard` identifies the caller of each request and checks it against `policy`, and
-//! `keyring` reloads certificates and tokens. A node without TLS has no keyring and no guard. With or without it,
+//! `keyring` reloads certificates and tokens. A node without TLS has `local_user` and `host_names` instead. In both cases,
 //! `tenant` gives each gRPC call its namespace, and `fairness` shares the node between namespaces.
 //! `strangers` refuses callers of another cluster or history, and `elements` requests that would take too much memory.
 //! `upgrading` refuses clients until the cluster has a version that this build serves.
@@ -11,8 +11,10 @@ mod caller;
 mod elements;
 mod fairness;
 mod guard;
+mod host_names;
 mod keyring;
 mod listener;
+mod local_user;
 mod misdirected;
 pub(crate) mod policy;
 mod strangers;
@@ -23,8 +25,10 @@ pub(crate) use audit::{Audit, set_subject};
 pub(crate) use elements::with_element_limit;
 pub(crate) use fairness::{Fairness, Turn};
 pub use guard::guarded;
+pub use host_names::for_own_names;
 pub use keyring::Keyring;
 pub use listener::{Listener, Origin};
+pub use local_user::for_own_user;
 pub use misdirected::{IsElsewhere, refuse_misdirected};
 pub(crate) use strangers::refuse_strangers;
 pub(crate) use tenant::{KnownCluster, Tenant, in_scope, with_tenants};

@@ -2,7 +2,7 @@
 
 use evershard_proto::v1::ExchangeRequest;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_security::Role;
+use evershard_security::{Protocol, Role};
 
 /// What a route requires, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,6 +13,14 @@ pub(crate) enum Need {
     Token(Role),
     /// A node certificate.
     Node,
+}
+
+/// For a path on either port.
+pub(super) fn of(protocol: Protocol, path: &str) -> Need {
+    match protocol {
+        Protocol::Grpc => of_method(path),
+        Protocol::Http => of_page(path),
+    }
 }
 
 /// For a gRPC method path.
@@ -45,6 +53,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("ImportService", "CheckImport")
         | ("JobService", "CreateJob" | "JoinJob" | "RenewWorker" | "LeaveJob" | "RemoveJob")
         | ("JobService", "Tick" | "ArriveAtStep" | "CompleteStep" | "LeasePartition")
+        | ("JobService", "GuardTables")
         | ("LaunchService", "Attend" | "CheckSeating")
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("MirrorService", "Mirror")

@@ -10,6 +10,8 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use evershard_config::{ServerConfig, prefixes};
+use evershard_meta::schedule_progress::schedule_of;
 use evershard_node::error::RequestError;
 use evershard_node::group::as_attempt;
 use evershard_proto::ATTEMPT_METADATA;
@@ -28,6 +30,7 @@ use super::policy::Need;
 pub(crate) type KnownCluster = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;
 
 struct Shared {
+    config: Arc<ServerConfig>,
     known: KnownCluster,
     fairness: Arc<Fairness>,
 }
@@ -42,8 +45,13 @@ pub(crate) struct Tenant {
 }
 
 /// Gives every call of `routes` a [`Tenant`]. The guard goes around this.
-pub(crate) fn with_tenants(routes: Routes, known: KnownCluster, fairness: Arc<Fairness>) -> Routes {
-    let shared = Arc::new(Shared { known, fairness });
+pub(crate) fn with_tenants(
+    routes: Routes,
+    config: Arc<ServerConfig>,
+    known: KnownCluster,
+    fairness: Arc<Fairness>,
+) -> Routes {
+    let shared = Arc::new(Shared { config, known, fairness });
     routes.into_axum_router().layer(middleware::from_fn_with_state(shared, attach)).into()
 }
 
@@ -127,8 +135,27 @@ impl Tenant {
         routing
     }
 
-    /// Refuses a checkpoint URL that leads into a namespace's own directory.
-    pub(crate) fn check_url(url: &str) -> Result<(), RequestError> {
+    /// Refuses a checkpoint URL that this caller may not use. The servers open it with their own permissions, so without
+    /// `checkpoint_prefixes` only an admin of the cluster may name a new one.
+    pub(crate) fn check_url(&self, url: &str) -> Result<(), Status> {
+        Self::check_syntax(url)?;
+        let Some(shared) = self.shared.as_ref().filter(|it| it.config.checkpoint_prefixes.is_empty()) else {
+            return Ok(());
+        };
+        let state = (shared.known)();
+        let mut schedules = state.jobs.iter().chain(&state.cluster_schedule).filter_map(schedule_of);
+        if url.is_empty() || schedules.any(|schedule| prefixes::contains(&schedule.url, url)) {
+            return Ok(());
+        }
+        self.authorize(Need::Token(Role::Admin), &Scope::all()).map_err(|denied| {
+            let remedy =
+                "to let other tokens name checkpoint targets, set checkpoint_prefixes on the servers";
+            Status::new(denied.code(), format!("{}; {remedy}", denied.message()))
+        })
+    }
+
+    /// Refuses a URL that leads into a namespace's own directory.
+    fn check_syntax(url: &str) -> Result<(), RequestError> {
         let Ok(url) = url::Url::parse(url) else { return Ok(()) };
         let mut decoded = url::form_urlencoded::parse(url.path().as_bytes());
         if !decoded.any(|(left, right)| (left + right).to_lowercase().contains(DIRECTORY)) {

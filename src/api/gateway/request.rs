@@ -9,8 +9,9 @@ use evershard_node::error::RequestError;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::{MESSAGE_BYTES_MAX, PUSH_BODY_BYTES_HARD_MAX};
 use evershard_proto::push_body::{Encoding, Operation, PushBody, PushBodyBuilder};
+use evershard_proto::v1::optimizer::Kind;
 use evershard_proto::v1::table_push_request::Operation as Plain;
-use evershard_proto::v1::{ErrorKind, ShardDescription, TablePushRequest};
+use evershard_proto::v1::{ErrorKind, ShardDescription, TableDefinition, TablePushRequest};
 use evershard_shard::apply::{ShardScope, validate_push};
 
 /// The rows that a request names.
@@ -58,6 +59,26 @@ impl Rows {
         }
         positions
     }
+}
+
+/// Refuses a decay rate of 0. Protobuf reads an omitted field as 0, which would silently train without that average.
+pub(super) fn expect_decays(definition: &TableDefinition) -> Result<(), RequestError> {
+    let betas = |first, second| vec![("beta1", first, 0.9), ("beta2", second, 0.999)];
+    let decays = match definition.optimizer.and_then(|optimizer| optimizer.kind) {
+        Some(Kind::Adam(adam)) => betas(adam.beta1, adam.beta2),
+        Some(Kind::AdamW(adam)) => betas(adam.beta1, adam.beta2),
+        Some(Kind::SparseAdam(adam)) => betas(adam.beta1, adam.beta2),
+        Some(Kind::RmsProp(rms_prop)) => vec![("alpha", rms_prop.alpha, 0.99)],
+        _ => Vec::new(),
+    };
+    let Some((field, _, usual)) = decays.into_iter().find(|(_, value, _)| *value == 0.0) else {
+        return Ok(());
+    };
+    let what = format!(
+        "table {:?}: the optimizer needs {field}, which is usually {usual}. For no averaging, give 1e-30",
+        definition.name
+    );
+    Err(RequestError::new(ErrorKind::Invalid, what))
 }
 
 /// One validated body per shard, without its session. Shards without rows get an empty one, so that all of them can use the caller's

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evershard_control::router::Router;
-use evershard_meta::state::META_GROUP;
+use evershard_meta::state::{META_GROUP, find_table};
 use evershard_model::TableSchema;
 use evershard_node::Usage;
 use evershard_node::error::RequestError;
@@ -14,6 +14,7 @@ use evershard_node::peer::{Liveness, PeerClients};
 use evershard_node::replica::MetaView;
 use evershard_proto::limits::{MESSAGE_BYTES_MAX, PULL_PART_BYTES};
 use evershard_proto::namespace::Scope;
+use evershard_proto::push_body::checksum_of;
 use evershard_proto::push_body::{PushBodyBuilder, under_session};
 use evershard_proto::top_k::{result_of, seal};
 use evershard_proto::v1::table_service_server::TableService;
@@ -29,7 +30,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use super::request::{Rows, push_bodies};
+use super::request::{Rows, expect_decays, push_bodies};
 use super::sessions::{Pool, Session};
 use super::tables::Tables;
 use crate::access::{Tenant, in_scope, set_subject};
@@ -155,9 +156,18 @@ impl Gateway {
     ) -> Vec<RequestError> {
         let pushes = shards.iter().map(|shard| shard.group).zip(bodies).map(|(group, body)| async move {
             let request = &PushRequest { group, body: under_session(&body, session, sequence) };
-            self.router
-                .call(group, |to| async move { self.peers.parameters(&to)?.push(request.clone()).await })
-                .await
+            let push = |to: String| async move { self.peers.parameters(&to)?.push(request.clone()).await };
+            let reply = self.router.call(group, push).await?;
+            let is_other = reply.last_seq > sequence
+                || (reply.last_checksum != 0 && reply.last_checksum != checksum_of(&request.body));
+            if is_other {
+                let what = format!(
+                    "session {session} has used the sequence number {sequence} for another push, and its last one is {}",
+                    reply.last_seq
+                );
+                return Err(RequestError::new(ErrorKind::Conflict, what));
+            }
+            Ok(())
         });
         let pushes: Vec<_> = pushes.collect();
         join_all(pushes).await.into_iter().filter_map(Result::err).collect()
@@ -319,6 +329,10 @@ service!(
         ) -> Result<Response<TableDescription>, Status> {
             set_subject(&request, |asked| asked.definition.iter().map(|table| table.name.as_str()).collect());
             let (scope, request) = (&Tenant::of(&request).scope, request.get_ref());
+            let exists = |name: &str| scope.stored(name).is_some_and(|it| find_table(&self.view.meta_state(), &it).is_some());
+            if let Some(definition) = request.definition.as_ref().filter(|it| !exists(&it.name)) {
+                expect_decays(definition).map_err(standard_status)?;
+            }
             self.serve(self.router.call(META_GROUP, |to| async move {
                 self.peers.admin(&to)?.create_table(in_scope(scope, request.clone())).await
             }))

@@ -118,7 +118,7 @@ service!(
         ) -> Result<Response<Events<CreateCheckpointEvent>>, Status> {
             set_subject(&request, |asked| asked.name.clone());
             let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-            Tenant::check_url(&request.get_ref().url)?;
+            Tenant::of(&request).check_url(&request.get_ref().url)?;
             self.view.require_cluster()?;
             let mut request = request.into_inner();
             check_metadata(&request)?;
@@ -148,7 +148,7 @@ service!(
                 format!("{}{}", asked.name, if asked.dry_run { " (dry run)" } else { "" })
             });
             let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-            Tenant::check_url(&request.get_ref().url)?;
+            Tenant::of(&request).check_url(&request.get_ref().url)?;
             self.view.require_cluster()?;
             let mut request = request.into_inner();
             let source = match request.from_namespace.as_str() {
@@ -221,7 +221,7 @@ service!(
             use restore_checkpoint_event::Event;
             let RewindJobRequest { job, dry_run, before_step, .. } = *request.get_ref();
             Tenant::of(&request).check_job(job)?;
-            Tenant::check_url(&request.get_ref().url)?;
+            Tenant::of(&request).check_url(&request.get_ref().url)?;
             self.view.expect_current().await?;
             let job = self.view.meta_state().jobs.numbered(job).cloned().ok_or_else(|| {
                 RequestError::new(ErrorKind::UnknownJob, "the job was removed or restored meanwhile")
@@ -256,7 +256,7 @@ service!(
         ) -> Result<Response<JobDescription>, Status> {
             if let Some(new) = &request.get_ref().schedule {
                 set_subject(&request, |_| format!("every_ms={}, keep_last={}", new.every_ms, new.keep_last));
-                Tenant::check_url(&new.url)?;
+                Tenant::of(&request).check_url(&new.url)?;
             } else if let Some(is_on) = request.get_ref().archive_for_schedules {
                 set_subject(&request, |_| format!("archive_for_schedules={is_on}"));
             }
@@ -269,7 +269,7 @@ service!(
         ) -> Result<Response<Events<Reach>>, Status> {
             set_subject(&request, |asked| asked.name.clone());
             let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-            Tenant::check_url(&request.get_ref().url)?;
+            Tenant::of(&request).check_url(&request.get_ref().url)?;
             let replayer = self.backups.replayer.clone();
             let reach = async move { Ok(replayer.reach(&tenant.scope, request.into_inner()).await?) };
             Ok(audited(audit, Box::pin(reach.into_stream()), |_| true))
@@ -281,7 +281,7 @@ service!(
         ) -> Result<Response<Events<ReplayCheckpointEvent>>, Status> {
             set_subject(&request, |asked| asked.name.clone());
             let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
-            Tenant::check_url(&request.get_ref().url)?;
+            Tenant::of(&request).check_url(&request.get_ref().url)?;
             let is_done =
                 |it: &ReplayCheckpointEvent| matches!(it.event, Some(replay_checkpoint_event::Event::Done(_)));
             // Whoever is asked does it: the cluster stays as it is.

@@ -13,15 +13,19 @@ use evershard_control::job::{JobChange, Jobs};
 use evershard_proto::v1::job_service_server::JobService;
 use evershard_proto::v1::{
     ArriveAtStepReply, ArriveAtStepRequest, CheckpointSchedule, CompleteStepReply, CompleteStepRequest,
-    CreateJobRequest, ErrorKind, JobDescription, JoinJobReply, JoinJobRequest, LeasePartitionReply,
-    LeasePartitionRequest, LeaveJobReply, LeaveJobRequest, ListJobsReply, ListJobsRequest, RemoveJobReply,
-    RemoveJobRequest, RenewWorkerReply, RenewWorkerRequest, TickReply, TickRequest,
+    CreateJobRequest, ErrorKind, GuardTablesReply, GuardTablesRequest, JobDescription, JoinJobReply,
+    JoinJobRequest, LeasePartitionReply, LeasePartitionRequest, LeaveJobReply, LeaveJobRequest,
+    ListJobsReply, ListJobsRequest, RemoveJobReply, RemoveJobRequest, RenewWorkerReply, RenewWorkerRequest,
+    TickReply, TickRequest,
 };
 use tonic::{Request, Response, Status};
 
 use super::RequestError;
+use crate::access::policy::Need;
 use crate::access::{Audit, Tenant, set_subject};
 use crate::service_macro::service;
+use evershard_proto::namespace::Scope;
+use evershard_security::Role;
 
 /// The job service.
 #[derive(Clone, new)]
@@ -63,7 +67,10 @@ service!(
                             definition.name
                         )
                     });
-                    Tenant::check_url(url)?;
+                    Tenant::of(&request).check_url(url)?;
+                    if self.backups.scheduler.would_delete_more(&stored) {
+                        Tenant::of(&request).authorize(Need::Token(Role::Admin), &Scope::of(&stored.name))?;
+                    }
                 }
             }
             self.jobs
@@ -84,6 +91,15 @@ service!(
             self.jobs.histories.refresh(reply.worker.unwrap_or_default().job);
             reply.definition.as_mut().map(|definition| tenant.localize(&mut definition.name));
             Ok(Response::new(reply))
+        }
+
+        async fn guard_tables(&self, request: Request<GuardTablesRequest>) -> Result<Response<GuardTablesReply>, Status> {
+            let tenant = Tenant::of(&request);
+            let GuardTablesRequest { worker, tables } = request.into_inner();
+            tenant.check_worker(worker)?;
+            tables.iter().try_for_each(|table| tenant.check_table(*table))?;
+            self.jobs.coordinator.guard_tables(&RequestError::need_worker(worker)?, tables).await?;
+            Ok(Response::new(GuardTablesReply {}))
         }
 
         async fn tick(&self, request: Request<TickRequest>) -> Result<Response<TickReply>, Status> {

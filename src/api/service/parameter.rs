@@ -186,7 +186,11 @@ impl ParameterHandler {
         })?;
         metrics::histogram!(metric::PUSH_SECONDS).record(since.elapsed().as_secs_f64());
         let applied_index = replica.reader.applied();
-        let reply = outcome_reply(group, outcome).map(|reply| PushReply { applied_index, ..reply });
+        let reply = outcome_reply(group, outcome).map(|PushReply { index, .. }| {
+            let (last_seq, last_checksum) =
+                if index == 0 { replica.machine.last_push(session) } else { (0, 0) };
+            PushReply { index, applied_index, last_seq, last_checksum }
+        });
         count_push(match &reply {
             Ok(PushReply { index: 0, .. }) => "replayed",
             Ok(_) => "applied",
@@ -222,7 +226,7 @@ fn count_push(outcome: &'static str) {
 
 fn outcome_reply(group: u64, outcome: PushOutcome) -> Result<PushReply, RequestError> {
     match (outcome, outcome.detail()) {
-        (PushOutcome::Applied { index }, _) => Ok(PushReply { index, applied_index: 0 }),
+        (PushOutcome::Applied { index }, _) => Ok(PushReply { index, ..PushReply::default() }),
         (_, Some(detail)) => Err(RequestError::from(detail).in_group(group)),
         (_, None) => Err(RequestError::new(
             ErrorKind::Internal,

@@ -147,7 +147,8 @@ pub fn routes(
         .add_service(InterceptedService::new(stream.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(checkpoint.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(peer.max_decoding_message_size(bounded), admit));
-    let routes = with_element_limit(with_tenants(routes, known, fairness)).map_err(std::io::Error::other)?;
+    let routes = with_element_limit(with_tenants(routes, config.clone(), known, fairness))
+        .map_err(std::io::Error::other)?;
     let routes = refuse_while_upgrading(routes, view.clone());
     Ok((refuse_strangers(routes, node.incarnations.clone(), view.clone()), relayed_steps))
 }

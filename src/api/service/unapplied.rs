@@ -14,7 +14,9 @@ use evershard_proto::key::key_of;
 use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::parameter_service_server::ParameterService;
-use evershard_proto::v1::{ErrorKind, MetaState, PushRequest, TableDefinition, TableDescription};
+use evershard_proto::v1::{
+    ErrorKind, MetaSession, MetaState, PushRequest, TableDefinition, TableDescription,
+};
 use evershard_raft::{ApplyThreads, GroupRegistry, Peer, RaftOptions};
 use evershard_shard::ingest::PushRoom;
 use evershard_shard::{ShardMachine, ShardOptions};
@@ -92,7 +94,10 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
     // Room for one call: what the one before holds, the next one lacks.
     let bounds = ClientBounds { stream_bytes: 1024, node_bytes: 1024, reply_patience: PATIENCE };
     let budget = ClientBudget::new(bounds, Default::default());
-    let known: KnownCluster = Arc::new(|| Arc::new(MetaState { next_session: 8, ..Default::default() }));
+    let mut state = MetaState { next_session: 8, ..Default::default() };
+    state.sessions.push(MetaSession { session: 7, ..Default::default() });
+    let state = Arc::new(state);
+    let known: KnownCluster = Arc::new(move || state.clone());
     let consistency = ReadConsistency::new(Arc::default(), known.clone());
     let peers = Arc::new(PeerClients::new(Default::default(), Default::default()));
     let usage = Arc::new(Usage::new(Arc::default(), replicas.clone(), peers));

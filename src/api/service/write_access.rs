@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use evershard_meta::namespace_restore::has_replaced;
 use evershard_meta::state::find_group;
+use evershard_meta::{guards, jobs};
 use evershard_node::Usage;
 use evershard_node::disk::PushGate;
 use evershard_node::replica::{Replicas, ShardReplica};
+use evershard_proto::namespace::split;
 use evershard_proto::push_body::{Operation, PushBody};
 use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_storage::mutants::Mutant;
@@ -39,7 +41,7 @@ impl WriteAccess {
         replica: &ShardReplica,
         body: &PushBody<'_>,
     ) -> Result<(), RequestError> {
-        body.sections().try_for_each(|section| tenant.check_table(section.table))?;
+        self.check_writer(tenant, body)?;
         self.check_quotas(tenant, replica, body)
     }
 
@@ -52,7 +54,7 @@ impl WriteAccess {
         body: &PushBody<'_>,
         (job, is_resent): (u64, bool),
     ) -> Result<(), RequestError> {
-        body.sections().try_for_each(|section| tenant.check_table(section.table))?;
+        self.check_writer(tenant, body)?;
         let (key, now) = ((replica.listed.group, job), (term, body.clock));
         let within = self.check_quotas(tenant, replica, body);
         let mut past_quota = self.past_quota.lock();
@@ -70,6 +72,19 @@ impl WriteAccess {
             return Ok(());
         }
         within
+    }
+
+    fn check_writer(&self, tenant: &Tenant, body: &PushBody<'_>) -> Result<(), RequestError> {
+        let state = (self.known)();
+        body.sections().try_for_each(|section| {
+            tenant.check_table(section.table)?;
+            let Some(job) = guards::obstacle(&state, section.table, body.session) else { return Ok(()) };
+            let what = format!(
+                "the table is a copy that only job {:?} writes to. To train on it, stop the follower and remove that job",
+                split(jobs::name_of(job)).1
+            );
+            Err(RequestError::new(ErrorKind::Conflict, what))
+        })
     }
 
     fn check_quotas(

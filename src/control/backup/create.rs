@@ -181,6 +181,8 @@ impl Checkpointer {
         let (wait_ms, hold_ms) = (moment.times.wait_ms, moment.times.hold_ms);
         let mut content = content::content_of(&moment, (name, request), parts, before)?;
         content.archive.clone_from(&self.config.archive);
+        content.first_maker =
+            evershard_meta::lines::first_maker(&self.view.meta_state(), scope).unwrap_or_default().to_owned();
 
         fail::fail_point!("checkpoint::written");
         let finished = async {

@@ -1,8 +1,8 @@
 //! What became of a group. A split continues its history in two new groups, and a full restore ends it.
 
 use evershard_checkpoint::manifest::{Ancestor, Content, JobEntry, ShardEntry, log_name};
-use evershard_meta::identity::origin;
 use evershard_meta::state::{is_gone, serving};
+use evershard_proto::ancestry::origin;
 use evershard_proto::v1::{FinishedSplit, GroupPlacement, GroupStanding, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
 
@@ -11,11 +11,6 @@ pub(super) use crate::job::descent_of;
 /// Names the cluster at its targets. Unlike its id, this differs between two clusters with the same settings.
 pub(super) fn origin_of(state: &MetaState) -> String {
     origin(&state.cluster_id, serving(state).map(|shard| shard.group))
-}
-
-/// [`origin_of`] the cluster that made a checkpoint.
-pub(super) fn maker_of(content: &Content) -> String {
-    origin(&content.cluster, content.shards.iter().map(|shard| shard.group))
 }
 
 /// Whether a restore has discarded the steps that a job has in a checkpoint, where it is `then`.

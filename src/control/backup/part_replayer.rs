@@ -165,6 +165,7 @@ impl PartReplayer {
             let what = format!("checkpoint {name} was replaced during the restore: try again");
             return Err(RequestError::new(ErrorKind::Conflict, what));
         }
+        let target = target.at_version(content.cluster_version);
         let (source, shard) = shards_of(&request, &content)?;
         let mut scratch = self.begin_replay(&shard, source.files().map(|file| file.bytes).sum())?;
         content.shards = vec![source];

@@ -81,7 +81,7 @@ impl PartWriter {
         if self.lags(&replica).await? {
             return Err(unavailable("the replica has yet to catch up with its leader".into()));
         }
-        let target = create_target(&self.config, &url).await?;
+        let target = create_target(&self.config, &url).await?.at_version(request.cluster_version);
         let target = match &self.checkpoint_rate {
             Some(rate) => target.at_rate(Arc::clone(rate)),
             None => target,

@@ -5,17 +5,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::lineage::origin_of;
 use context::{Context, Order};
 use derive_new::new;
+use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::{Restoring, Target};
 use evershard_config::ServerConfig;
+use evershard_meta::lines;
 use evershard_meta::{jobs, namespaces, staging, table_restore};
 use evershard_node::error::RequestError;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
-use evershard_proto::namespace::Scope;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
+use evershard_proto::namespace::{Scope, split};
+use evershard_proto::v1::Line;
+use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
-use evershard_proto::v1::{ErrorKind, MetaJob, RestoreCheckpointRequest, RestoreDone, RestorePlan};
+use evershard_proto::v1::{
+    ErrorKind, MetaJob, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan,
+};
 use filling::RestoreEvents;
 use plan::Plan;
 use tokio::sync::{Mutex, MutexGuard};
@@ -39,6 +47,22 @@ pub(super) mod row_mover;
 mod shards;
 mod some_tables;
 mod wanted;
+
+/// Refuses to replace a job with one that lacks its local state, since neither could be loaded or resumed afterwards.
+fn expect_complete(state: &MetaState, content: &Content) -> Result<(), RequestError> {
+    let Some(job) =
+        content.jobs.iter().find(|job| job.incomplete && jobs::find_job(state, &job.name).is_some())
+    else {
+        return Ok(());
+    };
+    let what = format!(
+        "job {:?} is incomplete in checkpoint {}: its local state is missing, so it could not be loaded or resumed. \
+         Restore another checkpoint or only tables, or remove the job or its run first",
+        split(&job.name).1,
+        content.name
+    );
+    Err(RequestError::new(ErrorKind::Conflict, what))
+}
 
 /// Precedes the reply, because the caller may delete the checkpoint next.
 async fn release(restoring: Option<Restoring>) {
@@ -124,6 +148,7 @@ impl Restorer {
             || (scope.is_default() && !source.is_all() && namespaces::has_everything(&state, scope));
         if request.tables.is_empty() {
             namespace::check_newer(&state, scope, &plan.content)?;
+            expect_complete(&state, &plan.content)?;
         }
         let order = Order { request: &request, target: &target, plan: &plan, events };
         let is_own = branches::is_own(&state, &plan.content, source, scope);
@@ -133,6 +158,9 @@ impl Restorer {
             self.restore_tables(scope, order, 0).await?
         };
         let Some(done) = done else { return Ok(()) };
+        if request.tables.is_empty() {
+            self.record_line(scope, &plan.content).await;
+        }
         if is_own && request.tables.is_empty() {
             branches::note(&self.view.meta_state(), &target, &plan.content, source, scope).await;
         }
@@ -161,6 +189,7 @@ impl Restorer {
         let mut plan = Plan::of(&target, &request).await?;
         plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == source.local(jobs::name_of(job)));
         namespace::adopt(&mut plan.content, source, &scope)?;
+        expect_complete(&self.view.meta_state(), &plan.content)?;
         let mut wanted = plan.reports();
         wanted.retain(|table| request.tables.contains(&table.name));
         namespace::check_quota(&self.view.meta_state(), &scope, &wanted, 1)?;
@@ -176,6 +205,20 @@ impl Restorer {
         }
         release(restoring).await;
         order.tell(Event::Done(done)).await
+    }
+
+    /// Lets the scope's checkpoints continue the restored one's line of descent. Without that, they begin a new line, which
+    /// followers skip and prunes count separately.
+    async fn record_line(&self, scope: &Scope, content: &Content) {
+        let state = self.view.meta_state();
+        let known = lines::first_maker(&state, scope).map_or_else(|| origin_of(&state), str::to_owned);
+        if state.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS || known == content.line() {
+            return;
+        }
+        let line = Line { namespace: scope.to_string(), first_maker: content.line() };
+        if let Err(error) = self.context.record(Command::RecordLine(line)).await {
+            tracing::warn!(%error, "cannot record where the restored tables came from; followers will need --new-source");
+        }
     }
 
     /// The request's target, and the marker that keeps prunes from its checkpoint. A dry run writes nothing.

@@ -275,6 +275,13 @@ impl CheckpointScheduler {
         definition.checkpoints.as_ref().filter(|schedule| known != Some(*schedule))
     }
 
+    /// Whether the definition's rules would delete checkpoints that the job's present ones keep.
+    pub fn would_delete_more(&self, definition: &JobDefinition) -> bool {
+        let state = self.view.meta_state();
+        let known = jobs::find_job(&state, &definition.name).and_then(|job| job.definition.as_ref());
+        known.is_some_and(|known| definition.keeps_less_than(known))
+    }
+
     /// Looks whether this node can write to the target of a schedule that the job does not have yet.
     ///
     /// # Errors

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_meta::cluster_version::definition_entries;
+use evershard_meta::cluster_version::{arithmetic_entry, definition_entries};
 use evershard_meta::state::{description, find_table, serving};
 use evershard_meta::table_restore::name_of;
-use evershard_model::optimizer::Arithmetic;
 use evershard_node::group::Proposer;
 use evershard_node::peer::RecoveryEpoch;
 use evershard_node::replica::{MetaView, Replicas, ShardReplica};
@@ -56,18 +55,16 @@ impl TableRepair {
 
     /// For shards whose tables were all created below the cluster version that changes the arithmetic.
     async fn upgrade_arithmetic(&self, state: &MetaState) {
+        let Some((entry, arithmetic)) = arithmetic_entry(state) else { return };
         for replica in serving(state).filter_map(|group| self.replicas.shard(group.group).ok()) {
             let (machine, group) = (&replica.machine, replica.listed.group);
             let is_due = replica.raft.leadership().is_ready
                 && !machine.is_paused()
                 && !machine.is_sealed()
                 && !machine.rows().schemas().is_empty()
-                && machine.lock_state().metadata.arithmetic == Arithmetic::Plain;
+                && machine.lock_state().metadata.arithmetic < arithmetic;
             let deadline = Instant::now() + PROPOSE_WITHIN;
-            if is_due
-                && let Err(error) =
-                    self.proposer.propose_to_shard(group, &ShardCommand::LongRun, deadline).await
-            {
+            if is_due && let Err(error) = self.proposer.propose_to_shard(group, &entry, deadline).await {
                 tracing::debug!(group, %error, "cannot upgrade the shard's arithmetic; retrying");
             }
         }

@@ -20,6 +20,7 @@ use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, expect_job_room, expect_short, expect_short_name};
 use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::ticker::sleep_unless;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::limits::{CURSOR_BYTES_MAX, OPEN_PARTITIONS_MAX, WORKER_NAME_BYTES_MAX};
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
@@ -319,6 +320,30 @@ impl JobCoordinator {
             .await?
             .lease
             .unwrap_or_default())
+    }
+
+    /// Lets only the workers of this one's job write to `tables`.
+    ///
+    /// # Errors
+    /// As [`Self::tick_here`].
+    pub async fn guard_tables(
+        &self,
+        worker: &WorkerIdentity,
+        mut tables: Vec<u32>,
+    ) -> Result<(), RequestError> {
+        self.renew_worker_here(worker)?;
+        let state = self.view.meta_state();
+        tables.retain(|table| state.tables.numbered((*table).into()).is_some());
+        tables.sort_unstable();
+        tables.dedup();
+        let guard = v1::TableGuard { job: worker.job, tables };
+        if state.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS || state.guards.contains(&guard) {
+            return Ok(());
+        }
+        self.proposer
+            .propose_meta(Command::GuardTables(guard), Instant::now() + RECORD_WITHIN)
+            .await
+            .map(drop)
     }
 
     /// Refuses a cursor that is too long by itself, or together with the state of all jobs.

@@ -11,6 +11,7 @@ use derive_new::new;
 use evershard_meta::local_state;
 use evershard_node::error::RequestError;
 use evershard_proto::limits::MIRROR_PART_BYTES;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaState, MirrorHead, MirrorPart, MirroredCopy};
 
 use super::record::Record;
@@ -70,6 +71,8 @@ impl Drop for StateCopy {
 /// The copies for one record.
 #[derive(Default)]
 struct Mirror {
+    /// The namespace of its job.
+    scope: Option<Scope>,
     copies: Vec<Arc<StateCopy>>,
     /// Also counts the copies that are being received or stored.
     account: Arc<AtomicU64>,
@@ -127,17 +130,40 @@ impl Held {
         self.mirrors.values().map(Mirror::charged).fold(0, u64::saturating_add)
     }
 
-    pub(super) fn reserve(&mut self, job: u64, head: &MirrorHead) -> Result<StateCopy, RequestError> {
+    /// The bytes that a job may hold for a rank. If the cluster `is_shared`, a namespace gets at most half of what the other
+    /// namespaces leave, so that there is always room for another.
+    fn room(&self, key: (u64, u32), scope: &Scope, is_shared: bool) -> u64 {
+        let charged = |is_own: bool| {
+            let others = self
+                .mirrors
+                .iter()
+                .filter(|(other, mirror)| **other != key && (mirror.scope.as_ref() == Some(scope)) == is_own);
+            others.map(|(_, mirror)| mirror.charged()).fold(0, u64::saturating_add)
+        };
+        let left = self.limit.saturating_sub(charged(false));
+        let share = if is_shared { left / 2 } else { left };
+        share.saturating_sub(charged(true))
+    }
+
+    pub(super) fn reserve(
+        &mut self,
+        job: u64,
+        head: &MirrorHead,
+        scope: Scope,
+        is_shared: bool,
+    ) -> Result<StateCopy, RequestError> {
         let MirrorHead { rank, clock, size, has_index, .. } = *head;
-        let (all, slots, charged) = (self.charged(), u64::from(head.slots), size.max(CHARGED_BYTES_MIN));
+        let slots = u64::from(head.slots);
+        let charged = size.max(CHARGED_BYTES_MIN);
+        let room = self.room((job, rank), &scope, is_shared);
         let mirror = self.mirrors.entry((job, rank)).or_default();
-        let room = self.limit.saturating_sub(all.saturating_sub(mirror.charged()));
+        mirror.scope = Some(scope);
         mirror.copies.retain(|copy| slots == 0 || copy.clock.saturating_add(slots) > clock);
         let reserved = charged.saturating_mul(slots);
         let needed = reserved.max(mirror.account.load(Relaxed).saturating_add(charged));
         if needed > room {
             let what = format!(
-                "the local state needs {needed} bytes of a node's memory, and {room} are free: raise the servers' mirror_bytes"
+                "the local state needs {needed} bytes of a node's memory, and {room} are free for this namespace: raise the servers' mirror_bytes"
             );
             // Only a copy that is being received or stored can be in the way of one that fits its slots.
             let kind = if slots > 0 && reserved <= room { ErrorKind::Exhausted } else { ErrorKind::TooLarge };
@@ -228,9 +254,12 @@ mod tests {
         let mut held = Held::new(35_000);
         let head = |clock, slots| MirrorHead { clock, slots, size: 10_000, ..Default::default() };
         for clock in 1..=5 {
-            let copy = held.reserve(1, &head(clock, 3)).unwrap();
+            let copy = held.reserve(1, &head(clock, 3), Scope::of("a"), false).unwrap();
             assert!(held.keep(copy));
-            assert_eq!(held.reserve(2, &head(1, 0)).err().map(|it| it.kind()), Some(ErrorKind::TooLarge));
+            assert_eq!(
+                held.reserve(2, &head(1, 0), Scope::of("a"), false).err().map(|it| it.kind()),
+                Some(ErrorKind::TooLarge)
+            );
         }
         assert_eq!(Vec::from_iter(held.list(&[1]).iter().map(|copy| copy.clock)), [3, 4, 5]);
         assert!(held.sweep(&MetaState::default(), false).is_empty());
@@ -238,8 +267,22 @@ mod tests {
     }
 
     #[test]
+    fn a_namespace_leaves_room_for_the_others() {
+        let mut held = Held::new(160_000);
+        let head = MirrorHead { slots: 2, size: 10_000, ..Default::default() };
+        let mut jobs = 0..;
+        let taken = ["ads/job", "search/job", "feed/job"].map(|name| {
+            let fits = |job: &u64| held.reserve(*job, &head, Scope::of(name), true).is_ok();
+            jobs.by_ref().take_while(fits).count()
+        });
+        assert_eq!(taken, [4, 2, 1]);
+    }
+
+    #[test]
     fn a_damaged_or_short_part_is_refused() {
-        let mut copy = Held::new(1 << 20).reserve(1, &MirrorHead { size: 3, ..Default::default() }).unwrap();
+        let mut copy = Held::new(1 << 20)
+            .reserve(1, &MirrorHead { size: 3, ..Default::default() }, Scope::of("a"), false)
+            .unwrap();
         let part =
             |data: &'static str| MirrorPart { head: None, data: data.into(), crc32: crc32fast::hash(b"abc") };
         assert_eq!(["ab", "abd", "abc"].map(|data| copy.append(&part(data)).is_ok()), [false, false, true]);

@@ -19,11 +19,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evershard_meta::state::{META_GROUP, find_group};
-use evershard_meta::{jobs, local_state, moves};
+use evershard_meta::{jobs, local_state, moves, namespaces};
 use evershard_node::NodeParts;
 use evershard_node::error::RequestError;
 use evershard_node::replica::{MetaView, Replicas};
 use evershard_process::wiring::wire;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaState, MirrorHead, MirroredCopy, WorkerIdentity};
 use evershard_telemetry::metric_definitions as metric;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -136,9 +137,7 @@ impl Mirrors {
         let deadline = Instant::now() + CATCH_UP_WITHIN;
         while !is_admissible(&meta_of(&self.replicas), worker, head)? {
             if Instant::now() > deadline {
-                return Err(unavailable(
-                    "this node does not know the job's current record, or cluster version 12",
-                ));
+                return Err(unavailable("this node does not know the job's current record"));
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -154,7 +153,10 @@ impl Mirrors {
 
     /// Returns an empty copy, whose memory is accounted for.
     pub fn reserve(&self, job: u64, head: &MirrorHead) -> Result<StateCopy, RequestError> {
-        self.held.lock().reserve(job, head)
+        let state = meta_of(&self.replicas);
+        let scope = Scope::of(state.jobs.numbered(job).map_or("", jobs::name_of));
+        let is_shared = !scope.is_default() || !namespaces::has_everything(&state, &scope);
+        self.held.lock().reserve(job, head, scope, is_shared)
     }
 
     pub fn keep(&self, copy: StateCopy) -> Result<(), RequestError> {

@@ -12,13 +12,15 @@ pub(super) const DECAYED_WEIGHT_MIN: f32 = 1e-30;
 pub(super) const EPS_MIN: f32 = 1e-16;
 
 /// The version of a shard's arithmetic.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Arithmetic {
     /// Plain f32, and update counts that saturate.
     #[default]
     Plain,
     /// Update counts keep changing, long sums round stochastically, and subnormal moments become 0.
     LongRun,
+    /// Also, a finite 16-bit weight stops at the largest value of its type, instead of becoming infinite.
+    Saturating,
 }
 
 impl Arithmetic {
@@ -26,12 +28,12 @@ impl Arithmetic {
     /// stay large: 2^32 - 1 is followed by 2^31.
     #[must_use]
     pub fn next_step(self, steps: u32) -> u32 {
-        steps.checked_add(1).unwrap_or(if self == Arithmetic::LongRun { 1 << 31 } else { u32::MAX })
+        steps.checked_add(1).unwrap_or(if self >= Arithmetic::LongRun { 1 << 31 } else { u32::MAX })
     }
 
     /// An addition that is unbiased however small its term is, if a row's sums need that at update `steps`.
     pub(super) fn long_addition(self, steps: u32) -> Option<impl Fn(f32, f32) -> f32 + use<>> {
-        (self == Arithmetic::LongRun && steps >= LONG_SUM_STEPS).then(|| {
+        (self >= Arithmetic::LongRun && steps >= LONG_SUM_STEPS).then(|| {
             let noise = mix64(steps.into()) & EXTRA_BITS;
             move |sum: f32, term: f32| {
                 let exact = f64::from(sum) + f64::from(term);

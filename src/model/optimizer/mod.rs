@@ -199,7 +199,7 @@ impl Stepper {
             Some(add) => self.update(weights, state, gradient, steps, add),
             None => self.update(weights, state, gradient, steps, |sum, term| sum + term),
         }
-        if self.arithmetic == Arithmetic::LongRun {
+        if self.arithmetic >= Arithmetic::LongRun {
             self.drop_vanishing(weights, state);
         }
     }

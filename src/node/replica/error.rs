@@ -52,6 +52,16 @@ pub enum NodeError {
         /// The other.
         asked: String,
     },
+    /// A new node's data directory has other files.
+    #[error(
+        "{path} has other files, such as {found:?}, and no node has run there: give --data an empty directory"
+    )]
+    NotEmpty {
+        /// The data directory.
+        path: std::path::PathBuf,
+        /// One of its entries.
+        found: String,
+    },
     /// The cluster's version must be raised, and the build of a running peer does not support that.
     #[error(
         "this build serves cluster version {needed} and later, but node {node} at {address} runs a build that \

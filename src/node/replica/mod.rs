@@ -1,6 +1,7 @@
 //! The replicas on this node: their storage, identity and lifecycle.
 
 pub mod clone;
+mod data_directory;
 mod error;
 mod held_log;
 mod identity;

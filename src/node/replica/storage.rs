@@ -101,6 +101,9 @@ impl Storage {
         let mut steps = Stopwatch::start();
         std::fs::create_dir_all(data).map_err(|source| NodeError::of_data(data, source))?;
         let identity = Identity::read(data, &config.cluster_id, config.node_id)?;
+        if identity.is_none() {
+            super::data_directory::expect_unused(data)?;
+        }
         steps.ended("reading the identity");
         let mut options = LogOptions::new(data.join("log"));
         options.segment_bytes = config.log_segment_bytes;
@@ -172,6 +175,7 @@ impl Storage {
             }
             _ => {}
         }
+        super::data_directory::make_private(data).map_err(io_error)?;
         steps.ended("checking the disk, setting up RocksDB and threads");
         let lost_logs = recovery.quarantined.into_iter().map(|q| (q.key, q.reason)).collect();
         let found_logs = recovery.groups.into_iter().map(|g| g.key).collect();

@@ -83,6 +83,23 @@ impl Layout {
         })
     }
 
+    /// Refuses a directory without a cluster in which the cluster's files would replace others.
+    pub(crate) fn expect_own(&self) -> Result<(), DevError> {
+        let files = [self.lock(), self.control(), self.endpoints(), self.endpoints().with_extension("part")];
+        // A first start that failed leaves an empty lock.
+        let has_content =
+            |path: &PathBuf| path.symlink_metadata().is_ok_and(|it| !it.is_file() || it.len() > 0);
+        match files.into_iter().chain((1..=NODES_MAX).map(|node| self.node(node))).find(has_content) {
+            Some(path) if !self.settings().exists() => Err(DevError::Invalid {
+                what: format!(
+                    "{} exists, and belongs to no cluster: choose another directory",
+                    path.display()
+                ),
+            }),
+            _ => Ok(()),
+        }
+    }
+
     /// Replaces a small file whole: readers see the old one or the new one.
     pub(crate) fn write(&self, path: &Path, content: &str) -> Result<(), DevError> {
         let part = path.with_extension("part");

@@ -31,6 +31,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 /// Runs the cluster until SIGINT, SIGTERM, or (when asked for) the end of standard input.
 pub(crate) async fn run(layout: Layout, args: &DevArgs) -> Result<(), DevError> {
     layout.create_dir(layout.dir())?;
+    layout.expect_own()?;
     let _lock = lock(&layout)?;
     let settings = Settings::resolve(&layout, args)?;
     for node in settings.node_ids() {

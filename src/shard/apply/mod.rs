@@ -179,7 +179,12 @@ impl Applier {
                 Ok(CommandOutcome::Done)
             }
             ShardCommand::LongRun => {
-                target.state.lock().metadata.arithmetic = Arithmetic::LongRun;
+                let arithmetic = &mut target.state.lock().metadata.arithmetic;
+                *arithmetic = Arithmetic::LongRun.max(*arithmetic);
+                Ok(CommandOutcome::Done)
+            }
+            ShardCommand::Saturating => {
+                target.state.lock().metadata.arithmetic = Arithmetic::Saturating;
                 Ok(CommandOutcome::Done)
             }
             ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),

@@ -11,7 +11,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use evershard_model::optimizer::Arithmetic;
 use evershard_model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer};
+use evershard_proto::push_body::checksum_of;
 use evershard_proto::push_body::{HEADER_BYTES, Operation, PushBody, Section};
 use evershard_raft::state_machine::Halt;
 use evershard_storage::table::RowShape;
@@ -109,7 +111,13 @@ fn apply_with(
         }
         Err(refusal) => Some(refusal),
     };
-    target.state.lock().metadata.sessions.record(session, seq, refusal);
+    {
+        let sessions = &mut target.state.lock().metadata.sessions;
+        sessions.record(session, seq, refusal);
+        if target.arithmetic >= Arithmetic::Saturating {
+            sessions.record_checksum(session, checksum_of(bytes));
+        }
+    }
     scratch.non_finite_events.count(target, Source::Session(session));
     Ok(match refusal {
         None => PushOutcome::Applied { index: target.index },

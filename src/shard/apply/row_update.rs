@@ -272,6 +272,13 @@ impl<'a> RowUpdate<'a> {
                 .for_each(|weight| *weight = weight.clamp(-precision.largest(), precision.largest()));
             precision.narrow(wide, words);
         } else {
+            if self.arithmetic >= Arithmetic::Saturating {
+                let largest = precision.largest();
+                for weight in wide.iter_mut() {
+                    // An infinity comes only from a push that the table's policy allows.
+                    *weight = if weight.is_finite() { weight.clamp(-largest, largest) } else { *weight };
+                }
+            }
             let seed = self.schema.rounding_seed(id, header.steps.wrapping_add(additions));
             narrow_stochastically(precision, wide, seed, words);
         }

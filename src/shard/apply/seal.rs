@@ -28,6 +28,7 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
         ShardCommand::Evict { .. } | ShardCommand::RelativeClocks => refuse(target, CommandOutcome::Done),
         ShardCommand::Age(_)
         | ShardCommand::LongRun
+        | ShardCommand::Saturating
         | ShardCommand::Schema { .. }
         | ShardCommand::Step { .. }
         | ShardCommand::Prepared(_)

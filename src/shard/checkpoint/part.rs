@@ -12,6 +12,7 @@ use bytes::Bytes;
 use evershard_checkpoint::manifest::{Link, LinkKind, RunEntry, StateEntry};
 use evershard_checkpoint::run::{RowHead, Run, RunError, RunShape, RunWriter};
 use evershard_checkpoint::target::{Target, TargetError};
+use evershard_model::TableSchema;
 use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::PushBody;
 use evershard_storage::mutants::Mutant;
@@ -90,7 +91,7 @@ pub async fn write_part(
     let schemas = Arc::clone(&metadata.schemas);
     let is_wanted = |table: &u32| schemas.get(table).is_some_and(|schema| scope.contains(schema.name()));
     if !scope.is_all() && !Mutant::SumsOfOthers.is_on() {
-        begun.small_state = without_other_sums(metadata, is_wanted).encode();
+        begun.small_state = without_other_names(without_other_sums(metadata, is_wanted), scope).encode();
     }
     let mut shapes = ticket.shapes();
     shapes.retain(|table, _| is_wanted(table));
@@ -144,6 +145,21 @@ fn without_other_sums(metadata: ShardMetadata, is_wanted: impl Fn(&u32) -> bool)
     let mut prepared = metadata.steps.prepared().clone();
     prepared.retain(|_, sum| sum.parts.iter().all(is_own));
     ShardMetadata { steps: metadata.steps.with_prepared(prepared), ..metadata }
+}
+
+/// Renames the tables of other namespaces. A replay needs their shapes to follow the log, but their names are private.
+fn without_other_names(metadata: ShardMetadata, scope: &Scope) -> ShardMetadata {
+    let outside = Scope::default().stored("hidden").filter(|name| !scope.contains(name));
+    let outside = outside.or_else(|| "hidden".parse::<Scope>().ok()?.stored("hidden")).unwrap_or_default();
+    let mut schemas = BTreeMap::clone(&metadata.schemas);
+    for (number, schema) in schemas.iter_mut().filter(|(_, schema)| !scope.contains(schema.name())) {
+        let mut description = schema.description();
+        description.definition.get_or_insert_default().name = format!("{outside}-{number}");
+        if let Ok(renamed) = TableSchema::from_description(&description) {
+            *schema = Arc::new(renamed);
+        }
+    }
+    ShardMetadata { schemas: Arc::new(schemas), ..metadata }
 }
 
 /// Rows of a table on their way to a run.

@@ -2,9 +2,10 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 10 | clock_ms u64
+//! version u8 = 1 to 11 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
-//!            count u32, each: number u64 | last u64 | results u8, each: code u8 (0 applied) | table u32 when code is not 0
+//!            count u32, each: number u64 | last u64 | checksum u32 (from version 11 on)
+//!                             | results u8, each: code u8 (0 applied) | table u32 when code is not 0
 //! schemas:   count u32, each: length u32 | TableDescription (protobuf)
 //! dropped:   count u32, each: number u32 | index u64
 //! steps:     count u32, each: job u64 | steps u64 | parts u32 | of u32 | index u64 (from version 2 on)
@@ -58,6 +59,8 @@ const VERSION_AGES: u8 = 8;
 const VERSION_ANCESTRY: u8 = 9;
 /// The same layout, of a shard with [`Arithmetic::LongRun`].
 const VERSION_LONG_RUN: u8 = 10;
+/// With the checksums of sessions, of a shard with [`Arithmetic::Saturating`].
+const VERSION_SATURATING: u8 = 11;
 
 /// Bytes that are not shard metadata of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +76,7 @@ impl ShardMetadata {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_LONG_RUN).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_SATURATING).contains(version))
     }
 
     /// Lays out the state.
@@ -93,6 +96,9 @@ impl ShardMetadata {
         for (number, session) in sessions {
             bytes.put_u64_le(number);
             bytes.put_u64_le(session.last);
+            if version >= VERSION_SATURATING {
+                bytes.put_u32_le(session.checksum);
+            }
             bytes.put_u8(session.results.len() as u8);
             for result in &session.results {
                 match result {
@@ -188,7 +194,9 @@ impl ShardMetadata {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if self.arithmetic == Arithmetic::LongRun {
+        if self.arithmetic == Arithmetic::Saturating {
+            VERSION_SATURATING
+        } else if self.arithmetic == Arithmetic::LongRun {
             VERSION_LONG_RUN
         } else if !self.ancestry.ends.is_empty() {
             VERSION_ANCESTRY
@@ -229,7 +237,7 @@ impl ShardMetadata {
             return Err(reader.error(format!("version {version} is of another build")));
         }
         let clock_ms = reader.u64()?;
-        let sessions = reader.sessions()?;
+        let sessions = reader.sessions(version)?;
         let mut schemas = BTreeMap::new();
         for _ in 0..reader.u32()? {
             let schema = reader.schema()?;
@@ -285,7 +293,11 @@ impl ShardMetadata {
             ages,
             ancestry,
             cut_term,
-            arithmetic: if version >= VERSION_LONG_RUN { Arithmetic::LongRun } else { Arithmetic::Plain },
+            arithmetic: match version {
+                VERSION_SATURATING => Arithmetic::Saturating,
+                VERSION_LONG_RUN => Arithmetic::LongRun,
+                _ => Arithmetic::Plain,
+            },
         };
         let needed = state.version_needed(&state.sessions.sorted());
         if version != needed {
@@ -378,7 +390,7 @@ impl<'a> Reader<'a> {
         Ok(self.take(8)?.get_u64_le())
     }
 
-    fn sessions(&mut self) -> Result<SessionTable, ShardMetadataError> {
+    fn sessions(&mut self, version: u8) -> Result<SessionTable, ShardMetadataError> {
         let floor = self.u64()?;
         let mut live = Vec::new();
         for _ in 0..self.u32()? {
@@ -388,11 +400,12 @@ impl<'a> Reader<'a> {
         for _ in 0..self.u32()? {
             let number = self.u64()?;
             let last = self.u64()?;
+            let checksum = if version >= VERSION_SATURATING { self.u32()? } else { 0 };
             let mut results = VecDeque::new();
             for _ in 0..self.u8()? {
                 results.push_back(self.result()?);
             }
-            sessions.push((number, Session { last, results }));
+            sessions.push((number, Session { last, results, checksum }));
         }
         Ok(SessionTable::restore(floor, live, sessions))
     }
@@ -597,6 +610,13 @@ mod tests {
         state.ages.insert(9, Aging { offset_ms: 5, is_ordered: false, is_transplanted: true });
         state.ages.insert(10, Aging { offset_ms: -86_400_000, is_ordered: true, is_transplanted: false });
         state
+    }
+
+    #[test]
+    fn version_11_is_stable() {
+        let mut state = ShardMetadata { arithmetic: Arithmetic::Saturating, ..sample_with_ages() };
+        state.sessions.record_checksum(3, 0xc0ff_ee00);
+        assert_eq!(ShardMetadata::decode(&server_golden("small-state-11.bin", &state.encode())), Ok(state));
     }
 
     #[test]

@@ -110,6 +110,7 @@ impl Reference {
             | ShardCommand::Age(_)
             | ShardCommand::Seal
             | ShardCommand::LongRun
+            | ShardCommand::Saturating
             | ShardCommand::Split(_)
             | ShardCommand::Prepared(_)
             | ShardCommand::RelativeClocks => {

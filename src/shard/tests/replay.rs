@@ -115,6 +115,7 @@ impl Place {
             state_ms: 0,
             archive: String::new(),
             history: None,
+            first_maker: String::new(),
             parent: None,
             jobs: Vec::new(),
             metadata: BTreeMap::new(),

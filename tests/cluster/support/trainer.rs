@@ -23,7 +23,7 @@ pub(crate) fn in_step(workers: u32) -> JobOptions {
     JobOptions {
         workers,
         staleness: Some(0),
-        dead_worker: DeadWorkerPolicy::Wait,
+        dead_worker: Some(DeadWorkerPolicy::Wait),
         lease: Duration::from_secs(60),
         ..JobOptions::default()
     }

@@ -1,6 +1,6 @@
 //! Two workers train in a synchronous job, and resume if restarted. The argument is the cluster's endpoints.
 
-use evershard::{Client, ClientOptions, DeadWorkerPolicy, Error, Job, JobOptions, Table, definition};
+use evershard::{Client, ClientOptions, Error, Job, JobOptions, Table, definition};
 
 const STEPS: u64 = 20;
 
@@ -21,7 +21,7 @@ async fn main() -> Result<(), Error> {
     let client = Client::connect(&endpoints, ClientOptions::default()).await?;
     let table = client.create_table(definition::sparse("rust-steps", 1, definition::sgd(1.0))).await?;
 
-    let options = JobOptions { workers: 2, dead_worker: DeadWorkerPolicy::Wait, ..Default::default() };
+    let options = JobOptions { workers: 2, ..Default::default() };
     let job = client.job("rust-job", options).await?;
     tokio::try_join!(train(&job, &table, 0), train(&job, &table, 1))?;
 

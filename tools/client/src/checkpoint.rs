@@ -161,6 +161,7 @@ async fn await_restore(
 ) -> Result<RestoreDone, Error> {
     while let Some(event) = events.message().await.map_err(|status| failed(&status))? {
         if let Some(RestoreEvent::Done(done)) = event.event {
+            inner.untie(None).await;
             // The groups that this client knows may be no more. The restore is done, whether or not a node tells of them now.
             let _ = inner.admin.routing().await;
             let _ = inner.refresh_numbers().await;

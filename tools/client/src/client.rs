@@ -443,9 +443,15 @@ impl Client {
         self.inner.stats.snapshot(reset_gap)
     }
 
-    /// Closes the client's sessions, and waits for its background tasks to stop. Pushes that were started but
-    /// not awaited may never be sent.
+    /// Waits for the pushes in flight, closes the client's sessions, and waits for its background tasks to stop.
+    /// Only a push's handle reports its outcome.
     pub async fn close(&self) {
+        self.inner.await_pushes().await;
+        let tie = self.inner.tie.read().await.clone();
+        if let Some((_, tied)) = tie {
+            tied.await_pushes().await;
+            tied.sessions.close().await;
+        }
         self.inner.sessions.close().await;
         self.inner.stop.cancel();
         self.inner.tasks.close();

@@ -48,6 +48,7 @@ pub(crate) struct Inner {
     of: Option<Arc<Inner>>,
     /// Of a worker: [`RoutingCache::last_renumbered`] when it joined.
     renumbered_at_join: Option<u32>,
+    pub(crate) tie: tokio::sync::RwLock<crate::tie::Tie>,
 }
 
 /// What a client shares with those of its workers.
@@ -105,6 +106,7 @@ impl Inner {
             stop,
             of: None,
             renumbered_at_join,
+            tie: Default::default(),
         }
     }
 

@@ -33,8 +33,9 @@ pub struct JobOptions {
     /// How many steps the fastest worker may be ahead of the slowest. With `Some(0)`, the default, workers
     /// run in lockstep. With `None`, they do not wait for each other's steps.
     pub staleness: Option<u32>,
-    /// What the other workers do when a worker dies. By default they continue.
-    pub dead_worker: DeadWorkerPolicy,
+    /// What the other workers do when a worker dies. By default they wait for it if `staleness` is `Some(0)`, and
+    /// otherwise continue. An existing job then keeps its policy.
+    pub dead_worker: Option<DeadWorkerPolicy>,
     /// A worker is declared dead after this long without contact. Defaults to 10 seconds.
     pub lease: Duration,
     /// How a step's gradients are combined. Defaults to [`Aggregation::Sum`] if `staleness` is `Some(0)`, and
@@ -47,7 +48,7 @@ impl Default for JobOptions {
         JobOptions {
             workers: 1,
             staleness: Some(0),
-            dead_worker: DeadWorkerPolicy::Continue,
+            dead_worker: None,
             lease: Duration::from_secs(10),
             aggregation: None,
         }
@@ -89,12 +90,14 @@ pub(crate) fn create<'a>(
         let lease_ms = u32::try_from(options.lease.as_millis())
             .map_err(|_| Error::invalid(format!("a lease of {:?} is too long", options.lease)))?;
         let by_default = if options.staleness == Some(0) { Aggregation::Sum } else { Aggregation::Apart };
+        let policy =
+            if options.staleness == Some(0) { DeadWorkerPolicy::Wait } else { DeadWorkerPolicy::Continue };
         let mut definition = JobDefinition {
             name: name.into(),
             workers: options.workers,
             staleness: options.staleness.unwrap_or(0),
             asynchronous: options.staleness.is_none(),
-            dead_worker: options.dead_worker as i32,
+            dead_worker: options.dead_worker.unwrap_or(policy) as i32,
             lease_ms,
             aggregation: options.aggregation.unwrap_or(by_default) as i32,
             checkpoints: None,
@@ -104,12 +107,16 @@ pub(crate) fn create<'a>(
         let mut created = ask_to_create(inner, &definition, CreateJobRequest::default()).await;
         if conflicts(&created)
             && let Some(known) = list(inner, Some(name)).await?.pop().and_then(|job| job.definition)
-            && can_become(&known, &definition, other_lease)
         {
-            if other_lease == OtherLease::Stays {
-                definition.lease_ms = known.lease_ms;
+            if options.dead_worker.is_none() {
+                definition.dead_worker = known.dead_worker;
             }
-            created = change(inner, &known, &definition).await;
+            if can_become(&known, &definition, other_lease) {
+                if other_lease == OtherLease::Stays {
+                    definition.lease_ms = known.lease_ms;
+                }
+                created = change(inner, &known, &definition).await;
+            }
         }
         created?;
         Ok(Job { client: client.clone(), definition })
@@ -202,8 +209,9 @@ pub(crate) fn remove<'a>(inner: &'a Inner, name: &'a str) -> BoxFuture<'a, Resul
             request.metadata_mut().insert(JOB_NUMBER_METADATA, number.into());
             async move { client.remove_job(request).await }
         })
-        .await
-        .map(|_| ())
+        .await?;
+        inner.untie(Some(number)).await;
+        Ok(())
     })
 }
 
@@ -238,7 +246,9 @@ impl Job {
         remember(&mut inner.joined.lock(), &self.definition.name);
         inner.routing.refresh_until(inner.deadline()).await?;
         inner.refresh_numbers().await?;
-        Worker::new(&self.client, joined)
+        let worker = Worker::new(&self.client, joined)?;
+        inner.parent().inner.tie_to(worker.identity()).await;
+        Ok(worker)
     }
 
     /// Replaces the job's checkpoint schedule. The servers then checkpoint the namespace as the job advances.

@@ -93,6 +93,7 @@ pub mod step_rates;
 pub mod streams;
 mod table;
 mod tensor;
+mod tie;
 mod top_k;
 mod unary;
 mod worker;

@@ -86,6 +86,7 @@ async fn create(target: &Target, name: &str, created_ms: u64, rows: u64, lr: f32
         state_ms: 0,
         archive: String::new(),
         history: None,
+        first_maker: String::new(),
         parent: None,
         jobs: Vec::new(),
         metadata: BTreeMap::new(),

@@ -100,6 +100,13 @@ pub(crate) fn choose<'a>(
         [only] if name.ends_with(".weight") && !only.is_named_id() => {
             return Err(ambiguous("a buffer of the model could be the ids", &candidates));
         }
+        // Distinct numbers may as well be counts.
+        [only] if only.kind != Kind::Text && !only.is_named_id() && !is_unnamed_index(only) => {
+            return Err(ambiguous(
+                "a numeric field could be the ids, but is not named like an id",
+                &candidates,
+            ));
+        }
         [only] if !is_unnamed_index(only) => return Ok(Some(only)),
         [] | [_] => {}
         _ => return Err(ambiguous("several fields could be the ids", &candidates)),

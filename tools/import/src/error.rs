@@ -51,7 +51,9 @@ pub enum ImportError {
         wanted: String,
     },
     /// A value that the table does not take.
-    #[error("row {row} (id {id}) has {value} in column {column}, and the table takes finite values only")]
+    #[error(
+        "row {row} (id {id}) has {value} in column {column}, and the table takes only finite values within the range of its dtype"
+    )]
     NotFinite {
         /// Counted from 0.
         row: u64,

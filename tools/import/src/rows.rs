@@ -86,17 +86,25 @@ impl ImportRows {
     /// Reads all that is left, and does nothing with it: what is wrong with it is known before anything is done. `tell` hears after each
     /// batch of how many rows there were.
     ///
+    /// With `largest`, values must be finite, and weights at most that large.
+    ///
     /// # Errors
     /// As [`ImportRows::next_batch`]; a value is not finite, if only finite ones are wanted.
-    pub fn check(mut self, only_finite: bool, mut tell: impl FnMut(u64)) -> Result<(), ImportError> {
+    pub fn check(mut self, largest: Option<f32>, mut tell: impl FnMut(u64)) -> Result<(), ImportError> {
         let mut batch = ImportBatch::default();
         loop {
             let first = self.next;
             if !self.next_batch(&mut batch)? {
                 return Ok(());
             }
-            if only_finite && let Some(at) = batch.values.iter().position(|value| !value.is_finite()) {
-                let width = self.width.max(batch.values.len() / batch.ids.len());
+            let width = self.width.max(batch.values.len() / batch.ids.len().max(1));
+            // Optimizer state follows the weights, and has 32 bits in every table.
+            let is_wrong = |(at, value): (usize, &f32), largest: f32| {
+                !value.is_finite() || (value.abs() > largest && at % width < self.width)
+            };
+            if let Some(at) = largest
+                .and_then(|largest| batch.values.iter().enumerate().position(|it| is_wrong(it, largest)))
+            {
                 let (row, column) = (at / width, at % width);
                 let (id, value) = (batch.ids[row], batch.values[at]);
                 return Err(ImportError::NotFinite { row: first + row as u64, id, column, value });

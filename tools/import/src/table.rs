@@ -197,6 +197,7 @@ impl Import {
     pub fn needs_check(&self, table: &TableDefinition) -> bool {
         let mut vectors = self.parts.iter().flat_map(|part| &part.vectors);
         table.tensor.is_some()
+            || table.dtype != 0
             || self.has_state_for(table)
             || !vectors.all(|field| field.source.is_finite(field.rows()))
     }

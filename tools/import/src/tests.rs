@@ -94,9 +94,10 @@ fn plain_arrays_of_every_float_have_their_rows_numbers_for_ids() {
         let bits = |row: &[f32]| row.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
         let expected: BTreeMap<u64, Vec<u32>> = (0..).zip(expected.chunks(2).map(bits)).collect();
         assert_eq!(rows_of(import, 2).expect("read"), expected, "import {number}");
-        let error = import.rows(2).expect("read").check(true, |_| ()).expect_err("infinite").to_string();
+        let error =
+            import.rows(2).expect("read").check(Some(f32::MAX), |_| ()).expect_err("infinite").to_string();
         assert!(error.contains("row 2") && error.contains("inf in column 1"), "{error}");
-        import.rows(2).expect("read").check(false, |_| ()).expect("whatever it is");
+        import.rows(2).expect("read").check(None, |_| ()).expect("whatever it is");
     }
 }
 
@@ -338,7 +339,7 @@ proptest! {
                 && let Ok(dim) = import.dim()
                 && let Ok(rows) = import.rows(dim)
             {
-                let _whole_or_not = rows.check(false, |_| ());
+                let _whole_or_not = rows.check(None, |_| ());
             }
         });
     }

@@ -156,6 +156,8 @@ fn clone(words: Vec<OsString>) -> Fallible {
 fn serve(words: Vec<OsString>, is_scarce: bool, stop: CancellationToken) -> Fallible {
     let matches = ServerArgs::augment_args(clap::Command::new("server")).try_get_matches_from(words)?;
     let mut config = config::load(&ServerArgs::from_arg_matches(&matches)?)?;
+    // The real kernel does not know the users of simulated connections.
+    config.insecure = true;
     if is_scarce {
         (config.direct_reads_above_bytes, config.log_cache_bytes) = (0, 64 << 10);
     }

@@ -96,7 +96,7 @@ def import_state(table: Any, state: Mapping[str, Any], weight: torch.Tensor | No
     with tempfile.TemporaryDirectory(prefix="evershard-") as directory:
         path = Path(directory, "state.npz")
         np.savez(path, **{key: np.asarray(array) for key, array in arrays.items()})  # type: ignore[arg-type]
-        report = ctl.run(table.cluster, "table", "import", str(path), f"--table={table.name}", "--array=t")
+        report = ctl.run(table.cluster, "table", "import", str(path), f"--table={table.name}", "--array=t", "--yes")
     if not report["optimizer_state"]:
         raise EvershardError(f"the optimizer state of {table.name!r} was not imported: {report['notes']}")
 

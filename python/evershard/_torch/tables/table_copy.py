@@ -18,7 +18,7 @@ def copy_table(url: str, checkpoint: str, namespace: str, source: str, table: An
     with tempfile.TemporaryDirectory(prefix="evershard-") as directory:
         options = (f"--from={url}", f"--out={directory}", "--format=safetensors", "--with-slots", f"--table={source}")
         exported = ctl.run(cluster, "checkpoint", "export", *options, "--", checkpoint, namespace=namespace)
-        load = ("table", "import", directory, f"--table={table.name}", f"--array={source}")
+        load = ("table", "import", directory, f"--table={table.name}", f"--array={source}", "--yes")
         is_tensor = isinstance(table, Tensor)
         has_rows = is_tensor or exported["tables"][0]["rows"]
         if not is_tensor:

@@ -63,6 +63,7 @@ pub(super) fn content_of(
         state_ms: 0,
         archive: String::new(),
         history: Some(moment.history),
+        first_maker: String::new(),
         cluster: state.cluster_id.clone(),
         cluster_version: state.cluster_version,
         recovery_epoch: moment.recovery_epoch,

@@ -246,6 +246,7 @@ impl Cutter {
             let merged = chain.as_ref().filter(|_| merging.contains(&group.group));
             let ask = WritePartRequest {
                 cluster_id: state.cluster_id.clone(),
+                cluster_version: state.cluster_version,
                 group: group.group,
                 checkpoint,
                 url: request.url.clone(),

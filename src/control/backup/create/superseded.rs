@@ -14,7 +14,7 @@ use evershard_meta::jobs::find_job;
 use evershard_proto::v1::{MetaJob, MetaState, WorkerState};
 
 use super::content::job_entry;
-use crate::backup::lineage::{has_abandoned, maker_of, origin_of};
+use crate::backup::lineage::{has_abandoned, origin_of};
 
 /// Renames the checkpoint of this name if it is superseded. `state` is the view of its scope.
 pub(super) async fn set_aside(
@@ -63,5 +63,5 @@ fn is_superseded(earlier: &Content, state: &MetaState, callers_jobs: &[String]) 
         let job = find_job(state, &then.name).filter(|job| job.id == then.id);
         job.is_some_and(|job| has_trained(job) && has_abandoned(job, then, earlier))
     };
-    maker_of(earlier) == origin_of(state) && jobs.any(is_abandoned)
+    earlier.maker() == origin_of(state) && jobs.any(is_abandoned)
 }

@@ -183,6 +183,7 @@ impl Replay {
             archive: before.archive.clone(),
             history: before.history.map(|history| History { cut: 0, ..history }),
             cluster: before.cluster.clone(),
+            first_maker: before.first_maker.clone(),
             cluster_version: state.cluster_version,
             recovery_epoch: before.recovery_epoch,
             tables: table_entries(state, &counted),

@@ -8,14 +8,14 @@ use evershard_meta::jobs;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::MetaState;
 
-use crate::backup::lineage::{descent_of, maker_of, origin_of};
+use crate::backup::lineage::{descent_of, origin_of};
 
 const NOTE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Whether the restore takes back the jobs that made the checkpoint. A copy in another cluster or namespace abandons
 /// nothing, and writes nothing there.
 pub(super) fn is_own(state: &MetaState, content: &Content, source: &Scope, scope: &Scope) -> bool {
-    maker_of(content) == origin_of(state) && (source == scope || source.is_all())
+    content.maker() == origin_of(state) && (source == scope || source.is_all())
 }
 
 /// `content` has the names of `scope`, and `state` follows the restore. After a failure, a job's next checkpoint tells.

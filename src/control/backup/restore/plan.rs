@@ -22,7 +22,7 @@ use evershard_proto::v1::{
 use evershard_shard::ShardMetadata;
 
 use super::ages::Ages;
-use crate::backup::lineage::{maker_of, origin_of};
+use crate::backup::lineage::origin_of;
 use crate::backup::target::target_error;
 
 /// A checkpoint to restore, read as far as its manifest and small states.
@@ -211,7 +211,7 @@ impl Plan {
             });
             let schedule = definition.checkpoints.as_ref();
             let schedule_progress = schedule.map(|it| {
-                let is_inherited = maker_of(&self.content) != origin_of(state);
+                let is_inherited = self.content.maker() != origin_of(state);
                 ScheduleProgress { url: it.url.clone(), step: job.step, is_inherited, ..Default::default() }
             });
             let definition = Some(definition);

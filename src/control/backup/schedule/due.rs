@@ -113,7 +113,6 @@ pub(super) fn need_of(job: &MetaJob, schedule: &CheckpointSchedule) -> Need {
             || (is_due && !local_state::is_stranded(job))
             || Mutant::IdleCopyHoldsLease.is_on(),
         owns: progress.is_some_and(|progress| progress.has_written),
-        yields: progress.is_some_and(|progress| progress.is_inherited) && !Mutant::IdleCopyHoldsLease.is_on(),
     }
 }
 

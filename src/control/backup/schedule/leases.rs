@@ -1,11 +1,12 @@
 //! Holds the leases of this cluster's schedules at their targets, on the meta leader.
 //!
-//! A restore brings a job's schedule along. What the copy does once it trains depends on the original:
+//! A restore into another cluster brings a job's schedule along, but paused: that cluster may only be a trial, and must not
+//! delete the original's checkpoints. Once the schedule is set again, what it does depends on the original:
 //!
 //! | The original's job | The restored schedule |
 //! |---|---|
 //! | runs | is paused until that cluster stops answering |
-//! | has stopped | is paused until it is set in the copy, and then never deletes the original's checkpoints |
+//! | has stopped | continues, and never deletes the original's checkpoints |
 //! | was removed, or its cluster was shut down | continues |
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,7 +16,7 @@ use std::time::Duration;
 use derive_new::new;
 use evershard_checkpoint::target::{LEASE_RENEWED_EVERY, Lease, Need, Standing};
 use evershard_config::ServerConfig;
-use evershard_meta::cluster_schedule;
+use evershard_meta::{cluster_schedule, schedule_progress};
 use evershard_node::replica::MetaView;
 use evershard_proto::v1::{CheckpointSchedule, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
@@ -81,6 +82,18 @@ fn url_of(job: &MetaJob, schedule: &CheckpointSchedule) -> String {
     scope.location(url.trim_end_matches('/'))
 }
 
+/// Why a schedule that came from another cluster may not use its target.
+fn paused_by_origin(job: &MetaJob, schedule: &CheckpointSchedule) -> Option<&'static str> {
+    if job.paused_url == schedule.url {
+        return Some("this cluster is a clone, and the target is its original's");
+    }
+    let is_inherited = schedule_progress::of(job).is_some_and(|progress| progress.is_inherited);
+    (is_inherited && !Mutant::IdleCopyHoldsLease.is_on()).then_some(
+        "the job was restored from another cluster. To continue there, set the schedule again with `checkpoints=` or \
+         `evershardctl job schedule`",
+    )
+}
+
 impl Leases {
     /// If the schedule may run, returns the other clusters whose checkpoints of the job must stay.
     pub(super) fn check(
@@ -89,8 +102,8 @@ impl Leases {
         schedule: &CheckpointSchedule,
     ) -> Result<Vec<String>, Obstacle> {
         let state = self.view.meta_state();
-        if job.paused_url == schedule.url {
-            return Err(Obstacle::Paused("this cluster is a clone, and the target is its original's".into()));
+        if let Some(why) = paused_by_origin(job, schedule) {
+            return Err(Obstacle::Paused(why.into()));
         }
         if Mutant::ScheduleWithoutLease.is_on() {
             return Ok(Vec::new());
@@ -106,10 +119,6 @@ impl Leases {
             (Some(Standing::Elsewhere(cluster)), _) => {
                 Obstacle::Paused(format!("cluster {cluster} runs it; it continues here if that one stops"))
             }
-            (Some(Standing::Owned(cluster)), _) => Obstacle::Paused(format!(
-                "its target belongs to the stopped job in cluster {cluster}; if that cluster is lost, set the schedule \
-                 again with `evershardctl job schedule`"
-            )),
             _ => Obstacle::Pending,
         })
     }
@@ -118,7 +127,7 @@ impl Leases {
     pub(super) fn follow(self: &Arc<Self>, state: &MetaState) {
         let mut wanted: HashMap<String, Needs> = HashMap::new();
         for (job, schedule) in scheduled(state)
-            .filter(|(job, it)| !Mutant::ScheduleWithoutLease.is_on() && job.paused_url != it.url)
+            .filter(|(job, it)| !Mutant::ScheduleWithoutLease.is_on() && paused_by_origin(job, it).is_none())
         {
             let need = need_of(job, schedule);
             if need.runs || need.owns {

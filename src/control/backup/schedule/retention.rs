@@ -12,7 +12,7 @@ use evershard_process::now_ms;
 use evershard_proto::v1::{JobLineage, MetaJob, MetaState};
 use evershard_storage::mutants::Mutant;
 
-use crate::backup::lineage::{has_abandoned, maker_of, origin_of};
+use crate::backup::lineage::{has_abandoned, origin_of};
 
 /// `None` if the job's schedule keeps everything.
 pub(super) fn keep_of(job: &MetaJob) -> Option<Keep> {
@@ -85,7 +85,7 @@ impl Owner {
 
     /// Whether this cluster made it.
     pub(super) fn has_made(&self, content: &Content) -> bool {
-        maker_of(content) == self.cluster
+        content.maker() == self.cluster
     }
 
     /// The job, or a namesake.
@@ -144,7 +144,7 @@ impl Owner {
                 return Ok(Some(FilesLeft::Stopped));
             }
             match target.get_manifest(&name).await {
-                Ok(content) if self.owns(&content) && !self.spared.contains(&maker_of(&content)) => {
+                Ok(content) if self.owns(&content) && !self.spared.contains(&content.maker()) => {
                     own.push(self.summarize(&content));
                 }
                 Err(error) if error.is_of_the_store() => return Err(error),

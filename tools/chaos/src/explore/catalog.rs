@@ -62,7 +62,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 25] = [
+pub(super) const SIMULATED: [&str; 27] = [
     "corrupt-block",
     "crash",
     "power-cut",
@@ -88,6 +88,8 @@ pub(super) const SIMULATED: [&str; 25] = [
     "launch",
     "fenced-upload",
     "cluster-schedule",
+    "share-target",
+    "fenced-write",
 ];
 
 pub(super) const KINDS: &[Kind] = &[
@@ -299,6 +301,8 @@ pub(super) const KINDS: &[Kind] = &[
     })
     .only(is_small),
     kind("launch", |_| Operation::Unattended { recovery: Recovery::Launch, expires: false }),
+    kind("share-target", |_| Operation::Operator(Action::ShareTarget)),
+    kind("fenced-write", |_| Operation::Unattended { recovery: Recovery::FencedWrite, expires: false }),
 ];
 
 /// Draws the arguments of operations.

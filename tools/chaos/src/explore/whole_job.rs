@@ -116,7 +116,7 @@ impl WholeJob<'_> {
         let setup = &self.world.setup;
         let options = JobOptions {
             workers: setup.workers,
-            dead_worker: DeadWorkerPolicy::Wait,
+            dead_worker: Some(DeadWorkerPolicy::Wait),
             lease: Duration::from_secs(setup.lease_seconds),
             ..JobOptions::default()
         };

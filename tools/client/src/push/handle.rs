@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use super::{PushReceipt, submit};
 use crate::context::Inner;
 use crate::push_lane::{InFlight, MessageContent, ParkedPush, Settled};
+use crate::tie::Writer;
 use crate::{Error, ErrorKind, PartialPush, Refusal};
 
 /// One message of a push.
@@ -40,6 +41,8 @@ enum State {
 #[must_use = "a push may fail"]
 pub struct PushHandle {
     inner: Arc<Inner>,
+    /// Keeps the connections open, if `inner` is only tied to this client.
+    _client: Arc<Inner>,
     parts: Vec<Part>,
     /// The second stage.
     held: Vec<Part>,
@@ -65,9 +68,10 @@ struct Settlements {
 }
 
 impl PushHandle {
-    pub(super) fn new(inner: Arc<Inner>) -> Self {
+    pub(super) fn new(client: Arc<Inner>, writer: &Writer<'_>) -> Self {
         PushHandle {
-            inner,
+            inner: writer.inner.clone(),
+            _client: client,
             parts: Vec::new(),
             held: Vec::new(),
             applied: Vec::new(),

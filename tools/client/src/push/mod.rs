@@ -79,8 +79,12 @@ pub(crate) fn begin_all<'a>(
     groups: &'a [(Vec<Content<'_>>, PushOptions)],
 ) -> BoxFuture<'a, Result<PushHandle, Error>> {
     Box::pin(async move {
+        let names =
+            Vec::from_iter(groups.iter().flat_map(|(contents, _)| contents).map(|content| content.name));
+        let writer = inner.writer(names.into_iter()).await;
+        let mut handle = PushHandle::new(inner.clone(), &writer);
+        let inner = &writer.inner;
         let deadline = inner.deadline();
-        let mut handle = PushHandle::new(inner.clone());
         let mut is_safe = true;
         // Before any is packed: that changes what encodings left out of earlier pushes.
         for (contents, options) in groups {
@@ -231,9 +235,11 @@ pub(crate) fn clear<'a>(
     name: &'a str,
 ) -> BoxFuture<'a, Result<PushHandle, Error>> {
     Box::pin(async move {
+        let writer = inner.writer(std::iter::once(name)).await;
+        let mut handle = PushHandle::new(inner.clone(), &writer);
+        let inner = &writer.inner;
         let deadline = inner.deadline();
         let routing = inner.routing.table(deadline).await?;
-        let mut handle = PushHandle::new(inner.clone());
         inner.check_not_restored()?;
         routing.check_table(table, name)?;
         handle.receipt = PushReceipt { messages: routing.shards.len(), rows: 0 };

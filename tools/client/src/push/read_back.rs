@@ -29,8 +29,10 @@ pub(crate) fn push_and_read<'a>(
         let Content { table, dim, ids, .. } = content;
         let deadline = inner.deadline();
         pull::check_output(ids, dim, out)?;
+        let writer = inner.writer(std::iter::once(content.name)).await;
+        let mut handle = PushHandle::new(inner.clone(), &writer);
+        let inner = &writer.inner.clone();
         check_whole(inner, &[content], options).await?;
-        let mut handle = PushHandle::new(inner.clone());
         let mut replies = Vec::new();
         for message in pack_checked(inner, &[content], options, deadline).await?.0 {
             let keys: Vec<u64> = message.ids.iter().map(|id| key_of(table, *id)).collect();
@@ -54,6 +56,7 @@ pub(crate) fn push_and_read<'a>(
             )
             .await?;
         }
+        drop(writer);
         let batch = Batch::new(table, ids);
         let receipt = handle.wait().await?;
         if replies

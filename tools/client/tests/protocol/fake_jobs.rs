@@ -49,6 +49,13 @@ pub(crate) struct FakeJobs(pub(crate) Arc<Jobs>);
 
 #[tonic::async_trait]
 impl JobService for FakeJobs {
+    async fn guard_tables(
+        &self,
+        _: Request<GuardTablesRequest>,
+    ) -> Result<Response<GuardTablesReply>, Status> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn create_job(&self, _: Request<CreateJobRequest>) -> Result<Response<JobDescription>, Status> {
         Ok(Response::new(JobDescription::default()))
     }

@@ -214,6 +214,7 @@ pub(crate) fn routing(nodes: &[&FakeNode], leader: u64) -> Routing {
 pub(crate) async fn table(nodes: &[&FakeNode], leader: u64, dim: u32, options: ClientOptions) -> Table {
     for node in nodes {
         *node.state.routing.lock() = routing(nodes, leader);
+        *node.state.confirmed_routing.lock() = routing(nodes, leader);
     }
     let client = Client::connect(&nodes[0].address, options).await.unwrap();
     client.create_table(definition::sparse("t", dim, definition::sgd(1.0))).await.unwrap()

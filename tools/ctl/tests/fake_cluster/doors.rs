@@ -64,7 +64,9 @@ impl ParameterService for FakeNode {
                 let reply = match request.request {
                     Some(Asked::Scan(_)) => scan(),
                     // Of a table that is cleared.
-                    Some(Asked::Push(_)) => Reply::Push(pb::PushReply { index: 9, applied_index: 9 }),
+                    Some(Asked::Push(_)) => {
+                        Reply::Push(pb::PushReply { index: 9, applied_index: 9, ..Default::default() })
+                    }
                     other => panic!("not in this script: {other:?}"),
                 };
                 // The client may be gone.
@@ -102,6 +104,13 @@ impl ParameterService for FakeNode {
 
 #[tonic::async_trait]
 impl JobService for FakeNode {
+    async fn guard_tables(
+        &self,
+        _: Request<pb::GuardTablesRequest>,
+    ) -> Result<Response<pb::GuardTablesReply>, Status> {
+        Err(Status::unimplemented("not part of these tests"))
+    }
+
     async fn list_jobs(
         &self,
         _: Request<pb::ListJobsRequest>,

@@ -1,22 +1,6 @@
-//! What commands act on. The scripted node ignores the namespace header, as released servers do.
+//! What commands act on.
 
 use crate::{ctl, fake, stderr};
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_older_server_never_acts_for_another_namespace() {
-    let node = fake(true, true).await;
-    for command in [
-        "table drop items --yes --namespace ads",
-        "table scan items --namespace ads",
-        "checkpoint restore day-1 --from file:///ckpt --yes --from-namespace ads",
-        "checkpoint restore day-1 --from file:///ckpt --yes --namespace *",
-        "namespace list",
-    ] {
-        let output = ctl(&node, &command.split(' ').collect::<Vec<_>>()).await;
-        assert_eq!(output.status.code(), Some(1), "{command}: {}", stderr(&output));
-        assert!(stderr(&output).contains("has no namespaces"), "{command}: {}", stderr(&output));
-    }
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn destructive_commands_name_their_cluster() {
@@ -27,7 +11,7 @@ async fn destructive_commands_name_their_cluster() {
         ("job remove ml --yes", ", namespace default"),
         ("checkpoint restore day-1 --from file:///ckpt --yes", ", namespace default"),
         ("cluster raise-version --yes", ""),
-        ("cluster set-replicas --cancel", ""),
+        ("cluster set-replicas 1 --yes --no-wait", ""),
         ("node remove 2 --yes --no-wait", ""),
     ] {
         let said = stderr(&ctl(&node, &command.split(' ').collect::<Vec<_>>()).await);

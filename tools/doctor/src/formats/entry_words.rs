@@ -106,6 +106,7 @@ fn shard_command(payload: &[u8]) -> Words {
         }
         Ok(ShardCommand::LoadState(_)) => words("load", "clocks and steps from a checkpoint"),
         Ok(ShardCommand::Age(_)) => words("clocks", "how the rows of a table age"),
+        Ok(ShardCommand::Saturating) => words("arithmetic", "16-bit weights saturate"),
         Ok(ShardCommand::LongRun) => words("arithmetic", "updates use the arithmetic for long runs"),
         Ok(ShardCommand::RelativeClocks) => words("clocks", "table steps continue across jobs"),
         Ok(ShardCommand::Split(step)) => words(
@@ -229,6 +230,12 @@ fn meta_command(payload: &[u8]) -> Words {
             words("job", format!("{} has arrived at step {}", worker(arrival.worker.as_ref()), arrival.step))
         }
         Command::ArriveAll(all) => words("job", format!("{} workers have arrived", all.arrivals.len())),
+        Command::RecordLine(line) => {
+            words("namespace", format!("{} descends from {}", line.namespace, line.first_maker))
+        }
+        Command::GuardTables(guard) => {
+            words("job", format!("{} guards {} tables", guard.job, guard.tables.len()))
+        }
         Command::SetArchiveForSchedules(_) => words("archive", "what it keeps changes"),
         Command::ReplaceLease(_) => words("job", "the lease changes"),
         Command::ResizeJob(_) => words("job", "the number of workers changes"),

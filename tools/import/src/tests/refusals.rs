@@ -57,6 +57,29 @@ fn a_value_per_line_does_not_become_the_last_value_of_each_id() {
 }
 
 #[test]
+fn counts_do_not_become_ids() {
+    let counted: [(_, &[u8]); 1] = [("a.csv", b"clicks,d0,d1\n1200,0.5,0.25\n370,1.5,1.25\n")];
+    assert_refused(&counted, "--ids with one of: clicks");
+    assert_eq!(
+        width(&counted, ImportOptions { ids: Some("clicks".into()), ..ImportOptions::default() }),
+        Ok(2)
+    );
+}
+
+#[test]
+fn a_key_does_not_swallow_the_first_value() {
+    let joined: [(_, &[u8]); 1] = [("a.txt", b"7:0.5 1.5 2.5\n9:1 0.25 3.5\n")];
+    for hash_ids in [false, true] {
+        let error =
+            width(&joined, ImportOptions { hash_ids, row_numbers: !hash_ids, ..ImportOptions::default() });
+        assert!(error.unwrap_err().contains("--separator ':'"));
+    }
+    assert_eq!(width(&joined, ImportOptions { separator: Some(b':'), ..ImportOptions::default() }), Ok(3));
+    let keys: [(_, &[u8]); 1] = [("a.txt", b"user:7 1.5 2.5\nuser:9 0.25 3.5\n")];
+    assert_eq!(width(&keys, ImportOptions { hash_ids: true, ..ImportOptions::default() }), Ok(2));
+}
+
+#[test]
 fn different_keys_do_not_become_one_id() {
     let file = |keys: &[&str]| {
         format!("id,x,y\n{}", keys.iter().map(|key| format!("{key},0.5,1.5\n")).collect::<String>())

@@ -65,6 +65,19 @@ fn split(text: &[u8], is_cut: bool, dialect: Dialect) -> io::Result<Vec<Record>>
     }
 }
 
+/// The character that joins each row's key to a first value, as in `7:0.5 1.5`.
+fn key_joint(rows: &[Record]) -> Option<u8> {
+    [b':', b'='].into_iter().find(|joint| {
+        let value = |row: &Record| {
+            let cell = row.get(0);
+            let value = &cell[cell.iter().rposition(|byte| byte == joint)? + 1..];
+            number(value).filter(|_| row.used() > 1).map(|_| integer(value).is_none())
+        };
+        let are_decimals: Option<Vec<bool>> = rows.iter().map(value).collect();
+        are_decimals.is_some_and(|all| all.contains(&true))
+    })
+}
+
 impl Reading {
     fn new(
         text: &[u8],
@@ -140,6 +153,15 @@ impl Reading {
                 "its keys are in quotes: pass --quotes true to remove them, or --quotes false to keep them"
                     .into(),
             );
+        }
+        if let Some(joint) =
+            key_joint(rows).filter(|_| options.separator.is_none() && preamble.declared.is_none())
+        {
+            let joint = char::from(joint);
+            preamble.doubt = Some(format!(
+                "each key ends with '{joint}' and a number: pass --separator '{joint}' if that is the row's first \
+                 value, or name the separator of the cells if it is part of the key"
+            ));
         }
         if has_row_names {
             preamble.doubt = Some(ROW_NAMES.into());

@@ -67,9 +67,14 @@ fn a_drill_leaves_the_original_checkpoints_alone() {
 }
 
 #[test]
-fn a_schedule_continues_after_a_disaster() {
+fn a_restored_schedule_continues_only_once_it_is_set_again() {
     expect_valid(1, &json!("take-over"));
     expect_valid(1, &json!("take-over-stopped"));
+}
+
+#[test]
+fn two_models_at_one_target_stay_apart() {
+    expect_valid(1, &json!("share-target"));
 }
 
 #[test]

@@ -28,6 +28,13 @@ fn jobs_recover_during_a_split_and_a_failover() {
 }
 
 #[test]
+fn a_replaced_worker_cannot_write_directly() {
+    let replace = step(1, json!({"unattended": {"recovery": "fenced-write", "expires": false}}));
+    let steps = [replace.clone(), step(0, json!({"split": {"shard": 0}})), replace];
+    assert_eq!(Run::of(&history(1, 3, 2, &steps)).expect_valid()["operations"]["unattended"], 2);
+}
+
+#[test]
 fn runs_are_rewound_and_lose_their_hosts_beside_a_split() {
     let recover = |span, recovery, expires| {
         step(span, json!({"unattended": {"recovery": recovery, "expires": expires}}))

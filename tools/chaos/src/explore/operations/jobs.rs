@@ -81,11 +81,11 @@ impl Job {
                 Mode::Ssp => Some(2),
                 Mode::Asp => None,
             },
-            dead_worker: if setup.waits_for_dead_workers {
+            dead_worker: Some(if setup.waits_for_dead_workers {
                 DeadWorkerPolicy::Wait
             } else {
                 DeadWorkerPolicy::Continue
-            },
+            }),
             lease: Duration::from_secs(setup.lease_seconds),
             aggregation: None,
         };

@@ -100,7 +100,7 @@ pub(crate) async fn prune(turn: &Turn<'_>, keep: usize) -> Outcome<bool> {
 }
 
 /// Repeats a command while the target fails, and returns its output.
-async fn run(turn: &Turn<'_>, words: &[&str], is_done: impl Fn(&str) -> bool) -> Outcome<String> {
+pub(super) async fn run(turn: &Turn<'_>, words: &[&str], is_done: impl Fn(&str) -> bool) -> Outcome<String> {
     let world = turn.world;
     loop {
         let from = world.now();

@@ -26,6 +26,7 @@ pub(super) async fn run(global: &Global, args: &FeedArgs) -> Result<ExitCode, Ct
     loop {
         match args.newest(&mut feed).await? {
             Some(content) if !token.is_at(&content) => {
+                super::follow::note_skipped(&token, &content);
                 feed.advance(&mut token, &content, &mut events).await?;
                 if args.once && token.is_at(&content) {
                     return Ok(ExitCode::SUCCESS);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use evershard::{Client, ErrorKind, JobOptions};
-use evershard_checkpoint::follow::Feed;
+use evershard_checkpoint::follow::{Feed, Token};
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
@@ -55,8 +55,11 @@ impl FeedArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Reads only the rows that changed, and applies removals, dense tensors and dropped tables too. The copies have no
-eviction rules, and nothing else may write to them. The position is stored in the job evershard.follow, so the
-command continues where it was stopped.
+eviction rules, and refuse other writers. The position is stored in the job evershard.follow, so the command
+continues where it was stopped. To train on the copies instead, remove that job.
+
+It follows the cluster whose checkpoint it applied first, and clusters that were restored from that one. It
+skips the checkpoints of any other.
 
 A table that was cleared, restored or recreated is rewritten while reads continue, and so are all tables after
 a new base of a shard. If its definition has changed, or a tensor was restored to before some blocks were
@@ -83,6 +86,20 @@ pub(crate) struct FollowArgs {
     /// Overwrite existing tables that this command did not create.
     #[arg(long)]
     force: bool,
+    /// Follow the cluster that made the newest checkpoint, although it does not descend from the present source.
+    #[arg(long)]
+    new_source: bool,
+}
+
+/// Says that a feed leaves a checkpoint out.
+pub(super) fn note_skipped(token: &Token, content: &Content) {
+    if !token.accepts(content) {
+        eprintln!(
+            "skipping checkpoint {}: its cluster, {}, is not the source and was not restored from it. To follow that \
+             cluster, pass --new-source once, or begin without a token",
+            content.name, content.cluster
+        );
+    }
 }
 
 pub(super) async fn run(global: &Global, args: &FollowArgs) -> Result<ExitCode, CtlError> {
@@ -94,10 +111,11 @@ pub(super) async fn run(global: &Global, args: &FollowArgs) -> Result<ExitCode, 
     let connection = Connection::open(global).await?;
     let addresses = Vec::from_iter(connection.nodes().map(|(_, node)| node.address.as_str())).join(",");
     let mut reported = String::new();
+    let mut new_source = args.new_source;
     loop {
         let error = match global.client(&addresses).await {
             Ok(client) => {
-                let followed = follow(global, args, &mut feed, &client, &mut reported).await;
+                let followed = follow(global, args, &mut feed, &client, &mut reported, &mut new_source).await;
                 client.close().await;
                 match followed {
                     Ok(()) => return Ok(ExitCode::SUCCESS),
@@ -130,6 +148,7 @@ async fn follow(
     feed: &mut Feed,
     client: &Client,
     reported: &mut String,
+    new_source: &mut bool,
 ) -> Result<(), CtlError> {
     let mut applied: Option<Arc<Content>> = None;
     loop {
@@ -139,7 +158,9 @@ async fn follow(
             continue;
         };
         let began = Instant::now();
-        let Some((rows, removed)) = apply(feed, client, &content, args.force).await? else { continue };
+        let Some((rows, removed)) = apply(feed, client, &content, args.force, new_source).await? else {
+            continue;
+        };
         let (name, seconds) = (content.name.as_str(), began.elapsed().as_secs_f64());
         let incomplete = content.incomplete_jobs();
         if applied.as_ref().is_none_or(|before| before.incomplete_jobs() != incomplete) {
@@ -172,12 +193,18 @@ async fn apply(
     client: &Client,
     content: &Arc<Content>,
     force: bool,
+    new_source: &mut bool,
 ) -> Result<Option<(u64, u64)>, CtlError> {
     let job = client.job(JOB, JobOptions { staleness: None, ..JobOptions::default() }).await?;
     let mut worker = job.worker(0).await?;
     let applied = async {
         let (mut copy, mut token) = ClusterCopy::open(&mut worker, (feed.url(), content), force).await?;
+        if *new_source {
+            token.forget_source();
+        }
+        note_skipped(&token, content);
         feed.advance(&mut token, content, &mut copy).await?;
+        *new_source = false;
         Ok(token.is_at(content).then_some(copy.counts()))
     };
     let applied = applied.await.map_err(|error| match error {

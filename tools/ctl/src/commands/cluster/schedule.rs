@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use evershard_proto::v1::{CheckpointSchedule, ClusterScheduleRequest};
+use evershard_proto::v1::{CheckpointSchedule, ClusterScheduleRequest, JobDefinition};
 use serde_json::json;
 
 use crate::cli::{Global, Output};
@@ -58,8 +58,19 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
         every_steps: 0,
         keep_last: args.retention.keep_last.unwrap_or(0),
     });
-    let connection = Connection::open(global).await?;
+    let mut connection = Connection::open(global).await?;
     let retention = args.retention.rules();
+    if schedule.is_some() {
+        let shown = connection.call("show the cluster's schedule", |node| async move {
+            node.checkpoints().cluster_schedule(ClusterScheduleRequest::default()).await
+        });
+        let before = shown.await?.0.definition.unwrap_or_default();
+        args.retention.confirm(
+            &JobDefinition { checkpoints: schedule.clone(), retention, ..Default::default() },
+            &before,
+        )?;
+        connection.begin_anew();
+    }
     let archive_for_schedules = args.archive_for.map(|whom| whom == ArchiveFor::Schedules);
     let (described, _) = connection
         .call("schedule checkpoints of the cluster", |node| {
@@ -68,10 +79,6 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
             async move { node.checkpoints().cluster_schedule(request).await }
         })
         .await?;
-    if archive_for_schedules == Some(true) && !described.is_archive_for_schedules {
-        let what = "the servers do not know --archive-for: upgrade them".to_owned();
-        return Err(CtlError::Usage { what });
-    }
     let view = JobView::of(&described).checkpoints;
     let archive_for = if described.is_archive_for_schedules { "schedules" } else { "all" };
     match global.output {

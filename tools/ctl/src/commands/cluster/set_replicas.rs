@@ -1,6 +1,5 @@
 //! `evershardctl cluster set-replicas N`.
 
-use std::io::{IsTerminal, stdin};
 use std::process::ExitCode;
 
 use clap::{Args, value_parser};
@@ -42,7 +41,7 @@ pub(crate) async fn run(global: &Global, args: &SetReplicasArgs) -> Result<ExitC
     if let Some(warning) = warning(placement.replicas, count.unwrap_or(previous)) {
         announce(operation.routing(), None);
         eprintln!("warning: {warning}");
-        if !args.yes && stdin().is_terminal() {
+        if !args.yes {
             confirm("change the replica count?")?;
         }
     }

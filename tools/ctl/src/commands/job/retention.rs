@@ -1,7 +1,10 @@
 //! The options of `job schedule` and `cluster schedule` that say what is kept.
 
 use clap::{ArgGroup, Args, value_parser};
-use evershard_proto::v1::Retention;
+use evershard_proto::v1::{JobDefinition, Retention};
+
+use crate::confirm::confirm;
+use crate::error::CtlError;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("keep").multiple(true).requires("to").conflicts_with("off"))]
@@ -18,9 +21,23 @@ pub(crate) struct RetentionArgs {
     /// Also remove the archived log that no checkpoint at any of the cluster's targets needs.
     #[arg(long, requires = "keep")]
     prune_archive: bool,
+    /// Skip the confirmation prompt, which rules that keep fewer checkpoints than before need.
+    #[arg(long)]
+    yes: bool,
 }
 
 impl RetentionArgs {
+    /// Asks before `new` deletes what the schedule has kept so far.
+    pub(crate) fn confirm(&self, new: &JobDefinition, before: &JobDefinition) -> Result<(), CtlError> {
+        if self.yes || !new.keeps_less_than(before) {
+            return Ok(());
+        }
+        eprintln!(
+            "these rules keep less than the present ones, so the schedule will delete existing checkpoints"
+        );
+        confirm("change the schedule?")
+    }
+
     /// `None` without any rule beyond `--keep-last`.
     pub(crate) fn rules(&self) -> Option<Retention> {
         let (keep_hourly, keep_daily) = (self.keep_hourly.unwrap_or(0), self.keep_daily.unwrap_or(0));

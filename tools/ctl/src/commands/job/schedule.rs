@@ -24,8 +24,11 @@ A failed checkpoint is retried after 15 s or, while workers train, after ten tim
 The rules count neither checkpoints that a restore has abandoned nor those with the same run.step as a newer
 one. Those are deleted first.
 
-A restored job keeps its schedule. It continues within about 5 s if the original cluster was shut down, and 30
-s after it is lost. --keep-last then covers the job's earlier checkpoints up to the restored one. If ml-000002
+Rules that keep less than the present ones need a confirmation and, with TLS, the role admin.
+
+A job that is restored into another cluster keeps its schedule, but paused until it is set again. It then
+continues within about 5 s if the original cluster was shut down, and 30 s after it is lost.
+--keep-last then covers the job's earlier checkpoints up to the restored one. If ml-000002
 is restored, for example, ml-000001 and ml-000002 are deleted in time, but the old cluster's ml-000003 stays,
 because that cluster may still be training. A new job of the same name inherits nothing.
 
@@ -53,13 +56,13 @@ pub(crate) struct ScheduleArgs {
 }
 
 pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode, CtlError> {
-    let connection = Connection::open(global).await?;
+    let mut connection = Connection::open(global).await?;
     // Says which jobs there are, when there is none of this name.
     super::find(&connection, &args.job).await?;
     announce(&connection.routing, Some(&global.namespace));
     let jobs = super::gather(&connection).await?;
     let of_name = |definition: &JobDefinition| definition.name == args.job;
-    let definition = jobs.into_iter().filter_map(|job| job.definition).find(of_name).unwrap_or_default();
+    let before = jobs.into_iter().filter_map(|job| job.definition).find(of_name).unwrap_or_default();
     let schedule = CheckpointSchedule {
         url: args.to.clone().unwrap_or_default(),
         every_ms: args.every_minutes.unwrap_or(0) * 60_000,
@@ -67,7 +70,9 @@ pub(crate) async fn run(global: &Global, args: &ScheduleArgs) -> Result<ExitCode
         keep_last: args.retention.keep_last.unwrap_or(0),
     };
     let retention = args.retention.rules();
-    let definition = JobDefinition { checkpoints: Some(schedule.clone()), retention, ..definition };
+    let definition = JobDefinition { checkpoints: Some(schedule.clone()), retention, ..before.clone() };
+    args.retention.confirm(&definition, &before)?;
+    connection.begin_anew();
     connection
         .call("schedule checkpoints", |node| {
             let request = CreateJobRequest { definition: Some(definition.clone()), ..Default::default() };

@@ -8,6 +8,7 @@ mod moment;
 mod returns;
 mod rollbacks;
 mod schedules;
+mod shared_target;
 mod survivors;
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,7 @@ pub(crate) enum Action {
     IdleCopy { outage_seconds: u64 },
     LiveSchedule { is_hourly: bool },
     ReuseName,
+    ShareTarget,
     StepClock { node: Option<u32>, seconds: i64 },
 }
 
@@ -57,6 +59,7 @@ impl Action {
             Self::Drill => schedules::drill(turn).await,
             Self::TakeOver => schedules::take_over(turn, false).await,
             Self::TakeOverStopped => schedules::take_over(turn, true).await,
+            Self::ShareTarget => shared_target::run(turn).await,
             Self::ReuseName => schedules::reuse_name(turn).await,
             Self::StepClock { node, seconds } => clock::step(turn, node, seconds).await,
         }

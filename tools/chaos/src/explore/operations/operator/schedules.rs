@@ -22,27 +22,25 @@ const NAME: &str = "model";
 const WORKER_LEASE: Duration = Duration::from_secs(600);
 /// A schedule that is not paused takes its checkpoint within this time.
 const DRILL_LASTS: Duration = Duration::from_secs(2);
-/// A schedule's lease can pass to another cluster after an outage of this length.
-const LEASE_LOST_AFTER: Duration = Duration::from_secs(25);
 /// Together they outlast a schedule's pause after a failure.
 const RESTARTS_MAX: u32 = 6;
 const RESTART_EVERY: Duration = Duration::from_secs(4);
 
 /// A namespace that only one operation uses.
-struct Project<'a> {
+pub(super) struct Project<'a> {
     turn: &'a Turn<'a>,
-    namespace: String,
+    pub(super) namespace: String,
 }
 
 impl<'a> Project<'a> {
     /// Also returns a client of the history's cluster.
-    async fn new(turn: &'a Turn<'a>) -> Outcome<(Self, Client)> {
+    pub(super) async fn new(turn: &'a Turn<'a>) -> Outcome<(Self, Client)> {
         let namespace = turn.world.unique_name("project");
         let client = turn.world.connect_to(&namespace).await?;
         Ok((Project { turn, namespace }, client))
     }
 
-    async fn start_other_cluster(&self) -> Outcome<(Cluster, Client)> {
+    pub(super) async fn start_other_cluster(&self) -> Outcome<(Cluster, Client)> {
         let world = self.turn.world;
         let cluster = world.cluster.start_another(&world.dir.join(&self.namespace)).await?;
         let client = connect(&cluster, &world.settings, &self.namespace).await?;
@@ -108,7 +106,7 @@ impl<'a> Project<'a> {
         }
     }
 
-    async fn remove(&self, client: &Client) {
+    pub(super) async fn remove(&self, client: &Client) {
         self.turn.until(async || drop_all(client).await.map_err(|error| error.to_string())).await;
     }
 }
@@ -168,7 +166,6 @@ pub(super) async fn idle_copy(turn: &Turn<'_>, outage_seconds: u64) -> Outcome<b
 
 /// Another cluster restores a running job and trains it further. Only the original may write checkpoints.
 pub(super) async fn drill(turn: &Turn<'_>) -> Outcome<bool> {
-    let (world, from) = (turn.world, turn.world.now());
     let (project, production) = Project::new(turn).await?;
     project.train(&production, 0, 1).await?;
     let (other, drill) = project.start_other_cluster().await?;
@@ -178,22 +175,18 @@ pub(super) async fn drill(turn: &Turn<'_>) -> Outcome<bool> {
     hold(turn, DRILL_LASTS).await;
     let (_, steps) = project.saved().await?;
     drop((drill, other));
-    let is_untouched = steps.iter().max() == Some(&1);
-    if is_untouched {
-        project.train(&production, 1, 2).await?;
-        project.await_saved(2).await?;
-    } else if world.now() > from + LEASE_LOST_AFTER && world.was_disturbed(from).await {
-        world.log("    the drill is not judged: a long outage looks like a disaster");
-    } else {
+    if steps != [1] {
         let what = format_args!("production saved step 1, but after a drill its target has {steps:?}");
         return Err(Stop::wrong("schedule", what));
     }
+    project.train(&production, 1, 2).await?;
+    project.await_saved(2).await?;
     project.remove(&production).await;
-    Ok(is_untouched)
+    Ok(true)
 }
 
-/// Restores the job of a cluster that was killed. Its schedule must continue without a command, or if the job
-/// `had_stopped`, once it is set again.
+/// Restores the job of a cluster that was killed, while it ran or after it `had_stopped`. The copy trains, and must leave the
+/// target alone until its schedule is set again.
 pub(super) async fn take_over(turn: &Turn<'_>, had_stopped: bool) -> Outcome<bool> {
     let (project, successor) = Project::new(turn).await?;
     let (other, lost) = project.start_other_cluster().await?;
@@ -204,11 +197,18 @@ pub(super) async fn take_over(turn: &Turn<'_>, had_stopped: bool) -> Outcome<boo
     drop((other, worker, lost));
     turn.begin();
     project.restore(&successor, 1).await?;
-    if had_stopped {
-        open_job(&successor).await?.set_checkpoints(project.schedule()).await?;
-    }
     project.train(&successor, 1, 2).await?;
-    project.await_saved(2).await?;
+    hold(turn, DRILL_LASTS).await;
+    let (_, steps) = project.saved().await?;
+    if steps != [1] {
+        return Err(Stop::wrong(
+            "schedule",
+            format_args!("a job saved step 1, but its restored copy left {steps:?}"),
+        ));
+    }
+    open_job(&successor).await?.set_checkpoints(project.schedule()).await?;
+    project.train(&successor, 2, 3).await?;
+    project.await_saved(3).await?;
     project.remove(&successor).await;
     Ok(true)
 }

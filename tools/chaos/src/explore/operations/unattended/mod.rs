@@ -5,6 +5,7 @@
 mod archive_rule;
 mod cluster_schedule;
 mod fenced_upload;
+mod fenced_write;
 mod going_back;
 mod launch;
 mod lose_host;
@@ -27,6 +28,7 @@ use project::Project;
 pub(crate) enum Recovery {
     RestoreJob,
     FencedUpload,
+    FencedWrite,
     ClusterSchedule,
     LoseHost,
     Rewind,
@@ -75,6 +77,7 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
     let (world, project) = (turn.world, Project::new(turn, expires).await?);
     let attempt = match recovery {
         Recovery::FencedUpload => Box::pin(fenced_upload::run(&project)).await,
+        Recovery::FencedWrite => Box::pin(fenced_write::run(&project)).await,
         Recovery::RestoreJob => Box::pin(restore_job::run(&project)).await,
         Recovery::LoseHost => Box::pin(lose_host::run(&project)).await,
         Recovery::Rewind => Box::pin(rewind::run(&project)).await,

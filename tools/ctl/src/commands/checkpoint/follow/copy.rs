@@ -27,6 +27,8 @@ pub(super) struct ClusterCopy<'a> {
     /// The local states of this cluster's own jobs that have the names of the source's. They stay as they are.
     spared: Vec<String>,
     cursor: Cursor,
+    /// The tables that the servers were last told to keep other writers from.
+    guarded: Option<Vec<u32>>,
     open: Option<Open>,
     counts: (u64, u64),
 }
@@ -127,6 +129,7 @@ impl<'a> ClusterCopy<'a> {
                 eprintln!("table {name} is a copy of another source: it stays as it is");
             }
             token.retain(|name| wanted.contains_key(name));
+            token.forget_source();
         }
         token.keep_intact(|name| {
             let both = tables.get(name).zip(wanted.get(name).and_then(Option::as_ref));
@@ -136,7 +139,7 @@ impl<'a> ClusterCopy<'a> {
                     *number <= saved.last_number && fits(known, wanted)
                 })
         });
-        Ok((ClusterCopy { worker, tables, spared, cursor, open: None, counts: (0, 0) }, token))
+        Ok((ClusterCopy { worker, tables, spared, cursor, guarded: None, open: None, counts: (0, 0) }, token))
     }
 
     /// Rows that were written, and removed.
@@ -194,6 +197,12 @@ impl<'a> ClusterCopy<'a> {
                 "cannot follow this many tables and shards: their list exceeds {CURSOR_BYTES_MAX} bytes"
             );
             return Err(CtlError::Usage { what });
+        }
+        let mut numbers = Vec::from_iter(self.tables.values().map(|(number, _)| *number));
+        numbers.sort_unstable();
+        if self.guarded.as_ref() != Some(&numbers) {
+            self.worker.guard_tables(&numbers).await?;
+            self.guarded = Some(numbers);
         }
         Ok(self.worker.tick(cursor.as_bytes()).await?)
     }

@@ -89,6 +89,9 @@ pub(crate) struct ImportArgs {
     /// Do not import exported optimizer state.
     #[arg(long)]
     pub(super) weights_only: bool,
+    /// Skip the confirmation prompt, which a table that has rows needs.
+    #[arg(long)]
+    pub(super) yes: bool,
     /// Check the input and report how it is read, without changing the cluster.
     #[arg(long)]
     pub(super) dry_run: bool,

@@ -13,6 +13,7 @@ use evershard::TensorDtype;
 use evershard::fence::{Fence, Ticket};
 use evershard::{Client, PullOptions, PushHandle, ScanOptions, Table, Tensor, definition};
 use evershard_import::{Import, ImportBatch, ImportError, ImportOptions, ImportRows};
+use evershard_proto::precision::Precision;
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::v1::{CheckImportRequest, NonFinitePolicy, TableDefinition};
 use indicatif::{ProgressBar, ProgressDrawTarget};
@@ -22,6 +23,7 @@ use tokio::sync::mpsc;
 pub(crate) use self::args::ImportArgs;
 use self::args::OptimizerArg;
 use crate::cli::{Global, Output};
+use crate::confirm::{announce, confirm};
 use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
@@ -175,6 +177,26 @@ async fn client(global: &Global, connection: &Connection) -> Result<Client, CtlE
     Ok(global.client(&addresses.join(",")).await?)
 }
 
+/// Asks before an import replaces rows, which may be trained ones.
+async fn confirm_overwrite(
+    global: &Global,
+    connection: &Connection,
+    known: &TableDefinition,
+) -> Result<(), CtlError> {
+    let client = client(global, connection).await?;
+    let table = match known.tensor {
+        None => client.table(&known.name).await?,
+        Some(_) => client.tensor(&known.name).await?.table().clone(),
+    };
+    let rows = table.size(ScanOptions::default()).await?;
+    if rows == 0 {
+        return Ok(());
+    }
+    announce(&connection.routing, Some(&global.namespace));
+    eprintln!("table {} has {rows} rows, and the import replaces those that the input lists", known.name);
+    confirm("overwrite them?")
+}
+
 /// The definition of a table that is not there.
 fn new_definition(args: &ImportArgs, import: &Import) -> Result<TableDefinition, CtlError> {
     if args.optimizer.is_none() && !args.dry_run {
@@ -227,6 +249,9 @@ async fn blocking<T: Send + 'static>(
 pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, CtlError> {
     let mut connection = Connection::open(global).await?;
     let known = super::find(&connection.routing, &args.table).ok().map(|(_, definition)| definition.clone());
+    if let Some(known) = known.as_ref().filter(|_| !args.yes && !args.dry_run) {
+        confirm_overwrite(global, &connection, known).await?;
+    }
     let (files, dry_run) = (args.files.clone(), args.dry_run);
     let options = ImportOptions {
         table: args.table.clone(),
@@ -264,10 +289,10 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
     let (source, table, counted) = (import.clone(), wanted.clone(), progress.clone());
     let notes = blocking(move || {
         let notes = source.review(&table)?;
+        let largest =
+            (table.non_finite() == NonFinitePolicy::Reject).then(|| Precision::of(&table).largest());
         if source.needs_check(&table) {
-            source
-                .rows_for(&table)?
-                .check(table.non_finite() == NonFinitePolicy::Reject, |rows| counted.inc(rows))?;
+            source.rows_for(&table)?.check(largest, |rows| counted.inc(rows))?;
         } else {
             counted.inc(units);
         }
