@@ -111,7 +111,7 @@ def test_a_hung_rank_has_the_lowest_progress(start, mode):
 
 
 def test_a_rank_that_waits_for_the_servers_has_unknown_progress():
-    measured = pace.Pace(lambda: 7)
+    measured = pace.Pace(lambda: 7, torch.device("cpu"))
     with timing.Span("pull"):
         assert measured.progress() == 0
     assert measured.progress() > 0

@@ -110,6 +110,9 @@ def wait(*stagings: Staging) -> None:
 
 def _wait_for(device: torch.device) -> Callable[[], None]:
     """A function that waits for what the current stream has been given so far."""
-    if hasattr(module_of(device), "Event"):
-        return functools.partial(bus.recorded(device).synchronize)
-    return functools.partial(module_of(device).synchronize, device)
+    return bus.Event(device).wait if bus.has_events(device) else functools.partial(_synchronize, device)
+
+
+def _synchronize(device: torch.device) -> None:
+    with bus.selected(device):
+        module_of(device).synchronize(device)

@@ -1,17 +1,14 @@
 """Two DDP ranks whose process group takes only the device's tensors, as NCCL does. The test runs this file."""
 
 import contextlib
-import os
-import subprocess
-import sys
 import time
 from unittest import mock
 
-import pytest
 import torch
 import torch.distributed as dist
 from check_steps import Clicks, assert_equal, batches, train, weights_of
-from on_device import BACKEND, DEVICE, traffic
+from device_ranks import as_rank, run_ranks
+from on_device import traffic
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from torch_models import ADAGRAD
@@ -24,18 +21,7 @@ WAITS = {"pipeline": 5, "sharded pipeline job clip scaler resume": 10}
 
 
 def test_ranks_have_the_cpus_result_and_few_waits(small, name, tmp_path):
-    if traffic is None and torch.get_device_module(DEVICE).device_count() < 2:
-        pytest.skip("this needs two devices")
-    environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": os.pathsep.join(sys.path)}
-    # PyTorch's flight recorder cannot attach to the simulated process group.
-    environment["TORCH_FR_BUFFER_SIZE"] = "0"
-    command = [sys.executable, __file__, small.endpoints[0], name, tmp_path]
-    ranks = [subprocess.Popen([*command, rank], env=environment) for rank in "01"]
-    try:
-        assert [rank.wait(300) for rank in ranks] == [0, 0]
-    finally:
-        for rank in ranks:
-            rank.kill()
+    run_ranks(__file__, 2, small, name, tmp_path)
 
 
 def train_run(cluster, name, directory, device, stop=None, **options):
@@ -78,28 +64,23 @@ def check_slow_start(cluster, name, directory, device):
         assert awaited == [False] * (dist.get_rank() == 0)
 
 
-def main(endpoint, name, directory, rank):
-    device = DEVICE if traffic is not None else torch.device(DEVICE.type, rank)
-    torch.get_device_module(device).set_device(device)
-    dist.init_process_group(BACKEND, f"file://{directory}/store", rank=rank, world_size=2)
+def main(cluster, name, directory, device):
     on_cpu = dist.new_group(backend="gloo")
-    with es.connect(endpoint) as cluster:
-        for number, (options, waits) in enumerate(WAITS.items()):
+    for number, (options, waits) in enumerate(WAITS.items()):
 
-            def run(title, device, group, options=options):
-                def wrap(model):
-                    return DistributedDataParallel(model, process_group=group)
+        def run(title, device, group, options=options):
+            def wrap(model):
+                return DistributedDataParallel(model, process_group=group)
 
-                return train(cluster, title, device, 12, options, directory, wrap, rank, 2)
+            return train(cluster, title, device, 12, options, directory, wrap, dist.get_rank(), 2)
 
-            weights, step = run(f"{name}-{number}", device, None)
-            assert_equal(weights, run(f"{name}-{number}-cpu", "cpu", on_cpu)[0])
-            assert not step or step["waits"] <= waits, step
-        check_run(cluster, f"{name}-run", directory, device)
-        if traffic is not None:
-            check_slow_start(cluster, f"{name}-slow", directory, device)
-    dist.destroy_process_group()
+        weights, step = run(f"{name}-{number}", device, None)
+        assert_equal(weights, run(f"{name}-{number}-cpu", "cpu", on_cpu)[0])
+        assert not step or step["waits"] <= waits, step
+    check_run(cluster, f"{name}-run", directory, device)
+    if traffic is not None:
+        check_slow_start(cluster, f"{name}-slow", directory, device)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:4], int(sys.argv[4]))
+    as_rank(main)

@@ -119,7 +119,6 @@ def test_ids_on_the_device_take_a_wait_for_each_lookup(small, name):
     assert traffic == {"up": 1, "down": 7, "waits": 7}
 
 
-
 @pytest.mark.parametrize("place", ["cpu", DEVICE])
 @pytest.mark.parametrize("learns", [False, True])
 def test_a_bags_offsets_and_weights_may_be_on_either_side(small, name, place, learns):
@@ -245,9 +244,17 @@ def test_a_kernel_that_has_only_the_address_of_the_ids_counts(small, name):
     assert_equal(new, torch.cat([old[:3], ours(torch.zeros_like(ids))[3:]]))
 
 
+def on_threads(count, function):
+    def call(number):
+        torch.get_device_module(DEVICE).set_device(DEVICE)
+        function(number)
+
+    on_ranks(count, call)
+
+
 def test_a_write_by_another_thread_counts(small, name):
     _, compare = changing(small, name)
-    for writes in ({}, {}, {"between": lambda ids: on_ranks(1, lambda _: write_to_storage(ids))}):
+    for writes in ({}, {}, {"between": lambda ids: on_threads(1, lambda _: write_to_storage(ids))}):
         compare(**writes)
 
 
@@ -296,7 +303,7 @@ def test_the_backward_thread_acts_for_the_thread_that_started_the_pass(small, na
             started.wait()
             checkpoint(outer, torch.ones((), device=DEVICE, requires_grad=True), use_reentrant=is_reentrant).backward()
 
-    on_ranks(2, loop)
+    on_threads(2, loop)
     assert set(seen) == {(True, True), (False, True)}
 
 
@@ -319,7 +326,8 @@ def test_the_error_of_a_deferred_push_reaches_the_loop(small, name):
     assert has_deferred
 
 
-def test_dense_tensors_share_a_copy(small, name):
+@pytest.mark.parametrize("clips", [False, True])
+def test_dense_tensors_share_a_copy_and_a_wait(small, name, clips):
     results = []
     for device in (DEVICE, "cpu"):
         torch.manual_seed(0)
@@ -327,12 +335,23 @@ def test_dense_tensors_share_a_copy(small, name):
         table = small.create_table(title, DIM, ADAGRAD, es.Constant(0.5))
         dense = est.DenseParameters(layers, small, f"{title}-layers", optimizer=ADAGRAD)
         model = nn.Sequential(est.Embedding(table=table, device=device), layers)
+        optimizer = est.Optimizer(model)
+        dense.pull()
         for ids in batches(1)[:3]:
             before = copy.copy(traffic)
             loss = model(ids).square().mean()
             # One copy has the rows, and one has all four tensors.
-            assert traffic is None or device == "cpu" or (traffic - before)["up"] == 2
-            learn(model, loss)
+            assert traffic is None or device == "cpu" or (traffic - before)["up"] <= 2
+            loss.backward()
+            waits = traffic is not None and (traffic - before)["waits"]
+            if clips:
+                nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            before = copy.copy(traffic)
+            optimizer.step()
+            # Gradients that the script has read are on the device, and come back together.
+            assert traffic is None or device == "cpu" or (waits, (traffic - before)["waits"]) == (1, clips)
+            assert {one.grad.device for one in model.parameters()} == {torch.device(device)}
+            optimizer.zero_grad()
         results.append([torch.from_numpy(table.pull(np.arange(ROWS))), *dense.state_dict().values()])
     assert_equal(*results)
 

@@ -12,7 +12,7 @@ if "EVERSHARD_TEST_DEVICE" in os.environ:
     DEVICE = torch.empty(0, device=os.environ["EVERSHARD_TEST_DEVICE"]).device
     BACKEND, traffic = torch.distributed.Backend.default_device_backend_map[DEVICE.type], None
 else:
-    from simulated import BACKEND, DEVICE, traffic
+    from simulated import BACKEND, CARELESS_VARIABLE, DEVICE, traffic
 
 __all__ = ["BACKEND", "DEVICE", "traffic"]
 
@@ -32,3 +32,14 @@ def pytest_make_collect_report(collector):
 def default_device(request):
     with _default_for(request.node):
         yield
+
+
+@pytest.fixture(autouse=True)
+def careless_threads(tmp_path_factory, monkeypatch):
+    """Fails a test in which a thread of any process uses the simulated device without selecting it."""
+    path = tmp_path_factory.mktemp("careless") / "threads"
+    path.touch()
+    if traffic is not None:
+        monkeypatch.setenv(CARELESS_VARIABLE, str(path))
+    yield path
+    assert not path.read_text(), path.read_text()[:4000]

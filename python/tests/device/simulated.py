@@ -6,6 +6,9 @@
   change until then.
 - A copy to the host on a second stream reads its source as late as it can, and needs ``wait_stream`` first.
 - The process group `BACKEND` takes only its tensors. Its collectives end later, before the device's next operation.
+- A new thread must select the device before it uses it, since CUDA would give it a context on the first GPU. Each one
+  that does not is listed in the file that `CARELESS_VARIABLE` names, because a background thread may swallow an error.
+- After `hang`, the host can still queue kernels, collectives and events, but none of them ends.
 - A forked process that frees pinned memory exits with `ABORTED`.
 - Inside `another_current_device`, whatever does not name the device's index raises.
 - As in the oldest supported PyTorch, pinning a batch turns its tuples into lists, and the device's ``GradScaler`` has
@@ -22,6 +25,8 @@ import ctypes
 import functools
 import os
 import threading
+import traceback
+import types
 import weakref
 
 import torch
@@ -34,6 +39,8 @@ NAME, BACKEND = "simulated", "simulated_collectives"
 #: Its keys are "up", "down" and "waits".
 traffic = collections.Counter()
 ABORTED = 134
+CARELESS_VARIABLE = "SIMULATED_DEVICE_CARELESS_THREADS"
+_HANG_SECONDS_MAX = 120
 
 _aten = torch.ops.aten
 _CPU_KERNEL = torch.DispatchKeySet(torch.DispatchKey.CPU)
@@ -45,6 +52,32 @@ _allocated, _peak = {}, [0]
 _collectives, _collectives_lock = collections.deque(), threading.RLock()
 #: Those of the process groups. The first is the default one's.
 _stores = []
+
+
+class _Hang:
+    """That of the work which is queued now. `ended` is None while the device runs."""
+
+    ended = from_next_collective = None
+
+
+def hang(in_next_collective=False):
+    """Stops the device at this point of its queue, or as if another rank missed the next collective.
+
+    Returns the function that lets it continue.
+    """
+
+    def end():
+        _Hang.ended = _Hang.from_next_collective = None
+        ended.set()
+
+    ended = threading.Event()
+    setattr(_Hang, "from_next_collective" if in_next_collective else "ended", ended)
+    return end
+
+
+def _outlast(ended):
+    if ended is not None and not ended.wait(_HANG_SECONDS_MAX):
+        raise RuntimeError("the device hangs")
 
 
 class Stream:
@@ -64,6 +97,7 @@ class Stream:
             self.started += 1
 
     def wait(self, position=None):
+        _outlast(_Hang.ended if position is None else None)
         _end_collectives()
         with self._lock:
             traffic["waits"] += 1
@@ -77,20 +111,42 @@ _stream = Stream()
 
 class _Current(threading.local):
     stream = _stream
+    has_device = False
 
 
 _current = _Current()
 
 
+def _use():
+    """The script selects the device of the main thread, and PyTorch that of its threads for the backward pass."""
+    thread = threading.current_thread()
+    if _current.has_device or thread is threading.main_thread() or isinstance(thread, threading._DummyThread):
+        return
+    if CARELESS_VARIABLE in os.environ:
+        with open(os.environ[CARELESS_VARIABLE], "a") as file:
+            file.write(f"thread {thread.name} has not selected the device:\n{''.join(traceback.format_stack(limit=8))}")
+
+
+def _select(*_):
+    _current.has_device = True
+
+
 class Event:
-    stream, position = _stream, 0
+    stream, position, hang = _stream, 0, None
 
     def record(self, stream=None):
         _require_index(stream and DEVICE)
+        self.hang = _Hang.ended
         self.stream = stream or _current.stream
         self.position = self.stream.started
 
+    def query(self):
+        _use()
+        return self.hang is None or self.hang.is_set()
+
     def synchronize(self):
+        _use()
+        _outlast(self.hang)
         self.stream.wait(self.position)
 
 
@@ -133,8 +189,15 @@ class Module(backend_registration._DummyBackendModule):
         _require_index(device)
         _stream.wait()
 
-    def set_device(self, device):
-        pass
+    set_device = _select
+
+    @contextlib.contextmanager
+    def device(self, device):
+        before, _current.has_device = _current.has_device, True
+        try:
+            yield
+        finally:
+            _current.has_device = before
 
     def manual_seed_all(self, seed):
         _generator.manual_seed(seed)
@@ -157,6 +220,7 @@ DEVICE = torch.device(NAME, 0)
 
 
 def _require_index(device):
+    _use()
     if not _module.is_current and (device is None or str(device) == NAME):
         raise RuntimeError(f"this goes to the current device, which is not {DEVICE}")
 
@@ -213,6 +277,7 @@ def break_after_fork():
 
 
 def _pinned(tensor):
+    _use()
     tensor.untyped_storage().is_simulated_pinned = True
     weakref.finalize(tensor.untyped_storage(), _free_pinned, os.getpid()).atexit = False
     return tensor
@@ -238,6 +303,7 @@ def _bytes(tensor):
 
 
 def _copy(source, target, non_blocking=False):
+    _use()
     _end_collectives()
     if not isinstance(source, torch.Tensor):
         _on_cpu(target).fill_(source)
@@ -314,6 +380,7 @@ def _operate(operator, *args, **kwargs):
     traits, pairs = _traits_of(operator), []
     if traits.needs_no_values:
         return operator.redispatch(_CPU_KERNEL, *args, **kwargs)
+    _use()
     _end_collectives()
 
     def check(one):
@@ -362,6 +429,7 @@ def _moved_storage(storage, device=None):
 _device._device_constructors()
 _plain_empty, torch.empty = torch.empty, _empty
 pinning.pin_memory = _pin_batch
+torch.accelerator.set_device_index = _select
 torch.UntypedStorage.clone = _moved_storage
 torch.serialization.register_package(
     0, lambda storage: None, lambda storage, place: _moved_storage(storage, DEVICE) if NAME in place else None
@@ -396,20 +464,28 @@ def is_awaited():
 
 class Group(dist.ProcessGroup):
     _device_types = (DEVICE,)
+    group_name = "0"
 
     def __init__(self, store, rank, size, timeout):
         super().__init__(rank, size)
         self._transport = dist.ProcessGroupGloo(store, rank, size, timeout)
         self._store = store
+        self._queued = 0
         _stores.append(store)
 
     def getBackendName(self):
         return BACKEND
 
+    def _get_backend(self, device):
+        return types.SimpleNamespace(_get_sequence_number_for_group=lambda: self._queued)
+
     def _run(self, name, *args, **kwargs):
         tensors = [one for one in tree_flatten(args)[0] if isinstance(one, torch.Tensor)]
         if any(one.is_cpu for one in tensors):
             raise RuntimeError(f"{name} of {BACKEND} got a tensor of the CPU")
+        _use()
+        self._queued += 1
+        _Hang.ended = _Hang.ended or _Hang.from_next_collective
         with _collectives_lock:
             _end_collectives()
             self._store.add(f"begun/{self.rank()}", 1)

@@ -8,6 +8,7 @@ from evershard._torch.device import bus
 from evershard._torch.device.bus import Download, Shipment, download, module_of, upload
 from evershard._torch.device.device_generators import DeviceGenerator, generators_of
 from evershard._torch.device.inputs import WHOLE, Axes, Inputs, Path, attributes_of, split
+from evershard._torch.device.markers import Markers
 from evershard._torch.device.operands import Operands
 from evershard._torch.device.pooling import (
     Distinct,

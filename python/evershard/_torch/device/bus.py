@@ -5,6 +5,7 @@ Each copy has a new buffer. PyTorch's allocator of pinned memory reuses one only
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -23,9 +24,38 @@ def module_of(device: torch.device) -> Any:
     return getattr(torch, device.type, None)
 
 
+def selected(device: torch.device) -> contextlib.AbstractContextManager[None]:
+    """Makes it the calling thread's device. Otherwise even a wait makes CUDA create a context on the first GPU."""
+    select = getattr(module_of(device), "device", None)
+    return contextlib.nullcontext() if select is None else select(device)
+
+
+def has_events(device: torch.device) -> bool:
+    return hasattr(module_of(device), "Event")
+
+
+class Event:
+    """The end of the work that the current stream has been given so far. Any thread may call the methods."""
+
+    def __init__(self, device: torch.device):
+        self._device = device
+        module = module_of(device)
+        self._event = module.Event()
+        # The device may not be the current one.
+        self._event.record(*([module.current_stream(device)] if hasattr(module, "current_stream") else []))
+
+    def wait(self) -> None:
+        with selected(self._device):
+            self._event.synchronize()
+
+    def is_reached(self) -> bool:
+        with selected(self._device):
+            return bool(self._event.query())
+
+
 def _can_pin(device: torch.device) -> bool:
     # MPS shares the host's memory.
-    return device.type != "mps" and hasattr(module_of(device), "Event")
+    return device.type != "mps" and has_events(device)
 
 
 @functools.cache
@@ -85,7 +115,7 @@ class Download:
         self._tensors = list(tensors)
         #: The positions of those that are copied.
         self.copied = [at for at, tensor in enumerate(tensors) if not tensor.is_cpu]
-        self._events: list[Any] = []
+        self._events: list[Event] = []
         for device in {tensors[at].device for at in self.copied}:
             places = [at for at in self.copied if tensors[at].device == device]
             for at, tensor in zip(places, self._start([tensors[at] for at in places], device)):
@@ -94,7 +124,7 @@ class Download:
     def result(self) -> list[torch.Tensor]:
         """Waits for the copy, once for each device. Any thread may call this."""
         for event in self._events:
-            event.synchronize()
+            event.wait()
         self._events = []
         return self._tensors
 
@@ -111,21 +141,12 @@ class Download:
             staged = host_bytes(len(packed), _can_pin(device))
             staged.copy_(packed, non_blocking=_can_pin(device))
             if _can_pin(device):
-                self._events.append(recorded(device))
+                self._events.append(Event(device))
             start = 0
             for at in (at for places in by_dtype.values() for at in places):
                 end = start + tensors[at].numel() * tensors[at].element_size()
                 arriving[at], start = staged[start:end].view(tensors[at].dtype), end
         return [values.view(tensor.shape) for values, tensor in zip(arriving, tensors)]
-
-
-def recorded(device: torch.device) -> Any:
-    """An event at the end of the current stream."""
-    module = module_of(device)
-    event = module.Event()
-    # The device may not be the current one.
-    event.record(*([module.current_stream(device)] if hasattr(module, "current_stream") else []))
-    return event
 
 
 def download(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:

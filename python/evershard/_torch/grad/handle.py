@@ -10,7 +10,7 @@ import contextlib
 import contextvars
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from evershard._torch.compat import patches, private
-from evershard._torch.device import upload
+from evershard._torch.device import download, upload
 from evershard._torch.grad.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
 from evershard._torch.grad.row_sum import Part, merged
@@ -47,6 +47,7 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     max_bytes = MAX_PULL_BYTES
     #: During ``torch.autograd.grad``: the ids and gradients that would otherwise be delivered.
     captured: list | None = None
+    #: That of a dense tensor stays on the host until the script reads `grad`.
     stored_gradient: Any = None
     is_blank = False
     _copying: Any = None
@@ -85,6 +86,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def grad(self) -> torch.Tensor | None:
         """The gradient, in float32 and with the weight's shape."""
         if not isinstance(self.stored_gradient, SparseRows):
+            if self.stored_gradient is not None and self.stored_gradient.is_cpu and not self.like.is_cpu:
+                self.stored_gradient = _dense(self.stored_gradient.detach().float().numpy(), self.like.device)
             return self.stored_gradient
         if self._grad_view is None:
             self._grad_view = self.stored_gradient.as_tensor()
@@ -157,8 +160,9 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
                 return
             rows = sums.rows()[at]
         if ids is None:
-            values = self._dense(rows)
-            self.stored_gradient = values if self.stored_gradient is None else self.stored_gradient + values
+            earlier = self.stored_gradient
+            values = _dense(rows, torch.device("cpu") if earlier is None else earlier.device)
+            self.stored_gradient = values if earlier is None else earlier + values
         elif self.stored_gradient is None:
             self.stored_gradient = SparseRows.of(self.source, ids, rows)
         else:
@@ -203,12 +207,9 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def run_hooks(self, ids: np.ndarray | None, rows: np.ndarray) -> tuple[np.ndarray | None, np.ndarray]:
         """Passes the gradient of one backward pass through the hooks."""
         if ids is None:
-            return None, self._hooked(self._dense(rows)).float().cpu().numpy()
+            return None, self._hooked(_dense(rows, self.like.device)).float().cpu().numpy()
         grad = self._hooked(Gradient(SparseRows.of(self.source, ids, rows)))
         return SparseRows.from_tensor(self.source, grad, ids).stored()
-
-    def _dense(self, gradient: np.ndarray) -> torch.Tensor:
-        return upload([np.asarray(gradient)], self.like.device)[0].clone()
 
     def _hooked(self, grad: torch.Tensor) -> torch.Tensor:
         for hook in list(self.hooks.values()):
@@ -279,6 +280,24 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         if self._has_own_copy():
             return nn.Parameter(self.detach().clone(), self.requires_grad).__reduce_ex__(protocol)
         return _copy, (self.like, self.requires_grad, self.max_bytes)
+
+
+@contextlib.contextmanager
+def gradients_on_host(handles: Iterable[Handle]) -> Iterator[None]:
+    """Brings the dense gradients that the script has read back from the device with one wait, for `Handle.pending`."""
+    found = [(one, one.stored_gradient) for one in handles]
+    found = [(one, gradient) for one, gradient in found if type(gradient) is torch.Tensor and not gradient.is_cpu]
+    try:
+        for (handle, _), copied in zip(found, download([gradient for _, gradient in found])):
+            handle.stored_gradient = copied
+        yield
+    finally:
+        for handle, gradient in found:
+            handle.stored_gradient = gradient
+
+
+def _dense(gradient: np.ndarray, device: torch.device) -> torch.Tensor:
+    return upload([np.asarray(gradient)], device)[0].clone()
 
 
 def _empty_like(tensor: torch.Tensor) -> torch.Tensor:

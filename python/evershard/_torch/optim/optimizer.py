@@ -26,6 +26,7 @@ from evershard._torch.grad import (
     ShardedRanks,
     StepGuard,
     TableRun,
+    gradients_on_host,
     local_optimizers,
     push,
     summary,
@@ -580,7 +581,8 @@ class Optimizer(torch.optim.Optimizer):
                 handle.is_blank = False
 
     def _send(self, worker: Any, factor: int) -> None:
-        items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
+        with gradients_on_host(weight.handle for weight in self.table_weights):
+            items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
         self._publish(worker, changed)
         push(self._cluster, worker, items)
 
@@ -589,7 +591,8 @@ class Optimizer(torch.optim.Optimizer):
         ranks.require_finite()
 
         def prepare() -> None:
-            items[:], changed = self._plan(worker, factor, ranks.pending)
+            with gradients_on_host(weight.handle for weight in self.table_weights):
+                items[:], changed = self._plan(worker, factor, ranks.pending)
             self._publish(worker, changed, ranks.is_first)
             self._cluster._catalog.scheduled.update(weight.table.name for weight, _ in changed)
 

@@ -1,0 +1,97 @@
+"""A rank whose device hangs reports less progress than the others, although all have queued the same collectives."""
+
+import threading
+import time
+
+import torch
+import torch.distributed as dist
+from device_ranks import as_rank, run_ranks
+from on_device import traffic
+from torch import nn
+from torch_models import ADAGRAD, DIM, ROWS
+
+import evershard.torch as est
+from evershard._torch.compat import private
+from evershard._torch.ranks import pace
+
+PLACES = ["forward", "backward", "before step", "after step"]
+#: A real device spins for these cycles, which take a few seconds.
+CYCLES = 6_000_000_000
+
+
+def test_the_servers_get_the_lowest_progress_from_the_rank_whose_device_hangs(small, name, tmp_path):
+    run_ranks(__file__, 2, small, name, tmp_path)
+
+
+def hang(is_at_fault):
+    """Returns the function that ends the hang."""
+    if traffic is not None:
+        import simulated
+
+        return simulated.hang(in_next_collective=not is_at_fault)
+    if is_at_fault:
+        torch.cuda._sleep(CYCLES)
+    return lambda: None
+
+
+class Model(nn.Module):
+    def __init__(self, at):
+        super().__init__()
+        self.at = at
+        self.table, self.first, self.last = nn.Embedding(ROWS, DIM), nn.Linear(DIM, DIM), nn.Linear(DIM, 1)
+
+    def forward(self, ids):
+        hidden = self.first(self.table(ids.cpu()))
+        self.at("forward")
+        hidden.register_hook(lambda _: self.at("backward"))
+        return self.last(hidden).square().mean()
+
+
+def check(cluster, name, directory, device, **options):
+    def compare(measured, key, end):
+        """Takes the figure once the training thread waits, as it would for good."""
+        seen = []
+        while len(seen) < 8 or len(set(seen[-8:])) > 1:
+            seen.append(measured.progress())
+            time.sleep(0.05)
+        store.set(f"{key}/{rank}", str(seen[-1]))
+        found[key] = [int(store.get(f"{key}/{one}")) for one in range(2)]
+        end()
+
+    def at(here):
+        if pending and pending[0] == here:
+            _, faulty, key = pending
+            pending.clear()
+            arguments = (pace.of(run.optimizer.worker), key, hang(rank == faulty))
+            threads.append(threading.Thread(target=compare, args=arguments))
+            threads[-1].start()
+
+    def train(steps):
+        for ids in run.batches([torch.arange(4)] * steps):
+            run.model(ids).backward()
+            at("before step")
+            run.optimizer.step()
+            at("after step")
+            run.optimizer.zero_grad()
+
+    store, rank = private.default_store().clone(), dist.get_rank()
+    pending, threads, found = [], [], {}
+    options.update(local=torch.optim.Adam, device=device, directory=directory, harmless=["*"])
+    with est.Run(cluster, name, Model(at), ADAGRAD, **options) as run:
+        train(2)
+        for number, place in enumerate(PLACES):
+            faulty, key = number % 2, f"{name}/{place}"
+            pending[:] = place, faulty, key
+            train(2)
+            threads.pop().join(60)
+            assert 0 < found[key][faulty] < found[key][1 - faulty], (place, faulty, found[key])
+
+
+def main(cluster, name, directory, device):
+    pace.STILL_SECONDS = 0.1
+    check(cluster, name, directory, device)
+    check(cluster, f"{name}-overlap", directory, device, overlap=True, distributed="sharded")
+
+
+if __name__ == "__main__":
+    as_rank(main)
