@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -23,10 +23,11 @@ const FILES: [&str; 20] = [
     "evershard/v1/mirror.proto",
     "evershard/v1/history.proto",
     "evershard/v1/launch.proto",
+    "evershard/v1/run.proto",
 ];
 
 /// Repeated fields that get a collection of `crate::persistent` instead of a `Vec`: the message, the field and its type.
-const PERSISTENT: [(&str, &str, &str); 9] = [
+const PERSISTENT: [(&str, &str, &str); 11] = [
     ("MetaState", "groups", "List<GroupPlacement>"),
     ("MetaState", "tables", "List<MetaTable>"),
     ("MetaState", "sessions", "List<MetaSession>"),
@@ -34,6 +35,8 @@ const PERSISTENT: [(&str, &str, &str); 9] = [
     ("MetaState", "finished_splits", "List<FinishedSplit>"),
     ("MetaState", "decisions", "List<StepDecision>"),
     ("MetaState", "launches", "List<Launch>"),
+    ("MetaState", "recoveries", "List<Recovery>"),
+    ("MetaState", "discarded", "List<SetAside>"),
     ("JobData", "open", "Leases"),
     ("JobData", "forgotten", "Leases"),
 ];

@@ -3,8 +3,10 @@
 //! Servers store a table or job of namespace `ads` as `" ads/name"`. A user's name cannot start with a space, so the names
 //! of the default namespace are stored as they are. Servers add and remove the prefix at their API.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 /// The gRPC metadata that selects a [`Scope`]. Servers repeat it in their response.
 pub const METADATA: &str = "evershard-namespace";
@@ -14,11 +16,13 @@ pub const DEFAULT: &str = "default";
 pub const NAME_BYTES_MAX: usize = 63;
 /// The directory, below a checkpoint URL, with the checkpoints of all scopes but the default namespace.
 pub const DIRECTORY: &str = "evershard-namespaces";
+/// Holds the tables of runs that were set aside, under their numbers.
+pub const DISCARDED: &str = "evershard.discarded";
 const ALL: &str = "*";
 
-/// One namespace, or `*` for the whole cluster.
+/// One namespace, or `*` for the whole cluster. It can be [narrowed](Scope::narrowed_to) to some of its tables and jobs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Scope(String);
+pub struct Scope(String, Option<Arc<BTreeSet<String>>>);
 
 /// Not the name of a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -45,13 +49,31 @@ impl Scope {
     /// The whole cluster. Names appear as they are stored.
     #[must_use]
     pub fn all() -> Self {
-        Scope(ALL.to_owned())
+        Scope(ALL.to_owned(), None)
     }
 
     /// The namespace of a stored name.
     #[must_use]
     pub fn of(stored: &str) -> Self {
-        Scope(split(stored).0.to_owned())
+        Scope(split(stored).0.to_owned(), None)
+    }
+
+    /// Only the tables and jobs of these names in this namespace.
+    #[must_use]
+    pub fn narrowed_to(self, names: impl IntoIterator<Item = String>) -> Self {
+        Scope(self.0, Some(Arc::new(names.into_iter().collect())))
+    }
+
+    /// The names that it was narrowed to, if it was.
+    #[must_use]
+    pub fn only(&self) -> Option<&BTreeSet<String>> {
+        self.1.as_deref()
+    }
+
+    /// Whether both are in one namespace, and may have a table or job in common.
+    #[must_use]
+    pub fn overlaps(&self, other: &Scope) -> bool {
+        self.0 == other.0 && self.only().zip(other.only()).is_none_or(|(own, other)| !own.is_disjoint(other))
     }
 
     /// The namespace's name, or `*`.
@@ -82,7 +104,11 @@ impl Scope {
     #[must_use]
     pub fn local<'a>(&self, stored: &'a str) -> Option<&'a str> {
         let (namespace, name) = split(stored);
-        if self.is_all() { Some(stored) } else { (namespace == self.0).then_some(name) }
+        if self.is_all() {
+            Some(stored)
+        } else {
+            (namespace == self.0 && self.1.as_ref().is_none_or(|only| only.contains(name))).then_some(name)
+        }
     }
 
     /// How a name of this scope is stored; `None` if it would reach into another namespace.
@@ -107,7 +133,7 @@ impl Scope {
 
 impl Default for Scope {
     fn default() -> Self {
-        Scope(DEFAULT.to_owned())
+        Scope(DEFAULT.to_owned(), None)
     }
 }
 
@@ -115,7 +141,7 @@ impl FromStr for Scope {
     type Err = InvalidNamespace;
 
     fn from_str(text: &str) -> Result<Self, InvalidNamespace> {
-        (text == ALL || is_valid(text)).then(|| Scope(text.to_owned())).ok_or(InvalidNamespace)
+        (text == ALL || is_valid(text)).then(|| Scope(text.to_owned(), None)).ok_or(InvalidNamespace)
     }
 }
 
@@ -143,6 +169,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_narrowed_scope_has_only_its_names() {
+        let ads: Scope = "ads".parse().unwrap();
+        let run = |name: &str| ads.clone().narrowed_to([name.to_owned()]);
+        assert!(run("a").contains(" ads/a") && !run("a").contains(" ads/b") && !run("a").contains("a"));
+        assert!(run("a").overlaps(&ads) && run("a").overlaps(&run("a")) && !run("a").overlaps(&run("b")));
     }
 
     #[test]

@@ -53,8 +53,8 @@ def local(
         options: as for :func:`evershard.connect`.
 
     The servers end with ``close()``, the ``with`` block, or this process. The binary is ``$EVERSHARD_BIN``, or
-    the one installed with this package, or ``evershard`` on ``PATH``, or ``bin/evershard`` of the checkout around the
-    working directory.
+    the one installed with this package, or ``evershard`` on ``PATH``, or ``bin/evershard`` of the checkout whose
+    ``.venv`` is in use.
 
     Raises:
         InvalidArgument: there is no server binary, as in a client-only install.
@@ -100,11 +100,13 @@ class LocalCluster(Cluster):
             command.append("--tls")
         if server_args:
             command += ["--", *server_args]
+        # A temporary cluster does not outlive this process, so its runs need no recovery points.
+        variables = {**os.environ, "EVERSHARD_CHECKPOINT_TARGET": "none"} if self._temporary else None
         self._owner = os.getpid()
         with open(self._log, "ab") as log:
             #: The ``evershard dev`` process.
             self.process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, start_new_session=True
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, start_new_session=True, env=variables
             )
         atexit.register(self._stop)
         try:

@@ -468,6 +468,30 @@ impl Connection {
         self.run(py, check_seating(self.client.get()?))
     }
 
+    /// Sets the run with this job aside, with `tables` and its local state. It drops one that has not trained.
+    fn discard_run(
+        &self,
+        py: Python<'_>,
+        name: String,
+        job: u64,
+        tables: Vec<String>,
+        stopped_epoch: u64,
+    ) -> PyResult<()> {
+        let request = evershard::runs::SwapRunRequest { name, job, tables, stopped_epoch, returning_job: 0 };
+        self.run(py, evershard::runs::swap(self.client.get()?, &request))
+    }
+
+    /// The name, step and bytes of each discarded run.
+    fn discarded_runs(&self, py: Python<'_>) -> PyResult<Vec<(String, u64, u64)>> {
+        let kept = self.run(py, evershard::runs::list_kept(self.client.get()?))?;
+        Ok(kept.discarded.into_iter().map(|run| (run.name, run.step, run.bytes)).collect())
+    }
+
+    /// The number of a job, which a restore changes. 0 if there is none of that name.
+    fn job_number(&self, py: Python<'_>, name: &str) -> PyResult<u64> {
+        Ok(self.run(py, self.client.get()?.jobs(Some(name)))?.first().map_or(0, |job| job.number))
+    }
+
     fn remove_job(&self, py: Python<'_>, name: &str) -> PyResult<()> {
         let client = self.client.get()?;
         self.run(py, client.remove_job(name))

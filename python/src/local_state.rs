@@ -83,8 +83,22 @@ impl LocalStateHandle {
         Ok(Self::new(self.states.get()?.after_fencing()))
     }
 
-    fn restore_job(&self, py: Python<'_>, tables: Vec<String>) -> PyResult<String> {
-        wait(py, self.states.get()?.restore_job(tables))?.map_err(|error| exception(py, error))
+    /// Whether the job is going to be saved, whether it is saved already, and the last failure if there is one.
+    fn keep_recovery_points(
+        &self,
+        py: Python<'_>,
+        tables: Vec<String>,
+        seconds: f64,
+    ) -> PyResult<(bool, bool, String)> {
+        let limit = Duration::try_from_secs_f64(seconds).unwrap_or_default();
+        let status = wait(py, evershard::runs::keep_recovery_points(self.states.get()?, tables, limit))?;
+        let status = status.map_err(|error| exception(py, error))?;
+        Ok((status.is_scheduled, status.is_saved, status.failure))
+    }
+
+    #[pyo3(signature = (tables, is_automatic = false))]
+    fn restore_job(&self, py: Python<'_>, tables: Vec<String>, is_automatic: bool) -> PyResult<String> {
+        wait(py, self.states.get()?.restore_job(tables, is_automatic))?.map_err(|error| exception(py, error))
     }
 
     fn stop(&self) {

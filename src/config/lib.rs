@@ -132,6 +132,12 @@ impl ServerConfig {
             let problem = format!("entry {} is not a URL such as file:///path or s3://bucket/path", at + 1);
             return field("checkpoint_prefixes", problem);
         }
+        if self.recovery_target().is_some_and(|url| prefixes::parse(url).is_none()) {
+            return field(
+                "checkpoint_target",
+                "is neither `none` nor a URL such as file:///path or s3://bucket/path".into(),
+            );
+        }
         network::validate(&mut self)?;
         if self.bootstrap_shards > SHARDS_MAX {
             return field("bootstrap_shards", format!("must be at most {SHARDS_MAX}"));
@@ -144,6 +150,12 @@ impl ServerConfig {
         Ok(self)
     }
 
+    /// The URL for recovery points, if there is one.
+    #[must_use]
+    pub fn recovery_target(&self) -> Option<&str> {
+        Some(self.checkpoint_target.as_str()).filter(|url| !["", "none"].contains(url))
+    }
+
     /// Whether both ports use TLS.
     #[must_use]
     pub fn has_tls(&self) -> bool {
@@ -153,7 +165,7 @@ impl ServerConfig {
     /// Whether checkpoints may be written and read at `url`.
     #[must_use]
     pub fn allows_location(&self, url: &str) -> bool {
-        let mut allowed = self.checkpoint_prefixes.iter().chain([&self.archive]);
+        let mut allowed = self.checkpoint_prefixes.iter().chain([&self.archive, &self.checkpoint_target]);
         self.checkpoint_prefixes.is_empty() || allowed.any(|prefix| prefixes::contains(prefix, url))
     }
 }

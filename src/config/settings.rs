@@ -241,6 +241,10 @@ settings! { |host|
     /// Rebuild a replica that a periodic scrub finds to differ from an identical majority.
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     scrub_repair: bool = true,
+    /// Keep the recovery points of runs under this URL, which every node must reach: file:///path, s3://bucket/path,
+    /// gs://, az://. Must be the same on every node. With `none`, `health` does not ask for one.
+    #[arg(long, value_name = "URL")]
+    checkpoint_target: String = String::new(),
     /// Archive the committed log to this URL for point-in-time restore: file:///path, s3://bucket/path,
     /// gs://, az://. Must be the same on every node.
     #[arg(long, value_name = "URL")]
@@ -292,7 +296,7 @@ settings! { |host|
     /// With TLS, also give full access to plaintext connections. For migrating a running cluster.
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     allow_plaintext: bool = false,
-    /// Write and read checkpoints only under these URLs, and under --archive. Symbolic links are followed
+    /// Write and read checkpoints only under these URLs, --archive and --checkpoint-target. Symbolic links are followed
     /// [default: a cluster admin may name any URL, and other tokens only those of existing schedules].
     #[arg(long, value_name = "URL,URL", value_delimiter = ',')]
     #[serde(deserialize_with = "sources::texts")]

@@ -4,7 +4,7 @@
 //! to remove anything that a user has made.
 
 use evershard_proto::cluster_version::CLUSTER_VERSION_WHOLE_JOBS;
-use evershard_proto::namespace::split;
+use evershard_proto::namespace::{DISCARDED, split};
 use evershard_proto::v1::MetaState;
 
 /// Begins the name of a table with the local state of a job.
@@ -15,8 +15,9 @@ const FOLLOW_JOB: &str = "evershard.follow";
 
 /// Whether this stored name of a table or job is one of them.
 pub fn has(stored: &str) -> bool {
-    let name = split(stored).1;
-    TABLES.contains(&name)
+    let (namespace, name) = split(stored);
+    namespace == DISCARDED
+        || TABLES.contains(&name)
         || name.starts_with(STATE_TABLE)
         || name.starts_with(LOCK_JOB)
         || name == FOLLOW_JOB

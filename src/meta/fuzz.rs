@@ -232,6 +232,21 @@ fn commands() -> Vec<Command> {
         Command::RecordTarget("file:///a".into()),
         Command::SetArchiveForSchedules(true),
         Command::RecordLine(v1::Line { namespace: "*".into(), first_maker: "cluster/7".into() }),
+        Command::KeepRecovery(v1::Recovery { number: 7, job: "j".into(), ..Default::default() }),
+        Command::RecordRecoveryPoint(v1::Recovery {
+            number: 7,
+            last: Some(Default::default()),
+            ..Default::default()
+        }),
+        Command::ForgetRecovery(7),
+        Command::SwapRun(v1::SwapRun {
+            name: "j".into(),
+            job: 1,
+            tables: vec![1],
+            stopped_epoch: 9,
+            ..Default::default()
+        }),
+        Command::RemoveDiscardedRun(1),
         Command::GuardTables(v1::TableGuard { job: 1, tables: vec![1, 2] }),
         Command::ReplaceLease(v1::CreateJob {
             definition: Some(v1::JobDefinition { lease_ms: 4000, ..job() }),

@@ -68,6 +68,8 @@ pub(super) fn apply_clone(state: &mut MetaState, clone: AdoptClone) -> MetaOutco
         let schedule = job.definition.as_ref().and_then(|definition| definition.checkpoints.as_ref());
         (job.paused_url, job.lineage) = (schedule.map(|it| it.url.clone()).unwrap_or_default(), None);
     }
+    // Their files belong to the original.
+    state.recoveries.clear();
     (state.cluster_id, state.archive_fork) = (clone.cluster_id, 0);
     state.cluster_version = state.cluster_version.max(CLUSTER_VERSION_IDENTITY);
     state.version += 1;

@@ -13,6 +13,7 @@
 //!
 //! Not here: leases, waiting, telling the shards of ended sessions (`job::coordinator`).
 
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::cluster_version::{CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_RESTORES};
 use evershard_proto::limits::{
     CURSOR_BYTES_MAX, JOBS_MAX, STORED_JOBS_MAX, WORKER_NAME_BYTES_MAX, WORKERS_MAX,
@@ -119,7 +120,7 @@ pub(super) fn counts(worker: &MetaWorker, policy: DeadWorkerPolicy) -> bool {
     match worker.state() {
         WorkerState::Absent | WorkerState::Live => true,
         WorkerState::Dead => policy == DeadWorkerPolicy::Wait,
-        WorkerState::Done => false,
+        WorkerState::Done => worker.is_awaited,
     }
 }
 
@@ -227,6 +228,26 @@ fn check_one_more_running(state: &MetaState) -> Option<MetaOutcome> {
         .then(|| refused(format!("{JOBS_MAX} jobs are running already: wait until one has stopped")))
 }
 
+/// A rank that has left and returns begins a new round, in which the other ranks are waited for as at the first start.
+fn await_the_others(job: &mut MetaJob, rank: u32) {
+    let Some(own) = job.workers.get_mut(rank as usize).filter(|own| own.state() == WorkerState::Done) else {
+        return;
+    };
+    if std::mem::take(&mut own.is_awaited)
+        || !job_sums_steps(job)
+        || policy(job) == DeadWorkerPolicy::Continue
+    {
+        return;
+    }
+    let is_idle = !runs(job);
+    let step = job.step;
+    let ranks = job.definition.as_ref().map_or(0, |definition| definition.workers);
+    for (other, worker) in (0..ranks).zip(&mut job.workers) {
+        // In a running job, a rank that left at an earlier step has finished its part.
+        worker.is_awaited |= other != rank && (is_idle || worker.clock == step);
+    }
+}
+
 pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOutcome {
     let name = &join.job;
     if let Some(Err(fenced)) = join.seating.as_ref().map(|seating| launches::check_seating(state, seating)) {
@@ -245,6 +266,7 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
     {
         return refused;
     }
+    let awaits_returns = state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
     let job = &mut state.jobs[at];
     if !job.aborted.is_empty() {
         return of_kind(ErrorKind::JobAborted, format!("job {name:?} was aborted: {}", job.aborted));
@@ -259,6 +281,9 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
             job.workers.iter().map(|worker| worker.barriers).max().unwrap_or(0),
         );
         job.workers.push(MetaWorker { clock, barriers, ..MetaWorker::default() });
+    }
+    if awaits_returns {
+        await_the_others(job, join.rank);
     }
     let sums = job_sums_steps(job);
     let Some(worker) = job.workers.get_mut(join.rank as usize) else {

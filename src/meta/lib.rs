@@ -14,6 +14,7 @@ pub mod capacity;
 pub mod cluster_schedule;
 pub mod cluster_version;
 pub mod decisions;
+pub mod discarded;
 #[cfg(test)]
 mod fuzz;
 pub mod guards;
@@ -33,6 +34,7 @@ pub mod partitions;
 mod placement;
 pub mod progress;
 mod record;
+pub mod recoveries;
 mod redefine;
 mod replay;
 mod resize;

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::cluster_version::CLUSTER_VERSION_NAMESPACES;
-use evershard_proto::namespace::Scope;
+use evershard_proto::namespace::{DISCARDED, Scope};
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaOutcome, MetaState, MetaTable, Quota, TableDefinition};
 
+use super::discarded;
 use super::jobs::{self, of_kind};
 use super::state::{find_table, refused};
 use super::table_restore::name_of;
@@ -16,7 +17,13 @@ const QUOTAS_MAX: usize = 4096;
 pub fn all(state: &MetaState) -> BTreeSet<Scope> {
     let names = state.tables.iter().map(name_of).chain(state.jobs.iter().map(jobs::name_of));
     let limited = state.quotas.iter().filter_map(|quota| quota.namespace.parse().ok());
-    names.map(Scope::of).chain(limited).chain([Scope::default()]).collect()
+    let names = names.chain(state.discarded.iter().map(discarded::name_of));
+    names
+        .map(Scope::of)
+        .filter(|scope| scope.as_str() != DISCARDED)
+        .chain(limited)
+        .chain([Scope::default()])
+        .collect()
 }
 
 /// Whether no table or job is outside the scope.

@@ -31,6 +31,7 @@ pub(super) fn apply(state: &mut MetaState, resize: CreateJob) -> MetaOutcome {
         let slowest = positions.min().unwrap_or_default();
         job.workers.resize(after.max(job.workers.len()), Default::default());
         for (rank, worker) in job.workers.iter_mut().enumerate() {
+            worker.is_awaited = false;
             worker.set_state(if rank < after { WorkerState::Absent } else { WorkerState::Done });
             let own = (worker.clock, barriers_at_cursor(worker));
             (worker.clock, worker.barriers) = if rank < after { own.max(slowest) } else { own };

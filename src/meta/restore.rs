@@ -16,6 +16,7 @@
 use std::collections::BTreeSet;
 
 use evershard_model::TableSchema;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::cluster_version::{
     CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS,
 };
@@ -250,6 +251,9 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     state.finished_splits.clear();
     state.decisions.clear();
     state.guards.clear();
+    if state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS {
+        super::discarded::forget_all(state);
+    }
     state.version += 1;
     MetaOutcome::default()
 }

@@ -56,6 +56,11 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
             MetaOutcome::default()
         }
         Command::RecordLine(line) => super::lines::apply_record(state, line),
+        Command::KeepRecovery(new) => super::recoveries::apply_keep(state, new),
+        Command::RecordRecoveryPoint(recorded) => super::recoveries::apply_point(state, recorded),
+        Command::ForgetRecovery(number) => super::recoveries::apply_forget(state, number),
+        Command::SwapRun(swap) => super::discarded::apply_swap(state, &swap),
+        Command::RemoveDiscardedRun(job) => super::discarded::apply_remove(state, job),
         Command::GuardTables(guard) => super::guards::apply_guard(state, guard),
         Command::AttendLaunch(attend) => super::launches::apply_attend(state, attend),
         Command::ExpireHosts(expire) => super::launches::apply_expire(state, &expire),

@@ -203,6 +203,7 @@ pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) 
     }
     for worker in &mut job.workers {
         worker.arrived = false;
+        worker.is_awaited = false;
         worker.arriving_cursor.clear();
         if worker.state() == WorkerState::Live {
             worker.clock = step;

@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 
 use evershard_model::TableSchema;
 use evershard_proto::cluster_version::{
-    CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_SAFE_DEFAULTS,
+    CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::limits::TABLES_MAX;
 use evershard_proto::v1::meta_command::Command;
@@ -147,6 +148,8 @@ pub fn check(state: &MetaState, begin: &BeginTables) -> Result<(), Box<MetaOutco
 }
 
 pub(super) fn apply_finish(state: &mut MetaState, finish: &FinishTables) -> MetaOutcome {
+    let is_alone =
+        state.namespace_restore.is_none() && state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
     namespace_restore::finish(state, finish.id);
     let is_ours = |table: &MetaTable| finish.id > 0 && table.restoring == finish.id;
     let names: BTreeSet<String> =
@@ -159,6 +162,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &FinishTables) -> Meta
             table.restoring = 0;
             table.active = true;
             table.restored = state.cluster_version >= CLUSTER_VERSION_WHOLE_JOBS;
+            table.is_restored_alone = is_alone;
             table.definition_version = RESTORED_VERSION;
             table.told_version = RESTORED_VERSION;
         } else if names.contains(name_of(table)) {

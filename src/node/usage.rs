@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_config::ServerConfig;
-use evershard_meta::namespaces;
 use evershard_meta::state::{find_table, serving};
+use evershard_meta::{discarded, namespaces, recoveries};
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::{
     ErrorKind, GroupPlacement, ListNamespacesRequest, MetaState, MetaTable, NamespaceUsage,
@@ -49,9 +49,7 @@ impl Usage {
     pub fn list(&self, state: &MetaState) -> Vec<NamespaceUsage> {
         let describe = |scope: &Scope| NamespaceUsage {
             name: scope.to_string(),
-            bytes: self
-                .count(state, namespaces::tables(state, scope))
-                .unwrap_or_else(|| self.heard_of(scope.as_str())),
+            bytes: self.count_namespace(state, scope, None).unwrap_or_else(|| self.heard_of(scope.as_str())),
             tables: namespaces::tables(state, scope).count() as u32,
             jobs: namespaces::jobs(state, scope).count() as u32,
             quota: namespaces::quota(state, scope.as_str()).cloned(),
@@ -72,10 +70,13 @@ impl Usage {
         let scope = Scope::of(table);
         let Some(quota) = byte_quota(state, scope.as_str()) else { return Ok(()) };
         let own = find_table(state, table).map(|table| table.number);
-        let others = namespaces::tables(state, &scope).filter(|table| Some(table.number) != own);
         // Another node's figure includes the rows that this table has already.
         let heard = || if own.is_some() { 0 } else { self.heard_of(scope.as_str()) };
-        within(scope.as_str(), self.count(state, others).unwrap_or_else(heard).saturating_add(bytes), quota)
+        within(
+            scope.as_str(),
+            self.count_namespace(state, &scope, own).unwrap_or_else(heard).saturating_add(bytes),
+            quota,
+        )
     }
 
     /// Brings the figure for a check of this table up to date, if it has to come from another node.
@@ -140,7 +141,7 @@ impl Usage {
         let (name, now) = (split(table).0, Instant::now());
         let known = self.counted.lock().get(name).filter(|(_, until)| now < *until).map(|(bytes, _)| *bytes);
         known.unwrap_or_else(|| {
-            let bytes = self.count(state, namespaces::tables(state, &Scope::of(table)));
+            let bytes = self.count_namespace(state, &Scope::of(table), None);
             let until = now + (50 * now.elapsed()).clamp(REUSED_FOR, 100 * REUSED_FOR);
             let mut counted = self.counted.lock();
             counted.retain(|_, (_, until)| now < *until);
@@ -149,8 +150,15 @@ impl Usage {
         })
     }
 
-    /// `None` if no replica here has counted these tables.
-    fn count<'a>(&self, state: &MetaState, tables: impl Iterator<Item = &'a MetaTable>) -> Option<u64> {
+    /// Its tables except `without`, its discarded runs and its recovery points.
+    fn count_namespace(&self, state: &MetaState, scope: &Scope, without: Option<u32>) -> Option<u64> {
+        let own = namespaces::tables(state, scope).filter(|table| Some(table.number) != without);
+        let set_aside = discarded::runs(state, scope).flat_map(|run| discarded::tables(state, run));
+        Some(self.count(state, own.chain(set_aside))?.saturating_add(recoveries::bytes(state, scope)))
+    }
+
+    /// The bytes of some tables. `None` if no replica here has counted them.
+    pub fn count<'a>(&self, state: &MetaState, tables: impl Iterator<Item = &'a MetaTable>) -> Option<u64> {
         let tables: Vec<u32> = tables.map(|table| table.number).collect();
         let of_shard = |group: &GroupPlacement| {
             let replica = self.replicas.shard(group.group).ok().filter(|it| has_all_rows(it))?;

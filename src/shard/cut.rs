@@ -1,5 +1,7 @@
 //! Starts checkpoint cuts on a shard.
 
+use evershard_proto::namespace::Scope;
+
 use super::machine::ShardMachine;
 use super::{CutBegun, CutTicket};
 use crate::state::{SkipReason, cleared_above, scan_begin};
@@ -11,9 +13,9 @@ pub fn await_cut(machine: &ShardMachine, checkpoint: u64) -> CutTicket {
 }
 
 /// The same for a part that builds upon `above`, or is a base if that is 0. The entry may retain older removals, for
-/// the checkpoints of other namespaces.
-pub fn await_cut_above(machine: &ShardMachine, checkpoint: u64, above: u64) -> CutTicket {
-    CutTicket::new(&machine.rows, &machine.awaited_cuts, checkpoint, Some(above))
+/// the checkpoints of other namespaces. If the scope is narrowed, no other table is read.
+pub fn await_cut_above(machine: &ShardMachine, checkpoint: u64, scope: &Scope, above: u64) -> CutTicket {
+    CutTicket::new(&machine.rows, &machine.awaited_cuts, checkpoint, Some((scope.clone(), above)))
 }
 
 /// Cuts this replica as it is, with no entry that says so: of a replica that belongs to no group.

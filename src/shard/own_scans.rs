@@ -56,7 +56,7 @@ pub fn table_digests(
             return Err(SkipReason::Replaying);
         }
         scan_begin::begin_own_scan(&machine.rows, id)?;
-        machine.rows.read().scans().skip_tables_before(id, first_table);
+        machine.rows.read().scans().narrow(id, |table| table >= first_table);
     }
     let gathered = scan_run::scan(&machine.rows, id, go_on, None)?;
     Ok(tables_of(&gathered))

@@ -1,6 +1,6 @@
 //! An unsafe recovery may lose rows of a follower's copy, so the follower rewrites it.
 
-use evershard::{Client, ClientOptions, Credentials};
+use evershard::{Client, ClientOptions, Credentials, JobOptions};
 
 use crate::recovery_of_copies::recover;
 use crate::support::checkpoint::Place;
@@ -28,7 +28,10 @@ async fn a_copy_is_rewritten_after_an_unsafe_recovery() {
 
     // Stands for an update that the survivor's shard missed, although its meta state has the follower's cursor.
     let client = connect_to_copy(&cluster).await;
+    let options = JobOptions { staleness: None, ..JobOptions::default() };
+    let follower = client.job("evershard.follow", options).await.unwrap().worker(0).await.unwrap();
     client.table("t").await.unwrap().assign(&[2], &[0.0]).await.unwrap();
+    follower.leave().await.unwrap();
     assert_eq!(ctl_ok(&cluster, &follow).await["rows"], 0, "without a recovery, the cursor is trusted");
     cluster.wait_caught_up().await;
     recover(&mut cluster).await.unwrap();

@@ -112,7 +112,8 @@ async fn what_cannot_be_a_table_changes_nothing() {
     for (name, what) in
         [("narrow.npy", "rows of 5 values"), ("nan.npy", "NaN"), ("none.npy", "cannot open none.npy")]
     {
-        let refused = ctl(&cluster, home.path(), &["table", "import", name, "--table", "items"]).await;
+        let refused =
+            ctl(&cluster, home.path(), &["table", "import", name, "--table", "items", "--yes"]).await;
         let error = String::from_utf8_lossy(&refused.stderr).into_owned();
         assert!(refused.status.code() == Some(1) && error.contains(what), "{error}");
     }

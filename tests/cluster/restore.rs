@@ -169,6 +169,7 @@ async fn a_roll_back_leaves_nothing_of_what_came_after() {
     let place = Place::new();
     let trainer = Trainer::connect(&cluster.endpoints()).await;
     let table = trainer.integers("items", DIM).await;
+    let plain = Trainer::connect(&cluster.endpoints()).await.table("items").await;
     let job = trainer.client.job("ml", in_step(1)).await.unwrap();
     let mut worker = job.worker(0).await.unwrap();
     let ids: Vec<u64> = (0..500).collect();
@@ -182,14 +183,15 @@ async fn a_roll_back_leaves_nothing_of_what_came_after() {
     // Acknowledged, and rolled back.
     worker.push(&table.table, &(400..900).collect::<Vec<_>>(), &vec![-1.0; 500 * DIM]).await.unwrap();
     worker.tick(b"three").await.unwrap();
-    push(&table, &ids, 8.0).await.unwrap();
+    push(&plain, &ids, 8.0).await.unwrap();
     let done = restored(&mut cluster, 3, request(&place, "day-1")).await;
     assert_eq!((done.shards, done.replicas, done.rows), (3, 3, 500));
 
     assert_eq!(table.pull(&ids).await.unwrap(), vec![3.0; 500 * DIM], "broken promise");
     assert_eq!(table.pull(&[899]).await.unwrap(), vec![0.0; DIM], "broken promise");
     // Its session did not live through it. Nothing was outstanding: it goes on in a new one by itself.
-    push(&table, &ids, 1.0).await.unwrap();
+    push(&plain, &ids, 1.0).await.unwrap();
+    assert!(push(&table, &ids, 1.0).await.is_err(), "the process of a fenced worker has written");
     assert_eq!(table.pull(&ids).await.unwrap(), vec![4.0; 500 * DIM], "broken promise");
     // The worker is fenced, and its rank goes on from the checkpoint.
     let error = worker.tick(b"four").await.unwrap_err();

@@ -26,11 +26,11 @@ use crate::support::{Options, PATIENCE};
 const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminService/GetNonFinite ClusterService/AwaitFailover
     ClusterService/GetPlacement JobService/ListJobs LinkService/Probe LinkService/Tunnel MonitorService/GetActivity
     ParameterService/Pull ParameterService/Exchange LocalStateService/ReadLocalState MirrorService/ListMirrors
-    NamespaceService/ListNamespaces SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
+    NamespaceService/ListNamespaces RunService/ListKept SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint
     CheckpointService/GetReach CheckpointService/ClusterSchedule CheckpointService/RewindJob
-    ClusterService/ChangePlacement NamespaceService/SetQuota";
+    ClusterService/ChangePlacement NamespaceService/SetQuota RunService/SwapRun RunService/RemoveDiscardedRun";
 /// What the admin of a namespace may not call.
 const CLUSTER_WIDE: &str = "AdminService/InitCluster AdminService/Scrub AdminService/TransferLeader AdminService/RaiseVersion
     AdminService/UnsafeRecover ClusterService/ChangePlacement NamespaceService/SetQuota MonitorService/GetActivity

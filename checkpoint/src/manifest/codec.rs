@@ -19,11 +19,11 @@ const VERSION_DATA: u32 = 2;
 /// With 16-bit weights, which earlier readers would take for f32.
 const VERSION_HALF: u32 = 3;
 /// With a job's local state or stream, a table that decays, or links from before a split. Earlier readers would misread these.
-const VERSION: u32 = 4;
+const VERSION_LOCAL_STATE: u32 = 4;
 /// With file names that are partly random, which earlier readers would take for corruption.
-const VERSION_UNIQUE_NAMES: u32 = 5;
+const VERSION: u32 = 5;
 /// For messages.
-pub(super) const VERSION_READ: u32 = VERSION_UNIQUE_NAMES;
+pub(super) const VERSION_READ: u32 = VERSION;
 
 #[derive(Serialize, Deserialize)]
 struct Envelope<'a> {
@@ -65,9 +65,8 @@ pub fn encode(content: &Content) -> Result<Vec<u8>, ManifestError> {
     let is_newest = content.jobs.iter().any(|job| !job.local_states.is_empty() || job.has_stream())
         || content.tables.iter().any(TableEntry::decays)
         || content.shards.iter().flat_map(|shard| &shard.links).any(|link| link.group.is_some());
-    let version = if is_newest { VERSION } else { version };
-    let version =
-        if content.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS { VERSION_UNIQUE_NAMES } else { version };
+    let version = if is_newest { VERSION_LOCAL_STATE } else { version };
+    let version = if content.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS { VERSION } else { version };
     let text = serde_json::to_string(content).map_err(|error| malformed(&error))?;
     let checksum = FileHash::of(text.as_bytes()).to_string();
     let content = RawValue::from_string(text).map_err(|error| malformed(&error))?;

@@ -156,8 +156,8 @@ fn an_edited_manifest_and_one_of_another_version_are_refused() {
     let edited = text.replace("\"rows\":6", "\"rows\":7");
     assert_ne!(edited, text);
     assert!(matches!(decode(edited.as_bytes()), Err(ManifestError::Checksum { .. })));
-    let newer = text.replace("\"version\":1", "\"version\":5");
-    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 5 })));
+    let newer = text.replace("\"version\":1", "\"version\":6");
+    assert!(matches!(decode(newer.as_bytes()), Err(ManifestError::Version { found: 6 })));
     let other = text.replace("evershard-checkpoint", "something-else");
     assert!(matches!(decode(other.as_bytes()), Err(ManifestError::Malformed { .. })));
     for length in 0..text.len() {

@@ -236,6 +236,14 @@ impl Target {
         Ok(checkpoints)
     }
 
+    /// The bytes of the files that hold rows and shard states.
+    ///
+    /// # Errors
+    /// [`TargetError`].
+    pub async fn bytes_stored(&self) -> Result<u64, TargetError> {
+        Ok(self.listed("files").await?.iter().map(|(_, meta)| meta.size).sum())
+    }
+
     /// The part of this target with a scope's checkpoints. It is empty if the scope has written none.
     #[must_use]
     pub fn of_scope(self, scope: &Scope) -> Target {

@@ -52,8 +52,16 @@ pub(crate) fn findings(survey: &Survey) -> Vec<Finding> {
     let others = problems
         .into_values()
         .map(backup)
-        .chain(excess.map(|text| Finding::new(Verdict::Healthy, text, remedy)));
+        .chain(excess.map(|text| Finding::new(Verdict::Healthy, text, remedy)))
+        .chain(missing_target(survey));
     missing_tables(survey).into_iter().chain(others).chain(usage(survey).iter().flat_map(quotas)).collect()
+}
+
+fn missing_target(survey: &Survey) -> Option<Finding> {
+    let text = "the cluster has no checkpoint_target, so a run without checkpoints= has no recovery point";
+    let remedy = "set it on every node to a directory or bucket that all of them reach, or to `none`";
+    let is_missing = survey.answers.values().any(|status| status.lacks_checkpoint_target);
+    is_missing.then(|| Finding::new(Verdict::Healthy, text.to_owned(), remedy))
 }
 
 fn missing_tables(survey: &Survey) -> Option<Finding> {
@@ -89,6 +97,10 @@ fn backup(problem: &BackupProblem) -> Finding {
         Kind::Paused => (
             format!("the checkpoint schedule of {owner} is paused: {detail}"),
             "give the schedule a target of its own, or turn it off",
+        ),
+        Kind::Recovery => (
+            format!("the recovery points of {owner} cannot be updated: {detail}"),
+            "check checkpoint_target's permissions and space on every node; the servers retry by themselves",
         ),
         Kind::Archive => (
             format!("the log cannot be archived: {detail}"),

@@ -49,7 +49,8 @@ services! {
     AwaitDemandReply AwaitDemandRequest SeekStreamReply SeekStreamRequest SetRulesRequest SyncStreamReply SyncStreamRequest
     UnsafeRecoverReply UnsafeRecoverRequest WritePartEvent WritePartRequest ProbeReply ProbeRequest TunnelBytes
     ClusterScheduleRequest RestoreJobRequest RewindJobRequest MirrorPart MirrorEvent ListMirrorsRequest ListMirrorsReply
-    AttendRequest Standing Seating CheckSeatingReply
+    AttendRequest Standing Seating CheckSeatingReply GuardTablesRequest GuardTablesReply
+    KeepRecoveryPointsRequest RecoveryStatus SwapRunRequest SwapRunReply RemoveDiscardedRunRequest ListKeptRequest ListKeptReply
 }
 
 /// What a field holds, by its wire type.

@@ -32,7 +32,9 @@ numbered!(
     MetaJob.number,
     FinishedSplit.group,
     StepDecision.job,
-    Launch.number
+    Launch.number,
+    Recovery.number,
+    SetAside.number
 );
 
 /// Looking up, changing or appending an item takes logarithmic time. Removing one takes linear time, but copies no other.

@@ -45,6 +45,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("NamespaceService", "ListNamespaces")
         | ("MonitorService", "GetActivity")
         | ("ParameterService", "Pull" | "Exchange")
+        | ("RunService", "ListKept")
         | ("SearchService", "SearchShard")
         | ("TableService", "Pull" | "TopK") => Role::Read,
         ("AdminService", "CreateTable" | "SetOptimizer" | "SetRules" | "OpenSession" | "RenewSession")
@@ -58,6 +59,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("MirrorService", "Mirror")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
+        | ("RunService", "KeepRecoveryPoints")
         | ("StreamService", "SyncStream" | "AwaitDemand" | "SeekStream")
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
@@ -65,6 +67,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint" | "GetReach" | "ClusterSchedule")
         | ("CheckpointService", "RewindJob")
         | ("NamespaceService", "SetQuota")
+        | ("RunService", "SwapRun" | "RemoveDiscardedRun")
         | ("ClusterService", "ChangePlacement") => Role::Admin,
         _ => return Need::Node,
     })
@@ -72,9 +75,17 @@ pub(crate) fn of_method(path: &str) -> Need {
 
 /// Whether a method needs its role on the whole cluster, instead of in the call's namespace.
 pub(super) fn is_cluster_wide(path: &str) -> bool {
-    let is_within = ["/DropTable", "/RestoreCheckpoint", "/ReplayCheckpoint", "/GetReach", "/RewindJob"]
-        .iter()
-        .any(|method| path.ends_with(method));
+    let is_within = [
+        "/DropTable",
+        "/RestoreCheckpoint",
+        "/ReplayCheckpoint",
+        "/GetReach",
+        "/RewindJob",
+        "/SwapRun",
+        "/RemoveDiscardedRun",
+    ]
+    .iter()
+    .any(|method| path.ends_with(method));
     (of_method(path) >= Need::Token(Role::Admin) && !is_within) || path.ends_with("/GetActivity")
 }
 

@@ -202,9 +202,9 @@ service!(
                 .clone();
             set_subject(&request, |_| evershard_health::display_name(jobs::name_of(&job)));
             let (audit, backups) = (Audit::of_stream(&request), self.backups.clone());
-            let tables = request.into_inner().tables;
+            let RestoreJobRequest { tables, is_automatic, .. } = request.into_inner();
             let events = events_of(|events| async move {
-                let found = backups.schedules.last_complete(&job).await?;
+                let found = backups.schedules.last_complete(&job, &tables, is_automatic).await?;
                 let restore = RestoreCheckpointRequest { tables, ..found };
                 let source = Scope::of(jobs::name_of(&job));
                 backups.restorer.restore_job(&job, &source, Initiator::Job, restore, &events).await

@@ -34,6 +34,7 @@ mod read_pool;
 mod relayed_step;
 mod replies;
 mod routes;
+mod run;
 mod scan;
 mod search;
 mod status;

@@ -21,6 +21,7 @@ use evershard_proto::v1::mirror_service_server::MirrorServiceServer;
 use evershard_proto::v1::monitor_service_server::MonitorServiceServer;
 use evershard_proto::v1::namespace_service_server::NamespaceServiceServer;
 use evershard_proto::v1::node_service_server::NodeServiceServer;
+use evershard_proto::v1::run_service_server::RunServiceServer;
 use evershard_proto::v1::search_service_server::SearchServiceServer;
 use evershard_proto::v1::stream_service_server::StreamServiceServer;
 use evershard_proto::v1::table_service_server::TableServiceServer;
@@ -48,6 +49,7 @@ use super::namespace::NamespaceHandler;
 use super::node::NodeHandler;
 use super::parameter_routes::ParameterRoutes;
 use super::relayed_step::RelayedSteps;
+use super::run::RunHandler;
 use super::search::SearchHandler;
 use super::status::StatusHandler;
 use super::step::StepHandler;
@@ -115,6 +117,7 @@ pub fn routes(
     )));
     let job = JobServiceServer::new(wire!(JobHandler(jobs, backups)));
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
+    let run = RunServiceServer::new(wire!(RunHandler(jobs, backups)));
     let launch = LaunchServiceServer::new(wire!(LaunchHandler(jobs)));
     let mirror = MirrorServiceServer::new(wire!(MirrorHandler(mirrors, tasks, stop)));
     let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));
@@ -142,6 +145,7 @@ pub fn routes(
         .add_service(InterceptedService::new(admin.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(job.max_decoding_message_size(bounded), admit.clone()))
         .add_service(InterceptedService::new(mirror, admit.clone()))
+        .add_service(InterceptedService::new(run, admit.clone()))
         .add_service(InterceptedService::new(launch, admit.clone()))
         .add_service(InterceptedService::new(local_state, admit.clone()))
         .add_service(InterceptedService::new(stream.max_decoding_message_size(bounded), admit.clone()))

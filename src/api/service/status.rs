@@ -109,6 +109,8 @@ impl StatusHandler {
         status.namespaces.retain(|namespace| tenant.may_read(&namespace.name));
         status.backup_problems = self.backups.scheduler.problems();
         status.backup_problems.extend(self.backups.archive.problem());
+        status.backup_problems.extend(self.backups.recovery_points.problems());
+        status.lacks_checkpoint_target = self.backups.recovery_points.lacks_target();
         status.backup_problems.retain(|problem| tenant.may_read(&problem.namespace));
         status.missing_tables = self.table_repair.missing(&state);
         status.missing_tables.retain(|table| tenant.may_read(split(&table.name).0));

@@ -122,6 +122,8 @@ impl Checkpointer {
         let created =
             self.markers.until_stop(self.create_checkpoint_of(scope, request, target, events)).await;
         match &created {
+            // A recovery point is no backup.
+            Ok(()) if scope.only().is_some() => tracing::debug!(name, "recovery point created"),
             Ok(()) => {
                 let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
                 metrics::gauge!(metric::LAST_CHECKPOINT_TIMESTAMP_SECONDS).set(now);
@@ -164,7 +166,9 @@ impl Checkpointer {
         // Dropped on whatever way, it takes its mark away.
         let writing = target.begin_kept(&name).await.map_err(|error| target_error(&error))?;
         self.archive.begin(|| (self.view.meta_state().archive_fork, self.recovery.get())).await;
-        self.record_target(root).await?;
+        if scope.only().is_none() {
+            self.record_target(root).await?;
+        }
         let _running = self.running.lock().token();
         let mut turn = Turn::new(&self.turns);
         tokio::select! {

@@ -12,6 +12,7 @@
 
 mod archive;
 mod create;
+mod discarding;
 mod lineage;
 mod part_loader;
 mod part_replayer;
@@ -28,6 +29,7 @@ pub(crate) use archive::leaving::ArchiveRetention;
 use archive::{Archive, Archiver};
 use create::Checkpointer;
 use create::cutting::Cutter;
+use discarding::Discarding;
 use evershard_checkpoint::target::Rate;
 use evershard_node::NodeParts;
 use evershard_node::replica::NodeError;
@@ -45,6 +47,7 @@ use schedule::CheckpointScheduler;
 use target::Markers;
 
 use self::schedule::leases::Leases;
+use self::schedule::recovery::RecoveryPoints;
 use self::schedule::requests::ScheduleRequests;
 use self::schedule::trimmer::ArchiveTrimmer;
 use crate::catalog::Catalog;
@@ -54,6 +57,8 @@ pub struct Backups {
     pub checkpointer: Arc<Checkpointer>,
     pub schedules: Arc<ScheduleRequests>,
     pub scheduler: Arc<CheckpointScheduler>,
+    pub recovery_points: Arc<RecoveryPoints>,
+    pub discarding: Arc<Discarding>,
     pub trimmer: Arc<ArchiveTrimmer>,
     pub restorer: Arc<Restorer>,
     pub replayer: Arc<Replayer>,
@@ -107,6 +112,8 @@ impl Backups {
             jobs.histories
         ));
         let backups = Backups {
+            discarding: shared!(Discarding(view, proposer, catalog, node.usage, jobs.mirrors)),
+            recovery_points: shared!(RecoveryPoints(config, view, proposer, node.usage, scheduler)),
             schedules: shared!(ScheduleRequests(config, view, proposer, scheduler, jobs.histories)),
             scheduler,
             trimmer,
@@ -134,6 +141,7 @@ impl Backups {
         };
         tasks.add(|stop| backups.restorer.clone().run(stop));
         tasks.add(|stop| backups.scheduler.clone().run(stop));
+        tasks.add(|stop| backups.recovery_points.clone().run(stop));
         tasks.add(|stop| backups.archiver.clone().run(stop));
         tasks.add(|stop| backups.trimmer.clone().run(stop));
         Ok(Arc::new(backups))

@@ -69,8 +69,12 @@ impl PartWriter {
         request: WritePartRequest,
         events: &PartEvents,
     ) -> Result<(), RequestError> {
-        let WritePartRequest { group, checkpoint, url, name, namespace, above, merge, parent, .. } = request;
-        let scope = namespace.parse::<Scope>().ok();
+        let WritePartRequest { group, checkpoint, url, name, namespace, only, above, merge, parent, .. } =
+            request;
+        let scope = namespace
+            .parse::<Scope>()
+            .ok()
+            .map(|scope| if only.is_empty() { scope } else { scope.narrowed_to(only) });
         let replica = self.replicas.shard(group)?;
         let unavailable = |what: String| {
             RequestError::new(ErrorKind::Unavailable, format!("group {group}: {what}")).in_group(group)
@@ -95,11 +99,12 @@ impl PartWriter {
             );
         }
         let builds_upon = replica.machine.remembered_above().filter(|_| descends).unwrap_or(0);
-        let mut ticket = match scope {
+        let mut ticket = match &scope {
             // The coordinator comes to the same decision.
-            Some(_) => cut::await_cut_above(
+            Some(scope) => cut::await_cut_above(
                 &replica.machine,
                 checkpoint,
+                scope,
                 if (1..=above).contains(&builds_upon) { above } else { 0 },
             ),
             None => cut::await_cut(&replica.machine, checkpoint),

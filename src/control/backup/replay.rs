@@ -203,6 +203,7 @@ impl Replayer {
         };
         let states = replay.states_of(&parts).await?;
         outcome::expect_same_tables(scope, &state, &states)?;
+        replay.expect_no_returned_table(&state).await?;
         let steps: Vec<_> = states.into_iter().map(|state| state.steps).collect();
         let (jobs, exact) = replay.jobs(&state, &steps).await;
         let shards =

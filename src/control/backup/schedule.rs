@@ -59,6 +59,7 @@ mod due;
 pub(super) mod leases;
 mod names;
 pub(super) mod outcomes;
+pub(super) mod recovery;
 pub(super) mod requests;
 mod retention;
 mod retry;

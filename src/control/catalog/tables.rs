@@ -312,6 +312,18 @@ impl Catalog {
         Ok(())
     }
 
+    /// Tells the shards of all drops and changed definitions now, instead of leaving that to [`Self::run`].
+    pub(crate) async fn finish_changes(&self, deadline: Instant) -> Result<(), RequestError> {
+        self.finish_drops(deadline).await?;
+        let state = self.view.meta_state();
+        let changed =
+            state.tables.iter().filter(|table| table.active && table.told_version < table.definition_version);
+        for some in Vec::from_iter(changed.map(description)).chunks(DROPS_AT_ONCE) {
+            try_join_all(some.iter().map(|table| self.tell_shards(table, deadline))).await?;
+        }
+        Ok(())
+    }
+
     /// What the meta leader finishes for others: tables that are neither here nor gone, and definitions that not every shard has.
     async fn finish_tables(&self) {
         let state = self.view.meta_state();

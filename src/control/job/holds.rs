@@ -119,10 +119,12 @@ impl State {
     }
 
     fn overlaps(&self, scope: &Scope) -> bool {
-        let claims = |hold: &Hold| hold.narrowed_to.as_ref().is_none_or(|slow| slow.contains(scope));
+        let claims = |hold: &Hold| {
+            hold.narrowed_to.as_ref().is_none_or(|slow| slow.iter().any(|slow| slow.overlaps(scope)))
+        };
         self.holds
             .iter()
-            .any(|(other, hold)| other == scope || scope.is_all() || (other.is_all() && claims(hold)))
+            .any(|(other, hold)| other.overlaps(scope) || scope.is_all() || (other.is_all() && claims(hold)))
     }
 
     /// The barrier that workers of a job must have come to before they are held.

@@ -155,7 +155,7 @@ impl Mirrors {
     pub fn reserve(&self, job: u64, head: &MirrorHead) -> Result<StateCopy, RequestError> {
         let state = meta_of(&self.replicas);
         let scope = Scope::of(state.jobs.numbered(job).map_or("", jobs::name_of));
-        let is_shared = !scope.is_default() || !namespaces::has_everything(&state, &scope);
+        let is_shared = !scope.is_default() || namespaces::jobs(&state, &scope).count() < state.jobs.len();
         self.held.lock().reserve(job, head, scope, is_shared)
     }
 

@@ -19,6 +19,7 @@ use super::layout::{Layout, Settings};
 const DYING_MAX: Duration = Duration::from_secs(10);
 const DYING_POLL: Duration = Duration::from_millis(50);
 /// A variable and not a flag, so that the user's own `--stop-wait-seconds` overrides it.
+const TARGET_VARIABLE: &str = "EVERSHARD_CHECKPOINT_TARGET";
 const STOP_WAIT_VARIABLE: &str = "EVERSHARD_STOP_WAIT_SECONDS";
 
 /// How long the life of a child is tied to ours.
@@ -127,6 +128,11 @@ pub(crate) fn spawn(layout: &Layout, settings: &Settings, node: u64, tie: Tie) -
     // The parent kills nodes that are slow to stop, and their workers often run in the process that stops it.
     if std::env::var_os(STOP_WAIT_VARIABLE).is_none() {
         command.env(STOP_WAIT_VARIABLE, "0");
+    }
+    if std::env::var_os(TARGET_VARIABLE).is_none()
+        && let Ok(url) = url::Url::from_file_path(layout.dir().join("recovery-points"))
+    {
+        command.env(TARGET_VARIABLE, url.as_str());
     }
     if tie == Tie::Parent {
         tie_to_this_thread(&mut command);

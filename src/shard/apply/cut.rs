@@ -11,6 +11,7 @@
 //! Not here: the rows (`crate`, its `cut`), forgetting tombstones (`evershard_storage::rocks`).
 
 use evershard_model::CommandOutcome;
+use evershard_proto::namespace::Scope;
 
 use super::Target;
 use crate::state::{CutBegun, ShardMetadata, SkipReason, cleared_above, scan_begin};
@@ -43,13 +44,15 @@ pub(super) fn apply(target: &Target<'_>, cut: Cut) -> CommandOutcome {
         ShardMetadata { clock_ms: state.metadata.clock_ms.max(target.clock_ms), ..state.metadata.clone() }
     };
     target.rows.write().removed = 0;
-    let own = target.cuts.above(cut.checkpoint).unwrap_or(cut.above);
+    let (scope, own) = target.cuts.part(cut.checkpoint).unwrap_or_else(|| (Scope::all(), cut.above));
+    let is_wanted =
+        |table: u32| metadata.schemas.get(&table).is_some_and(|schema| scope.contains(schema.name()));
     target.cuts.tell(cut.checkpoint, target.rows, || {
         if own > 0 && above.is_none_or(|retained| own < retained || own >= index) {
             return Err(SkipReason::CutTooOld);
         }
         let above = Some(own).filter(|above| *above > 0);
-        scan_begin::begin_cut(target.rows, cut.checkpoint, index, own)?;
+        scan_begin::begin_cut(target.rows, cut.checkpoint, index, own, scope.only().map(|_| is_wanted))?;
         let cleared = above.map(|above| cleared_above(&metadata.floors, above)).unwrap_or_default();
         Ok(CutBegun { index, term: target.term, above, small_state: metadata.encode(), cleared })
     });

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - creating a table again is no error when the definition is the same, and a conflict otherwise: a row's shape never
 //!   changes under it;
-//! - a definition is replaced by one of a higher version only, and in numbers of its optimizer and rules only: entries may come in any
+//! - a definition is replaced by one of a higher version only, and in its name and numbers of its optimizer and rules only: entries may come in any
 //!   order and any number of times, and every shard ends with the highest version. No row is touched;
 //! - a dropped table's number never comes back, and its rows are gone from memory at once; from the disk with the next
 //!   flush cycle.
@@ -33,8 +33,7 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
     let schema = schema.ordered(metadata.is_ordered(number));
     if let Some(known) = metadata.schemas.get(&number) {
         let same = known.same_definition(&schema);
-        if !same && (known.version() == schema.version() || !known.differs_in_hyper_parameters_only(&schema))
-        {
+        if !same && (known.version() == schema.version() || !keeps_rows(known, table)) {
             return CommandOutcome::Conflict { table: number };
         }
         // Also when it says the same: one that lies between the two may still come.
@@ -48,6 +47,13 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
     Arc::make_mut(&mut metadata.schemas).insert(number, Arc::clone(&schema));
     target.rows.create_table(&schema, &metadata.schemas);
     CommandOutcome::Done
+}
+
+/// Whether the definitions differ at most in hyper-parameters and in the name, which changes when a run is set aside.
+fn keeps_rows(known: &TableSchema, new: &v1::TableDescription) -> bool {
+    let mut new = new.clone();
+    known.name().clone_into(&mut new.definition.get_or_insert_default().name);
+    TableSchema::from_description(&new).is_ok_and(|new| known.differs_in_hyper_parameters_only(&new))
 }
 
 fn drop_table(target: &Target<'_>, number: u32) -> CommandOutcome {

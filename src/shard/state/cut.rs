@@ -19,6 +19,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use evershard_proto::namespace::Scope;
 use evershard_storage::mutants::Mutant;
 use evershard_storage::table::{RowHeader, RowRef, RowShape};
 use parking_lot::Mutex;
@@ -81,8 +82,8 @@ pub(crate) fn cleared_above(floors: &Floors, above: u64) -> BTreeMap<u32, u64> {
 #[derive(Debug)]
 pub(crate) struct Awaited {
     checkpoint: u64,
-    /// What the part builds upon, if not what the entry says.
-    above: Option<u64>,
+    /// The part's scope and what it builds upon, unless it has all tables and builds upon what the entry says.
+    part: Option<(Scope, u64)>,
 }
 
 /// Tickets whose cuts are not applied yet.
@@ -92,15 +93,15 @@ pub(crate) struct AwaitedCuts {
 }
 
 impl AwaitedCuts {
-    pub(crate) fn above(&self, checkpoint: u64) -> Option<u64> {
-        self.tickets.lock().iter().find(|(cut, _)| cut.checkpoint == checkpoint)?.0.above
+    pub(crate) fn part(&self, checkpoint: u64) -> Option<(Scope, u64)> {
+        self.tickets.lock().iter().find(|(cut, _)| cut.checkpoint == checkpoint)?.0.part.clone()
     }
 
-    fn add(&self, checkpoint: u64, above: Option<u64>) -> oneshot::Receiver<Begun> {
+    fn add(&self, checkpoint: u64, part: Option<(Scope, u64)>) -> oneshot::Receiver<Begun> {
         let (told, begun) = oneshot::channel();
         let mut tickets = self.tickets.lock();
         tickets.retain(|(_, other)| !other.is_closed());
-        tickets.push((Awaited { checkpoint, above }, told));
+        tickets.push((Awaited { checkpoint, part }, told));
         begun
     }
 
@@ -133,8 +134,13 @@ impl CutTicket {
         CutTicket { rows: Arc::clone(rows), checkpoint, begun: None }
     }
 
-    pub(crate) fn new(rows: &Arc<Rows>, awaited: &AwaitedCuts, checkpoint: u64, above: Option<u64>) -> Self {
-        CutTicket { rows: Arc::clone(rows), checkpoint, begun: Some(awaited.add(checkpoint, above)) }
+    pub(crate) fn new(
+        rows: &Arc<Rows>,
+        awaited: &AwaitedCuts,
+        checkpoint: u64,
+        part: Option<(Scope, u64)>,
+    ) -> Self {
+        CutTicket { rows: Arc::clone(rows), checkpoint, begun: Some(awaited.add(checkpoint, part)) }
     }
 
     /// Waits until the cut is applied here. To be asked once.

@@ -37,13 +37,23 @@ pub(crate) fn begin_scan_now(rows: &Rows, id: ScanId, index: u64, beside: Digest
     begun
 }
 
-/// Begins to keep the state as of a cut, the entry at `index` just applied. Its ticket runs the scan.
-pub(crate) fn begin_cut(rows: &Rows, checkpoint: u64, index: u64, above: u64) -> Result<(), SkipReason> {
+/// Begins to keep the state as of a cut, the entry at `index` just applied. Its ticket runs the scan. One that reads `only` some
+/// tables leaves the journal alone, which covers all.
+pub(crate) fn begin_cut(
+    rows: &Rows,
+    checkpoint: u64,
+    index: u64,
+    above: u64,
+    only: Option<impl Fn(u32) -> bool>,
+) -> Result<(), SkipReason> {
     if index <= rows.complete_at() {
         return Err(SkipReason::Replaying);
     }
     begin_claimed(rows, ScanId::Cut(checkpoint), index, above)?;
-    rows.write().begin_journal(index);
+    match only {
+        Some(is_wanted) => rows.read().scans().narrow(ScanId::Cut(checkpoint), is_wanted),
+        None => rows.write().begin_journal(index),
+    }
     Ok(())
 }
 

@@ -132,10 +132,10 @@ pub(crate) fn scan(
         ControlFlow::Continue(())
     };
     let keys = rows.read().scans().take_keys(id);
-    let first_table = rows.read().scans().first_table(id);
+    let only = rows.read().scans().only(id);
     let scanned = match keys {
         Some((keys, index)) => rows.store().scan_keys(keys, index, from_memory, from_store),
-        None => rows.store().scan_rows_from(first_table, from_memory, from_store),
+        None => rows.store().scan_tables(only.as_ref(), from_memory, from_store),
     };
     let scanned = scanned.map_err(|source| rows.store_error(source));
     let mut result = match (scanned.and(damage.take().map_or(Ok(()), Err)), pass.into_inner()) {

@@ -127,8 +127,8 @@ struct Scan {
     has_cleared: bool,
     /// By table, the only keys that the pass has to read.
     keys: Option<BTreeMap<u32, Vec<u64>>>,
-    /// Otherwise, the table at which it starts.
-    first_table: u32,
+    /// Otherwise it reads only the tables of `gathered`, instead of the whole store.
+    is_narrow: bool,
 }
 
 /// The scans that run over a replica's rows.
@@ -183,7 +183,7 @@ impl Scans {
             viewed: false,
             has_cleared: false,
             keys: None,
-            first_table: 0,
+            is_narrow: false,
         });
         true
     }
@@ -247,15 +247,18 @@ impl Scans {
     }
 
     /// Narrows a scan that has just begun.
-    pub(crate) fn skip_tables_before(&self, id: ScanId, first: u32) {
+    pub(crate) fn narrow(&self, id: ScanId, is_wanted: impl Fn(u32) -> bool) {
         if let Some(scan) = self.running.lock().iter_mut().find(|scan| scan.id == id) {
-            scan.gathered.tables.retain(|number, _| *number >= first);
-            scan.first_table = first;
+            scan.gathered.tables.retain(|number, _| is_wanted(*number));
+            scan.is_narrow = true;
         }
     }
 
-    pub(super) fn first_table(&self, id: ScanId) -> u32 {
-        self.running.lock().iter().find(|scan| scan.id == id).map_or(0, |scan| scan.first_table)
+    /// The tables of a scan that was narrowed.
+    pub(super) fn only(&self, id: ScanId) -> Option<BTreeSet<u32>> {
+        let running = self.running.lock();
+        let scan = running.iter().find(|scan| scan.id == id && scan.is_narrow)?;
+        Some(scan.gathered.tables.keys().copied().collect())
     }
 
     /// To be told before a row is made for an absent key.

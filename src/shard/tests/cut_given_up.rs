@@ -29,7 +29,8 @@ fn scans(machine: &ShardMachine) -> usize {
 /// As apply does it for whoever waits for the cut.
 fn begin(machine: &ShardMachine, checkpoint: u64) -> CutBegun {
     let index = machine.rows().applied();
-    scan_begin::begin_cut(machine.rows(), checkpoint, index, 0).expect("the state is kept");
+    scan_begin::begin_cut(machine.rows(), checkpoint, index, 0, None::<fn(u32) -> bool>)
+        .expect("the state is kept");
     CutBegun { index, term: 1, above: None, small_state: Bytes::new(), cleared: BTreeMap::new() }
 }
 

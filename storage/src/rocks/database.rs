@@ -2,7 +2,7 @@
 //!
 //! Not here: which folder counts and what its rows mean for replay (`store`, `meta_record`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -201,7 +201,7 @@ impl Database {
     pub(super) fn scan(
         &self,
         table: Option<(u32, u64, u64)>,
-        first_table: u32,
+        only: Option<&BTreeSet<u32>>,
         opened: impl FnOnce(),
         mut found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
@@ -210,13 +210,15 @@ impl Database {
         let mut rows = db.raw_iterator_opt(scan_options(table));
         opened();
         let mut floats = Vec::new();
-        match first_table {
-            0 => rows.seek_to_first(),
-            table => rows.seek(DiskKey::table_range(table).0),
-        }
+        rows.seek_to_first();
         while let Some((key, value)) = rows.item() {
             let DiskKey::Row { table, key } =
                 DiskKey::from_bytes(key).map_err(|what| StoreError::corrupt(&self.path, what))?;
+            if let Some(only) = only.filter(|only| !only.contains(&table)) {
+                let Some(next) = only.range(table..).next() else { return Ok(()) };
+                rows.seek(DiskKey::table_range(*next).0);
+                continue;
+            }
             let header = self.decode(table, key, value, &mut floats)?;
             if found(table, key, header, &floats).is_break() {
                 return Ok(());

@@ -72,7 +72,7 @@ impl StoreInspection {
         &self,
         found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.database.as_ref().map_or(Ok(()), |database| database.scan(None, 0, || (), found))
+        self.database.as_ref().map_or(Ok(()), |database| database.scan(None, None, || (), found))
     }
 
     /// A row or tombstone, if there is one.

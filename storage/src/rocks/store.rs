@@ -9,7 +9,7 @@
 //!
 //! Not here: what else a folder may hold (`folder`), what is dirty (`table`), when to flush (the server), installing a snapshot (`install`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -172,17 +172,17 @@ impl ReplicaStore {
         opened: impl FnOnce(),
         found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.scan_rows_from(0, opened, found)
+        self.scan_tables(None, opened, found)
     }
 
-    /// As [`ReplicaStore::scan_rows`], without the tables before `first_table`.
-    pub fn scan_rows_from(
+    /// As [`ReplicaStore::scan_rows`], for `only` these tables, or for all.
+    pub fn scan_tables(
         &self,
-        first_table: u32,
+        only: Option<&BTreeSet<u32>>,
         opened: impl FnOnce(),
         found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.database().scan(None, first_table, opened, found)
+        self.database().scan(None, only, opened, found)
     }
 
     /// As [`ReplicaStore::scan_rows`], for some keys by table. Rows that are committed after `opened` must be above
@@ -214,7 +214,7 @@ impl ReplicaStore {
         opened: impl FnOnce(),
         mut found: impl FnMut(u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        self.database().scan(Some(range), 0, opened, |_, key, header, floats| found(key, header, floats))
+        self.database().scan(Some(range), None, opened, |_, key, header, floats| found(key, header, floats))
     }
 
     /// Whether there is a row or tombstone of a table: one seek.

@@ -125,6 +125,7 @@ impl Node {
             .args(&settings.server_args)
             // Zeroing segments of the default size would take much of a short test.
             .env("EVERSHARD_LOG_SEGMENT_BYTES", "8MiB")
+            .env("EVERSHARD_CHECKPOINT_TARGET", "none")
             .envs(settings.environment.iter().cloned());
         if let Some(failpoints) = failpoints {
             command.env("EVERSHARD_FAILPOINTS", failpoints);
@@ -147,7 +148,7 @@ impl Node {
     pub(crate) async fn http(&self, path: &str) -> String {
         let ask = async {
             let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", self.settings.http_port)).await?;
-            let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");
+            let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
             stream.write_all(request.as_bytes()).await?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer).await?;

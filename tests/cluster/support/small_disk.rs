@@ -111,7 +111,7 @@ impl SmallDisk {
     }
 
     fn ballast(&self) -> PathBuf {
-        self.path.join("ballast")
+        self.path.join(".ballast")
     }
 }
 

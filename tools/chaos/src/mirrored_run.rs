@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use evershard::local_state::{self, LocalState, LocalStates};
 use evershard::mirror::Mirror;
-use evershard::{Client, Error, ErrorKind, Job, Table, Worker, definition};
+use evershard::{Client, Error, ErrorKind, Job, Table, Worker, definition, runs};
 use evershard_proto::state_table::{DIM, Note, floats_of, state_ids};
 use serde_json::{Value, json};
 
@@ -124,6 +124,28 @@ impl MirroredRun {
         self.worker.tick(format!("evershard.run step={}", self.worker.clock() + 1).as_bytes()).await?;
         self.value += self.gain;
         Ok(())
+    }
+
+    /// Takes a step whose state no node gets.
+    ///
+    /// # Errors
+    /// A call failed.
+    pub async fn step_without_mirror(&mut self) -> Result<(), Error> {
+        self.worker.push(&self.table, &[0], &[-self.gain]).await?;
+        self.tick().await
+    }
+
+    /// Uploads the state, and asks for recovery points. Returns whether there is one.
+    ///
+    /// # Errors
+    /// A call failed.
+    pub async fn keep_recovery_points(&self) -> Result<bool, Error> {
+        self.upload().await?;
+        let tables = vec![self.table.name().to_owned()];
+        let status =
+            runs::keep_recovery_points(&LocalStates::of(&self.worker), tables, Duration::from_secs(1))
+                .await?;
+        Ok(status.is_saved)
     }
 
     /// Makes the state of the last step durable.

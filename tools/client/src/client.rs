@@ -446,6 +446,8 @@ impl Client {
     /// Waits for the pushes in flight, closes the client's sessions, and waits for its background tasks to stop.
     /// Only a push's handle reports its outcome.
     pub async fn close(&self) {
+        // A caller that stops waiting gives up the pushes.
+        let _stop = self.inner.stop.clone().drop_guard();
         self.inner.await_pushes().await;
         let tie = self.inner.tie.read().await.clone();
         if let Some((_, tied)) = tie {

@@ -24,6 +24,9 @@ use crate::stats::Stats;
 use crate::unary::Asker;
 use crate::{ClientOptions, Error};
 
+/// The worker that direct writes are tied to, with their lanes and sessions (`tie`).
+pub(crate) type Tie = Option<(WorkerIdentity, Arc<Inner>)>;
+
 /// A connection to a cluster; cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Client {
@@ -48,7 +51,7 @@ pub(crate) struct Inner {
     of: Option<Arc<Inner>>,
     /// Of a worker: [`RoutingCache::last_renumbered`] when it joined.
     renumbered_at_join: Option<u32>,
-    pub(crate) tie: tokio::sync::RwLock<crate::tie::Tie>,
+    pub(crate) tie: tokio::sync::RwLock<Tie>,
 }
 
 /// What a client shares with those of its workers.

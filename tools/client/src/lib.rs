@@ -53,6 +53,7 @@ mod error;
 #[doc(hidden)]
 pub mod fence;
 mod group_call;
+mod guard;
 mod job;
 mod job_call;
 #[doc(hidden)]
@@ -81,6 +82,8 @@ mod residuals;
 #[doc(hidden)]
 pub mod retry;
 mod routing_cache;
+#[doc(hidden)]
+pub mod runs;
 mod scan;
 mod seat;
 #[doc(hidden)]

@@ -33,7 +33,7 @@ async fn ask(client: &Client, request: ReadLocalStateRequest) -> Result<ReadLoca
 /// Makes calls for a worker, also while that worker waits in a tick.
 #[derive(Debug, Clone)]
 pub struct LocalStates {
-    client: Client,
+    pub(crate) client: Client,
     pub(crate) worker: WorkerIdentity,
     after_fencing: bool,
 }
@@ -51,9 +51,10 @@ impl LocalStates {
         LocalStates { after_fencing: true, ..self.clone() }
     }
 
-    /// Returns the job and `tables` to the last complete checkpoint of its schedule, and returns that checkpoint's name.
-    pub async fn restore_job(&self, tables: Vec<String>) -> Result<String, Error> {
-        let request = RestoreJobRequest { worker: Some(self.worker), tables };
+    /// Returns the job and `tables` to its last complete scheduled checkpoint or recovery point, and returns that one's name.
+    /// If it `is_automatic`, it neither undoes an operator's restore nor leaves the run's stage.
+    pub async fn restore_job(&self, tables: Vec<String>, is_automatic: bool) -> Result<String, Error> {
+        let request = RestoreJobRequest { worker: Some(self.worker), tables, is_automatic };
         Ok(crate::checkpoint::restore_job(&self.client.inner, request).await?.name)
     }
 

@@ -6,15 +6,12 @@
 use std::sync::Arc;
 
 use evershard_proto::v1::WorkerIdentity;
-use tokio::sync::{RwLockReadGuard, RwLockWriteGuard};
+use tokio::sync::RwLockReadGuard;
 
-use crate::context::Inner;
+use crate::context::{Inner, Tie};
 
 /// The product's own tables, such as local states, have their own rules for fenced workers.
 const OWN_TABLES: &str = "evershard.";
-
-/// The worker, and the lanes and sessions of the tied writes.
-pub(crate) type Tie = Option<(WorkerIdentity, Arc<Inner>)>;
 
 /// Where a write goes. The tie does not change while this exists.
 pub(crate) struct Writer<'a> {
@@ -46,12 +43,19 @@ impl Inner {
         *tie = Some((worker, Arc::new(tied)));
     }
 
-    /// If writes are tied to `worker`, waits for those in flight, and holds back new ones. Its sessions end when it leaves.
-    pub(crate) async fn prepare_untie(&self, worker: WorkerIdentity) -> Option<RwLockWriteGuard<'_, Tie>> {
-        let tie = self.tie.write().await;
-        let (_, tied) = tie.as_ref().filter(|(known, _)| *known == worker)?;
+    /// Runs `leaving`, which ends the sessions of `worker`. Writes that are tied to it end before that, or wait and are untied.
+    pub(crate) async fn untie_with<T, E>(
+        &self,
+        worker: WorkerIdentity,
+        leaving: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let mut tie = self.tie.write().await;
+        let Some((_, tied)) = tie.as_ref().filter(|(known, _)| *known == worker) else {
+            drop(tie);
+            return leaving.await;
+        };
         tied.await_pushes().await;
-        Some(tie)
+        leaving.await.inspect(|_| *tie = None)
     }
 
     /// Ends a tie to a worker of `job`, or of any job.

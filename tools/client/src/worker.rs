@@ -16,10 +16,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::failure::Action;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
-use evershard_proto::v1::GuardTablesRequest;
 use evershard_proto::v1::{
     Aggregation, ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, DataPass, ErrorKind,
     JoinJobReply, LeasePartitionReply, LeasePartitionRequest, LeaveJobRequest, PartitionProgress,
@@ -414,26 +412,6 @@ impl Worker {
         Worker::leave_place(&mut Some(self)).await
     }
 
-    /// Lets only this job's workers write to these tables. For `evershardctl`; not a stable interface.
-    #[doc(hidden)]
-    pub async fn guard_tables(&self, tables: &[u32]) -> Result<(), Error> {
-        if self
-            .client
-            .inner
-            .routing
-            .known()
-            .is_some_and(|it| it.routing.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS)
-        {
-            return Ok(());
-        }
-        let request = &GuardTablesRequest { worker: Some(self.identity), tables: tables.to_vec() };
-        call(&self.client.inner, "guard tables", |mut client| async move {
-            client.guard_tables(request.clone()).await
-        })
-        .await
-        .map(drop)
-    }
-
     /// Like [`Worker::leave`], but sets `place` to `None` only once the worker has left, so that a failed
     /// call can be retried. Does nothing if `place` is already `None`.
     ///
@@ -446,12 +424,8 @@ impl Worker {
         let is_ending = worker.ending.is_some();
         let request = LeaveJobRequest { worker: Some(worker.identity) };
         let inner = &worker.client.inner;
-        let parent = inner.parent();
-        let untie = parent.inner.prepare_untie(worker.identity).await;
-        call(inner, "leave a job", |mut client| async move { client.leave_job(request).await }).await?;
-        if let Some(mut tied) = untie {
-            *tied = None;
-        }
+        let leaving = call(inner, "leave a job", |mut client| async move { client.leave_job(request).await });
+        inner.parent().inner.untie_with(worker.identity, leaving).await?;
         *place = None;
         if is_left_out {
             let what = if is_ending {

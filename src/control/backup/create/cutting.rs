@@ -252,6 +252,7 @@ impl Cutter {
                 url: request.url.clone(),
                 name: request.name.clone(),
                 namespace: scope.to_string(),
+                only: scope.only().into_iter().flatten().cloned().collect(),
                 above: builds_upon(chain.as_ref(), Some(0)).unwrap_or(0),
                 merge: merged.and_then(merge_order).unwrap_or_default().into(),
                 parent: chain.as_ref().and_then(|chain| chain.ancestry().latest()),

@@ -86,6 +86,23 @@ impl Replay {
         })
     }
 
+    /// Refuses a point at which the scope has a table that was set aside at the checkpoint, which lacks its rows.
+    pub(super) async fn expect_no_returned_table(&self, state: &MetaState) -> Result<(), RequestError> {
+        let new = Vec::from_iter(
+            state.tables.iter().filter(|table| table.active && self.content.table(table.number).is_none()),
+        );
+        let Some(shard) = self.content.shards.first().filter(|_| !new.is_empty()) else { return Ok(()) };
+        let then = self.target.read_state(&shard.state).await.map_err(|error| target_error(&error))?;
+        let then = ShardMetadata::decode(&then).map_err(malformed)?;
+        let was_outside =
+            |number| then.schemas.get(&number).is_some_and(|schema| !self.scope.contains(schema.name()));
+        if new.iter().any(|table| was_outside(table.number)) {
+            let what = "a discarded run was brought back after this checkpoint: replay a later one";
+            return Err(RequestError::new(ErrorKind::Invalid, what));
+        }
+        Ok(())
+    }
+
     /// Each shard's metadata.
     pub(super) async fn states_of(&self, parts: &[Replayed]) -> Result<Vec<ShardMetadata>, RequestError> {
         let mut states = Vec::new();

@@ -7,14 +7,14 @@ use evershard_checkpoint::manifest::{Content, JobEntry, Rank};
 use evershard_checkpoint::reader::trained_tables;
 use evershard_checkpoint::target::Target;
 use evershard_config::ServerConfig;
-use evershard_meta::{jobs, progress};
+use evershard_meta::{jobs, progress, recoveries};
 use evershard_node::error::RequestError;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaState, RewindJobRequest, RewindPoint};
 use futures_util::stream::{self, StreamExt};
 
 use super::retention::Owner;
-use super::{name_of, with_schedule};
+use super::{name_of, recovery, with_schedule};
 use crate::backup::target::{STALLED_AFTER, open_target, target_error};
 
 const MANIFESTS_AT_ONCE: usize = 8;
@@ -50,7 +50,10 @@ pub(super) async fn find_point(
     let mut searched = Vec::new();
     let mut missing = None;
     let is_usable = |one: &Candidate| request.may_be_abandoned || one.step < request.before_step;
-    for (scope, url) in places(state, job, request, may_read_all) {
+    let recovery = recoveries::of(state, job).filter(|it| it.last.is_some() && request.url.is_empty());
+    let recovery = recovery.and_then(|it| recovery::url_of(config, it));
+    let of_recovery = recovery.as_deref().map(|url| (Scope::of(jobs::name_of(job)), url));
+    for (scope, url) in of_recovery.into_iter().chain(places(state, job, request, may_read_all)) {
         // The cluster's checkpoints must not keep a run from its own.
         let is_optional = candidates.iter().any(is_usable);
         if is_optional && request.may_be_abandoned {
@@ -74,7 +77,10 @@ pub(super) async fn find_point(
         };
         match search.await {
             Ok(mut found) => {
-                found.iter_mut().for_each(|one| url.clone_into(&mut one.point.url));
+                for one in &mut found {
+                    url.clone_into(&mut one.point.url);
+                    one.point.is_recovery_point = recovery.as_deref() == Some(url);
+                }
                 candidates.extend(found);
             }
             Err(error) if is_optional => {
@@ -84,7 +90,9 @@ pub(super) async fn find_point(
         }
     }
     let Some(searched) = searched.first() else {
-        let no_url = || refused("it has no checkpoint schedule, so give the URL of its checkpoints");
+        let no_url = || {
+            refused("it has no checkpoint schedule and no recovery point, so give the URL of its checkpoints")
+        };
         return Err(missing.unwrap_or_else(no_url));
     };
     if request.may_be_abandoned {
@@ -190,6 +198,7 @@ async fn candidates_at(
             clock: then.clock(),
             position: then.position(),
             is_of_cluster,
+            is_recovery_point: false,
             unsearched: String::new(),
             tables,
         };
@@ -201,7 +210,7 @@ async fn candidates_at(
 }
 
 /// Before its first commit, a run is in its first stage. Release 0.6.0 and earlier did not record the stage.
-fn is_in_stage(job: &MetaJob, then: &JobEntry) -> bool {
+pub(super) fn is_in_stage(job: &MetaJob, then: &JobEntry) -> bool {
     let stage = then.position().map(|position| position.stage).or((then.clock() == 0).then_some(0));
     stage.is_none_or(|stage| stage == progress::position(job).map_or(0, |position| position.stage))
 }

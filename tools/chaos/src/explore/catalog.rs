@@ -62,7 +62,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 27] = [
+pub(super) const SIMULATED: [&str; 28] = [
     "corrupt-block",
     "crash",
     "power-cut",
@@ -90,6 +90,7 @@ pub(super) const SIMULATED: [&str; 27] = [
     "cluster-schedule",
     "share-target",
     "fenced-write",
+    "come-back",
 ];
 
 pub(super) const KINDS: &[Kind] = &[
@@ -303,6 +304,7 @@ pub(super) const KINDS: &[Kind] = &[
     kind("launch", |_| Operation::Unattended { recovery: Recovery::Launch, expires: false }),
     kind("share-target", |_| Operation::Operator(Action::ShareTarget)),
     kind("fenced-write", |_| Operation::Unattended { recovery: Recovery::FencedWrite, expires: false }),
+    kind("come-back", |_| Operation::Unattended { recovery: Recovery::ComeBack, expires: false }),
 ];
 
 /// Draws the arguments of operations.

@@ -131,6 +131,7 @@ impl World {
         let mut server_args = setup.server_args.clone();
         server_args.push(format!("--replace-after-seconds={}", setup.replace_after_seconds));
         server_args.push(format!("--eviction-interval-ms={}", EVICTION_INTERVAL.as_millis()));
+        server_args.push(format!("--checkpoint-target=file://{}/recovery-points", dir.display()));
         if setup.archive {
             server_args.push(format!("--archive={}", url_in(dir)));
         }

@@ -233,6 +233,15 @@ fn meta_command(payload: &[u8]) -> Words {
         Command::RecordLine(line) => {
             words("namespace", format!("{} descends from {}", line.namespace, line.first_maker))
         }
+        Command::KeepRecovery(new) => {
+            words("run", format!("recovery points have {} tables", new.tables.len()))
+        }
+        Command::RecordRecoveryPoint(_) => words("run", "a recovery point is complete"),
+        Command::ForgetRecovery(_) => words("run", "its recovery points are deleted"),
+        Command::SwapRun(swap) => {
+            words("run", format!("job {} is set aside, and job {} returns", swap.job, swap.returning_job))
+        }
+        Command::RemoveDiscardedRun(job) => words("run", format!("the discarded job {job} is removed")),
         Command::GuardTables(guard) => {
             words("job", format!("{} guards {} tables", guard.job, guard.tables.len()))
         }

@@ -59,7 +59,7 @@ fn a_value_per_line_does_not_become_the_last_value_of_each_id() {
 #[test]
 fn counts_do_not_become_ids() {
     let counted: [(_, &[u8]); 1] = [("a.csv", b"clicks,d0,d1\n1200,0.5,0.25\n370,1.5,1.25\n")];
-    assert_refused(&counted, "--ids with one of: clicks");
+    assert_refused(&counted, "--ids with one of: 'clicks'");
     assert_eq!(
         width(&counted, ImportOptions { ids: Some("clicks".into()), ..ImportOptions::default() }),
         Ok(2)

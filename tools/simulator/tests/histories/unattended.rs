@@ -35,6 +35,18 @@ fn a_replaced_worker_cannot_write_directly() {
 }
 
 #[test]
+fn runs_come_back_beside_a_split_and_a_failover() {
+    let come_back = step(1, json!({"unattended": {"recovery": "come-back", "expires": false}}));
+    let steps = [
+        come_back.clone(),
+        step(0, json!({"split": {"shard": 0}})),
+        come_back,
+        step(0, json!({"fault": {"fault": "kill", "target": "meta-leader", "shard": 0, "millis": 500}})),
+    ];
+    assert_eq!(Run::of(&history(1, 3, 2, &steps)).expect_valid()["operations"]["unattended"], 2);
+}
+
+#[test]
 fn runs_are_rewound_and_lose_their_hosts_beside_a_split() {
     let recover = |span, recovery, expires| {
         step(span, json!({"unattended": {"recovery": recovery, "expires": expires}}))

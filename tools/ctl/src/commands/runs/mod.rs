@@ -1,5 +1,6 @@
 //! `evershardctl run ...`.
 
+mod discarded;
 mod hosts;
 mod list;
 mod remove;
@@ -19,7 +20,7 @@ pub(crate) use view::warn_of_users;
 /// Inspect, rewind and remove the runs of `evershard.torch.Run`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RunCommand {
-    /// Show every run of the namespace.
+    /// Show every run of the namespace, its recovery points, and the discarded runs that can be brought back.
     #[command(after_help = "Example:\n  evershardctl run list --output json | jq '.runs[] | {name, state}'")]
     List,
     /// Show a run's progress, its goodput, and its last 50 starts and rewinds.
@@ -41,11 +42,29 @@ Example:
         name: String,
     },
     Rewind(rewind::RewindArgs),
-    /// Remove a stopped run: its job, its local state, and its tables unless another run uses them.
+    /// Bring back the last run of this name that fresh=True has discarded.
+    #[command(after_help = "\
+The run returns with its tables, layers and position. If the run that has taken its name has trained, that one is
+set aside in turn, so repeating the command undoes it.
+
+Example:
+  evershardctl run bring-back ranker --yes")]
+    BringBack {
+        /// The run's name.
+        name: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Remove a stopped run: its job, local state and recovery points, its tables unless another run uses them, and the
+    /// discarded run of its name.
     #[command(after_help = "Example:\n  evershardctl run remove ranker --yes")]
     Remove {
         /// The run's name.
         name: String,
+        /// Remove only the discarded run of this name.
+        #[arg(long)]
+        discarded: bool,
         /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
@@ -60,6 +79,7 @@ pub(crate) async fn run(global: &Global, command: &RunCommand) -> Result<ExitCod
         RunCommand::List => list::run(global).await,
         RunCommand::Show { name } => show::run(global, name).await,
         RunCommand::Rewind(args) => rewind::run(global, args).await,
-        RunCommand::Remove { name, yes } => remove::run(global, name, *yes).await,
+        RunCommand::BringBack { name, yes } => discarded::bring_back(global, name, *yes).await,
+        RunCommand::Remove { name, discarded, yes } => remove::run(global, name, *discarded, *yes).await,
     }
 }

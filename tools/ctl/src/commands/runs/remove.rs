@@ -4,9 +4,10 @@
 
 use std::process::ExitCode;
 
-use evershard_proto::v1::DropTableRequest;
+use evershard_proto::v1::{DiscardedRun, DropTableRequest};
 use serde_json::json;
 
+use super::discarded;
 use super::view::{RUNNING, RunView, find, gather};
 use crate::cli::{Global, Output};
 use crate::commands::{job, table};
@@ -15,18 +16,30 @@ use crate::connection::Connection;
 use crate::error::CtlError;
 use crate::output;
 
-pub(super) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCode, CtlError> {
+pub(super) async fn run(
+    global: &Global,
+    name: &str,
+    only_discarded: bool,
+    yes: bool,
+) -> Result<ExitCode, CtlError> {
     let mut connection = Connection::open(global).await?;
     let runs = gather(global, &connection).await?;
+    let all_kept = discarded::kept(global).await?;
+    let set_aside = discarded::find(&all_kept, name);
+    if only_discarded || (set_aside.is_ok() && find(&runs, name).is_err()) {
+        return remove_discarded(global, &connection, set_aside?, yes).await;
+    }
+    let set_aside = set_aside.ok();
     let run = find_stopped(&runs, name)?;
-    let prefix = format!("{name}.");
-    let (own, kept): (Vec<String>, Vec<String>) = run.tables.iter().cloned().partition(|table| {
-        (table.as_str() == name || table.starts_with(&prefix))
-            && runs.iter().all(|other| other.name == name || !other.tables.contains(table))
-    });
+    let own = run.exclusive_tables(&runs);
+    let kept = Vec::from_iter(run.tables.iter().filter(|table| !own.contains(table)));
     announce(&connection.routing, Some(&global.namespace));
     if !yes {
-        confirm(&format!("remove run {name}, with its local state and the tables {own:?}?"))?;
+        let also =
+            set_aside.map(|run| format!(", and the discarded run at step {}", run.step)).unwrap_or_default();
+        confirm(&format!(
+            "remove run {name}, with its local state, its recovery points and the tables {own:?}{also}?"
+        ))?;
         connection.begin_anew();
         find_stopped(&gather(global, &connection).await?, name)?;
     }
@@ -39,10 +52,31 @@ pub(super) async fn run(global: &Global, name: &str, yes: bool) -> Result<ExitCo
     }
     // A job that has recorded no state leaves this table.
     drop_table(&connection, &run.state_table).await?;
+    if let Some(run) = set_aside {
+        discarded::remove(global, run).await?;
+    }
     match global.output {
         Output::Json => output::json(&json!({ "removed": name, "dropped": own, "kept": kept }))?,
         Output::Table if kept.is_empty() => eprintln!("run {name} is removed"),
         Output::Table => eprintln!("run {name} is removed; the tables {kept:?} have other users, and stay"),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn remove_discarded(
+    global: &Global,
+    connection: &Connection,
+    run: &DiscardedRun,
+    yes: bool,
+) -> Result<ExitCode, CtlError> {
+    announce(&connection.routing, Some(&global.namespace));
+    if !yes {
+        confirm(&format!("remove the discarded run {} at step {}?", run.name, run.step))?;
+    }
+    discarded::remove(global, run).await?;
+    match global.output {
+        Output::Json => output::json(&json!({ "removed": run.name, "dropped": run.tables, "kept": [] }))?,
+        Output::Table => eprintln!("the discarded run {} is removed", run.name),
     }
     Ok(ExitCode::SUCCESS)
 }

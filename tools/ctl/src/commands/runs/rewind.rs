@@ -41,7 +41,7 @@ pub(crate) struct RewindArgs {
     /// Go to this checkpoint instead, even if it is abandoned.
     #[arg(long, value_name = "NAME", conflicts_with = "before_step")]
     checkpoint: Option<String>,
-    /// The directory or bucket with its checkpoints [default: those of its schedule and the cluster's].
+    /// The directory or bucket with its checkpoints [default: its recovery points, its schedule's and the cluster's].
     #[arg(long, visible_alias = "from", value_name = "URL")]
     url: Option<String>,
     /// Show what would be discarded, and change nothing.
@@ -100,9 +100,10 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
         // A live run has continued until the end of the restore.
         connection.begin_anew();
         let job = job::with_history(&connection, &run.name).await.ok().flatten();
-        if job
-            .as_ref()
-            .is_some_and(|job| job::JobView::of(job).checkpoints.is_none_or(|it| it.to != point.url))
+        if !point.is_recovery_point
+            && job
+                .as_ref()
+                .is_some_and(|job| job::JobView::of(job).checkpoints.is_none_or(|it| it.to != point.url))
         {
             eprintln!(
                 "no schedule saves the run there: run `checkpoint create` if a serving copy follows that URL"

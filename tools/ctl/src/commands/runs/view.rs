@@ -53,6 +53,16 @@ impl RunView {
         self.tables.iter().filter(|table| !self.read_only.contains(table)).cloned().collect()
     }
 
+    /// The tables that have its name as their prefix, and that none of the other `runs` uses.
+    pub(super) fn exclusive_tables(&self, runs: &[RunView]) -> Vec<String> {
+        let prefix = format!("{}.", self.name);
+        let is_exclusive = |table: &&String| {
+            (**table == self.name || table.starts_with(&prefix))
+                && runs.iter().all(|other| other.name == self.name || !other.tables.contains(table))
+        };
+        self.tables.iter().filter(is_exclusive).cloned().collect()
+    }
+
     /// Makes these tables go back with the run too. False if they all do already.
     pub(super) fn claim(&mut self, tables: &[String]) -> bool {
         let before = self.own_tables();

@@ -46,7 +46,7 @@ pub(super) async fn check(world: &World, old: &[Table]) -> Outcome {
     let pushes = old.iter().zip(1..).map(|(table, batch)| timeout(PATIENCE, add(table, batch)));
     for ((table, batch), pushed) in old.iter().zip(1..).zip(join_all(pushes).await) {
         world.log(format_args!("    a surviving client pushes to {}: {pushed:?}", table.name()));
-        table.client().close().await;
+        let _ = timeout(PATIENCE, table.client().close()).await;
         if matches!(pushed, Ok(Ok(()))) {
             let rows = async { new[0].client().table(table.name()).await?.pull_vec(&ids(batch)).await }.await;
             if !rows.as_ref().is_ok_and(|rows| *rows == [1.0; ROWS as usize]) {

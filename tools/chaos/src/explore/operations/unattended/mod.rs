@@ -4,6 +4,7 @@
 
 mod archive_rule;
 mod cluster_schedule;
+mod come_back;
 mod fenced_upload;
 mod fenced_write;
 mod going_back;
@@ -29,6 +30,7 @@ pub(crate) enum Recovery {
     RestoreJob,
     FencedUpload,
     FencedWrite,
+    ComeBack,
     ClusterSchedule,
     LoseHost,
     Rewind,
@@ -78,6 +80,7 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
     let attempt = match recovery {
         Recovery::FencedUpload => Box::pin(fenced_upload::run(&project)).await,
         Recovery::FencedWrite => Box::pin(fenced_write::run(&project)).await,
+        Recovery::ComeBack => Box::pin(come_back::run(&project)).await,
         Recovery::RestoreJob => Box::pin(restore_job::run(&project)).await,
         Recovery::LoseHost => Box::pin(lose_host::run(&project)).await,
         Recovery::Rewind => Box::pin(rewind::run(&project)).await,

@@ -121,7 +121,7 @@ impl<'a> Project<'a> {
         self.turn.begin();
         loop {
             let restored = match of_cluster {
-                None => LocalStates::of(&trainer.worker).restore_job(vec![MODEL.to_owned()]).await,
+                None => LocalStates::of(&trainer.worker).restore_job(vec![MODEL.to_owned()], false).await,
                 Some(name) => {
                     let restoring =
                         self.client.restore_from(Some("*"), &world.url, name, RestoreOptions::default());

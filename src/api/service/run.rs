@@ -1,0 +1,66 @@
+//! `RunService`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use derive_new::new;
+use evershard_control::backup::Backups;
+use evershard_control::job::Jobs;
+use evershard_proto::v1::run_service_server::RunService;
+use evershard_proto::v1::{
+    KeepRecoveryPointsRequest, ListKeptReply, ListKeptRequest, RecoveryStatus, RemoveDiscardedRunRequest,
+    SwapRunReply, SwapRunRequest,
+};
+use tonic::{Request, Response, Status};
+
+use super::RequestError;
+use crate::access::{Tenant, set_subject};
+use crate::service_macro::service;
+
+#[derive(new)]
+pub(crate) struct RunHandler {
+    jobs: Arc<Jobs>,
+    backups: Arc<Backups>,
+}
+
+service!(
+    impl RunService for RunHandler {
+        async fn keep_recovery_points(
+            &self,
+            request: Request<KeepRecoveryPointsRequest>,
+        ) -> Result<Response<RecoveryStatus>, Status> {
+            Tenant::of(&request).check_worker(request.get_ref().worker)?;
+            let KeepRecoveryPointsRequest { worker, tables, wait_ms } = request.into_inner();
+            self.jobs.driver.settle(worker).await?;
+            let worker = RequestError::need_worker(worker)?;
+            let wait = Duration::from_millis(wait_ms.into());
+            Ok(Response::new(self.backups.recovery_points.keep(&worker, tables, wait).await?))
+        }
+
+        async fn swap_run(&self, request: Request<SwapRunRequest>) -> Result<Response<SwapRunReply>, Status> {
+            set_subject(&request, |asked| asked.name.clone());
+            let tenant = Tenant::of(&request);
+            let mut request = request.into_inner();
+            tenant.qualify(&mut request.name)?;
+            self.jobs.driver.settle_all().await;
+            self.backups.discarding.swap(request).await?;
+            Ok(Response::new(SwapRunReply {}))
+        }
+
+        async fn remove_discarded_run(
+            &self,
+            request: Request<RemoveDiscardedRunRequest>,
+        ) -> Result<Response<SwapRunReply>, Status> {
+            set_subject(&request, |asked| asked.name.clone());
+            let tenant = Tenant::of(&request);
+            let RemoveDiscardedRunRequest { mut name, job } = request.into_inner();
+            tenant.qualify(&mut name)?;
+            self.backups.discarding.remove(&name, job).await?;
+            Ok(Response::new(SwapRunReply {}))
+        }
+
+        async fn list_kept(&self, request: Request<ListKeptRequest>) -> Result<Response<ListKeptReply>, Status> {
+            Ok(Response::new(self.backups.discarding.list(&Tenant::of(&request).scope).await?))
+        }
+    }
+);

@@ -1,0 +1,69 @@
+//! Recovery points and discarded runs. For the Python package and `evershardctl`; not a stable interface.
+
+use std::time::Duration;
+
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
+use evershard_proto::v1::run_service_client::RunServiceClient;
+use evershard_proto::v1::{KeepRecoveryPointsRequest, ListKeptRequest, RemoveDiscardedRunRequest};
+pub use evershard_proto::v1::{ListKeptReply, RecoveryStatus, SwapRunRequest};
+
+use crate::job_call::PATIENCE;
+use crate::local_state::LocalStates;
+use crate::{Client, Error};
+
+/// The servers wait for a mirror to be stored, or for a recovery point.
+const SLOW_PATIENCE: Duration = Duration::from_secs(30);
+
+/// Whether all servers are known to have these calls.
+async fn is_served(client: &Client) -> Result<bool, Error> {
+    let is_known = client
+        .inner
+        .routing
+        .known()
+        .is_some_and(|it| it.routing.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS);
+    Ok(is_known || client.admin().confirmed_routing().await?.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS)
+}
+
+/// Makes the cluster keep recovery points of the worker's job and `tables`, and waits up to `wait` for the first.
+pub async fn keep_recovery_points(
+    states: &LocalStates,
+    tables: Vec<String>,
+    wait: Duration,
+) -> Result<RecoveryStatus, Error> {
+    if !is_served(&states.client).await? {
+        let is_scheduled = states.watch(0, Duration::ZERO).await?.is_scheduled;
+        return Ok(RecoveryStatus { is_scheduled, ..RecoveryStatus::default() });
+    }
+    let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
+    let request = &KeepRecoveryPointsRequest { worker: Some(states.worker), tables, wait_ms };
+    let ask =
+        |channel| async move { RunServiceClient::new(channel).keep_recovery_points(request.clone()).await };
+    let inner = &states.client.inner;
+    inner.jobs.ask("keep recovery points", inner.deadline() + wait, PATIENCE + wait, ask).await
+}
+
+/// Sets a run aside, brings back the discarded one, or both.
+pub async fn swap(client: &Client, request: &SwapRunRequest) -> Result<(), Error> {
+    let ask = |channel| async move { RunServiceClient::new(channel).swap_run(request.clone()).await };
+    let inner = &client.inner;
+    inner.jobs.ask("set a run aside", inner.deadline() + SLOW_PATIENCE, SLOW_PATIENCE, ask).await?;
+    inner.untie(Some(request.job)).await;
+    client.admin().confirmed_routing().await.map(drop)
+}
+
+/// Removes the discarded run that has this name and job.
+pub async fn remove_discarded(client: &Client, name: &str, job: u64) -> Result<(), Error> {
+    let request = &RemoveDiscardedRunRequest { name: name.to_owned(), job };
+    let ask =
+        |channel| async move { RunServiceClient::new(channel).remove_discarded_run(request.clone()).await };
+    client.inner.jobs.ask("remove a discarded run", client.inner.deadline(), PATIENCE, ask).await.map(drop)
+}
+
+/// The namespace's discarded runs and recovery points.
+pub async fn list_kept(client: &Client) -> Result<ListKeptReply, Error> {
+    if !is_served(client).await? {
+        return Ok(ListKeptReply::default());
+    }
+    let ask = |channel| async move { RunServiceClient::new(channel).list_kept(ListKeptRequest {}).await };
+    client.inner.jobs.ask("list the discarded runs", client.inner.deadline(), PATIENCE, ask).await
+}
