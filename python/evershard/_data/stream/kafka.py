@@ -62,6 +62,12 @@ _RETRIED = {
 _QUIET_SECONDS = 60.0
 #: Unix times from 2001 to 2286. Another number is probably an offset, or in milliseconds.
 _TIME_MIN, _TIME_MAX = 1e9, 1e10
+#: The fields of a stored anchor, from the lowest bits, and the bit above them. Without that bit, the upper 32 bits are
+#: the distance, and there is no epoch.
+_CHECKSUMS = 2**24
+_DISTANCES = 2**19
+_EPOCHS = 2**20
+_HAS_EPOCH = 2**63
 
 
 class Kafka:
@@ -71,8 +77,9 @@ class Kafka:
 
     A partition that is added later starts at offset 0. `config` cannot change the properties for commits, offset resets
     or isolation. A fingerprint covers the ids of the cluster and the topic, and the last trained message, so a mirror
-    with the same offsets continues. Brokers before Kafka 2.8 have no topic id. On those, and across clusters, nothing
-    is checked once compaction has removed that message.
+    with the same offsets continues. If that message is gone, its leader epoch tells compaction from an unclean election.
+    Once compaction has removed it, nothing is checked across clusters, and a recreated topic can go unnoticed on
+    brokers before Kafka 2.8, which have no topic id.
 
     Args:
         brokers: ``host:port`` addresses, in a list or separated by commas.
@@ -160,15 +167,35 @@ class _Anchor(NamedTuple):
 
     offset: int
     checksum: int
+    #: The epoch of the leader that wrote it, if that is known.
+    epoch: int | None
 
     @classmethod
     def of(cls, message: Any) -> _Anchor:
         checksum = zlib.crc32(b"%d" % message.timestamp()[1])
-        return cls(message.offset(), zlib.crc32(message.value() or b"", zlib.crc32(message.key() or b"", checksum)))
+        checksum = zlib.crc32(message.value() or b"", zlib.crc32(message.key() or b"", checksum))
+        return cls(message.offset(), checksum % _CHECKSUMS, message.leader_epoch())
+
+    @classmethod
+    def decode(cls, content: int, position: int) -> _Anchor | None:
+        if content >= _HAS_EPOCH:
+            epoch, distance = divmod((content - _HAS_EPOCH) // _CHECKSUMS, _DISTANCES)
+            return cls(position - distance, content % _CHECKSUMS, epoch)
+        return cls(position - (content >> 32), content % _CHECKSUMS, None) if content >> 32 else None
+
+    def encode(self, position: int) -> int:
+        distance = position - self.offset
+        if self.epoch is not None and 0 <= self.epoch < _EPOCHS and distance < _DISTANCES:
+            return _HAS_EPOCH + (self.epoch * _DISTANCES + distance) * _CHECKSUMS + self.checksum
+        return distance << 32 | self.checksum if distance << 32 < _HAS_EPOCH else 0
+
+    def is_same_message(self, other: _Anchor | None) -> bool:
+        """A mirror has other epochs."""
+        return other is not None and (self.offset, self.checksum) == (other.offset, other.checksum)
 
 
 class _Reader(CheckedReader):
-    """A fingerprint has the `_Origin`, and the distance and checksum of the `_Anchor`, where fetching starts."""
+    """A fingerprint has the `_Origin`, and the `_Anchor`, where fetching starts."""
 
     def __init__(self, source: Kafka):
         super().__init__()
@@ -238,11 +265,12 @@ class _Reader(CheckedReader):
 
     def _anchor(self, name: str) -> _Anchor | None:
         offset, fingerprint = self._positions[name]
-        distance, checksum = divmod(fingerprint[1] if fingerprint else 0, 2**32)
-        return _Anchor(offset - distance, checksum) if distance else None
+        if fingerprint is None or (anchor := _Anchor.decode(fingerprint[1], offset)) is None:
+            return None
+        return anchor if fingerprint[0] >> 32 == self._origin.cluster else anchor._replace(epoch=None)
 
     def _move(self, name: str, offset: int, anchor: _Anchor | None) -> int:
-        content = (offset - anchor.offset) << 32 | anchor.checksum if anchor and offset - anchor.offset < 2**32 else 0
+        content = anchor.encode(offset) if anchor else 0
         self._advance(name, offset, (self._origin.cluster << 32 | self._origin.topic, content))
         self._faults.clear(name)
         return offset
@@ -251,22 +279,28 @@ class _Reader(CheckedReader):
         """Returns the untrained messages and the partitions' ends before the first lasting error, and that error."""
         kept: list[Any] = []
         ends: dict[str, int] = {}
+        missing: dict[str, _Anchor] = {}
         offsets = {name: position.offset for name, position in self._positions.items()} if messages else {}
         for message in messages:
             name, error = str(message.partition()), message.error()
+            is_data = error is None or error.name() == "_PARTITION_EOF"
+            if is_data and name in self._unchecked and message.offset() >= offsets[name]:
+                anchor = self._unchecked.pop(name)
+                if anchor.epoch is not None:
+                    missing[name] = anchor
+            if is_data and name in missing:
+                continue
             if error is None:
-                anchor = self._unchecked.pop(name, None)
+                checked = self._unchecked.pop(name, None)
                 if message.offset() >= offsets[name]:
-                    # If there is an anchor, compaction has removed it.
                     kept.append(message)
                     offsets[name] = message.offset() + 1
-                elif _Anchor.of(message) != anchor:
+                elif not _Anchor.of(message).is_same_message(checked):
                     problem = "the message before this offset is not the trained one, so the topic was recreated or "
                     return kept, ends, self._replaced(name, problem + "the partition was truncated")
             elif error.name() == "_PARTITION_EOF":
                 if message.offset() >= offsets[name]:
                     offsets[name] = ends[name] = message.offset()
-                    self._unchecked.pop(name, None)
             elif error.name() == "_AUTO_OFFSET_RESET" and name in self._unchecked and self._has_expired(name):
                 del self._unchecked[name]
                 self._consumer.incremental_unassign([self._at(name, offsets[name])])
@@ -274,7 +308,21 @@ class _Reader(CheckedReader):
             elif error.name() not in (*_DISCONNECTED, _GROUP_REFUSED) and not self._is_brief(name, error):
                 # An error without a topic is not about partition 0.
                 return kept, ends, self._explain(name, offsets.get(name) if message.topic() else None, error)
-        return kept, ends, None
+        return kept, ends, self._validate(missing)
+
+    def _validate(self, missing: dict[str, _Anchor]) -> Exception | None:
+        """Fetches again from after anchors that are gone, either through compaction or through an unclean election.
+
+        After a seek with an epoch, the client first asks the leader where that epoch has ended. If that is before the
+        offset, it reports a truncation instead of fetching.
+        """
+        for name, anchor in missing.items():
+            after = self._kafka.TopicPartition(self._source._topic, int(name), anchor.offset + 1, "", anchor.epoch)
+            try:
+                self._consumer.seek(after)
+            except self._kafka.KafkaException as error:
+                return self._explain(name, self._positions[name].offset, error.args[0])
+        return None
 
     def _has_expired(self, name: str) -> bool:
         """Whether an anchor that is out of range lies before the partition's start, and not after its end."""
