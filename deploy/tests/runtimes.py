@@ -16,7 +16,10 @@ from support import run
 
 
 class Container(abc.ABC):
-    """The user, environment, entry point and working directory come from `image`, an OCI configuration."""
+    """The user, environment, entry point and working directory come from `image`, an OCI configuration.
+
+    The volumes are in `volumes`, beside `directory`, where other containers share them.
+    """
 
     limits_memory = True
 
@@ -24,14 +27,22 @@ class Container(abc.ABC):
         assert service["network_mode"] == "host" and service["read_only"] and service["cap_drop"] == ["ALL"]
         self._image, self._service, self._directory = image, service, directory
         self._uid, self._gid = map(int, image["User"].split(":"))
-        self._environment = image["Env"] + [f"{name}={value}" for name, value in service["environment"].items()]
-        self._volume, self._target = directory / "volume", service["volumes"][0]["target"]
+        variables = service.get("environment", {})
+        self._environment = image["Env"] + [f"{name}={value}" for name, value in variables.items()]
+        self._mounts = [
+            (directory.parent / "volumes" / volume["source"], volume["target"], volume.get("read_only", False))
+            for volume in service["volumes"]
+        ]
         self._process: subprocess.Popen[bytes] | None = None
         self.log, self.memory_limit = directory / "log", int(service["mem_limit"])
-        self._volume.mkdir(parents=True)
-        # An engine gives a new volume the owner of the image's directory.
-        owner = (IMAGE / self._target.lstrip("/")).stat()
-        os.chown(self._volume, owner.st_uid, owner.st_gid)
+        directory.mkdir()
+        for source, target, is_read_only in self._mounts:
+            # An engine creates a missing mount point, and gives a new volume the owner of the image's directory.
+            point = IMAGE / target.lstrip("/")
+            point.mkdir(exist_ok=True)
+            if not is_read_only:
+                source.mkdir(parents=True)
+                os.chown(source, point.stat().st_uid, point.stat().st_gid)
 
     @abc.abstractmethod
     def _prepare(self, command: list[str]) -> list[str]:
@@ -43,7 +54,8 @@ class Container(abc.ABC):
 
     def start(self, *command: str) -> None:
         """Starts the service, or `command` in its place."""
-        line = self._prepare(list(command) or self._image["Entrypoint"] + self._service["command"])
+        entrypoint = self._service.get("entrypoint") or self._image["Entrypoint"]
+        line = self._prepare(list(command) or entrypoint + self._service["command"])
         with open(self.log, "a") as log:
             self._process = subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
@@ -73,7 +85,8 @@ class Nspawn(Container):
         self._cgroup = cgroups.Cgroup(self.memory_limit)
         line = [*NSPAWN, f"--directory={IMAGE}", f"--machine={self._directory.name}", "--read-only", "--quiet"]
         line += ["--timezone=off", "--console=pipe", "--no-new-privileges=yes", f"--chdir={self._image['WorkingDir']}"]
-        line += [f"--bind={self._volume}:{self._target}", *(f"--setenv={variable}" for variable in self._environment)]
+        line += [f"--bind{'-ro' * is_read_only}={source}:{target}" for source, target, is_read_only in self._mounts]
+        line += [f"--setenv={variable}" for variable in self._environment]
         # --user takes only users that the image's /etc/passwd lists.
         line += ["setpriv", f"--reuid={self._uid}", f"--regid={self._gid}", "--clear-groups", "--bounding-set=-all"]
         return self._cgroup.wrap([*line, *command])
@@ -89,8 +102,9 @@ class Crun(Container):
         run("crun", "spec", "--bundle", self._directory)
         spec = json.loads(config.read_text())
         spec["root"] = {"path": str(IMAGE), "readonly": True}
-        volume = {"destination": self._target, "type": "bind", "source": str(self._volume), "options": ["bind"]}
-        spec["mounts"].append(volume)
+        for source, target, is_read_only in self._mounts:
+            options = ["bind", "ro" if is_read_only else "rw"]
+            spec["mounts"].append({"destination": target, "type": "bind", "source": str(source), "options": options})
         spec["linux"]["namespaces"] = [kind for kind in spec["linux"]["namespaces"] if kind["type"] != "network"]
         spec["linux"]["resources"]["memory"] = {"limit": self.memory_limit, "swap": self.memory_limit}
         spec["process"] |= {

@@ -31,16 +31,20 @@ def services():
 def nodes(request, network, services, tmp_path):
     outcome = json.loads(OUTCOME.read_text())
     assert "config" in outcome, outcome["failed"]
-    nodes = [request.param(outcome["config"], service, tmp_path / name) for name, service in services.items()]
+    nodes = {name: request.param(outcome["config"], service, tmp_path / name) for name, service in services.items()}
     with contextlib.ExitStack() as stack:
-        for node in nodes:
+        for node in nodes.values():
             stack.callback(node.remove)
-        nodes[0].start("true")
-        code, error = nodes[0].wait(), nodes[0].log.read_text().strip()
+        certs = nodes.pop("certs")
+        certs.start()
+        code, error = certs.wait(), certs.log.read_text().strip()
         if "cgroups in hybrid mode not supported" in error:
             pytest.skip(f"crun cannot run a container here: {error}")
         assert code == 0, error
-        yield nodes
+        # Every `up` runs it again.
+        certs.start()
+        assert certs.wait() == 0, certs.log.read_text()
+        yield list(nodes.values())
 
 
 def start(nodes):
@@ -58,7 +62,7 @@ def test_the_server_has_no_privileges_and_can_write_only_to_its_volume(nodes):
     status = dict(re.findall(r"(?m)^(\w+):\t(\w+)", (process / "status").read_text()))
     expected = {"Name": "evershard", "Uid": str(USER), "Gid": str(USER), "CapBnd": "0" * 16, "NoNewPrivs": "1"}
     assert {name: status[name] for name in expected} == expected
-    paths = ["/", "/etc", "/usr/local/bin", "/var/lib", "/var/lib/evershard"]
+    paths = ["/", "/etc", "/etc/evershard", "/usr/local/bin", "/var/lib", "/var/lib/evershard"]
     writable = [path for path in paths if not os.statvfs(f"{process}/root{path}").f_flag & os.ST_RDONLY]
     assert writable == ["/var/lib/evershard"]
 
@@ -78,9 +82,11 @@ def test_the_memory_limit_is_enforced_and_sets_the_budget(nodes):
         assert node.wait() == code, node.log.read_text()
 
 
-def test_the_trial_trains_through_a_kill_of_each_node_and_keeps_its_rows(nodes, services):
+def test_the_trial_trains_through_a_kill_of_each_node_and_keeps_its_rows(nodes, services, tmp_path):
     endpoints, ids = services["node1"]["environment"]["EVERSHARD_PEERS"], np.arange(1000)
     pushes, finished = 0, threading.Event()
+    certs = tmp_path / "volumes/certs/certs"
+    credentials = {"tls_ca": certs / "ca.crt", "token_file": certs / "train.token"}
 
     def train(table):
         nonlocal pushes
@@ -93,7 +99,9 @@ def test_the_trial_trains_through_a_kill_of_each_node_and_keeps_its_rows(nodes, 
         wait_for("pushes", lambda: pushes >= goal or training.done())
 
     start(nodes)
-    with es.connect(endpoints) as cluster, concurrent.futures.ThreadPoolExecutor() as pool:
+    with pytest.raises(es.AccessDenied):
+        es.connect(endpoints, tls_ca=certs / "ca.crt")
+    with es.connect(endpoints, **credentials) as cluster, concurrent.futures.ThreadPoolExecutor() as pool:
         table = cluster.create_table("items", dim=8, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
         training = pool.submit(train, table)
         try:
@@ -107,5 +115,5 @@ def test_the_trial_trains_through_a_kill_of_each_node_and_keeps_its_rows(nodes, 
         training.result()
     assert [node.stop(15) for node in nodes] == [0, 0, 0]
     start(nodes)
-    with es.connect(endpoints) as cluster:
+    with es.connect(endpoints, **credentials) as cluster:
         assert (cluster.table("items").pull(ids) == -pushes).all()
