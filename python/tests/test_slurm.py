@@ -113,6 +113,26 @@ def test_local_disks_continue_from_the_last_checkpoint(submit, tmp_path):
     assert done.returncode == 2 and "has no intact checkpoint" in done.stdout, done.stdout
 
 
+def test_a_jobs_schedule_continues_in_the_next_starts_cluster(submit, tmp_path):
+    script = """
+import sys, time
+cluster = es.connect(os.environ["EVERSHARD_ENDPOINTS"], namespace="team")
+every = None if cluster.jobs() else es.CheckpointEvery("URL", seconds=600, steps=1, keep_last=5, keep_daily=2)
+with cluster.job("ml", 1, checkpoints=every).worker(0) as worker:
+    worker.tick()
+    deadline = time.monotonic() + 60
+    while not any(one["steps"] == {"ml": worker.clock} for one in cluster.checkpoints("URL")):
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+print(es.ctl.run(cluster, "job", "show", "ml")["checkpoints"])
+""".replace("URL", (tmp_path / "own").as_uri())
+    for _ in range(2):
+        done = submit("--dir=data", "--local-disk=disk", then=script)
+        assert done.returncode == 0, done.stdout
+        for rule in ("'every_ms': 600000", "'keep_last': 5", "'keep_daily': 2"):
+            assert rule in done.stdout
+
+
 def test_the_data_of_a_single_plain_server_continues(submit, tmp_path):
     with es.local(1, 1, str(tmp_path / "old")) as old:
         old.create_table("count", 1, es.SGD(lr=1.0)).push([0], [[-41.0]])

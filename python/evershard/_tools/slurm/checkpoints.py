@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import threading
 import time
@@ -87,8 +88,24 @@ class Checkpoints:
             self._saving = self._lane.submit(self._try_checkpoint, f"rewound-{secrets.token_hex(4)}")
 
     def schedule(self, minutes: float) -> None:
+        """Starts the cluster's schedule, and resumes those of the restored jobs."""
         options = [f"--to={self._url}", f"--every-minutes={minutes}", f"--keep-last={_KEPT}"]
         ctl.run(self._cluster, "cluster", "schedule", *options)
+        for job in ctl.run(self._cluster, "job", "list")["jobs"]:
+            if job["checkpoints"] is not None:
+                self._resume(job["name"], job["checkpoints"])
+
+    def _resume(self, job: str, schedule: Mapping[str, Any]) -> None:
+        """A restore into another cluster pauses a job's schedule, in case that is a trial. This one is the successor."""
+        counts = {name: schedule[name] for name in ("every_steps", "keep_last", "keep_hourly", "keep_daily")}
+        # The command takes whole minutes. A script's `checkpoints=` sets its exact period again.
+        counts["every_minutes"] = math.ceil(schedule["every_ms"] / 60_000)
+        options = [f"--{name.replace('_', '-')}={count}" for name, count in counts.items() if count]
+        options += ["--prune-archive"] * schedule["prune_archive"]
+        try:
+            ctl.run(self._cluster, "job", "schedule", f"--to={schedule['to']}", *options, "--", job)
+        except EvershardError as error:
+            say(f"the checkpoint schedule of job {job!r} stays paused: {error}")
 
     def save(self) -> None:
         """Follows the command's end."""
