@@ -409,7 +409,8 @@ class Cluster:
         A full restore fences all workers, which join again and continue from their cursors. After a restore of
         tables, reopen them with :meth:`table` to write to them.
 
-        A restore of tables does not roll back data progress, local state, clocks or schedules.
+        A restore of tables does not roll back data progress, local state, clocks or schedules. After a full restore into
+        another cluster, each job's checkpoint schedule is paused until ``checkpoints=`` sets it again.
 
         An open handle follows only a table of the same name and shape, and only if it has not written
         (docs/guide/tables.md). ``set_optimizer`` counts as a write, and a pickled or forked handle behaves like its
@@ -430,7 +431,7 @@ class Cluster:
 
         Raises:
             Conflict: the namespace has a table or job that the checkpoint lacks, and that is not the package's own.
-                Drop it first.
+                Drop it first. Or a job that the namespace has is incomplete in the checkpoint.
         """
         self._connection().check_seat()
         names = list(tables)
@@ -541,12 +542,12 @@ class Cluster:
         """
         try:
             if self._pid == os.getpid():
-                if self._async_pushes is not None:
-                    self._async_pushes.settle()
                 self._deferred.settle()
                 # A failing cluster may be the cause of an exception.
                 if isinstance(sys.exc_info()[1], (type(None), SystemExit)):
                     self._deferred.write_rates()
+                if self._async_pushes is not None:
+                    self._async_pushes.settle()
         finally:
             self._deferred.forget_rates()
             self._closed = True

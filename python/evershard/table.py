@@ -320,7 +320,7 @@ class Table:
         1. ``NAME.ids`` beside ``NAME.vectors``, or a field ``id``.
         2. A field named like an id (``item_id``, ``movieId``), a named pandas index, or the leading integers or words
            of a text file without a header.
-        3. Any other field with one whole number or string per row.
+        3. Any other field with one string per row. One of whole numbers may be counts, so it needs ``ids``.
         4. The row numbers, from 0.
 
         A repeated id is an error. It keeps its last row instead if the field is ``id``, a single ``NAME.ids``, or
