@@ -77,7 +77,7 @@ class Ctl:
         return out
 
     def load(self, *args):
-        return self.json("table", "import", "--table", self.name, *args)
+        return self.json("table", "import", "--table", self.name, "--yes", *args)
 
     def reads(self, *args, ids=IDS, vectors=VECTORS):
         """Asserts that a new table gets exactly these rows, and drops it. Returns the report."""

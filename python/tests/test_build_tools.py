@@ -104,7 +104,7 @@ def install(tools, monkeypatch):
     monkeypatch.setitem(sys.modules, "hatchling.builders.hooks.plugin", plugin)
     # Hides the servers of the environment that runs the tests.
     monkeypatch.setattr(importlib.metadata, "distributions", lambda **_: [])
-    monkeypatch.setattr("evershard.binary._checkouts", list)
+    monkeypatch.setattr("sys.prefix", str(tools / "venv"))
 
     def run(**variables):
         for name, value in variables.items():

@@ -216,6 +216,7 @@ def test_both_copies_equal_the_source_after_every_event(serving, tmp_path):
             copies.checkpoint()
             assert copies.follow()[0] == whole, copies.count
         # The copy has the optimizer and its state too.
+        serving.remove_job("evershard.follow")
         for cluster in (source, serving):
             push(cluster.table("items"), IDS)
         assert contents(serving) == contents(source)

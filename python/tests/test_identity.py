@@ -205,10 +205,11 @@ def test_a_copy_with_the_same_id_and_schedule_spares_a_stopped_original_which_th
         name = production.checkpoints(schedule.url)[0]["name"]
         with es.local(1, 1, server_args=flags) as drill:
             drill.restore(schedule.url, name)
-            assert ctl(drill, "health")["status"] == "healthy"
+            assert "restored from another cluster" in ctl(drill, "health", check=False)
             for expected in ([1, 2], [1, 3]):
                 train(drill, 1, checkpoints=schedule)
                 until(lambda expected=expected: steps() == expected)
+            assert ctl(drill, "health")["status"] == "healthy"
         production.kill_node(1)
         shutil.rmtree(target)
         production.start_node(1)

@@ -163,6 +163,6 @@ def test_a_dry_run_checks_the_quota_and_the_role(binary, tmp_path, monkeypatch):
         # Two of these ids are in the table, and four are new.
         more = write("c.npz", {"id": IDS, "v": VECTORS + 1})
         for flags in (["--dry-run"], []):
-            done = ctl.run("table", "import", more, "--table", "t", *flags)
+            done = ctl.run("table", "import", more, "--table", "t", "--yes", *flags)
             assert done.returncode == 1 and "100 bytes, with 160" in done.stderr, done.stderr
         assert cluster.table("t").size() == 6

@@ -16,10 +16,17 @@ def range_index(name, start, stop, step=1):
 
 
 @pytest.mark.parametrize("form", FORMATS)
-@pytest.mark.parametrize(("ids", "vectors"), [("ID", "vector"), ("item_id", "embedding"), ("sku", "vectors")])
+@pytest.mark.parametrize(("ids", "vectors"), [("ID", "vector"), ("item_id", "embedding"), ("movieId", "vectors")])
 def test_fields_of_any_name(ctl, form, ids, vectors):
     report = ctl.reads(write(f"a.{form}", {vectors: VECTORS, ids: IDS}))
     assert [report[key] for key in ("id_source", "vector_source", "rows", "dim")] == [ids, vectors, 6, 4]
+
+
+@pytest.mark.parametrize("form", FORMATS)
+def test_numbers_of_another_name_may_be_counts(ctl, form):
+    path = write(f"a.{form}", {"vectors": VECTORS, "sku": IDS})
+    assert "--ids with one of: 'sku'" in ctl.refuses(path)
+    ctl.reads(path, "--ids", "sku")
 
 
 def test_an_id_name_wins_and_other_columns_are_reported(ctl):
@@ -35,7 +42,7 @@ def test_an_id_name_wins_and_other_columns_are_reported(ctl):
         (range_index("item", 50, -1, -10), {}, 50 - 10 * NUMBERS),
         (range_index(None, 1, 7), {}, NUMBERS + 1),
         (range_index(None, 0, 6), {}, NUMBERS),
-        (range_index(None, 0, 6), {"item": IDS}, IDS),
+        (range_index(None, 0, 6), {"item_id": IDS}, IDS),
         ("item", {"item": IDS, "clicks": NUMBERS}, IDS),
         ("__index_level_0__", {"__index_level_0__": IDS}, IDS),
         ("__index_level_0__", {"__index_level_0__": NUMBERS[::-1], "item_id": IDS}, IDS),
@@ -48,7 +55,7 @@ def test_pandas_index(ctl, index, columns, ids):
 @pytest.mark.parametrize("flag", [[], ["--ids"]])
 @pytest.mark.parametrize("form", ["npy", "txt", "parquet"])
 def test_ids_in_a_second_file(ctl, form, flag):
-    content = {"npy": IDS, "txt": "\n".join(map(str, IDS)), "parquet": {"item": IDS}}[form]
+    content = {"npy": IDS, "txt": "\n".join(map(str, IDS)), "parquet": {"item_id": IDS}}[form]
     ctl.reads(write("vectors.npy", VECTORS), *flag, write(f"ids.{form}", content))
 
 
@@ -169,8 +176,8 @@ def test_dense_ids_must_name_each_row_once(ctl, ids):
 
 
 def test_dry_run_reports_and_creates_nothing(ctl, small, name):
-    done = ctl.run("table", "import", write("a.parquet", {"item": IDS, **COLUMNS}), "--table", name, "--dry-run")
-    assert done.returncode == 0 and "ids: 'item'; vectors: 'd0..d3'; 6 rows of dim 4" in done.stderr
+    done = ctl.run("table", "import", write("a.parquet", {"id": IDS, **COLUMNS}), "--table", name, "--dry-run")
+    assert done.returncode == 0 and "ids: 'id'; vectors: 'd0..d3'; 6 rows of dim 4" in done.stderr
     assert name not in small.tables()
 
 
@@ -187,7 +194,7 @@ def test_dry_runs_and_refusals_leave_rows_unchanged(ctl, small, name, damage):
     table = small.create_table(name, dim=1000)
     table.assign(IDS, -rows[:6])
     assert ctl.load(good, "--dry-run")["dry_run"]
-    assert ctl.run("table", "import", good, bad, "--table", name).returncode == 1
+    assert ctl.run("table", "import", good, bad, "--table", name, "--yes").returncode == 1
     assert by_id(*table.export()) == by_id(IDS, -rows[:6])
 
 

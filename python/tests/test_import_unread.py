@@ -73,7 +73,7 @@ def test_the_usual_entries_of_a_checkpoint_are_not_ids(ctl, torch):
 def test_ids_that_are_read_are_no_rivals_of_themselves(ctl, torch):
     rows = torch.tensor(VECTORS)
     torch.save((IDS.tolist(), rows), "a.pt")
-    ctl.reads("a.pt")
+    ctl.reads("a.pt", "--ids", "0")
     torch.save({"ids": IDS.tolist(), "index": dict(zip(IDS.tolist(), range(6))), "x": rows}, "a.pt")
     ctl.reads("a.pt")
     write("in/titles.json", json.dumps(KEYS))
@@ -174,7 +174,7 @@ def test_comment_lines(ctl, delimiter, header):
 
 
 def test_a_comment_may_name_the_columns_and_a_key_may_start_like_one(ctl):
-    assert ctl.reads(write("a", "# made today\n# item,d0,d1,d2,d3\n" + lines("{},{},{},{},{}")))["id_source"] == "item"
+    assert ctl.reads(write("a", "# made today\n# id,d0,d1,d2,d3\n" + lines("{},{},{},{},{}")))["id_source"] == "id"
     keys = ["#", "##ing", "#tag", "a", "b", "#1"]
     ctl.reads(write("a", "# made today\n" + lines("{} {} {} {} {}", keys)), "--hash-ids", ids=es.hash_ids(keys))
     ctl.reads(write("a.npy", VECTORS), "--ids", write("b", "\n".join(keys)), "--hash-ids", ids=es.hash_ids(keys))

@@ -35,7 +35,7 @@ def test_a_replacement_that_missed_barriers_does_not_hang_the_job(small, name):
             worker.tick()
         return worker.clock
 
-    job = small.job(name, 2, lease=2.0)
+    job = small.job(name, 2, on_dead_worker="continue", lease=2.0)
     survivor = job.worker(0)
     crash(job.worker(1))
     steps(survivor)

@@ -39,7 +39,7 @@ def own(binary, tmp_path_factory):
     pause = tmp_path_factory.mktemp("own") / "pause"
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("EVERSHARD_FAILPOINTS", f"mirror::rows_written=hang@{pause}")
-        cluster = es.local(1, 1, durability="memory", server_args=[*CALM, "--mirror-bytes=6MiB"])
+        cluster = es.local(1, 1, durability="memory", server_args=[*CALM, "--mirror-bytes=12MiB"])
     with cluster:
         cluster.pause = pause
         yield cluster
@@ -281,6 +281,25 @@ def test_past_the_nodes_limit_the_default_falls_back_and_returns(client, tmp_pat
     worker.tick(), crash(worker)
     assert loaded(client, tmp_path / "c") == "small"
     eventually(lambda: metrics(*client.endpoints)["mirror_bytes"] == 0)
+
+
+def test_one_namespace_leaves_room_for_the_mirror_of_another(client, name, tmp_path):
+    def start(cluster, job):
+        worker = cluster.job(job, 1, lease=60).worker(0)
+        est.resume(worker, Box(bytes(2 * MIB)), directory=tmp_path / cluster.namespace, mirror=True)
+        worker.tick()
+        return worker
+
+    eventually(lambda: metrics(*client.endpoints)["mirror_bytes"] < MIB // 2)
+    # Each takes 4 of the node's 12 MiB.
+    first = start(client, "first")
+    with pytest.raises(es.TooLarge, match="free for this namespace"):
+        start(client, "second")
+    with es.connect(client.endpoints, namespace=f"{name}-other") as other:
+        worker, _ = resumed(other, tmp_path / "other", bytes(MIB), mirror=True)
+        worker.tick(), crash(worker)
+        assert loaded(other, tmp_path / "new") == bytes(MIB)
+    first.leave()
 
 
 def test_the_option_is_a_bool(team, tmp_path):

@@ -16,7 +16,8 @@ import evershard as es
 @pytest.fixture(scope="module")
 def world(binary, v1, tmp_path_factory):
     """Everything of namespace "secret" has that word in its name."""
-    with es.local(1, 1, tls=True) as cluster, team(cluster, "ads") as ads, team(cluster, "secret") as other:
+    cluster = es.local(1, 1, tls=True, server_args=[f"--checkpoint-prefixes={tmp_path_factory.getbasetemp().as_uri()}"])
+    with cluster, team(cluster, "ads") as ads, team(cluster, "secret") as other:
         trust = grpc.ssl_channel_credentials((cluster.dir / "certs/ca.crt").read_bytes())
         address = cluster.endpoints[0].removeprefix("https://")
         with grpc.secure_channel(address, trust, [("grpc.enable_http_proxy", 0)]) as channel:

@@ -230,18 +230,19 @@ def test_tokens_are_issued_and_listed(shared: es.Cluster, tmp_path: Path) -> Non
     }
 
 
-def test_lowering_the_replica_count_asks_or_warns(binary: str) -> None:
+def test_lowering_the_replica_count_needs_a_confirmation(binary: str) -> None:
     keyboard, terminal = pty.openpty()
     with es.local(3, 1, server_args=CALM) as cluster, open(keyboard, "wb"), open(terminal, "rb"):
 
-        def set_replicas(word: str, stdin: int) -> tuple[int, bool]:
-            command = [ctl._program(), "--endpoints", cluster.endpoints[0], "cluster", "set-replicas", word]
+        def set_replicas(word: str, stdin: int, *flags: str) -> tuple[int, bool]:
+            command = [ctl._program(), "--endpoints", cluster.endpoints[0], "cluster", "set-replicas", word, *flags]
             done = subprocess.run(command, stdin=stdin, capture_output=True, text=True, timeout=60)
             return done.returncode, "from 3 to 2" in done.stderr
 
         os.write(keyboard, b"n\nn\n")
         assert set_replicas("2", terminal) == (2, True)
-        assert set_replicas("2", subprocess.DEVNULL) == (0, True)
+        assert set_replicas("2", subprocess.DEVNULL) == (2, True)
+        assert set_replicas("2", subprocess.DEVNULL, "--yes") == (0, True)
         assert set_replicas("3", terminal) == (0, False)
         assert set_replicas("--cancel", terminal) == (2, True)
-        assert set_replicas("--cancel", subprocess.DEVNULL) == (0, True)
+        assert set_replicas("--cancel", subprocess.DEVNULL, "--yes") == (0, True)

@@ -113,11 +113,28 @@ def test_each_push_without_a_session_applies(nodes, sgd):
 
 def test_a_sequence_counts_pushes_whichever_shards_they_reach(v1, nodes, sgd):
     session = nodes[0].open_session()
-    for sequence in [*range(1, 9), 3]:
+    for sequence in range(1, 9):
         for node in nodes:
             node.push(sgd.name, [sequence], ONES[:4], session=session, sequence=sequence)
+    with refused("ALREADY_EXISTS", "CONFLICT"):
+        nodes[0].push(sgd.name, [3], ONES[:4], session=session, sequence=3)
     assert (sgd.pull(IDS[1:9]) == -1).all()
     assert nodes[1].stub.RenewSession(v1.admin_pb2.RenewSessionRequest(session=session), timeout=60).lease_seconds
+
+
+def test_other_data_under_a_used_number_is_refused(nodes, sgd):
+    session = nodes[0].open_session()
+    nodes[0].push(sgd.name, session=session, sequence=1)
+    with refused("ALREADY_EXISTS", "CONFLICT"):
+        nodes[1].push(sgd.name, values=2 * np.asarray(ONES), session=session, sequence=1)
+    nodes[2].push(sgd.name, session=session, sequence=1)
+    assert (sgd.pull(IDS) == -1).all()
+
+
+@pytest.mark.parametrize("kind, given", [("adam", {"beta1": 0.9}), ("adam_w", {"beta2": 0.9}), ("rms_prop", {})])
+def test_an_omitted_decay_rate_is_refused(nodes, name, kind, given):
+    with refused("INVALID_ARGUMENT", "INVALID"):
+        nodes[0].create(name=name, dim=4, optimizer={kind: {"lr": 0.1, "eps": 1e-8, **given}})
 
 
 def test_exactly_once_through_a_leader_kill(v1, binary, tmp_path):
@@ -131,7 +148,7 @@ def test_exactly_once_through_a_leader_kill(v1, binary, tmp_path):
         in_flight = [node.start_push("t", session=session, sequence=2) for node in nodes]
         cluster.kill_node(leader)
         del nodes[leader - 1]
-        for sequence in [1, 2, 3]:
+        for sequence in [2, 3]:
             for node in nodes:
                 while error := node.start_push("t", session=session, sequence=sequence).exception():
                     assert error.code() == grpc.StatusCode.UNAVAILABLE and time.monotonic() < deadline, error
