@@ -67,6 +67,14 @@ class Output:
         assert process.stdout is not None
         self._process, self._messages, self._timeout = process, messages, timeout
         self._pipe, self._buffer = process.stdout.fileno(), bytearray()
+        self._noted = 0
+
+    def notes(self) -> list[str]:
+        """The lines of standard error that are new since the last call."""
+        text = os.pread(self._messages.fileno(), 1 << 16, self._noted)
+        whole = text[: text.rfind(b"\n") + 1]
+        self._noted += len(whole)
+        return whole.decode(errors="replace").splitlines()
 
     def line(self) -> bytearray:
         """Empty once the command has succeeded."""

@@ -45,6 +45,9 @@ def follow(
 
     Store the token of every change, also of one that you ignore. The process may then die at any point.
 
+    A token stays with its source, and with clusters that were restored from it. The checkpoints of any other cluster are
+    skipped with a logged warning. To follow that one, begin again without a token.
+
     The ``evershard.*`` tables are left out. `tables` leaves out others, but their changes are still read. This runs
     ``evershardctl``, which needs access to the target.
 
@@ -90,7 +93,9 @@ def _follow(words: list[str], decoder: _Decoder, interval: float, timeout: float
                     # Rows are no sign of health: every attempt sends those before a corrupt file.
                     if event["event"] == "idle" or event.get("complete"):
                         failing_since, pause = None, FIRST_PAUSE_SECONDS
+                        _log_notes(output)
                     yield from decoder.decode(event, output)
+                _log_notes(output)
             return
         except ctl.Failed as failed:
             failing_since = failing_since or time.monotonic() - failed.silent_seconds
@@ -99,6 +104,12 @@ def _follow(words: list[str], decoder: _Decoder, interval: float, timeout: float
             log.warning("cannot follow the checkpoints, retrying: %s", failed.error)
         time.sleep(min(pause, timeout))
         pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+
+
+def _log_notes(output: ctl.Output) -> None:
+    """Such as that of a skipped checkpoint, without which a copy would age unnoticed."""
+    for note in output.notes():
+        log.warning("%s", note)
 
 
 class _Decoder:
