@@ -28,7 +28,7 @@ if (ROOT / "bin" / "evershard").exists():
 import evershard as es  # noqa: E402
 from evershard.demo.data import auc  # noqa: E402, F401 - examples take it from here
 
-#: A worker that is not heard of for this long is dead, and the others go on without it.
+#: A worker that is not heard of for this long is dead. The others of a synchronous job wait for its replacement.
 LEASE_S = 30.0
 SAY_EVERY_S = 0.5
 END_S = 10.0

@@ -137,6 +137,8 @@ class UnknownJob(EvershardError, KeyError):
 class Fenced(EvershardError):
     """The worker has lost its rank, to a successor or because its lease ended. Its pushes are no longer applied.
 
+    If it was its connection's last worker to join, neither are that connection's direct writes to tables.
+
     Join the job again. The new worker's ``clock`` and ``cursor`` say where to continue.
     """
 

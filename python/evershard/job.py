@@ -247,7 +247,10 @@ class Worker:
         self._step.barrier()
 
     def leave(self) -> None:
-        """Leaves the job, so that no worker waits for this one. It can be repeated after an error."""
+        """Leaves the job, so that no worker waits for this one until the job starts again.
+
+        It can be repeated after an error.
+        """
         self._step.leave()
 
     def __enter__(self) -> "Worker":

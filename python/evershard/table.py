@@ -147,7 +147,8 @@ class Table:
     ) -> "_evershard.PendingPush":
         """As :meth:`push`, but returns at once with a handle whose ``wait()`` returns or raises.
 
-        The arrays are copied, and may be changed at once. Pushes apply in the order sent.
+        The arrays are copied, and may be changed at once. Pushes apply in the order sent. A dropped handle's error
+        is raised later, as for :meth:`Cluster.push_many_async`.
         """
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
