@@ -49,10 +49,9 @@ mod some_tables;
 mod wanted;
 
 /// Refuses to replace a job with one that lacks its local state, since neither could be loaded or resumed afterwards.
-fn expect_complete(state: &MetaState, content: &Content) -> Result<(), RequestError> {
-    let Some(job) =
-        content.jobs.iter().find(|job| job.incomplete && jobs::find_job(state, &job.name).is_some())
-    else {
+fn expect_complete(state: &MetaState, scope: &Scope, content: &Content) -> Result<(), RequestError> {
+    let exists = |name: &str| scope.stored(name).is_some_and(|name| jobs::find_job(state, &name).is_some());
+    let Some(job) = content.jobs.iter().find(|job| job.incomplete && exists(&job.name)) else {
         return Ok(());
     };
     let what = format!(
@@ -148,7 +147,7 @@ impl Restorer {
             || (scope.is_default() && !source.is_all() && namespaces::has_everything(&state, scope));
         if request.tables.is_empty() {
             namespace::check_newer(&state, scope, &plan.content)?;
-            expect_complete(&state, &plan.content)?;
+            expect_complete(&state, scope, &plan.content)?;
         }
         let order = Order { request: &request, target: &target, plan: &plan, events };
         let is_own = branches::is_own(&state, &plan.content, source, scope);
@@ -189,7 +188,7 @@ impl Restorer {
         let mut plan = Plan::of(&target, &request).await?;
         plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == source.local(jobs::name_of(job)));
         namespace::adopt(&mut plan.content, source, &scope)?;
-        expect_complete(&self.view.meta_state(), &plan.content)?;
+        expect_complete(&self.view.meta_state(), &scope, &plan.content)?;
         let mut wanted = plan.reports();
         wanted.retain(|table| request.tables.contains(&table.name));
         namespace::check_quota(&self.view.meta_state(), &scope, &wanted, 1)?;

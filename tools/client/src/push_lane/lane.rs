@@ -158,6 +158,11 @@ impl Lane {
                     self.next_seq = 1;
                     session
                 }
+                Err(Error::Refused(refusal)) if refusal.kind.action() == Action::Rejoin => {
+                    // The caller may have gone away.
+                    let _ = submission.done.send(Settled::Refused(refusal));
+                    return;
+                }
                 Err(error) => return submission.fail_unsent(error),
             },
         };
