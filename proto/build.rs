@@ -27,7 +27,7 @@ const FILES: [&str; 21] = [
 ];
 
 /// Repeated fields that get a collection of `crate::persistent` instead of a `Vec`: the message, the field and its type.
-const PERSISTENT: [(&str, &str, &str); 11] = [
+const PERSISTENT: [(&str, &str, &str); 12] = [
     ("MetaState", "groups", "List<GroupPlacement>"),
     ("MetaState", "tables", "List<MetaTable>"),
     ("MetaState", "sessions", "List<MetaSession>"),
@@ -37,6 +37,7 @@ const PERSISTENT: [(&str, &str, &str); 11] = [
     ("MetaState", "launches", "List<Launch>"),
     ("MetaState", "recoveries", "List<Recovery>"),
     ("MetaState", "discarded", "List<SetAside>"),
+    ("Launch", "hosts", "Hosts"),
     ("JobData", "open", "Leases"),
     ("JobData", "forgotten", "Leases"),
 ];

@@ -419,7 +419,7 @@ fn launches_stay_as_they_are() {
         name: "ml".into(),
         seats: 2,
         round: 3,
-        hosts: vec![host],
+        hosts: [host].into_iter().collect(),
         takeovers: vec![takeover],
         ..Default::default()
     };

@@ -350,6 +350,8 @@ class Connection:
         lease_ms: int,
         key: str,
         command: str,
+        layout: str,
+        requeues: int,
         number: int,
         action: str,
         round: int,

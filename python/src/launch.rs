@@ -26,6 +26,8 @@ fn request_of(keywords: &Bound<'_, PyAny>) -> PyResult<AttendRequest> {
         text: keywords.get_item("text")?.extract()?,
         seen: keywords.get_item("seen")?.extract()?,
         wait_ms: keywords.get_item("wait_ms")?.extract()?,
+        layout: keywords.get_item("layout")?.extract()?,
+        requeues: keywords.get_item("requeues")?.extract()?,
     })
 }
 
@@ -53,5 +55,7 @@ pub(crate) fn attend<'py>(
     fields.set_item("error", standing.error)?;
     fields.set_item("version", standing.version)?;
     fields.set_item("losses", standing.losses)?;
+    fields.set_item("is_changed", standing.is_changed)?;
+    fields.set_item("follows_failure", standing.follows_failure)?;
     Ok(fields)
 }

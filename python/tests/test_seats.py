@@ -26,6 +26,7 @@ class Host:
         self._cluster = es.connect(cluster.endpoints)
         self._request = {"name": "job", "host": number, "label": label or f"host {number}", "seats": 2, "key": ""}
         self._request.update(command="", lease_ms=lease_ms, number=0, round=0, text="127.0.0.1:1", seen=0, wait_ms=0)
+        self._request.update(layout="", requeues=0)
         self._is_silent = threading.Event()
         self._attend("ready")
         self._thread = threading.Thread(target=self._renew)

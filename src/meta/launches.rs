@@ -4,11 +4,15 @@
 //! lease. That ends round 1, and gives B's seat to C. A sees round 2 in its standing, stops its ranks, and says that it is ready.
 //! C has been ready all along, so round 2 runs. If B returns, it is a spare, and its old ranks cannot join a job.
 //!
+//! A new host *continues* the launch of its name if it has the same key and command. Any other is *refused* while that launch
+//! has hosts, and otherwise *begins* a new one. A host that continues a finished launch has nothing to run, so that needs a key.
+//!
 //! Invariants:
 //! - a seat has at most one host, and a host keeps its seat until it goes;
 //! - the hosts of a running round never change, except that one which has finished may go;
 //! - rounds only grow, and only the workers of the running round join a job;
-//! - a launch's id changes only after it has finished, or with another key.
+//! - a host is told that a launch has finished only if that had its own key and command;
+//! - an unfinished launch is not forgotten while one of its jobs exists.
 //!
 //! Not here: leases and waiting (`job::launches`).
 
@@ -16,6 +20,9 @@ mod seats;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::limits::{LAUNCH_HOSTS_MAX, LAUNCHES_MAX, WORKERS_MAX};
 use evershard_proto::namespace::split;
 use evershard_proto::v1::takeover::Cause;
@@ -27,7 +34,7 @@ use prost::Message;
 pub use seats::vacant;
 use seats::{host_of, is_over};
 
-use super::jobs::of_kind;
+use super::jobs::{self, of_kind};
 use super::state::{conflict, refused};
 
 const JOBS_MAX: usize = 16;
@@ -37,9 +44,14 @@ const JOBS_MAX: usize = 16;
 enum Change {
     Begin,
     Admit,
-    Ready,
+    Ready { ends_round: bool },
     Finish,
     Remove(Cause),
+}
+
+/// Entries from below this version were decided by the key alone, and are replayed in that way.
+fn has_strict_rules(state: &MetaState) -> bool {
+    state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS
 }
 
 /// A launch by its stored name.
@@ -69,7 +81,7 @@ fn next_change(state: &MetaState, request: &AttendRequest) -> Result<Option<Chan
         return Ok(None);
     }
     let Some(host) = host_of(launch, request.host) else {
-        return if goes { Ok(None) } else { entry(launch, request) };
+        return if goes { Ok(None) } else { entry(state, launch, request) };
     };
     let is_running = launch.state() == LaunchState::Running;
     Ok(match request.action() {
@@ -78,11 +90,13 @@ fn next_change(state: &MetaState, request: &AttendRequest) -> Result<Option<Chan
         _ if is_over(launch) => None,
         HostAction::Stay => None,
         HostAction::Ready => {
-            let ends_round = request.round >= launch.round;
+            // The host's round is above the launch's only if an unsafe recovery has lost entries.
+            let may_end = host.seat.is_some() || !has_strict_rules(state);
+            let ends_round = request.round > launch.round || (request.round == launch.round && may_end);
             // The host has yet to hear that the round which it asked for is running.
             let is_served = is_running && host.seat.is_some();
             let is_new = !is_served && host.address.as_ref() != Some(&request.text);
-            (ends_round || is_new).then_some(Change::Ready)
+            (ends_round || is_new).then_some(Change::Ready { ends_round })
         }
         HostAction::Finished => {
             let is_new = host.seat.is_some_and(|seat| !launch.finished.contains(&seat));
@@ -96,26 +110,40 @@ fn is_replaced(launch: &Launch, request: &AttendRequest) -> bool {
 }
 
 /// Whether the host was started for a launch that has already finished.
-fn is_late(launch: &Launch, request: &AttendRequest) -> bool {
-    launch.state() == LaunchState::Finished && !request.key.is_empty() && request.key == launch.key
+fn is_late(state: &MetaState, launch: &Launch, request: &AttendRequest) -> bool {
+    let is_same = difference(launch, request).is_none() && request.requeues == launch.requeues;
+    launch.state() == LaunchState::Finished
+        && !request.key.is_empty()
+        && request.key == launch.key
+        && (is_same || !has_strict_rules(state))
+}
+
+/// What keeps a host from running beside those of the launch.
+fn difference(launch: &Launch, request: &AttendRequest) -> Option<String> {
+    if launch.seats != request.seats {
+        Some(format!("--nnodes {}, not {}", launch.seats, request.seats))
+    } else if launch.layout != request.layout && !launch.layout.is_empty() {
+        Some(format!("{}, not {}", launch.layout, request.layout))
+    } else if launch.key != request.key {
+        Some(format!("the launch id {:?}, not {:?}", launch.key, request.key))
+    } else {
+        (launch.command != request.command)
+            .then(|| "another command: its script or arguments differ".to_owned())
+    }
 }
 
 /// For a host that the launch does not have.
-fn entry(launch: &Launch, request: &AttendRequest) -> Result<Option<Change>, Box<MetaOutcome>> {
+fn entry(
+    state: &MetaState,
+    launch: &Launch,
+    request: &AttendRequest,
+) -> Result<Option<Change>, Box<MetaOutcome>> {
     if is_over(launch) {
         // The old hosts must first hear how it ended.
-        let may_begin = request.number == 0 && launch.hosts.is_empty() && !is_late(launch, request);
+        let may_begin = request.number == 0 && launch.hosts.is_empty() && !is_late(state, launch, request);
         return Ok(may_begin.then_some(Change::Begin));
     }
-    let difference = if launch.seats != request.seats {
-        format!("--nnodes {}, not {}", launch.seats, request.seats)
-    } else if launch.key != request.key {
-        format!("the launch id {:?}, not {:?}", launch.key, request.key)
-    } else if launch.command != request.command {
-        "another command".to_owned()
-    } else {
-        return Ok(Some(Change::Admit));
-    };
+    let Some(difference) = difference(launch, request) else { return Ok(Some(Change::Admit)) };
     if launch.hosts.is_empty() && request.number == 0 {
         return Ok(Some(Change::Begin));
     }
@@ -123,7 +151,7 @@ fn entry(launch: &Launch, request: &AttendRequest) -> Result<Option<Change>, Box
         "--rdzv-id {:?} is in use by a job with {difference}, whose hosts include {:?}. Give each job its own --rdzv-id, \
          or stop that job and wait {} ms for its leases to end",
         split(&launch.name).1,
-        launch.hosts.first().map_or("", |host| &host.label),
+        launch.hosts.iter().next().map_or("", |host| &host.label),
         launch.lease_ms
     ))))
 }
@@ -148,11 +176,17 @@ pub(super) fn apply_attend(state: &mut MetaState, attend: AttendLaunch) -> MetaO
         if matches!(change, Change::Begin) {
             begin(state, &request, random);
         }
+        let is_strict = has_strict_rules(state);
         let Some(launch) = state.launches.find_mut(|launch| launch.name == request.name) else { break };
         match change {
             Change::Begin => {}
-            Change::Admit => seats::admit(launch, &request),
-            Change::Ready => seats::ready(launch, &request),
+            Change::Admit => {
+                if is_strict && launch.hosts.is_empty() {
+                    launch.lease_ms = request.lease_ms;
+                }
+                seats::admit(launch, &request);
+            }
+            Change::Ready { ends_round } => seats::ready(launch, &request, ends_round),
             Change::Finish => seats::finish(launch, request.host),
             Change::Remove(cause) => seats::depart(launch, &request, cause, time_ms),
         }
@@ -175,27 +209,56 @@ fn check_room(state: &MetaState, request: &AttendRequest, change: Change) -> Opt
     }
 }
 
-/// Puts a launch without hosts in the place of the one that has its name, or of the oldest without hosts if there are too many.
+/// The launch to forget if there are too many: the oldest finished one, or else the oldest whose jobs are gone.
+fn disposable(state: &MetaState) -> Option<usize> {
+    let idle = || state.launches.iter().enumerate().filter(|(_, launch)| launch.hosts.is_empty());
+    if !has_strict_rules(state) {
+        return idle().next().map(|(at, _)| at);
+    }
+    let finished = idle().find(|(_, launch)| launch.state() == LaunchState::Finished);
+    let found = finished.or_else(|| {
+        let existing = BTreeSet::from_iter(state.jobs.iter().map(jobs::name_of));
+        idle().find(|(_, launch)| launch.jobs.iter().all(|job| !existing.contains(job.as_str())))
+    });
+    found.map(|(at, _)| at)
+}
+
+/// What a launch takes over from the `former` one of its name. Its id decides whether `fresh=True` discards a run.
+fn inherited(former: Option<Launch>, request: &AttendRequest, random: u64, is_strict: bool) -> Launch {
+    let has_finished = former.as_ref().is_some_and(|former| former.state() == LaunchState::Finished);
+    let reused = has_finished && request.key.is_empty();
+    let id = if is_strict || request.key.is_empty() { format!("{random:016x}") } else { request.key.clone() };
+    match former.filter(|former| former.key == request.key) {
+        Some(former) if !is_strict && !has_finished => former,
+        Some(former) if is_strict && !reused && former.command == request.command => Launch {
+            follows_failure: former.follows_failure || former.state() == LaunchState::Failed,
+            ..former
+        },
+        Some(former) if !has_finished => {
+            Launch { id, is_changed: true, jobs: former.jobs, ..Launch::default() }
+        }
+        _ => Launch { id, reused, ..Launch::default() },
+    }
+}
+
+/// Puts a launch without hosts in the place of the one that has its name.
 fn begin(state: &mut MetaState, request: &AttendRequest, random: u64) {
     let at = state.launches.iter().position(|launch| launch.name == request.name);
     let former = at.map(|at| state.launches.remove(at));
-    let oldest = state.launches.iter().position(|launch| launch.hosts.is_empty());
-    if let Some(oldest) = oldest.filter(|_| state.launches.len() >= LAUNCHES_MAX) {
-        state.launches.remove(oldest);
+    if state.launches.len() >= LAUNCHES_MAX
+        && let Some(at) = disposable(state)
+    {
+        state.launches.remove(at);
     }
-    let has_finished = former.as_ref().is_some_and(|former| former.state() == LaunchState::Finished);
-    let continued = former.filter(|former| !has_finished && former.key == request.key);
-    let kept = continued.unwrap_or_else(|| Launch {
-        id: if request.key.is_empty() { format!("{random:016x}") } else { request.key.clone() },
-        reused: has_finished && request.key.is_empty(),
-        ..Launch::default()
-    });
+    let kept = inherited(former, request, random, has_strict_rules(state));
     state.last_launch = state.last_launch.saturating_add(1);
     state.launches.push(Launch {
         number: state.last_launch,
         name: request.name.clone(),
         key: request.key.clone(),
         command: request.command.clone(),
+        layout: request.layout.clone(),
+        requeues: request.requeues,
         seats: request.seats,
         lease_ms: request.lease_ms,
         round: kept.round.saturating_add(1),
@@ -225,17 +288,17 @@ pub fn standing(state: &MetaState, request: &AttendRequest) -> Standing {
         None => {
             Standing { number: request.number, state: LaunchState::Replaced.into(), ..Standing::default() }
         }
-        Some(launch) => standing_in(launch, request),
+        Some(launch) => standing_in(state, launch, request),
     };
     let coarse = Standing { vacant: standing.vacant.min(1), ..standing.clone() };
     standing.version = u64::from(crc32fast::hash(&coarse.encode_to_vec())) + 1;
     standing
 }
 
-fn standing_in(launch: &Launch, request: &AttendRequest) -> Standing {
+fn standing_in(state: &MetaState, launch: &Launch, request: &AttendRequest) -> Standing {
     let host = host_of(launch, request.host);
     let is_known = host.is_some() || request.number != 0 || launch.departed.contains(&request.host);
-    if !is_known && !is_late(launch, request) {
+    if !is_known && !is_late(state, launch, request) {
         return Standing { lease_ms: launch.lease_ms, ..Standing::default() };
     }
     Standing {
@@ -250,6 +313,8 @@ fn standing_in(launch: &Launch, request: &AttendRequest) -> Standing {
         lease_ms: launch.lease_ms,
         error: launch.error.clone(),
         losses: launch.losses,
+        is_changed: launch.is_changed,
+        follows_failure: launch.follows_failure,
         version: 0,
     }
 }

@@ -4,10 +4,12 @@
 //! items with the original. They keep the order of insertion, and are encoded like a `Vec`.
 
 pub(crate) mod codec;
+mod hosts;
 mod leases;
 mod list;
 #[cfg(test)]
 mod tests;
 
+pub use hosts::Hosts;
 pub use leases::{LeaseChanges, Leases};
 pub use list::{Iter, List, Numbered};

@@ -1,6 +1,6 @@
 //! Launches on the meta leader: hosts renew their leases here, and wait here for their standing to change.
 //!
-//! Only a call that changes a launch is logged, and only such a call wakes the waiting ones. The steps of a job do not.
+//! Only a call that changes a launch is logged, and it wakes the waiting ones only if the change concerns them.
 //!
 //! Not here: what the calls do (`meta::launches`).
 
@@ -16,12 +16,13 @@ use evershard_node::replica::MetaView;
 use evershard_process::now_ms;
 use evershard_process::random_id;
 use evershard_process::ticker::sleep_unless;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::limits::{LAUNCH_ERROR_BYTES_MAX, LAUNCH_TEXT_BYTES_MAX, WORKERS_MAX};
 use evershard_proto::namespace::split;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    AttendLaunch, AttendRequest, ErrorKind, ExpireHosts, HostAction, JobDescription, Launch, MetaState,
-    Seating, Standing, WaitingLaunch,
+    AttendLaunch, AttendRequest, ErrorKind, ExpireHosts, HostAction, JobDescription, Launch, LaunchHost,
+    MetaState, Seating, Standing, WaitingLaunch,
 };
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -55,7 +56,9 @@ impl Launches {
                 tracing::warn!(name, hosts = hosts.len(), "hosts of a launch have not renewed their leases");
                 let expire = Command::ExpireHosts(ExpireHosts { launch, hosts, time_ms: now_ms() });
                 // One attempt, here: a later leader has granted new leases.
-                if let Err(error) = self.log(self.proposer.propose_meta(expire, Instant::now())).await {
+                let outcome = self.proposer.propose_meta(expire, Instant::now()).await;
+                self.changed.notify_waiters();
+                if let Err(error) = outcome {
                     tracing::warn!(%error, "cannot remove the silent hosts of a launch; retrying");
                     break;
                 }
@@ -63,10 +66,18 @@ impl Launches {
         }
     }
 
-    async fn log<T>(&self, proposal: impl Future<Output = T>) -> T {
-        let outcome = proposal.await;
-        self.changed.notify_waiters();
-        outcome
+    /// What all hosts of a launch must hear of at once. The arrival of a further host changes none of it.
+    fn outline(&self, name: &str) -> Option<impl PartialEq + use<>> {
+        let state = self.view.meta_state();
+        let launch = launches::find(&state, name)?;
+        Some((
+            launch.number,
+            launch.state,
+            launch.round,
+            launch.losses,
+            launches::vacant(launch) > 0,
+            launch.hosts.is_empty(),
+        ))
     }
 
     /// Serves a host's call, whose `name` is the stored one.
@@ -79,13 +90,23 @@ impl Launches {
         }
         check(&request)?;
         self.view.expect_current().await?;
+        if self.view.meta_state().cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
+            // Nodes of the previous release would not store these.
+            request.layout.clear();
+            request.requeues = 0;
+        }
         self.renew(&request);
         let deadline = Instant::now() + RECORD_WITHIN;
         let is_change = launches::is_change(&self.view.meta_state(), &request);
         if is_change.or_else(|refusal| accepted(*refusal).map(|_| false))? {
             let attend =
                 AttendLaunch { request: Some(request.clone()), time_ms: now_ms(), random: random_id() };
-            self.log(self.proposer.propose_meta(Command::AttendLaunch(attend), deadline)).await?;
+            let before = self.outline(&request.name);
+            let outcome = self.proposer.propose_meta(Command::AttendLaunch(attend), deadline).await;
+            if self.outline(&request.name) != before {
+                self.changed.notify_waiters();
+            }
+            outcome?;
             self.renew(&request);
         }
         self.wait(&request).await
@@ -94,8 +115,7 @@ impl Launches {
     fn renew(&self, request: &AttendRequest) {
         let state = self.view.meta_state();
         let launch = launches::find(&state, &request.name);
-        if let Some(launch) = launch.filter(|launch| launch.hosts.iter().any(|host| host.id == request.host))
-        {
+        if let Some(launch) = launch.filter(|launch| launch.hosts.get(request.host).is_some()) {
             self.leases.hosts.renew((launch.number, request.host));
         }
     }
@@ -134,7 +154,7 @@ impl Launches {
             let mut shown = Launch { departed: Vec::new(), jobs: Vec::new(), ..launch.clone() };
             split(&launch.name).1.clone_into(&mut shown.name);
             // A caller that knows a host's id can act for it.
-            shown.hosts.iter_mut().for_each(|host| host.id = 0);
+            shown.hosts = launch.hosts.iter().map(|host| LaunchHost { id: 0, ..host.clone() }).collect();
             shown
         });
     }
@@ -171,6 +191,7 @@ fn check(request: &AttendRequest) -> Result<(), RequestError> {
     expect_short("a launch's id", request.key.len(), LAUNCH_TEXT_BYTES_MAX)?;
     expect_short("a host's label", request.label.len(), LAUNCH_TEXT_BYTES_MAX)?;
     expect_short("the digest of a command", request.command.len(), LAUNCH_TEXT_BYTES_MAX)?;
+    expect_short("the layout of a host's ranks", request.layout.len(), LAUNCH_TEXT_BYTES_MAX)?;
     if request.action() != HostAction::Fail {
         expect_short("a host's address", request.text.len(), 2 * LAUNCH_TEXT_BYTES_MAX)?;
     }

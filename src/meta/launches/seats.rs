@@ -1,7 +1,5 @@
 //! The changes to one launch's hosts and rounds. [`advance`] follows each of them.
 
-use std::collections::BTreeSet;
-
 use evershard_proto::v1::takeover::Cause;
 use evershard_proto::v1::{AttendRequest, Launch, LaunchHost, LaunchState, Takeover};
 
@@ -13,7 +11,7 @@ pub(super) fn is_over(launch: &Launch) -> bool {
 }
 
 pub(super) fn host_of(launch: &Launch, id: u64) -> Option<&LaunchHost> {
-    launch.hosts.iter().find(|host| host.id == id)
+    launch.hosts.get(id)
 }
 
 /// How many seats the next round lacks a host for. 0 unless the launch is gathering.
@@ -21,7 +19,7 @@ pub fn vacant(launch: &Launch) -> u32 {
     if launch.state() != LaunchState::Gathering {
         return 0;
     }
-    launch.seats.saturating_sub(launch.hosts.iter().filter(|host| host.seat.is_some()).count() as u32)
+    launch.seats.saturating_sub(launch.hosts.seated() as u32)
 }
 
 pub(super) fn push_bounded<T>(latest: &mut Vec<T>, item: T, most: usize) {
@@ -38,14 +36,11 @@ pub(super) fn admit(launch: &mut Launch, request: &AttendRequest) {
     });
 }
 
-pub(super) fn ready(launch: &mut Launch, request: &AttendRequest) {
-    // The host's round is above the launch's only if an unsafe recovery has lost entries.
-    if request.round >= launch.round {
+pub(super) fn ready(launch: &mut Launch, request: &AttendRequest, ends_round: bool) {
+    if ends_round {
         gather_after(launch, request.round);
     }
-    if let Some(host) = launch.hosts.iter_mut().find(|host| host.id == request.host) {
-        host.address = Some(request.text.clone());
-    }
+    launch.hosts.update(request.host, |host| host.address = Some(request.text.clone()));
 }
 
 pub(super) fn finish(launch: &mut Launch, host: u64) {
@@ -61,7 +56,7 @@ pub(super) fn depart(launch: &mut Launch, request: &AttendRequest, cause: Cause,
     let had_seat = host_of(launch, request.host).is_some_and(|host| host.seat.is_some());
     remove(launch, request.host, cause, time_ms);
     push_bounded(&mut launch.departed, request.host, DEPARTED_MAX);
-    let has_spare = launch.hosts.iter().any(|host| host.seat.is_none());
+    let has_spare = launch.hosts.next_spare().is_some();
     if cause == Cause::Failed && had_seat && !has_spare && !is_over(launch) {
         launch.set_state(LaunchState::Failed);
         launch.error.clone_from(&request.text);
@@ -69,8 +64,7 @@ pub(super) fn depart(launch: &mut Launch, request: &AttendRequest, cause: Cause,
 }
 
 pub(super) fn remove(launch: &mut Launch, id: u64, cause: Cause, time_ms: u64) {
-    let Some(at) = launch.hosts.iter().position(|host| host.id == id) else { return };
-    let host = launch.hosts.remove(at);
+    let Some(host) = launch.hosts.remove(id) else { return };
     let Some(seat) = host.seat.filter(|_| !is_over(launch)) else { return };
     let lost =
         Takeover { seat, from: host.label, cause: cause.into(), lost_ms: time_ms, ..Takeover::default() };
@@ -93,28 +87,27 @@ pub(super) fn advance(launch: &mut Launch, time_ms: u64) {
     if launch.state() != LaunchState::Gathering {
         return;
     }
-    let held = BTreeSet::from_iter(launch.hosts.iter().filter_map(|host| host.seat));
-    let free = (0..launch.seats).filter(|seat| !held.contains(seat));
-    let mut spares = Vec::from_iter(launch.hosts.iter_mut().filter(|host| host.seat.is_none()));
-    // A spare that is not ready has lost a seat, and is still stopping its ranks.
-    spares.sort_by_key(|host| host.address.is_none());
-    for (host, seat) in spares.into_iter().zip(free) {
-        host.seat = Some(seat);
+    // Spares that are ready come first. Another one has lost a seat, and is still stopping its ranks.
+    while let Some(host) = launch.hosts.next_spare().filter(|_| launch.hosts.free_seat() < launch.seats) {
+        let seat = launch.hosts.free_seat();
         let last = launch.takeovers.iter_mut().rfind(|takeover| takeover.seat == seat);
         if let Some(takeover) = last.filter(|takeover| takeover.taken_ms.is_none()) {
             takeover.to.clone_from(&host.label);
             takeover.taken_ms = Some(time_ms);
         }
+        launch.hosts.update(host.id, |host| host.seat = Some(seat));
     }
-    let ready = launch.hosts.iter().filter(|host| host.seat.is_some() && host.address.is_some());
-    if ready.count() < launch.seats as usize {
+    if launch.hosts.ready() < launch.seats as usize {
         return;
     }
     launch.set_state(LaunchState::Running);
-    for host in launch.hosts.iter_mut().filter(|host| host.seat.is_some()) {
-        let address = host.address.take();
-        if host.seat == Some(0) {
-            launch.master = address.unwrap_or_default();
-        }
+    launch.follows_failure = false;
+    for (id, seat) in Vec::from_iter(launch.hosts.iter().filter_map(|host| Some((host.id, host.seat?)))) {
+        launch.hosts.update(id, |host| {
+            let address = host.address.take();
+            if seat == 0 {
+                launch.master = address.unwrap_or_default();
+            }
+        });
     }
 }

@@ -54,6 +54,10 @@ impl Host {
     }
 }
 
+fn new_state() -> MetaState {
+    MetaState { cluster_version: CLUSTER_VERSION_SAFE_DEFAULTS, ..MetaState::default() }
+}
+
 fn log(state: &mut MetaState, request: &AttendRequest) -> String {
     let attend = AttendLaunch { request: Some(request.clone()), time_ms: 5, random: state.last_launch + 100 };
     run(state, Command::AttendLaunch(attend))
@@ -66,7 +70,7 @@ fn expire(state: &mut MetaState, hosts: &[u64]) {
 
 /// Hosts 1 and 2 run round 1, and host 3 is a spare.
 fn running(key: &str) -> (MetaState, [Host; 3]) {
-    let mut state = MetaState::default();
+    let mut state = new_state();
     let mut hosts = [1, 2, 3].map(|id| Host::new(id, 2).with_key(key));
     for at in [0, 1, 2, 0] {
         hosts[at].act(&mut state, Ready);
@@ -178,7 +182,7 @@ fn another_job_is_refused_until_the_hosts_have_gone() {
 
 #[test]
 fn only_launches_without_hosts_are_forgotten() {
-    let mut state = MetaState::default();
+    let mut state = new_state();
     let named = |name: usize| AttendRequest { name: name.to_string(), ..Host::new(1, 1).request };
     (0..LAUNCHES_MAX).for_each(|name| assert_eq!(log(&mut state, &named(name)), ""));
     assert!(log(&mut state, &named(LAUNCHES_MAX)).contains("launches with hosts"));
@@ -187,13 +191,128 @@ fn only_launches_without_hosts_are_forgotten() {
     assert_eq!((find(&state, "7"), state.launches.len()), (None, LAUNCHES_MAX));
 }
 
+#[test]
+fn an_unfinished_launch_outlasts_all_others_while_its_job_exists() {
+    let (mut state, [first, ..]) = running("");
+    join(&mut state, Some(first.seating()), 1);
+    expire(&mut state, &[1, 2, 3]);
+    for name in 0..2 * LAUNCHES_MAX {
+        let mut host = Host::new(9, 1);
+        host.request.name = name.to_string();
+        for action in [Ready, if name % 3 == 0 { Finished } else { Stay }, Leave] {
+            host.act(&mut state, action);
+        }
+    }
+    assert_eq!(
+        (find(&state, "ml").map(|it| &it.id), state.launches.len()),
+        (Some(&first.standing.id), LAUNCHES_MAX)
+    );
+}
+
+#[test]
+fn a_finished_host_that_returns_late_becomes_a_spare() {
+    let (mut state, [mut first, ..]) = running("");
+    first.act(&mut state, Finished);
+    expire(&mut state, &[1]);
+    assert_eq!(first.act(&mut state, Ready), (Running, 1, None));
+}
+
+#[test]
+fn the_first_host_of_an_empty_launch_sets_the_lease() {
+    let (mut state, _) = running("");
+    expire(&mut state, &[1, 2, 3]);
+    for (id, lease_ms) in [(4, 60_000), (5, 1000)] {
+        let mut host = Host::new(id, 2);
+        host.request.lease_ms = lease_ms;
+        host.act(&mut state, Ready);
+        assert_eq!(host.standing.lease_ms, 60_000);
+    }
+}
+
+/// One start of a job, with all its hosts.
+#[derive(Debug, Clone, PartialEq)]
+struct Submission {
+    key: &'static str,
+    command: &'static str,
+    layout: &'static str,
+    seats: u32,
+    requeues: u32,
+}
+
+impl Submission {
+    fn any() -> impl Strategy<Value = Self> {
+        let pick = |all: &'static [&'static str]| prop::sample::select(all);
+        (
+            pick(&["", "7", "7", "8"]),
+            pick(&["a.py", "a.py", "a.py --fold 2", "b.py"]),
+            pick(&["one", "one", "two"]),
+            1..3_u32,
+            0..2_u32,
+        )
+            .prop_map(|(key, command, layout, seats, requeues)| Submission {
+                key,
+                command,
+                layout,
+                seats,
+                requeues,
+            })
+    }
+
+    fn host(&self, id: u64) -> Host {
+        let mut host = Host::new(id, self.seats).with_key(self.key);
+        host.request.command = self.command.into();
+        host.request.layout = self.layout.into();
+        host.request.requeues = self.requeues;
+        host
+    }
+}
+
 proptest! {
+    /// Each submission finishes, fails, is stopped or falls silent. Another one arrives while it runs.
+    #[test]
+    fn every_submission_runs_or_has_finished_or_is_refused(
+        submissions in prop::collection::vec((Submission::any(), Submission::any(), prop::sample::select(&[Finished, Fail, Leave, Stay][..])), 1..12),
+    ) {
+        let mut state = new_state();
+        // The last one that ran, how it ended, and its id.
+        let mut last: Option<(Submission, HostAction, String)> = None;
+        for (first_id, (own, other, ending)) in (10..).step_by(10).zip(submissions) {
+            let mut hosts = Vec::from_iter((first_id..).take(own.seats as usize).map(|id| own.host(id)));
+            for _ in 0..2 {
+                for host in hosts.iter_mut().filter(|host| host.request.round == 0) {
+                    host.act(&mut state, Ready);
+                }
+            }
+            let standing = hosts[0].standing.clone();
+            let is_late = last.as_ref().is_some_and(|(then, ended, _)| *then == own && *ended == Finished && !own.key.is_empty());
+            prop_assert_eq!(standing.state(), if is_late { LaunchState::Finished } else { Running });
+            if is_late {
+                continue;
+            }
+            if let Some((then, ended, id)) = &last {
+                let may_continue = then.key == own.key && (*ended != Finished || !own.key.is_empty());
+                prop_assert_eq!(standing.id == *id, may_continue && then.command == own.command);
+                let is_doubtful = then.key == own.key && *ended != Finished && then.command != own.command;
+                prop_assert!(standing.is_changed || !is_doubtful, "fresh=True would discard an unfinished run");
+            }
+            let is_spare = Submission { requeues: own.requeues, ..other.clone() } == own;
+            let mut visitor = other.host(first_id + 9);
+            prop_assert_eq!(visitor.try_to(&mut state, Ready).is_empty(), is_spare);
+            visitor.act(&mut state, Leave);
+            for host in &mut hosts {
+                host.act(&mut state, ending);
+            }
+            expire(&mut state, &Vec::from_iter(first_id..first_id + 10));
+            last = Some((own, ending, standing.id));
+        }
+    }
+
     /// Events 0 to 4 are a host's actions. Event 5 ends its lease, and event 6 delivers an earlier call again.
     #[test]
     fn a_round_never_has_two_hosts_on_a_seat(
         events in prop::collection::vec((0..5_usize, prop_oneof![4 => Just(1), 1 => 0..7], any::<prop::sample::Index>()), 1..120),
     ) {
-        let mut state = MetaState::default();
+        let mut state = new_state();
         let mut hosts = [1, 2, 3, 4, 5].map(|id| Host::new(id, 2));
         let mut sent = vec![hosts[0].request.clone()];
         let mut holders = BTreeMap::new();

@@ -185,6 +185,8 @@ class Attendance:
             lease_ms=round(1000 * options.lease),
             key=options.key,
             command=self._command,
+            layout="",
+            requeues=0,
             number=known.number,
             action=request.action,
             round=request.round,
