@@ -131,7 +131,8 @@ def test_a_train_token_restores_beside_a_split_and_another_job(binary, tmp_path)
         # A restore cancels a pending split.
         eventually(lambda: ctl.run(admin, "shard", "split", "0") and len(admin.routing()["shards"]) > 1)
 
-    with es.local(1, 1, tls=True, durability="memory") as admin, ThreadPoolExecutor(2) as pool:
+    flags = [f"--checkpoint-prefixes={tmp_path.as_uri()}"]
+    with es.local(1, 1, tls=True, durability="memory", server_args=flags) as admin, ThreadPoolExecutor(2) as pool:
         certs, stop = admin.dir / "certs", threading.Event()
         with es.connect(admin.endpoints, tls_ca=certs / "ca.crt", token_file=certs / "train.token") as trainer:
             expected, other = calm(trainer, tmp_path), pool.submit(train_other)
@@ -254,7 +255,7 @@ def test_an_incomplete_checkpoint_says_so_and_serves_no_older_layers(binary, tmp
             ["export", "dead", "--from", url, "--format=npz", "--out", str(tmp_path / "out")],
             ["diff", "whole", "dead", "--from", url],
             *([command, "dead", "--from", url] for command in ("show", "verify")),
-            ["restore", "dead", "--from", url, "--dry-run"],
+            ["restore", "dead", "--from", url, "--namespace=fork", "--from-namespace=default", "--dry-run"],
         ):
             done = test_health.ctl(cluster, "checkpoint", *words, "--output=json")
             assert done.returncode == 0 and f'job "{name}" is incomplete' in done.stderr

@@ -180,7 +180,7 @@ def test_a_schedule_touches_only_its_own_job_in_one_cluster(ctl, tmp_path):
         assert steps(production) == [3]
     with es.local(1, 1) as requeued:
         requeued.restore(url, name)
-        train(requeued, 1)
+        train(requeued, 1, checkpoints=schedule)
         until(lambda: steps(requeued) == [4], seconds=25)
         requeued.remove_job("ml")
         for expected in ([4, 1], [4, 2]):

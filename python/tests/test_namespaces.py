@@ -44,7 +44,8 @@ def health(cluster):
 
 def test_one_team_stalls_overflows_and_restores_while_the_other_keeps_its_bits(binary, small, name, tmp_path):
     url, stop, clocks = tmp_path.as_uri(), threading.Event(), [0]
-    with es.local(3, 4, tls=True, server_args=CALM) as cluster, ThreadPoolExecutor(2) as pool:
+    flags = [*CALM, f"--checkpoint-prefixes={url}"]
+    with es.local(3, 4, tls=True, server_args=flags) as cluster, ThreadPoolExecutor(2) as pool:
         ads, feed = team(cluster, "ads"), team(cluster, "feed")
         ctl.run(cluster, "namespace", "set-quota", "ads", "--bytes", "100000")
 

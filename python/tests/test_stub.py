@@ -17,7 +17,7 @@ def test_the_stub_names_all_classes_and_their_members_and_no_others():
     stub = {
         node.name: public(member.name for member in node.body if isinstance(member, ast.FunctionDef))
         for node in ast.parse(STUB.read_text(encoding="utf-8")).body
-        if isinstance(node, ast.ClassDef)
+        if isinstance(node, (ast.ClassDef, ast.FunctionDef)) and public([node.name])
     }
-    native = {name: public(vars(getattr(_evershard, name))) for name in public(vars(_evershard))}
+    native = {name: public(getattr(getattr(_evershard, name), "__dict__", ())) for name in public(vars(_evershard))}
     assert stub == native
