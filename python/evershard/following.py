@@ -45,7 +45,7 @@ def follow(
 
     Store the token of every change, also of one that you ignore. The process may then die at any point.
 
-    A token stays with its source, and with clusters that were restored from it. The checkpoints of any other cluster are
+    A token stays with its source, and with clusters that were restored from it. The checkpoints of other clusters are
     skipped with a logged warning. To follow that one, begin again without a token.
 
     The ``evershard.*`` tables are left out. `tables` leaves out others, but their changes are still read. This runs

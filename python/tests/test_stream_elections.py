@@ -18,7 +18,7 @@ def faulty():
 
 
 def commit(broker, topic, values):
-    """Writes a transaction to partition 0. No consumer sees its marker, as none sees a message that compaction removed."""
+    """Writes a transaction to partition 0. Its marker is as invisible as a message that compaction has removed."""
     producer = broker.kafka.Producer({"bootstrap.servers": broker.address, "transactional.id": topic, "log_level": 0})
     producer.init_transactions(30)
     producer.begin_transaction()

@@ -77,7 +77,7 @@ class Kafka:
 
     A partition that is added later starts at offset 0. `config` cannot change the properties for commits, offset resets
     or isolation. A fingerprint covers the ids of the cluster and the topic, and the last trained message, so a mirror
-    with the same offsets continues. If that message is gone, its leader epoch tells compaction from an unclean election.
+    with the same offsets continues. If that message is gone, its epoch tells compaction from an unclean election.
     Once compaction has removed it, nothing is checked across clusters, and a recreated topic can go unnoticed on
     brokers before Kafka 2.8, which have no topic id.
 

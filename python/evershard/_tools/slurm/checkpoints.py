@@ -96,7 +96,7 @@ class Checkpoints:
                 self._resume(job["name"], job["checkpoints"])
 
     def _resume(self, job: str, schedule: Mapping[str, Any]) -> None:
-        """A restore into another cluster pauses a job's schedule, in case that is a trial. This one is the successor."""
+        """A restore into another cluster pauses a job's schedule, in case that is a trial. This is the successor."""
         counts = {name: schedule[name] for name in ("every_steps", "keep_last", "keep_hourly", "keep_daily")}
         # The command takes whole minutes. A script's `checkpoints=` sets its exact period again.
         counts["every_minutes"] = math.ceil(schedule["every_ms"] / 60_000)
