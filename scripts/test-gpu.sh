@@ -9,6 +9,8 @@ scripts/setup.sh build
 scripts/setup-python.sh test
 "$VENV/bin/python" -c 'import sys, torch; torch.zeros(1, device=sys.argv[1])' "$device" ||
     fail "PyTorch in $VENV cannot use the device '$device': remove $VENV, and set PYTHON to a Python whose PyTorch can"
+"$VENV/bin/python" -m pip install --quiet --disable-pip-version-check --no-deps \
+    "$(grep '^bitsandbytes==' python/tests/frameworks/requirements.txt)"
 scripts/build.sh bench
 export EVERSHARD_BIN="${EVERSHARD_BIN:-$PWD/bin/evershard}"
 EVERSHARD_TEST_DEVICE="$device" "$VENV/bin/python" -m pytest -q -s python/tests/test_torch_device.py

@@ -347,7 +347,7 @@ def test_pytorch_has_each_private_name():
             used |= set(filter(is_private, names - own))
     root, known = Path(torch.__file__).parent, {*pytorch_names(), *dir(sys), patches.PATCHES["dispatch"].attribute}
     paths = ["_dynamo/eval_frame.py", "distributed/algorithms/_checkpoint/checkpoint_wrapper.py", "_ops.py"]
-    for path in (*paths, "nn/utils/clip_grad.py", "serialization.py"):
+    for path in (*paths, "nn/utils/clip_grad.py", "serialization.py", "distributed/tensor/_api.py"):
         known.update(re.findall(r"\w+", (root / path).read_text(encoding="utf-8")))
     for path in (root / "distributed/fsdp").glob("*.py"):
         known.update(re.findall(r"\w+", path.read_text(encoding="utf-8")))

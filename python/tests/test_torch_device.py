@@ -18,6 +18,8 @@ SELECTION = {
     "device/check_frozen.py": "",
     "device/check_threads.py": "",
     "device/check_hangs.py": "",
+    "device/check_shards.py": "",
+    "device/check_quantized.py": "",
     "test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to",
     "test_torch_weight.py": "writes_reach_the_table the_gradient_is_indexed_by_id "
     "penalties_and_second_derivatives_cover_all_parameters a_large_table_is_used_by_rows_only",

@@ -17,10 +17,11 @@ import torch.distributed as dist
 
 from evershard._local_state.codec import Reference
 from evershard._local_state.copier import Copier
-from evershard._local_state.copies import Copies
+from evershard._local_state.copies import Copies, partial
 from evershard._local_state.frozen import keeping
 from evershard._local_state.frozen.fetching import Fetcher
 from evershard._local_state.frozen.uploads import Uploads
+from evershard._local_state.handout import hand_out
 from evershard._local_state.keeper import Keeper
 from evershard._local_state.mirror import Mirror
 from evershard._local_state.objects import Objects
@@ -39,6 +40,8 @@ from evershard.job import Worker, step_of
 
 #: How long a worker that lacks the state waits for that upload to begin, and how long if its predecessor was live.
 HANDOVER_SECONDS, LIVE_HANDOVER_SECONDS = 1.0, 5.0
+#: The slot of the copy from which a run starts.
+_LOADED = "loaded"
 
 
 def start(
@@ -142,32 +145,29 @@ def _begin(
     if any(start[0] != clock for start in starts):
         raise RuntimeError(f"the ranks are at the clocks {[start[0] for start in starts]}: restart all of them")
     _, run, unused = starts[0]
+    copier = Copier(copies, team, _writers(team, copies, run))
     record = store.read()[1]
     before = record.run_of(clock) or unused
-    data = _find(team, store, copies, record, clock) if clock else None
-    if clock and data is None:
+    found = _find(team, store, copier, record, clock) if clock else None
+    if clock and found is None:
         with team.patiently():
             record = record if team.rank else store.await_upload(clock, wait)
             data = _download(store, record, clock) if record.version and not team.rank else None
-        data = team.first(data)
-    if clock and data is None:
-        before, data = unused, _older(worker, team, store, copies, record, if_lost)
+        found = hand_out(team, copier.writers, data)
+    if clock and found is None:
+        before, found = unused, _older(worker, team, store, copier, record, if_lost)
     references: list[Reference] = []
-    if data is not None:
-        snapshot = Snapshot(data)
-        references = snapshot.references()
+    if found is not None:
+        references = found.references(team.rank)
         # Some ranks may have to download frozen tensors.
         waiting = team.patiently() if references else contextlib.nullcontext()
         with waiting, Fetcher(worker.job.cluster, worker.job.name, kept.parameters) as fetch:
-            kept.load(snapshot, team.rank, team.size, fetch)
+            kept.load(found, team.rank, team.size, fetch)
     kept.check()
-    is_writer = team.rank == 0 or copies.claim(run, team.rank)
-    if clock:
-        state = kept.save(team, is_writer) if data is None else State([np.frombuffer(data, np.uint8)])
-        if is_writer and not copies.adopt(before, clock):
-            copies.write(before, "loaded", clock, state)
-    if is_writer:
-        copies.prune(run, before)
+    if clock and found is None:
+        copier.write(before, _LOADED, clock, kept.save(team, copier.writers), is_behind=False)
+    if team.rank == 0:
+        _keep_loaded(copies, (run, before), clock, found)
     # Independent workers have a record each, so none of them would know when the rows of a tensor can be removed.
     has_references = team.size == worker.job.workers
     uploads = Uploads(worker.job.cluster, store) if has_references and team.rank == 0 else None
@@ -175,26 +175,53 @@ def _begin(
         kept.frozen = keeping.Frozen(team, kept.parameters, uploads, clock)
     if team.rank == 0:
         needed = [frozen_ids(*one) for one in {(one.first_id, one.size) for one in references}]
-        strays = store.begin(run, clock, before, worker.job.workers, data, needed)
+        strays = store.begin(run, clock, before, worker.job.workers, None if found is None else found.data, needed)
         if uploads is not None:
             uploads.adopt(references, strays, clock)
         Rescue(copies).prune(before, clock)
-    # No rank may upload before the record names this run.
+    # No rank may upload before the record names this run, or replace a partial copy before the first host has all.
     team.gather_fixed(b"\0")
-    writer = team.rank if is_writer else copies.writer_of(run, team.size)
-    writers = [int.from_bytes(one, "little") for one in team.gather_fixed(writer.to_bytes(4, "little"))]
-    return run, before, Copier(copies, team, writers)
+    if team.rank and copier.is_writer:
+        _keep_loaded(copies, (run, before), clock, found)
+    # A host's other ranks may read that copy.
+    team.gather_fixed(b"\0")
+    return run, before, copier
 
 
-def _find(team: Team, store: Store, copies: Copies, record: Record, clock: int) -> bytes | None:
-    """The state of a clock, from any rank's host, or else from where a rank has left it, or from the cluster."""
-    run = record.run_of(clock)
-    data = team.first(None if run is None else copies.read(run, clock))
-    if data:
-        return data
+def _writers(team: Team, copies: Copies, run: str) -> list[int]:
+    """The rank that owns the files of each rank's host. The first rank has claimed its own."""
+    is_writer = team.rank == 0 or copies.claim(run, team.rank)
+    team.gather_fixed(b"\0")
+    return team.numbers(team.rank if is_writer else copies.writer_of(run, team.size))
+
+
+def _keep_loaded(copies: Copies, runs: tuple[str, str], clock: int, found: Snapshot | None) -> None:
+    """Leaves this host with the copy from which the run starts, and with no other of an earlier run."""
+    run, before = runs
+    if found is not None and not copies.adopt(before, clock):
+        state = State([np.frombuffer(found.data, np.uint8)])
+        copies.write(before, partial(_LOADED) if found.is_partial else _LOADED, clock, state)
+    copies.prune(run, before)
+
+
+def _find(team: Team, store: Store, copier: Copier, record: Record, clock: int) -> Snapshot | None:
+    """The state of a clock, from the ranks' hosts, or else from where a rank has left it, or from the cluster."""
+    run = record.run_of(clock) or ""
+    if (found := _on_hosts(team, copier, run, clock)) is not None:
+        return found
     with team.patiently():
-        data = None if team.rank else Rescue(copies).read(run or "", clock) or _download(store, record, clock)
-    return team.first(data)
+        data = None if team.rank else Rescue(copier.copies).read(run, clock) or _download(store, record, clock)
+    return hand_out(team, copier.writers, data)
+
+
+def _on_hosts(team: Team, copier: Copier, run: str, clock: int) -> Snapshot | None:
+    """The first rank looks first, because in a shared directory each host would read the whole state."""
+    copies = copier.copies
+    found = hand_out(team, copier.writers, None if team.rank else copies.read(run, clock))
+    if found is not None or team.size == 1:
+        return found
+    data = copies.read(run, clock) or copies.read(run, clock, is_partial=True) if copier.is_writer else None
+    return hand_out(team, copier.writers, data)
 
 
 def _download(store: Store, record: Record, clock: int) -> bytes | None:
@@ -212,7 +239,8 @@ def _download(store: Store, record: Record, clock: int) -> bytes | None:
     return None if stored is None else store.download(rank, stored)
 
 
-def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Record, if_lost: str) -> bytes | None:
+def _older(worker: Worker, team: Team, store: Store, copier: Copier, record: Record, if_lost: str) -> Snapshot | None:
+    copies = copier.copies
     clock, job, is_run = worker.clock, worker.job.name, store.attached is not None
     on_host = [at for run, at in copies.list(on_all_hosts=True) if at < clock and run == record.run_of(at)]
     in_cluster = [one for one in record.stored if one.clock < clock]
@@ -227,9 +255,11 @@ def _older(worker: Worker, team: Team, store: Store, copies: Copies, record: Rec
             f"clock. Return to a complete checkpoint from before it with {means}, or pass if_lost='continue' to go on "
             f"with the trained tables and {fallback}{damage}"
         )
-    data = team.first(copies.read(record.run_of(newest) or "", newest))
+    data = _on_hosts(team, copier, record.run_of(newest) or "", newest)
     stored = next((one for one in in_cluster if one.clock == newest), None)
-    data = data or team.first(None if team.rank or stored is None else store.download(store.rank, stored))
+    if data is None:
+        downloaded = None if team.rank or stored is None else store.download(store.rank, stored)
+        data = hand_out(team, copier.writers, downloaded)
     fallback = fallback if data else "the objects as they are"
     # A run continues at its cursor, which is empty up to release 0.6.0.
     if not (is_run and worker.cursor):

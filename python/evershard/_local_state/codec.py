@@ -232,7 +232,7 @@ def decode(
     if not isinstance(encoded, list):
         return encoded  # A plain value, or a dict of them.
     kind, *fields = encoded
-    may_wait = kind not in ("dtensor", "sparse") and may_wait
+    may_wait = kind != "sparse" and may_wait
     inner = functools.partial(decode, sections=sections, layouts=layouts, place=place, may_wait=may_wait, fetch=fetch)
     if kind in _MAPPINGS:
         mapping = _MAPPINGS[kind]({inner(key): inner(one) for key, one in fields[0]})
@@ -267,13 +267,21 @@ def decode(
                 "the same number of ranks and the same sharding"
             )
         build, mesh, placements = layouts[layout]
-        return build(inner(local), mesh, placements, run_check=False, shape=torch.Size(shape), stride=tuple(stride))
+        shard = inner(local, place=on_host)
+        # The constructor would move a shard with values to the device.
+        form = build(shard.to("meta"), mesh, placements, run_check=False, shape=torch.Size(shape), stride=tuple(stride))
+        return place(local_state.with_shard(form, shard), local[-1], may_wait)
     if kind == "sparse":
         tensor = torch.sparse_coo_tensor(*(inner(one) for one in fields[:2]), fields[2], check_invariants=True)
         return tensor.coalesce() if fields[3] else tensor
     if kind in ("dtype", "device"):
         return dtype_of(fields[0]) if kind == "dtype" else torch.device(fields[0])
     raise ValueError(f"the saved state has a value of the unknown kind {kind!r}: upgrade the evershard package")
+
+
+def on_host(tensor: torch.Tensor, device_type: str, may_wait: bool) -> torch.Tensor:
+    """For `decode`: leaves each tensor on the host."""
+    return tensor
 
 
 def layouts_of(tensors: Iterable[Any]) -> dict[str, Any]:

@@ -35,6 +35,8 @@ _HEADER = struct.Struct("<16sQQ")
 TOKEN_BYTES = 16
 #: Ends the slot in the name of a file that has a checksum. Those that release 0.4.0 wrote have none.
 _SEALED = ".crc"
+#: Follows the slot in the name of a partial copy. See division.py.
+_PARTIAL = ".part"
 _SHARED_MEMORY = Path("/dev/shm")
 #: DataLoaders and NCCL need shared memory too. Copies leave this share of it free, or this many bytes if that is less.
 _FREE_SHARE, _FREE_BYTES = 0.75, 1 << 30
@@ -56,7 +58,7 @@ class Copies:
         self._directories = [_private(parent / f"evershard-{os.getuid()}") for parent in parents]
         self._maps: dict[Path, np.ndarray] = {}
         #: The writer's files, by slot, in a process that helps to fill them.
-        self.borrowed: dict[int, np.ndarray] = {}
+        self.borrowed: dict[str, np.ndarray] = {}
         self._boot = uuid.UUID(Path("/proc/sys/kernel/random/boot_id").read_text().strip()).bytes
         #: The clock of the newest copy that this process has written or adopted.
         self.last_clock: int | None = None
@@ -102,6 +104,10 @@ class Copies:
     def begin(self, run: str, slot: int | str, size: int, token: bytes = bytes(TOKEN_BYTES)) -> np.ndarray:
         """Discards the copy in a slot, and returns its mapped file. The previous write must be over."""
         name = self._name(run, f"{slot}{_SEALED}")
+        plain = str(slot).removesuffix(_PARTIAL)
+        # The state may have become sharded, or whole again.
+        other = self._name(run, f"{partial(plain) if plain == str(slot) else plain}{_SEALED}")
+        self._delete([path for path in list(self._maps) if path.name == other])
         path = next((path for path in list(self._maps) if path.name == name), None)
         spare = -1 if path is None else len(self._maps[path]) - (_HEADER.size + size + SEAL_BYTES)
         if path is None or not 0 <= spare <= size + _SPARE_BYTES or not path.exists():
@@ -114,7 +120,7 @@ class Copies:
         mapped.data[16 : _HEADER.size] = token
         return mapped
 
-    def borrow(self, run: str, slot: int, token: bytes) -> np.ndarray | None:
+    def borrow(self, run: str, slot: str, token: bytes) -> np.ndarray | None:
         """The file that another process has begun with this token, unless it is out of reach."""
         paths = (directory / self._name(run, f"{slot}{_SEALED}") for directory in self._directories)
         while slot not in self.borrowed or self.borrowed[slot][16 : _HEADER.size].tobytes() != token:
@@ -132,21 +138,22 @@ class Copies:
         _set_header(mapped, header)
         self.last_clock = clock
 
-    def list(self, on_all_hosts: bool = False) -> dict[tuple[str, int], int]:
-        """The sizes of the complete copies, by run and clock."""
-        found = ((path, self._header(path)) for path in self._paths() if on_all_hosts or self._owns(path))
+    def list(self, on_all_hosts: bool = False, is_partial: bool = False) -> dict[tuple[str, int], int]:
+        """The sizes of the complete copies, by run and clock: those of the whole state, or else the partial ones."""
+        paths = (path for path in self._paths() if _is_partial(path) == is_partial)
+        found = ((path, self._header(path)) for path in paths if on_all_hosts or self._owns(path))
         return {(_run_of(path), header[1]): header[2] for path, header in found if header is not None}
 
-    def read(self, run: str, clock: int) -> bytes | None:
+    def read(self, run: str, clock: int, is_partial: bool = False) -> bytes | None:
         """A copy, if it is intact and was not replaced while it was read."""
-        found = (self._verified(path, clock) for path in self._find(run, clock))
+        found = (self._verified(path, clock) for path in self._find(run, clock, is_partial))
         return next((data for data in found if data is not None), None)
 
     def view(self, run: str, clock: int) -> np.ndarray | None:
         """The memory of a copy that this process has written or adopted. It changes when its slot is reused."""
         for path, mapped in self._maps.copy().items():
             boot, at, size = _HEADER.unpack_from(mapped.data)
-            if at == clock and any(boot) and _run_of(path) == run:
+            if at == clock and any(boot) and _run_of(path) == run and not _is_partial(path):
                 return body_of(mapped)[:size]
         return None
 
@@ -175,9 +182,10 @@ class Copies:
         found = [path for directory in self._directories for path in directory.glob(f"{self.key}-*")]
         return {*filter(_is_own_file, found), *self._maps.copy()}
 
-    def _find(self, run: str, clock: int) -> Iterator[Path]:
+    def _find(self, run: str, clock: int, is_partial: bool = False) -> Iterator[Path]:
         def matches(path: Path) -> bool:
-            return _run_of(path) == run and (header := self._header(path)) is not None and header[1] == clock
+            is_wanted = _run_of(path) == run and _is_partial(path) == is_partial
+            return is_wanted and (header := self._header(path)) is not None and header[1] == clock
 
         # While the job trains, the copy may be replaced in the time that listing the directory takes.
         yield from filter(matches, self._maps.copy())
@@ -251,6 +259,11 @@ class Copies:
         )
 
 
+def partial(slot: str) -> str:
+    """The slot for a copy that has only some ranks' versions."""
+    return f"{slot}{_PARTIAL}"
+
+
 def body_of(mapped: np.ndarray) -> np.ndarray:
     return mapped[_HEADER.size :]
 
@@ -266,6 +279,10 @@ def _sums(body: np.ndarray) -> list[int]:
 
 def _run_of(path: Path) -> str:
     return path.name.split("-")[1]
+
+
+def _is_partial(path: Path) -> bool:
+    return _PARTIAL in path.name
 
 
 def _is_crowded(directory: Path, size: int) -> bool:

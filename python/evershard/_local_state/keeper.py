@@ -29,6 +29,8 @@ _BEGIN_SECONDS, _HURRIED_SECONDS = 1.0, 0.05
 #: A low estimate, for how long to wait for an upload that has begun.
 _UPLOAD_BYTES_PER_SECOND = 20e6
 _ATTEMPTS = 4
+#: How long the first rank may take to answer a request for a small state.
+_REQUEST_SECONDS = 10.0
 
 
 class Keeper:
@@ -63,6 +65,8 @@ class Keeper:
         #: Spares a fenced worker's two threads the same upload. Signals and the watchdog do not take it.
         self._one_save = threading.RLock()
         self._checked_clock: int | None = None
+        #: Whether a restart may need this host's partial copy, which it cannot upload.
+        self._keeps_copies = False
         self._thread = Thread("evershard-state", self._serve_checkpoints, self.stop)
         if not turn:
             self._thread.start()
@@ -77,6 +81,12 @@ class Keeper:
                 self._save(self._store, ahead)
         finally:
             self._is_saving = False
+
+    def await_first_host(self) -> None:
+        """For a rank that leaves in order. If it has a partial copy, it has the first rank upload the whole state."""
+        for (_, clock), size in self._wanted(self._store, 0, is_partial=True).items():
+            self._store.request_upload(clock)
+            self._store.await_upload(clock, _REQUEST_SECONDS + size / _UPLOAD_BYTES_PER_SECOND)
 
     def hurry(self) -> None:
         """For a rank that probably stops alone."""
@@ -112,7 +122,8 @@ class Keeper:
         self._signal_store.close()
 
     def read_copy(self, run: str, clock: int) -> bytes | None:
-        return self._copies.read(run, clock)
+        """It may be partial."""
+        return self._copies.read(run, clock) or self._copies.read(run, clock, is_partial=True)
 
     def save_before_death(self) -> None:
         self._copies.sealer.halt()
@@ -170,8 +181,13 @@ class Keeper:
         if len(wanted) > 1:
             # The tick in flight may have ended since the last upload.
             store.index(clock, record)
-        is_needed = clock == self._copies.last_clock and not record.find(clock)
         run = record.run_of(clock) or ""
+        if self._wanted(store, ahead, is_partial=True):
+            # The launcher would end the first rank in its upload if this one exited.
+            store.await_upload(clock, self._begin_seconds)
+        self._keeps_copies = bool(self._wanted(store, ahead, is_partial=True))
+        is_needed = clock == self._copies.last_clock and not record.find(clock)
+        is_needed = is_needed and (run, clock) not in self._copies.list(is_partial=True)
         if is_needed and self._copies.read(run, clock) is None and not self._upload(store, run, clock):
             raise LocalStateLost(
                 f"this host's copy of the local state of clock {clock} was overwritten, and the cluster lacks it: save "
@@ -192,12 +208,14 @@ class Keeper:
             time.sleep(_POLL_SECONDS)
         return wanted
 
-    def _wanted(self, store: Store, ahead: float) -> dict[tuple[str, int], int]:
+    def _wanted(self, store: Store, ahead: float, is_partial: bool = False) -> dict[tuple[str, int], int]:
         """The sizes of the copies that a restart may need and the cluster lacks, by run and clock."""
+        if is_partial and not self._copies.list(is_partial=True):
+            return {}
         clock, record = store.read()
         return {
             (run, at): size
-            for (run, at), size in self._copies.list().items()
+            for (run, at), size in self._copies.list(is_partial=is_partial).items()
             if clock <= at <= clock + ahead and run == record.run_of(at) and not record.find(at)
         }
 
@@ -209,7 +227,7 @@ class Keeper:
         self._store.handle.get(self._store.rank)
 
     def _remove_copies(self) -> None:
-        if self._is_writer:
+        if self._is_writer and not self._keeps_copies:
             self._copies.remove(self.runs)
 
     def _maintain_mirror(self) -> None:

@@ -2,7 +2,7 @@
 
 The bytes are a JSON header, the tensors that are equal on all ranks, and each distinct version of the rest. DDP keeps
 its parameters equal. Ranks compare everything else at every step, so buffers, samplers and generators come back to
-their own rank.
+their own rank. division.py says which hosts keep which versions.
 
 Ranks compare DDP's parameters and their optimizer state in full at ticks 1, 2, 4, 8 and so on after each start. With
 ``overlap=True`` a thread hashes a copy, and the next tick compares. From the first difference on, each rank keeps its
@@ -24,13 +24,14 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._local_state import devices, placement
-from evershard._local_state.codec import Encoder, Fetch, decode, layouts_of
+from evershard._local_state import devices, module_states, placement
+from evershard._local_state.codec import Encoder, Fetch, Section, decode, layouts_of
 from evershard._local_state.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
+from evershard._local_state.division import Division
 from evershard._local_state.frozen.keeping import Frozen, States
 from evershard._local_state.layout import Layout
-from evershard._local_state.snapshot import Snapshot, framed
-from evershard._local_state.state import State
+from evershard._local_state.snapshot import Snapshot, framed, partial_prefix
+from evershard._local_state.state import Shards, State
 from evershard._local_state.team import Team
 from evershard._step.hooks import Tick
 from evershard._torch.compat import local_state, private
@@ -87,7 +88,7 @@ class Objects:
         self._common_staging, self._rest_staging = devices.Staging(), devices.Staging()
         groups = (group for one in objects if isinstance(one, torch.optim.Optimizer) for group in one.param_groups)
         tensors = [*(p for module in modules for p in module.parameters()), *(p for g in groups for p in g["params"])]
-        self._layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
+        self.layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
         self._of_devices = generators_of(tensors)
         self._home = next((one.device for one in tensors if one.device.type not in ("cpu", "meta")), None)
 
@@ -110,11 +111,14 @@ class Objects:
         with _local():
             return _of_modules(self._objects, [isinstance(one, nn.Module) and _state_of(one) for one in self._objects])
 
-    def save(self, team: Team, is_writer: bool, can_share: bool = False, tick: Tick | None = None) -> State:
+    def save(self, team: Team, writers: Sequence[int], tick: Tick | None = None) -> State:
         """The state, which is empty unless this rank has a part in its copy. All ranks must call this.
 
-        For a tick in the background, it may have late buffers, which last until the next call.
+        `writers` has the writer of each rank's host. For a tick in the background, the state may have late buffers,
+        which last until the next call.
         """
+        is_writer = writers[team.rank] == team.rank
+        can_share = len(set(writers)) < len(writers)
         self._saves += 1
         tick = tick or Tick()
         is_behind = tick.is_behind
@@ -128,14 +132,18 @@ class Objects:
         # DDP's tensors are compared only after 1, 2, 4, ... steps, which finds setups that let them differ.
         is_due = team.size > 1 and not self._saves & (self._saves - 1)
         is_checked = (is_due and not tick.is_overlapped) or self._has_thawed
-        earlier, self._late_digest, self._has_thawed = self._late_digest, None, False
         is_large = common.size + rest.size >= max(_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK * team.size)
         shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
         self._rest_staging.start(rest.parts)
         self._common_staging.start(common.parts if is_checked or (is_writer and not is_behind) else [])
+        revise = self.frozen.defer() if self.frozen is not None and tick.is_overlapped else None
+        if self.frozen is not None and not revise and not self.frozen.confirm(self._rest_staging, self._common_staging):
+            self._saves -= 1
+            return self.save(team, writers, tick)
         devices.wait(self._rest_staging, self._common_staging)
+        earlier, self._late_digest, self._has_thawed = self._late_digest, None, False
         rest.parts[:] = buffers = rest.buffers()
-        is_equal, differ = True, False
+        of_ranks, differ = [0] * team.size, False
         if team.size > 1:
             text, digests = framed(tree), [digest_of([buffer]) for buffer in buffers]
             large = {at: digests[at] for at, buffer in enumerate(buffers) if len(buffer) >= _COMPARED_BYTES_MIN}
@@ -152,43 +160,56 @@ class Objects:
                 sample_of(common.buffers()) if shares else bytes(DIGEST_BYTES),
                 bytes(DIGEST_BYTES) if self.frozen is None else self.frozen.summary,
             ]
-            gathered = map(set, zip(*map(split, team.gather_fixed(b"".join(own)))))
-            lengths, trusted, lasting, whole, earlier_trusted, has_large, doubts, samples, summaries = gathered
+            gathered = list(zip(*map(split, team.gather_fixed(b"".join(own)))))
+            lengths, trusted, lasting, _, earlier_trusted, has_large, doubts, samples, summaries = map(set, gathered)
             if self.frozen is not None and not self.frozen.is_agreed(summaries):
                 # The ranks may have replaced different tensors by references, so this attempt does not count.
                 self._has_thawed = self.frozen.agree(summaries)
                 self._saves -= 1
                 self._late_digest = earlier
-                return self.save(team, is_writer, can_share, tick)
+                return self.save(team, writers, tick)
             is_temporary = any(map(any, doubts)) and self.on_doubt()
             if len(lengths) > 1 or len(earlier_trusted) > 1 or (len(trusted) > 1 and not is_temporary):
                 self.trusts_ddp = False
-                return self.save(team, is_writer, can_share, tick)
+                return self.save(team, writers, tick)
             if is_due and not is_checked and not is_temporary:
                 self._late_digest = digest_later(common)
             # The shares of ranks that differ would add up to a state that none of them has.
             shares = shares and len(samples) == 1 and not any(map(any, doubts))
-            is_equal, differ = len(whole) == 1, len(lasting) > 1
-            if not is_equal and all(map(any, has_large)):
+            numbers = {digest: number for number, digest in enumerate(dict.fromkeys(gathered[3]))}
+            of_ranks, differ = [numbers[digest] for digest in gathered[3]], len(lasting) > 1
+            if any(of_ranks) and all(map(any, has_large)):
                 everywhere = set.intersection(*(set(split(one)) for one in team.gather(b"".join(large.values()))))
                 encoder.make_common({at: digest for at, digest in large.items() if digest in everywhere})
-        if is_equal and not (is_writer or shares):
+        if not (any(of_ranks) or is_writer or shares):
             return State()
-        parts: list[Any] = [framed(tree), *(buffer.data for buffer in encoder.sections[1].buffers())]
-        versions = [b"".join(parts)] * team.size if is_equal else team.gather(b"".join(parts))
-        if not (is_writer or shares):
-            return State()
+        version = [np.frombuffer(framed(tree), np.uint8), *encoder.sections[1].buffers()]
+        division = _divide(team, writers, of_ranks, common.size, sum(map(len, version)))
+        header = framed({"ranks": of_ranks, "differ": differ, "sizes": [common.size, *division.sizes]})
+        if division.is_sharded:
+            header = partial_prefix(division.kept_by(writers[team.rank]), len(division.sizes)) + header
+            shards = Shards(division, version, len(header) + common.size)
+            return self._state(header, common, [], is_behind, shards=shards) if is_writer else State(shards=shards)
+        versions = _exchange(team, division, version, is_writer or shares) if any(of_ranks) else version
+        state = self._state(header, common, versions, is_behind, shares) if is_writer or shares else State()
+        state.revise = revise
+        return state
+
+    def _state(
+        self,
+        header: bytes,
+        common: Section,
+        versions: list[np.ndarray],
+        is_behind: bool,
+        shares: bool = False,
+        shards: Shards | None = None,
+    ) -> State:
         is_late = is_behind and any(view is None for view in common.views)
-        late = self._common_staging.start(common.parts, takes_snapshot=True) if is_late else []
-        distinct = {version: at for at, version in enumerate(dict.fromkeys(versions))}
-        sizes = [common.size, *map(len, distinct)]
-        header = {"ranks": [distinct[one] for one in versions], "differ": differ, "sizes": sizes}
-        buffers = [
-            np.frombuffer(framed(header), np.uint8),
-            *common.buffers(),
-            *(np.frombuffer(one, np.uint8) for one in distinct),
-        ]
-        return State(buffers, {1 + at for at in late}, functools.partial(devices.wait, self._common_staging), shares)
+        # Layers are sharded because the device's memory is scarce.
+        late = self._common_staging.start(common.parts, takes_snapshot=shards is None) if is_late else []
+        buffers = [np.frombuffer(header, np.uint8), *common.buffers(), *versions]
+        wait = functools.partial(devices.wait, self._common_staging)
+        return State(buffers, {1 + at for at in late}, wait, shares, shards)
 
     def load(self, snapshot: Snapshot, rank: int, ranks: int, fetch: Fetch) -> None:
         tree, sections = snapshot.encoded(rank)
@@ -205,7 +226,7 @@ class Objects:
                 stacklevel=5,
             )
         places = placement.Placement(self._home)
-        states = (decode(encoded, sections, self._layouts, places.place, fetch=fetch) for encoded in tree)
+        states = (decode(encoded, sections, self.layouts, places.place, fetch=fetch) for encoded in tree)
         generators = [one for one in self._objects if isinstance(one, torch.Generator)]
         # These buffers are pulled from the cluster, and a change to them would be pushed.
         pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
@@ -262,12 +283,12 @@ class Objects:
             one.set_state(saved)
 
     def _under_ddp(self) -> list[torch.Tensor]:
-        return [
+        return module_states.tensors_of(
             parameter
             for ddp in self.ddps
             for name, parameter in ddp.module.named_parameters()
-            if name not in ddp.parameters_to_ignore and not isinstance(parameter, Remote)
-        ]
+            if name not in ddp.parameters_to_ignore
+        )
 
     def _replicated(self) -> set[int]:
         """The addresses of the parameters that DDP keeps equal, and of their optimizer state."""
@@ -287,6 +308,19 @@ def is_transparent(one: Any) -> bool:
     return hasattr(one, "last_epoch") or type(one).__module__.startswith(("torch", "evershard"))
 
 
+def _divide(team: Team, writers: Sequence[int], of_ranks: list[int], common_size: int, own_size: int) -> Division:
+    sizes = dict(zip(of_ranks, team.numbers(own_size))) if any(of_ranks) else {0: own_size}
+    return Division(of_ranks, [common_size, *sizes.values()], writers)
+
+
+def _exchange(team: Team, division: Division, own: list[np.ndarray], is_receiver: bool) -> list[np.ndarray]:
+    """All versions of a state that is not sharded, for a rank that has a part in its copy."""
+    versions = [np.empty(size, np.uint8) for size in division.sizes] if is_receiver else []
+    targets = {division.of_ranks.index(number): one for number, one in enumerate(versions)}
+    team.collect(own, max(division.sizes), targets, division.transfer_bytes)
+    return versions
+
+
 def _unwrapped(one: Any) -> Any:
     """Wrappers change the keys of a state, and may differ between runs."""
     if isinstance(one, DistributedDataParallel):
@@ -302,9 +336,8 @@ def _of_modules(objects: Sequence[Any], states: Sequence[Any]) -> States:
 
 
 def _state_of(one: Any) -> Any:
-    if getattr(type(one), "state_dict", None) is nn.Module.state_dict:
-        # Detaching the tables' handles would cost more than everything else but the copy.
-        return one.state_dict(keep_vars=True)
+    if isinstance(one, nn.Module):
+        return module_states.state_of(one)
     return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else one.state_dict()
 
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import collections
 import copy
-from collections.abc import Callable
+import itertools
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import nn
 
-from evershard._local_state import devices
+from evershard._local_state import devices, module_states
+from evershard._local_state.layout import TENSORS
+from evershard._torch.compat.private import is_dtensor
 from evershard._torch.optim import Optimizer, own_state
 
 
@@ -34,7 +37,7 @@ class Placement:
         made: dict[int, Any] = {}
 
         def to_host(tensor: torch.Tensor) -> torch.Tensor:
-            if tensor.is_cpu or tensor.is_meta or type(tensor) not in (torch.Tensor, nn.Parameter):
+            if tensor.is_cpu or tensor.is_meta or not (type(tensor) in TENSORS or is_dtensor(tensor)):
                 return tensor
             copied = tensor.detach().to("cpu", copy=True)
             made[id(copied)], self._devices[id(copied)] = copied, (copied, tensor.device)
@@ -56,6 +59,8 @@ class Placement:
 def load(one: Any, state: Any) -> None:
     if isinstance(one, torch.optim.Optimizer):
         own_state.load(one, state)
+    elif isinstance(one, nn.Module):
+        module_states.load(one, state)
     else:
         one.load_state_dict(state)
 
@@ -76,10 +81,15 @@ def _copied_by(one: Any, state: Any) -> list[Any]:
         return []
     if isinstance(one, nn.Module):
         names = {name for name, _ in (*one.named_parameters(), *one.named_buffers())}
-        return [value for key, value in state.items() if key in names]
+        return [value for key, value in state.items() if not names.isdisjoint(_prefixes_of(key))]
     entries = state.get("state", {}).values() if _moving_optimizer(one) is not None else ()
     # Older versions of PyTorch leave a step count where it is.
     return [slot for entry in entries if isinstance(entry, dict) for name, slot in entry.items() if name != "step"]
+
+
+def _prefixes_of(key: object) -> Iterator[str]:
+    """The parts of a quantized parameter have keys that begin with its own."""
+    return itertools.accumulate(str(key).split("."), "{}.{}".format)
 
 
 def _mapped(value: Any, function: Callable[[torch.Tensor], torch.Tensor]) -> Any:

@@ -5,34 +5,66 @@ from __future__ import annotations
 import collections
 import json
 import re
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 
-from evershard._local_state.codec import Encoder, Fetch, Reference, decode, dumps
+from evershard._local_state.codec import Encoder, Fetch, Reference, decode, dumps, on_host
+
+_MODULE_STATES = ("dict", "OrderedDict")
 
 
 class Snapshot:
-    """The state of all ranks at one clock."""
+    """The state of all ranks at one clock, or the part of it that one host or rank has. See division.py."""
 
-    def __init__(self, data: bytes):
-        header, body = _unframed(memoryview(data))
-        ends = np.cumsum([0, *header["sizes"]]).tolist()
-        self._common, *versions = (body[start:end] for start, end in zip(ends, ends[1:]))
-        self._of_ranks = [versions[at] for at in header["ranks"]]
+    def __init__(self, data: bytes | memoryview):
+        self.data = memoryview(data)
+        first, rest = _unframed(self.data)
+        self.is_partial = "versions" in first
+        header, body = _unframed(rest) if self.is_partial else (first, rest)
+        whole = rest if self.is_partial else self.data
+        self.framed_header = bytes(whole[: len(whole) - len(body)])
+        common_size, *sizes = header["sizes"]
+        numbers = first.get("versions", range(len(sizes)))
+        ends = np.cumsum([common_size, *(sizes[number] for number in numbers)]).tolist()
+        self.common = body[:common_size]
+        #: Those that it has, by their numbers.
+        self.versions = {number: body[start:end] for number, start, end in zip(numbers, ends, ends[1:])}
+        self._of_ranks: list[int] = header["ranks"]
         self.ranks, self.do_ranks_differ = len(self._of_ranks), header["differ"]
 
     def encoded(self, rank: int) -> tuple[list[Any], tuple[memoryview, memoryview]]:
         """Each object's encoded state, and the sections to decode it with."""
-        tree, rest = _unframed(self._of_ranks[rank % self.ranks])
-        return tree, (self._common, rest)
+        tree, rest = _unframed(self.versions[self._of_ranks[rank % self.ranks]])
+        return tree, (self.common, rest)
 
-    def references(self) -> list[Reference]:
+    def references(self, rank: int = 0) -> list[Reference]:
         """All ranks have the same ones, and only as entries of a module's state."""
-        states = [one for one in self.encoded(0)[0] if isinstance(one, list) and one[0] in ("dict", "OrderedDict")]
+        states = [one for one in self.encoded(rank)[0] if isinstance(one, list) and one[0] in _MODULE_STATES]
         entries = (value for state in states for _, value in state[1])
         return [Reference(*one[1:]) for one in entries if isinstance(one, list) and one[0] == "frozen"]
+
+    def with_tensors(self, tensors: Mapping[tuple[int, str], tuple[torch.Tensor, str]]) -> list[np.ndarray]:
+        """The bytes of one rank's state with other entries in its modules. They share no memory with this one.
+
+        `tensors` has each new value on the host with its device's type, by the module's position and the entry's key.
+        """
+        tree, (common, rest) = self.encoded(0)
+        encoder = Encoder(lambda tensor: False)
+        encoder.sections[1].size = len(rest)
+        for (at, key), (tensor, device_type) in tensors.items():
+            (entry,) = (entry for entry in tree[at][1] if entry[0] == key)
+            entry[1] = [*encoder.encode(tensor)[:-1], device_type]
+        text = framed(tree)
+        header = {"ranks": [0], "differ": False, "sizes": [len(common), len(text) + encoder.sections[1].size]}
+        return [np.frombuffer(b"".join([framed(header), common, text, rest]), np.uint8), *encoder.sections[1].buffers()]
+
+    def part(self, at: int, rank: int, layouts: Mapping[str, Any], fetch: Fetch) -> Any:
+        """The state of one module, with this rank's shards."""
+        tree, sections = self.encoded(rank)
+        return _module_state(tree[at], sections, layouts, fetch)
 
     def whole(self, at: int, rank: int = 0, fetch: Fetch | None = None) -> Any:
         """The state of one module, with its sharded tensors joined."""
@@ -42,12 +74,12 @@ class Snapshot:
         kind, items, metadata = tree[at]
         sharded = {key: one for key, one in items if isinstance(one, list) and one[0] == "dtensor"}
         others = [(key, None if key in sharded else one) for key, one in items]
-        state = decode([kind, others, metadata], sections, fetch=fetch)
+        state = _module_state([kind, others, metadata], sections, None, fetch)
         parts = collections.defaultdict(list)
         for tree, sections in map(self.encoded, range(self.ranks) if sharded else ()):
             for key, one in tree[at][1]:
                 if key in sharded:
-                    parts[key].append(decode(one[1], sections).cpu())
+                    parts[key].append(decode(one[1], sections, place=on_host))
         state.update({key: _joined(key, parts[key], *one[2:4]) for key, one in sharded.items()})
         return state
 
@@ -67,6 +99,26 @@ def unpack(data: bytes) -> Any:
 def framed(value: Any) -> bytes:
     text = dumps(value).encode()
     return len(text).to_bytes(8, "little") + text
+
+
+def partial_prefix(versions: Sequence[int], count: int) -> bytes:
+    """Precedes the header in a copy that has only these of a state's `count` versions."""
+    return b"" if len(versions) == count else framed({"versions": versions})
+
+
+def header_of(framed_header: bytes) -> dict[str, list[int]]:
+    return dict(_unframed(memoryview(framed_header))[0])
+
+
+def _module_state(
+    encoded: Any, sections: Sequence[memoryview], layouts: Mapping[str, Any] | None, fetch: Fetch | None
+) -> Any:
+    """Its layers stay on the host, because a load copies them. A module keeps its extra state as it gets it."""
+    state = decode(encoded, sections, layouts, on_host, fetch=fetch)
+    for key, one in encoded[1] if isinstance(encoded, list) else ():
+        if str(key).endswith("_extra_state"):
+            state[key] = decode(one, sections, layouts, fetch=fetch)
+    return state
 
 
 def _unframed(data: memoryview) -> tuple[Any, memoryview]:

@@ -5,13 +5,26 @@ from __future__ import annotations
 import bisect
 import itertools
 from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
 
 import numpy as np
+
+from evershard._local_state.division import Division
 
 #: NumPy releases the GIL, unlike a memoryview. Beside a pipeline's threads, getting it back outlasts a smaller copy.
 _RELEASING_BYTES_MIN = 256 << 10
 #: Copying smaller buffers twice costs less than handling each of them.
 _JOINED_BYTES_MAX = 4 << 10
+
+
+class Shards(NamedTuple):
+    """The versions of a sharded state, which go from their ranks straight into the hosts' copies."""
+
+    division: Division
+    #: This rank's version.
+    own: Sequence[np.ndarray]
+    #: Where the versions begin in this host's copy.
+    start: int
 
 
 class State:
@@ -20,6 +33,7 @@ class State:
     Args:
         late: the positions of the buffers that a device still fills. Any thread may read those after `wait`.
         is_everywhere: whether all ranks have these bytes, and must take part in the copy.
+        shards: what follows the buffers. All ranks must take part in the copy.
     """
 
     def __init__(
@@ -28,7 +42,11 @@ class State:
         late: Collection[int] = (),
         wait: Callable[[], None] = lambda: None,
         is_everywhere: bool = False,
+        shards: Shards | None = None,
     ):
+        self.shards = shards
+        #: Any thread calls this with the finished copy. It returns the buffers of another state that must replace it.
+        self.revise: Callable[[np.ndarray], Sequence[np.ndarray] | None] | None = None
         self.wait, self.is_everywhere = wait, is_everywhere
         self._buffers: list[np.ndarray] = []
         self.late: set[int] = set()
@@ -45,7 +63,8 @@ class State:
     def copy(self, body: np.ndarray, block: slice, is_late: bool = False) -> None:
         """Copies either the late buffers or the others, as far as they are in `block`."""
         starts, memory = self._starts, body.data
-        for at in range(bisect.bisect_right(starts, block.start) - 1, bisect.bisect_left(starts, block.stop)):
+        stop = min(block.stop, self.size)
+        for at in range(bisect.bisect_right(starts, block.start) - 1, bisect.bisect_left(starts, stop)):
             if (at in self.late) == is_late:
                 start, end, piece = starts[at], starts[at + 1], self._buffers[at]
                 if start < block.start or end > block.stop:

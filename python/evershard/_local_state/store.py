@@ -123,6 +123,10 @@ class Store:
             time.sleep(_POLL_SECONDS)
         return self.read(rank)[1]
 
+    def request_upload(self, clock: int) -> None:
+        """Asks the first rank for an upload, as a reader does."""
+        self._cluster._connection().local_state(self.job, clock)
+
     def await_upload(self, clock: int, seconds: float) -> Record:
         """The record once it has this clock, or once no row has arrived for `seconds`."""
         began = changed = time.monotonic()
@@ -141,7 +145,7 @@ class Store:
         clock: int,
         before: str,
         workers: int,
-        loaded: bytes | None,
+        loaded: memoryview | None,
         frozen: Sequence[np.ndarray],
     ) -> np.ndarray:
         """Records a new run, which ends the uploads of fenced workers, and removes what failed uploads have left.

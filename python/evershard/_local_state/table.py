@@ -68,7 +68,7 @@ class Stored(NamedTuple):
     digest: str
 
     @classmethod
-    def of(cls, run: str, clock: int, data: bytes) -> Stored:
+    def of(cls, run: str, clock: int, data: bytes | memoryview) -> Stored:
         return cls(run, clock, len(data), _digest(data, f"{run}/{clock}"))
 
 
@@ -221,5 +221,5 @@ def _note_ids(note: Note) -> np.ndarray:
     return np.uint64(_FIRST_NOTE + note * _NOTE_ROWS) + np.arange(_NOTE_ROWS, dtype=np.uint64)
 
 
-def _digest(data: bytes, label: str = "") -> str:
+def _digest(data: bytes | memoryview, label: str = "") -> str:
     return hashlib.blake2b(data, digest_size=16, key=label.encode()).hexdigest()

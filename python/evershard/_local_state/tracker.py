@@ -39,19 +39,22 @@ class Tracker(Hook):
         return self._clock
 
     def last_copy(self) -> bytes | None:
-        """The state of `clock`, while this host has it."""
+        """The state of `clock`, while this host has it. On a host other than the first, it may be partial."""
         self._finish_copy()
         return self.keeper.read_copy(self._run if self._copy_count else self._before, self._clock)
 
     def last_state(
         self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False
     ) -> dict[str, Any] | None:
-        """One module's part of `last_copy`, or None. With `shares`, unchanged frozen tensors are the module's own."""
+        """One module's part of `last_copy`, or None. With `shares`, unchanged frozen tensors are the module's own.
+
+        The first rank gets sharded tensors joined, and another rank gets its own shards.
+        """
         if (data := self.last_copy()) is None:
             return None
         with Fetcher(cluster, job, self._objects.parameters, shares) as fetch:
-            state: dict[str, Any] = Snapshot(data).whole(at, rank, fetch)
-        return state
+            found = Snapshot(data)
+            return dict(found.part(at, rank, self._objects.layouts, fetch) if rank else found.whole(at, rank, fetch))
 
     def before_tick(self, tick: Tick) -> None:
         # A repeated tick may have succeeded already, and its copy may be the only valid one.
@@ -85,6 +88,7 @@ class Tracker(Hook):
             )
 
     def before_leave(self) -> None:
+        self.keeper.await_first_host()
         self.keeper.save()
         if self._objects.frozen is not None:
             self._objects.frozen.tidy()
@@ -109,8 +113,8 @@ class Tracker(Hook):
         self._finish_copy()
         if (frozen := self._objects.frozen) is not None:
             frozen.clock = clock
-        state = self._objects.save(self._team, self._copier.is_writer, self._copier.can_share, tick)
-        slot = self._copy_count % self._slots
+        state = self._objects.save(self._team, self._copier.writers, tick)
+        slot = str(self._copy_count % self._slots)
         self._wait_for_copy = self._copier.write(self._run, slot, clock, state, tick.is_behind)
         self._copied, self._copy_count = clock, self._copy_count + 1
         if frozen is not None:

@@ -9,6 +9,7 @@ from typing import TypeVar
 import torch
 from torch import nn
 
+from evershard._local_state import module_states
 from evershard._run.stored import checkpointed, description, layers, saved
 from evershard._torch.layers import DenseParameters, find_members, layers_of
 from evershard._torch.model import materialize, open_for_reading
@@ -91,5 +92,5 @@ def _load_checkpoint(url: str, checkpoint: str, namespace: str, name: str, model
             own.__class__, own.__dict__ = type(loaded), vars(loaded)
             for parameter in own.parameters(recurse=False):
                 parameter.requires_grad_(is_trained)
-    model.load_state_dict(plain.state_dict())
+    module_states.load(model, plain.state_dict())
     return model.eval()

@@ -7,6 +7,7 @@ page is left. BLAKE2b gets the size, what each fold has left over, and that rema
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from collections.abc import Sequence
 
@@ -49,7 +50,7 @@ def checksums_of(tensors: Sequence[torch.Tensor]) -> list[str]:
     for device in dict.fromkeys(one.device for one in tensors):
         places = [at for at, one in enumerate(tensors) if one.device == device]
         some = [tensors[at] for at in places]
-        remains = [*map(_remains_on_host, some)] if device.type == "cpu" else _remains_on_device(some)
+        remains = [*map(_remains_on_host, some)] if device.type == "cpu" else _fetch_remains(some)
         for at, remainder in zip(places, remains):
             size = size_of(tensors[at]).to_bytes(8, "little")
             found[at] = hashlib.blake2b(size + remainder, digest_size=16).hexdigest()
@@ -66,14 +67,22 @@ def _remains_on_host(tensor: torch.Tensor) -> bytes:
     return remains + data.tobytes()
 
 
-def _remains_on_device(tensors: Sequence[torch.Tensor]) -> list[bytes]:
-    weights = torch.from_numpy(_WEIGHTS.copy()).to(tensors[0].device)
-    remains = []
-    for data in map(flat, tensors):
-        parts = []
-        while end := len(data) - len(data) % _PAGE_BYTES:
-            parts.append(data[end:])
-            pages = data[:end].view(torch.int32).view(-1, len(weights))
-            data = torch.cat([(some * weights).sum(1) for some in pages.split(_DEVICE_PAGES)]).view(torch.uint8)
-        remains.append(torch.cat([*parts, data]))
+def remains_on_device(data: torch.Tensor) -> torch.Tensor:
+    """What the folds leave of these bytes. It does not wait."""
+    weights = _weights_on(data.device)
+    parts = []
+    while end := len(data) - len(data) % _PAGE_BYTES:
+        parts.append(data[end:])
+        pages = data[:end].view(torch.int32).view(-1, len(weights))
+        data = torch.cat([(some * weights).sum(1) for some in pages.split(_DEVICE_PAGES)]).view(torch.uint8)
+    return torch.cat([*parts, data])
+
+
+@functools.cache
+def _weights_on(device: torch.device) -> torch.Tensor:
+    return torch.from_numpy(_WEIGHTS.copy()).to(device)
+
+
+def _fetch_remains(tensors: Sequence[torch.Tensor]) -> list[bytes]:
+    remains = [remains_on_device(flat(one)) for one in tensors]
     return [one.numpy().tobytes() for one in torch.cat(remains).cpu().split([*map(len, remains)])]

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 import torch
 
+from evershard._local_state import module_states
 from evershard._local_state.codec import Reference, dtype_of
 from evershard._local_state.frozen.checksums import checksums_of, flat, is_supported
 from evershard._local_state.table import StateTable
@@ -61,7 +62,7 @@ class Fetcher:
     def _find(self, reference: Reference) -> torch.Tensor | None:
         if self._groups is None:
             self._groups = {}
-            for one in filter(is_supported, self._own):
+            for one in filter(is_supported, module_states.tensors_of(self._own)):
                 self._groups.setdefault((one.dtype, tuple(one.shape)), []).append(one)
         form = (dtype_of(reference.dtype), tuple(reference.shape))
         if form not in self._by_checksum:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import copy
+import functools
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
+import numpy as np
 import torch
 from torch import nn
 
+from evershard._local_state import devices, module_states
 from evershard._local_state.codec import Reference
 from evershard._local_state.digests import DIGEST_BYTES
 from evershard._local_state.frozen.checksums import is_supported, size_of
 from evershard._local_state.frozen.uploads import Uploads
-from evershard._local_state.frozen.watching import Watcher
+from evershard._local_state.frozen.watching import Check, Watcher
+from evershard._local_state.snapshot import Snapshot
 from evershard._local_state.team import Team
 
 #: Copying is cheaper for a smaller tensor, and for frozen tensors that are smaller together.
@@ -25,7 +29,7 @@ States = Mapping[int, dict[str, object]]
 
 
 class Frozen:
-    """A commit calls `inspect`, `agree` if the ranks' summaries are new, `with_references`, and then `finish`.
+    """A commit calls `inspect`, `with_references`, `confirm` or `defer`, `agree` if a summary is new, and `finish`.
 
     Args:
         parameters: those of the modules. They show which detached tensors of a state are frozen.
@@ -68,6 +72,29 @@ class Frozen:
         self._summarize(self._watcher.settled(self._tensors, self.clock, is_start))
         if self._team.size == 1:
             self.agree({self.summary})
+
+    def confirm(self, *later: devices.Staging) -> bool:
+        """Whether the tensors on devices were unchanged at `inspect`. If not, the commit must begin again.
+
+        Its wait also ends the `later` transfers.
+        """
+        if (check := self._watcher.check) is None:
+            return True
+        devices.wait(check.now.staging, *later)
+        check.now.release()
+        return not check.changed()
+
+    def defer(self) -> Callable[[np.ndarray], list[np.ndarray] | None] | None:
+        """Returns a `State.revise` that takes the place of `confirm`, if that is possible.
+
+        Several ranks must agree on a change before their exchange, and an upload must not read a changed tensor.
+        """
+        check = self._watcher.check
+        is_uploaded = self._agreed_ids.keys() >= set(self._settled.values())
+        if check is None or check.is_suspect or self._team.size > 1 or not is_uploaded:
+            return None
+        places = {self._places[name]: (owner, self._tensors[name].device.type) for name, owner in check.owners.items()}
+        return functools.partial(_revise, check, places)
 
     def is_agreed(self, summaries: set[bytes]) -> bool:
         return summaries == self._summaries
@@ -132,7 +159,7 @@ class Frozen:
                 if type(value) is nn.Parameter:
                     is_frozen = not value.requires_grad and _is_worthwhile(value)
                 elif type(value) is torch.Tensor and _is_worthwhile(value):
-                    # A module that overrides ``state_dict()`` returns detached tensors.
+                    # It is a part of a quantized parameter, or the module overrides ``state_dict()``.
                     addresses = self._frozen_addresses() if addresses is None else addresses
                     is_frozen = value.data_ptr() in addresses
                 else:
@@ -144,7 +171,32 @@ class Frozen:
             self._tensors = {}
 
     def _frozen_addresses(self) -> set[int]:
-        return {one.data_ptr() for one in self._parameters if not one.requires_grad and is_supported(one)}
+        frozen = module_states.tensors_of(one for one in self._parameters if not one.requires_grad)
+        return {one.data_ptr() for one in frozen if is_supported(one)}
+
+
+def _revise(
+    check: Check, places: dict[tuple[int, str], tuple[str, str]], copied: np.ndarray
+) -> list[np.ndarray] | None:
+    """The state with the values of the tensors that had changed at its commit. The next step is running meanwhile.
+
+    That step's optimizer waits for this commit, so only a write before it can have replaced those values.
+    """
+    try:
+        values = {name: check.now.values_of(name) for name in check.changed()}
+    finally:
+        check.now.release()
+    entries = {}
+    for place, (owner, device_type) in places.items():
+        if (tensor := values.get(owner)) is not None:
+            entries[place] = (tensor, device_type)
+        elif owner in values:
+            raise RuntimeError(
+                f"a step is not committed, because it has changed the frozen parameter {place[1]!r} through .data, and "
+                "the next step has overwritten those values before they were copied: start the run again to continue. "
+                "To prevent this, write under torch.no_grad() without .data, or after optimizer.step()"
+            )
+    return Snapshot(copied.data).with_tensors(entries) if entries else None
 
 
 def _is_worthwhile(tensor: torch.Tensor) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from evershard._local_state import placement
+from evershard._local_state import module_states, placement
 from evershard._run.loaders.generators import Generators
 from evershard._run.loop.script_changes import ScriptChanges
 from evershard._run.stored.cursor import Cursor
@@ -217,4 +217,6 @@ class Progress:
 
 
 def _state_of(one: Any) -> Any:
+    if isinstance(one, torch.nn.Module):
+        return module_states.plain(one.state_dict())
     return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else one.state_dict()

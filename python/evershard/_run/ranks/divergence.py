@@ -6,6 +6,7 @@ import hashlib
 import json
 from typing import Any
 
+from evershard._local_state import module_states
 from evershard._local_state.codec import Encoder
 from evershard._local_state.team import Team
 from evershard._run.stored.layers import plain_key
@@ -37,7 +38,7 @@ class Divergence:
 
 def _digest(parameter: Any) -> str:
     encoder, digest = Encoder(lambda tensor: True), hashlib.blake2b(digest_size=16)
-    encoder.encode(parameter)
+    encoder.encode(module_states.tensors_of([parameter]))
     for buffer in encoder.sections[0].buffers():
         digest.update(buffer.data)
     return digest.hexdigest()

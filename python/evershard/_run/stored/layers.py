@@ -9,7 +9,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from evershard._torch.compat import private
+from evershard._local_state import module_states
+from evershard._torch.compat import private, quantized
 from evershard._torch.layers import DenseParameters, find_members, only_local
 
 
@@ -27,13 +28,13 @@ def is_sharded(model: nn.Module) -> bool:
 
 def state_of(model: nn.Module) -> dict[str, Any]:
     with only_local():
-        return model.state_dict()
+        return module_states.plain(model.state_dict())
 
 
 def copy_of(model: nn.Module) -> dict[str, Any]:
-    """Takes no memory on a device, except for this rank's shards."""
+    """Takes no memory on a device."""
     return {
-        key: one.to("cpu", copy=True) if type(one) is torch.Tensor else copy.deepcopy(one)
+        key: one.to("cpu", copy=True) if type(one) is torch.Tensor or private.is_dtensor(one) else copy.deepcopy(one)
         for key, one in state_of(model).items()
     }
 
@@ -58,7 +59,7 @@ def put(model: nn.Module, layers: Mapping[str, Any]) -> None:
     pulled = [one.module.get_buffer(name) for one in dense for name in one.shared_buffers.tensors]
     before = [buffer.clone() for buffer in pulled]
     with only_local():
-        model.load_state_dict(state)
+        module_states.load(model, state)
     for buffer, values in zip(pulled, before):
         buffer.copy_(values)
 
@@ -68,7 +69,7 @@ def shapes_of(state: Mapping[str, Any]) -> dict[str, Any]:
     return {
         plain_key(key): None if nn.parameter.is_lazy(one) else list(one.shape)
         for key, one in state.items()
-        if isinstance(one, torch.Tensor) and not key.endswith("_extra_state")
+        if isinstance(one, torch.Tensor) and not key.endswith("_extra_state") and quantized.SETTINGS not in key
     }
 
 

@@ -18,6 +18,16 @@ def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     return tensor._indices(), tensor._values()
 
 
+def multiply_bytes(rows: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:
+    """The product of two int8 matrices, in int32."""
+    return torch._int_mm(rows, columns)
+
+
+def with_shard(dtensor: Any, shard: torch.Tensor) -> torch.Tensor:
+    """A DTensor of the same layout around another shard, which may be on the host."""
+    return type(dtensor)(shard, dtensor._spec, requires_grad=False)
+
+
 def rebuild_buckets(ddp: Any) -> None:
     """Makes DDP lay out its buckets in the order of the parameters, and keep that layout."""
     ddp.reducer._push_all_rebuilt_params()

@@ -1,4 +1,4 @@
-"""Reads elements of a script's array or tensor, which may have outlived its memory.
+"""Handles a script's array or tensor, which may be read-only or may have outlived its memory.
 
 One on closed shared memory, or on a mapped file that has become shorter, kills a process that reads it directly. A
 system call gets an error instead. So the kernel copies the elements into a pipe.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 
@@ -32,6 +33,12 @@ def sample(address: int, shape: Sequence[int], strides: Sequence[int], item_size
     finally:
         os.close(reader)
         os.close(writer)
+
+
+def read_only_ranges() -> list[range]:
+    """The addresses of this process at which a write would kill it. PyTorch does not know of them."""
+    lines = (line.split(maxsplit=2) for line in Path("/proc/self/maps").read_bytes().splitlines())
+    return [range(*(int(one, 16) for one in span.split(b"-"))) for span, rights, _ in lines if rights[:2] == b"r-"]
 
 
 def _pieces(address: int, shape: Sequence[int], strides: Sequence[int], item_size: int, count: int) -> np.ndarray:
