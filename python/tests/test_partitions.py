@@ -55,7 +55,7 @@ def one_ahead(batches):
 
 def work(endpoint, name, staleness, rank, fates):
     """A fate is None, or the batch and the moment at which the rank gets SIGKILL."""
-    job = es.connect(endpoint).job(name, len(fates), staleness, lease=2.0)
+    job = es.connect(endpoint).job(name, len(fates), staleness, on_dead_worker="continue", lease=2.0)
     data = es.Partitions(RANGES, BATCH, read=iter, shuffle_seed=1)
     with job.worker(rank, steps_in_flight=2) as worker:
         worker.barrier()

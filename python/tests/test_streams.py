@@ -452,7 +452,7 @@ def work(endpoints, address, workers, rank, fate):
     """A fate is None, or the batch and the delay after its push at which the worker gets SIGKILL."""
     watch.SYNC_SECONDS = SYNC_SECONDS
     stream = es.Stream(es.Kafka(address, "clicks", int, QUICK), 8, 0.01)
-    with es.connect(endpoints).job("clicks", workers, lease=1.0).worker(rank) as worker:
+    with es.connect(endpoints).job("clicks", workers, on_dead_worker="continue", lease=1.0).worker(rank) as worker:
         for at, batch in enumerate(stream.batches(worker)):
             push(worker, batch)
             if fate and fate[0] == at:
