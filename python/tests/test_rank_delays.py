@@ -156,5 +156,17 @@ def test_the_tools_name_a_slow_rank_until_it_recovers(start):
     start(the_second_is_slow_for_a_while)
 
 
+def the_second_hangs(cluster, home):
+    with est.Run(cluster, "run", new_model(), RULE, local=sgd, directory=home, step_timeout=40) as run:
+        loop(run, 99, lambda here: time.sleep(120 * (run.rank == 1 and run.step == 9 and here == "before backward")))
+
+
+def test_step_timeout_names_the_hung_rank(team, tmp_path):
+    environments = [{"GLOO_SOCKET_IFNAME": "lo", "RANK": rank, "WORLD_SIZE": "2"} for rank in "01"]
+    command = [__file__, the_second_hangs.__name__, ",".join(team.endpoints), team.namespace, tmp_path]
+    first, _ = forks.run_together(command, environments, 180)
+    assert f"step_timeout=40 s, and the job waits for rank 1 on host {socket.gethostname()}:" in first.stderr
+
+
 if __name__ == "__main__":
     main(*sys.argv[1:])

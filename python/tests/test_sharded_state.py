@@ -9,11 +9,14 @@ import torch
 import torch.distributed as dist
 from test_preemption import exit_codes, start, team  # noqa: F401
 from torch import nn
+from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 
 import evershard as es
 import evershard.torch as est
+from evershard._local_state import table
 from evershard._local_state.copies import Copies
 from evershard._local_state.division import SHARD_BYTES_MIN, Division
+from evershard.job import step_of
 
 # ruff: noqa: F811
 
@@ -109,6 +112,44 @@ def test_a_host_keeps_its_partial_copy_while_the_cluster_lacks_the_state(start, 
     assert exit_codes(start(fails_alone, 3)) == [0] * 3
     shutil.rmtree(tmp_path / "A")
     assert exit_codes(start(train, 3, "DBC", 2)) == [0] * 3
+
+
+def rolls_back(job, rank, home, overlap):
+    """The step that fails has changed the shard. With overlap, the last commit comes from the cluster."""
+    table._ROWS_PER_CALL = 16
+    model = nn.Sequential(nn.Embedding(4, 1))
+    model.shard = nn.Parameter(DTensor.from_local(torch.zeros(FLOATS), init_device_mesh("cpu", (5,)), [Shard(0)]))
+    options = {"local": torch.optim.SGD, "directory": home / "AAABB"[rank], "overlap": overlap, "mirror": False}
+    with pytest.raises(InterruptedError), est.Run(job.cluster, "run", model, es.SGD(lr=0.1), **options) as run:
+        for ids in run.batches([torch.arange(2)] * 3):
+            run.model(ids).sum().backward()
+            model.shard.detach().to_local().add_(rank + 1)
+            if run.step == 2:
+                step_of(run.optimizer.worker).drain()
+                if not rank:
+                    # After this upload, no other rank of its host reads the state for one.
+                    joined = est.load(job.cluster, "run", plain()).shard
+                    assert torch.equal(joined, torch.arange(2.0, 12, 2).repeat_interleave(FLOATS))
+                dist.barrier()
+                tracemalloc.start()
+                raise InterruptedError
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+    assert (model.shard.to_local() == 2 * (rank + 1)).all()
+    assert not rank or tracemalloc.get_traced_memory()[1] < 4e6
+    dist.barrier()
+    os._exit(0)
+
+
+def plain():
+    model = nn.Sequential(nn.Embedding(4, 1))
+    model.shard = nn.Parameter(torch.zeros(5 * FLOATS))
+    return model
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_rank_that_fails_returns_to_its_commit_without_reading_all_shards_into_memory(start, overlap):
+    assert exit_codes(start(rolls_back, 5, overlap)) == [0] * 5
 
 
 @pytest.mark.parametrize(("common", "version"), [(0, SHARD_BYTES_MIN - 1), (1 << 30, 1 << 20)])

@@ -149,6 +149,18 @@ class Copies:
         found = (self._verified(path, clock) for path in self._find(run, clock, is_partial))
         return next((data for data in found if data is not None), None)
 
+    def map(self, run: str, clock: int) -> np.ndarray | None:
+        """As `read`, but it may be partial, and takes no memory. It changes when its slot is reused."""
+        for path in (*self._find(run, clock), *self._find(run, clock, is_partial=True)):
+            with contextlib.suppress(FileNotFoundError):
+                mapped = self._maps[path] if path in self._maps else np.memmap(path, np.uint8, "r")
+                header = mapped[: _HEADER.size].tobytes()
+                _, at, size = _HEADER.unpack(header)
+                body = body_of(mapped)[:size]
+                if at == clock and body_of(mapped)[size:][:SEAL_BYTES].tobytes() == seal_of(header, _sums(body)):
+                    return body
+        return None
+
     def view(self, run: str, clock: int) -> np.ndarray | None:
         """The memory of a copy that this process has written or adopted. It changes when its slot is reused."""
         for path, mapped in self._maps.copy().items():

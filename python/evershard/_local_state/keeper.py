@@ -122,8 +122,7 @@ class Keeper:
         self._signal_store.close()
 
     def read_copy(self, run: str, clock: int) -> bytes | None:
-        """It may be partial."""
-        return self._copies.read(run, clock) or self._copies.read(run, clock, is_partial=True)
+        return self._copies.read(run, clock)
 
     def save_before_death(self) -> None:
         self._copies.sealer.halt()

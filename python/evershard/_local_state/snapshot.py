@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import collections
+import itertools
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -99,6 +100,23 @@ def unpack(data: bytes) -> Any:
 def framed(value: Any) -> bytes:
     text = dumps(value).encode()
     return len(text).to_bytes(8, "little") + text
+
+
+def part_for(rank: int, pieces: Iterator[bytes]) -> bytes:
+    """Keeps only what one rank needs of a state that arrives in pieces, of which the first has the header."""
+    first = next(pieces)
+    header, rest = _unframed(memoryview(first))
+    common_size, *sizes = header["sizes"]
+    version = header["ranks"][rank % len(header["ranks"])]
+    common_end = len(first) - len(rest) + common_size
+    start = common_end + sum(sizes[:version])
+    kept = [partial_prefix([version], len(sizes))]
+    offset = 0
+    for piece in itertools.chain([first], pieces):
+        spans = ((0, common_end), (start, start + sizes[version]))
+        kept += [piece[max(begin - offset, 0) : max(end - offset, 0)] for begin, end in spans]
+        offset += len(piece)
+    return b"".join(kept)
 
 
 def partial_prefix(versions: Sequence[int], count: int) -> bytes:

@@ -10,12 +10,12 @@ import enum
 import hashlib
 import json
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from evershard.errors import UnknownTable
+from evershard.errors import LocalStateLost, UnknownTable
 
 if TYPE_CHECKING:
     from evershard.cluster import Cluster
@@ -93,6 +93,17 @@ class StateTable:
         """None if its rows are missing or changed."""
         data = self._pull(_ids(rank, stored))[: stored.size]
         return data if _digest(data, f"{stored.run}/{stored.clock}") == stored.digest else None
+
+    def pieces(self, rank: int, stored: Stored) -> Iterator[bytes]:
+        """As `get`. If the rows are missing or changed, it raises `LocalStateLost` after the last piece."""
+        ids = _ids(rank, stored)
+        digest = _hasher(f"{stored.run}/{stored.clock}")
+        for row in range(0, len(ids), _ROWS_PER_CALL):
+            piece = self._pull(ids[row : row + _ROWS_PER_CALL])[: stored.size - row * _ROW_BYTES]
+            digest.update(piece)
+            yield piece
+        if digest.hexdigest() != stored.digest:
+            raise LocalStateLost(f"table {self.name!r} lacks rows of the local state of clock {stored.clock}")
 
     def remove(self, rank: int, *stored: Stored) -> None:
         self.create().remove(np.concatenate([_ids(rank, one) for one in stored]))
@@ -222,4 +233,10 @@ def _note_ids(note: Note) -> np.ndarray:
 
 
 def _digest(data: bytes | memoryview, label: str = "") -> str:
-    return hashlib.blake2b(data, digest_size=16, key=label.encode()).hexdigest()
+    digest = _hasher(label)
+    digest.update(data)
+    return digest.hexdigest()
+
+
+def _hasher(label: str) -> hashlib.blake2b:
+    return hashlib.blake2b(digest_size=16, key=label.encode())

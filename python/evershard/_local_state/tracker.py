@@ -39,7 +39,7 @@ class Tracker(Hook):
         return self._clock
 
     def last_copy(self) -> bytes | None:
-        """The state of `clock`, while this host has it. On a host other than the first, it may be partial."""
+        """The state of `clock`, while this host has all of it."""
         self._finish_copy()
         return self.keeper.read_copy(self._run if self._copy_count else self._before, self._clock)
 
@@ -50,7 +50,10 @@ class Tracker(Hook):
 
         The first rank gets sharded tensors joined, and another rank gets its own shards.
         """
-        if (data := self.last_copy()) is None:
+        self._finish_copy()
+        # All ranks of a host may do this at once. A copy of release 0.4.0 cannot be mapped.
+        mapped = self._copier.copies.map(self._run if self._copy_count else self._before, self._clock)
+        if (data := self.last_copy() if mapped is None else mapped.data) is None:
             return None
         with Fetcher(cluster, job, self._objects.parameters, shares) as fetch:
             found = Snapshot(data)

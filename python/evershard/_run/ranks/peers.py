@@ -40,6 +40,8 @@ class Peers:
         self._polls_since_restore = 0
         #: Which ranks have lost their lease, as a clause.
         self.lost = ""
+        #: The ranks that hold up the others according to the servers, each with its host.
+        self.awaited: list[str] = []
         #: Whether a rank has left by an exception, which may be how the script ends.
         self.has_one_left = False
         self.answers = 0
@@ -94,6 +96,8 @@ class Peers:
         # An answer must not be compared with epochs that are newer than it.
         epochs = self._epochs
         workers, lost = workers_of(self._cluster, self._job.name), []
+        awaited = {rank for one in workers for rank in one["waits_for"]}
+        self.awaited = [f"rank {rank} on host {host}" for rank, host in enumerate(self._hosts) if rank in awaited]
         if workers and self._lost_clock not in (None, workers[0]["clock"]):
             self._polls_since_restore += 1
             is_late = self._polls_since_restore * POLL_SECONDS > self._job.silence_seconds

@@ -97,7 +97,9 @@ class Watchdog:
             is_still, beats = beats == self._beats, self._beats
             stuck = stuck + gap if is_still and is_timed() else 0.0
             if self._step_timeout is not None and stuck > self._step_timeout:
-                self._end_process(f"it has finished no batch within step_timeout={self._step_timeout:g} s")
+                # All ranks reach the limit together, so each names the cause.
+                cause = f", and the job waits for {' and '.join(peers.awaited)}" if peers and peers.awaited else ""
+                self._end_process(f"it has finished no batch within step_timeout={self._step_timeout:g} s{cause}")
             if peers is None:
                 continue
             reason, is_waiting = peers.lost, needs_peers()

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
-from evershard._local_state.codec import decode
+from evershard._local_state.codec import decode, layouts_of
 from evershard._local_state.frozen.fetching import Fetcher
-from evershard._local_state.snapshot import Snapshot
+from evershard._local_state.snapshot import Snapshot, part_for
 from evershard._local_state.store import Record, unstored
 from evershard._local_state.table import Note, StateTable, Stored
 from evershard._run.stored.journal import Journal
@@ -104,7 +104,7 @@ def _layers(
         return None
     if journal.is_loading or loaded is not None:
         return None if journal.is_loading else loaded
-    data = StateTable(cluster, name).get(0, stored)
+    data = _download(StateTable(cluster, name), stored, rank)
     if data is None:
         return None
     snapshot = Snapshot(data)
@@ -114,6 +114,17 @@ def _layers(
         raise InvalidArgument(f"job {name!r} was not trained by Run: load its state with resume()")
     try:
         with Fetcher(cluster, name, own) as fetch:
-            return dict(snapshot.whole(MODEL, rank, fetch))
+            return dict(snapshot.part(MODEL, rank, layouts_of(own), fetch) if rank else snapshot.whole(MODEL, 0, fetch))
     except LocalStateLost:
+        return None
+
+
+def _download(table: StateTable, stored: Stored, rank: int) -> bytes | None:
+    """Only the first rank joins the shards of all, so another one keeps only its own."""
+    if not rank:
+        return table.get(0, stored)
+    try:
+        return part_for(rank, table.pieces(0, stored))
+    except (LocalStateLost, ValueError):
+        # Missing rows read as zeros, which are no header.
         return None
