@@ -1,4 +1,4 @@
-"""The definitions that one client has given to tables and tensors, and the warnings that follow from them.
+"""The definitions that one client has given to tables and tensors, and the checks that follow from them.
 
 The native module does not report definitions, so a table that was only opened by name has no entry here.
 
@@ -12,16 +12,18 @@ restored without `SCHEDULED`, as by a rewind, if only the options of its rule di
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import re
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from evershard.definitions import Admission, Eviction
-from evershard.errors import InvalidArgument, ModelWarning, OptimizerWarning, UnknownTable
+from evershard.definitions import Admission, Eviction, UnsetSeed
+from evershard.errors import Conflict, InvalidArgument, UnknownTable
 from evershard.hashing import hash_ids
 
 SCHEDULED = "evershard.scheduled"
+T = TypeVar("T")
 
 
 class CorrectedRate(float):
@@ -74,16 +76,6 @@ class Catalog:
 
     def add(self, name: str, definition: Definition) -> None:
         """Records a definition that the servers accepted."""
-        if name not in self.definitions and hasattr(definition.initializer, "seed"):
-            for other, known in list(self.definitions.items()):
-                if known.initializer == definition.initializer and known.layout[0] == definition.layout[0]:
-                    self.warn_once(
-                        f"tables {other!r} and {name!r} start with identical random rows: "
-                        "give each initializer its own seed=",
-                        ModelWarning,
-                        key=repr(known.initializer),
-                    )
-                    break
         self.definitions[name] = definition
 
     def set_optimizer(self, name: str, optimizer: Any) -> None:
@@ -155,7 +147,7 @@ class Catalog:
         return self._checkpoint_marks[-1]() if self._checkpoint_marks else {}
 
     def check_push_outside_job(self, table: Any, rate: float | None) -> None:
-        """Warns or raises if a push without a worker will not use the expected rate."""
+        """Raises if a push without a worker will not use the expected rate."""
         name, cluster = table.name, table.cluster
         if table._in(cluster, cluster._unsettled()).needs_steps and not isinstance(rate, CorrectedRate):
             raise InvalidArgument(
@@ -165,16 +157,14 @@ class Catalog:
         if rate is not None:
             return
         if getattr(self.get(name).optimizer, "schedule", None) is not None:
-            self.warn_once(
+            raise InvalidArgument(
                 f"the schedule of table {name!r} never advances outside a job: push through a worker of "
-                "cluster.job(), or use a PyTorch scheduler with evershard.torch.Optimizer",
-                OptimizerWarning,
+                "cluster.job(), pass lr=, or use a PyTorch scheduler with evershard.torch.Optimizer"
             )
         if name in self.scheduled:
-            self.warn_once(
-                f"table {name!r} has the learning rate that a scheduler set last: "
-                "use evershard.torch.Optimizer, or reset the rate with set_optimizer()",
-                OptimizerWarning,
+            raise InvalidArgument(
+                f"table {name!r} has the learning rate that a scheduler set last: pass lr=, use "
+                "evershard.torch.Optimizer, or reset the rate with set_optimizer()"
             )
 
     def warn_once(self, message: str, category: type[Warning], key: str = "") -> None:
@@ -182,6 +172,22 @@ class Catalog:
         if (key or message) not in self._warned:
             self._warned.add(key or message)
             warnings.warn(message, category, stacklevel=4)
+
+
+def with_own_seed(name: str, initializer: Any, create: Callable[[Any], T]) -> T:
+    """Calls `create` with the seed that an initializer without one gets from the table's name.
+
+    A table of release 0.9.0 or older, or one from another language's client, has the seed 0 instead.
+    """
+    if not isinstance(getattr(initializer, "seed", None), UnsetSeed):
+        return create(initializer)
+    try:
+        return create(dataclasses.replace(initializer, seed=int(hash_ids(name)) % (1 << 32)))
+    except Conflict as conflict:
+        try:
+            return create(dataclasses.replace(initializer, seed=0))
+        except Conflict as other:
+            raise (other if "initializer is " in str(conflict) else conflict) from None
 
 
 def names_other_rules(conflict: Exception) -> bool:

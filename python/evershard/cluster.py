@@ -27,7 +27,7 @@ from evershard._sandbox import sandbox
 from evershard.arrays import CountedIds, as_ids
 from evershard._step import restores
 from evershard._step.queue import Backlog
-from evershard.catalog import Catalog, Definition, Retunable, names_other_rules, rule_in
+from evershard.catalog import Catalog, Definition, Retunable, names_other_rules, rule_in, with_own_seed
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
 from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
 from evershard.job import Job
@@ -129,7 +129,8 @@ class Cluster:
             name: unique among tables and tensors.
             dim: values per row.
             optimizer: the update rule for :meth:`Table.push`. Without one, the table takes only ``assign`` and ``add``.
-            initializer: the values of rows that were never written; zeros by default.
+            initializer: the values of rows that were never written; zeros by default. Without a ``seed``, a random
+                one gets a seed from `name`, so that two tables start with different rows.
             non_finite: the policy for NaN and infinity in a push. ``"reject"`` raises ``NonFiniteGradient``,
                 ``"skip_row"`` leaves those rows out, and ``"clip"`` replaces them with 0 and the largest finite values.
                 ``evershardctl table show`` says who pushed them.
@@ -140,6 +141,12 @@ class Cluster:
         Raises:
             Conflict: the name exists with another definition, also after ``set_optimizer`` or ``set_rules``.
         """
+        options = (non_finite, admission, eviction, dtype)
+        return with_own_seed(name, initializer, lambda seeded: self._create_table(name, dim, optimizer, seeded, *options))
+
+    def _create_table(
+        self, name: str, dim: int, optimizer: Any, initializer: Any, non_finite: str, admission: Any, eviction: Any, dtype: Any
+    ) -> Table:
         native = self._connection()
         may_retune, optimizer = isinstance(optimizer, Retunable), rule_in(optimizer)
         kinds = (_definition(optimizer), _definition(initializer))
@@ -182,12 +189,12 @@ class Cluster:
                 PyTorch. The servers keep ``float32``.
             optimizer: the update rule for :meth:`Tensor.push`. It cannot be row-wise or have ``clip_norm``. Without
                 one, the tensor takes only ``assign`` and ``add``.
-            initializer: its initial values; zeros by default.
+            initializer: its initial values; zeros by default. It is seeded as for :meth:`create_table`.
 
         Raises:
             Conflict: the name exists with another definition.
         """
-        return self._create_tensors([(name, shape, dtype, optimizer, initializer)])[0]
+        return with_own_seed(name, initializer, lambda seeded: self._create_tensors([(name, shape, dtype, optimizer, seeded)])[0])
 
     def _create_tensors(self, tensors: Sequence[tuple]) -> List[Tensor]:
         """Several at the same time: the arguments of `create_tensor` each."""

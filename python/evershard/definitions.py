@@ -201,6 +201,10 @@ class FTRL:
     schedule: Optional[Schedule] = None
 
 
+class UnsetSeed(int):
+    """The default seed of an initializer. It reads as 0, and each table replaces it by a hash of its name."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Zeros:
     """Rows never pushed read as zeros."""
@@ -212,7 +216,7 @@ class Uniform:
 
     low: float = -0.05
     high: float = 0.05
-    seed: int = 0
+    seed: int = UnsetSeed()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -221,7 +225,7 @@ class Normal:
 
     mean: float = 0.0
     std: float = 0.01
-    seed: int = 0
+    seed: int = UnsetSeed()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -239,7 +243,7 @@ class TruncatedNormal:
     std: float = 0.01
     low: float = -2.0
     high: float = 2.0
-    seed: int = 0
+    seed: int = UnsetSeed()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -254,7 +258,7 @@ class Glorot:
     fan_out: int = 0
     gain: float = 1.0
     normal: bool = False
-    seed: int = 0
+    seed: int = UnsetSeed()
 
 
 @dataclasses.dataclass(frozen=True)

@@ -229,19 +229,26 @@ class EvershardWarning(UserWarning):
 
 
 class LoopWarning(EvershardWarning):
-    """A training loop makes its calls in an order, or on objects, that give other weights than it seems to expect."""
+    """A training loop does what it says, which may not be what it means.
+
+    For example, it takes no step, or logs a lookup from between ``step()`` and the commit.
+    """
 
 
 class StateWarning(EvershardWarning):
-    """State is not saved or not restored in full, so a restart or a loaded checkpoint does not continue exactly."""
+    """State is kept elsewhere than the script may expect, or an old checkpoint could not be deleted.
+
+    For example, a buffer stays local, an exported model names a checkpoint in place of its rows, or a run has followed
+    its ``if_lost=``.
+    """
 
 
 class ModelWarning(EvershardWarning):
-    """A weight on the cluster starts or behaves differently from a local one."""
+    """An embedding stays local, or a library lacks a function that the package wraps."""
 
 
 class OptimizerWarning(EvershardWarning):
-    """An option, rate or schedule does not apply to a table as it would in PyTorch."""
+    """The tables follow their rule, which differs from PyTorch's optimizer. For example, Adam updates only used rows."""
 
 
 class DataWarning(EvershardWarning):

@@ -63,9 +63,9 @@ def test_a_large_push_whose_sum_overflows_changes_nothing(sgd):
     assert not sgd.push_pull(ids, 0 * grads, updated=True).any()
 
 
-def test_a_direct_push_warns_that_a_schedule_does_not_advance(cluster, name):
+def test_a_direct_push_refuses_a_schedule_that_does_not_advance(cluster, name):
     table = cluster.create_table(name, dim=1, optimizer=es.SGD(lr=1.0, schedule=es.WarmUp(10)))
-    with pytest.warns(UserWarning, match="never advances"):
+    with pytest.raises(es.InvalidArgument, match="never advances"):
         table.push([1], [[1.0]])
 
 

@@ -232,7 +232,7 @@ def test_an_import_of_outer_code_by_the_core_is_found(core, outer):
         "from evershard._torch.pull import ahead\nahead._fetch",
         "optimizer._own_groups",
         "getattr(handle, '_grad_view')",
-        "self._has_own_copy()",
+        "self._require_one_model()",
         "cluster._native",
     ],
 )

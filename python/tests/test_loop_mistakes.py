@@ -79,22 +79,11 @@ def warnings_of(small, name, directory, how):
 
 
 @pytest.mark.parametrize(
-    "how, category, text",
-    [
-        ("no tick under SSP", es.LoopWarning, "without a tick"),
-        ("all are scheduled by the inner optimizer", es.LoopWarning, "scheduler of the local optimizer"),
-        ("early read", es.LoopWarning, "weights were read after step"),
-    ],
-)
-def test_a_mistake_warns(small, name, tmp_path, how, category, text):
-    first = warnings_of(small, name, tmp_path, how)[0]
-    assert first.category is category and text in str(first.message)
-
-
-@pytest.mark.parametrize(
     "how, text, clock",
     [
         ("tick while accumulating", "gradients of an earlier step", 1),
+        ("no tick under SSP", "without a tick", 0),
+        ("early read", r"after worker\.tick", 0),
         ("no worker", "would push outside job", 0),
         ("no model", "lose the model's local parameters", 1),
         ("no optimizer", "lose the state of the local optimizer", 1),
@@ -135,6 +124,7 @@ def test_a_table_that_is_first_trained_after_a_restart_may_be_empty(small, name,
         "bundle",
         "advanced scheduler",
         "only the layers are scheduled",
+        "all are scheduled by the inner optimizer",
         "discarded gradients",
     ],
 )

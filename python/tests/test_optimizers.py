@@ -159,9 +159,10 @@ def test_a_schedule_follows_the_clock_of_the_worker(cluster, name, case):
 def test_set_optimizer_brings_and_takes_a_schedule(cluster, name):
     table = cluster.create_table(name, dim=1, optimizer=es.SGD(lr=1.0))
     table.set_optimizer(es.SGD(lr=1.0, schedule=es.WarmUp(4)))
-    table.push([1], [[1.0]])
+    with pytest.raises(es.InvalidArgument, match="never advances outside a job"):
+        table.push([1], [[1.0]])
     table.push([2], [[1.0]], lr=3.0)
-    assert -table.pull([1, 2])[:, 0] == pytest.approx([0.25, 3.0])
+    assert -table.pull([1, 2])[:, 0] == pytest.approx([0, 3.0])
     table.set_optimizer(es.SGD(lr=1.0))
     table.push([3], [[1.0]])
     assert -table.pull([3])[0, 0] == 1.0

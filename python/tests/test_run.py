@@ -425,7 +425,7 @@ def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "mistake, error, match",
     [
-        (lambda run: run.materialize(), es.LoopWarning, "lack this step"),
+        (lambda run: run.materialize(), RuntimeError, "lack this step"),
         (lambda run: run.model(IDS), es.LoopWarning, "lack this step"),
         (lambda run: run.keep(nn.Linear(1, 1)), RuntimeError, "before its first loop"),
         (lambda run: ExponentialLR(run.optimizer, 0.5), RuntimeError, "a scheduler was created after"),
@@ -447,8 +447,6 @@ def test_a_restart_that_differs_is_reported(team, tmp_path):
     train(team, tmp_path, "run", over(lambda: [IDS] * 3), 2)
     with pytest.raises(ValueError, match="other schedulers or kept objects"):
         train(team, tmp_path, "run", with_average)
-    with pytest.warns(es.LoopWarning, match="without a loop"):
-        train(team, tmp_path, "run", lambda run, point: None)
     with pytest.warns(es.DataWarning, match="now ends after 1"):
         train(team, tmp_path, "run", over(lambda: [IDS]))
 

@@ -274,15 +274,16 @@ def test_an_independent_worker_loads_no_rows_without_their_layers(team, workers)
     assert torch.equal(stored(team), trained)
 
 
-def test_a_load_of_rows_that_independent_workers_train_warns(team):
+def test_a_load_spares_rows_that_independent_workers_train(team):
     rows, options = new_model(1)[0].state_dict(), {**APART, "staleness": None, "workers": 2}
     with es.connect(team.endpoints, namespace=team.namespace) as own, open_run(own, rank=1, **options) as late:
         with open_run(team, rank=0, **options) as run:
             run.model[0].load_state_dict(rows), loop(run)
-            with pytest.warns(es.StateWarning, match="a restart may repeat it.*start_from="):
+            trained = run.materialize()[0].weight
+            with pytest.raises(RuntimeError, match=r"start_from=.*table\.assign"):
                 run.model[0].load_state_dict(rows)
-        with pytest.warns(es.StateWarning, match="have begun to train"):
-            late.model[0].load_state_dict(rows)
+        late.model[0].load_state_dict(rows)
+        assert torch.equal(late.materialize()[0].weight, trained)
 
 
 def test_a_crash_undoes_the_load_of_the_only_independent_worker(team):
@@ -309,20 +310,6 @@ def test_batch_norm_counts_beyond_the_integers_of_float32(team, mode):
         if name == "copy":
             ctl.run(team, "run", "remove", name, "--yes")
     assert not [one for one in team.tables() if "copy" in one]
-
-
-def test_states_that_would_mix_steps_warn(team):
-    with open_run(team, convert={"max_pull_bytes": 8}) as run:
-        loop(run)
-        with pytest.warns(es.StateWarning, match=r"tables are large: in a Run, use cluster.checkpoint\(\)"):
-            run.model.state_dict()
-    with open_run(team) as run:
-        with pytest.warns(es.LoopWarning, match="called before the first loop"):
-            run.model(IDS)
-        early = copy.deepcopy(run.model.state_dict())
-        loop(run)
-        with pytest.warns(es.StateWarning, match="trained rows and untrained layers"):
-            run.model.load_state_dict(early)
 
 
 @pytest.mark.parametrize("source", [{}, APART])

@@ -103,13 +103,13 @@ def test_what_cannot_be_read_raises(team, tmp_path, monkeypatch):
         stored(team)
 
 
-def test_other_readers_warn_and_leave_the_trainer_alone(team):
+def test_other_readers_raise_and_leave_the_trainer_alone(team):
     with open_run(team) as run:
         loop(run)
         with es.connect(team.endpoints, namespace=team.namespace) as other, torch.no_grad():
-            with pytest.warns(es.LoopWarning, match="without a loop"), open_run(other):
-                pass
-            with pytest.warns(es.StateWarning, match=r"evershard\.torch\.load"):
+            with pytest.raises(RuntimeError, match="without a loop"), open_run(other) as opened:
+                opened.model(IDS)
+            with pytest.raises(RuntimeError, match=r"evershard\.torch\.load"):
                 est.convert(new_model(), other, name="run")(IDS)
         with es.connect(team.endpoints, namespace=team.namespace) as other, torch.no_grad():
             model = est.convert(new_model(), other, name="run")

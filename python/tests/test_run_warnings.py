@@ -214,11 +214,9 @@ def test_the_optimizer_can_be_rebuilt(team, tmp_path):
 
     script = rebuilding(lambda run: run.rebuild_optimizer(lr=0.05))
     assert_resumes(team, tmp_path, script, plain(in_pytorch), local=local)
-    with est.Run(team, "other", new_model(), es.Adagrad(lr=0.1), local=sgd, directory=tmp_path) as run:
-        with pytest.warns(es.OptimizerWarning, match="keep_table_state=True"):
-            run.rebuild_optimizer()
-        with pytest.raises(TypeError, match="no parameter group has the options"):
-            run.rebuild_optimizer(rate=0.1)
+    run = est.Run(team, "other", new_model(), es.Adagrad(lr=0.1), local=sgd, directory=tmp_path)
+    with run, pytest.raises(TypeError, match="no parameter group has the options"):
+        run.rebuild_optimizer(rate=0.1)
 
 
 @pytest.mark.parametrize("kind, keeps", [(torch.optim.Adam, False), (torch.optim.Adam, True), (torch.optim.SGD, False)])
@@ -249,12 +247,12 @@ def optimizer_of(team, *groups, **keys):
 
 @pytest.mark.parametrize(
     "groups, index, key",
-    [([(0, 1, 2)], 0, "lr"), ([(0, 1, 2)], -1, "weight_decay"), ([(0, 1), (2,)], 1, "lr"), ([(2,)], 0, "lr")],
+    [([(0,), (1, 2)], 0, "lr"), ([(0,), (1, 2)], -1, "weight_decay"), ([(0, 1), (2,)], 1, "lr"), ([(2,)], 0, "lr")],
 )
 def test_an_option_that_is_set_by_position_and_misses_is_reported(team, groups, index, key):
     optimizer = optimizer_of(team, *groups)
     optimizer.param_groups[index][key] = 0.01
-    with pytest.raises(es.OptimizerWarning, match="the tables' groups come first"):
+    with pytest.raises(RuntimeError, match="the tables' groups come first"):
         optimizer.step()
 
 
@@ -287,7 +285,7 @@ def test_a_tables_group_has_the_scripts_keys(team):
     (tables,) = optimizer_of(team, (0,), (1, 2), scale=[3, 4]).table_groups
     with pytest.raises(KeyError, match="the script's groups differ"):
         tables["scale"]
-    with pytest.raises(es.OptimizerWarning, match="the script's groups differ"):
+    with pytest.raises(KeyError, match="the script's groups differ"):
         tables.get("scale", 1)
 
 

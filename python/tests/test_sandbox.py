@@ -66,6 +66,15 @@ def guarded(tmp_path_factory, tmp_path):
     return run
 
 
+def test_a_file_of_safetensors_is_restored(guarded, tmp_path):
+    pytest.importorskip("safetensors")
+    (tmp_path / "model.safetensors").write_text("trained")
+    done = guarded("from safetensors.numpy import save_file; save_file({}, 'model.safetensors')")
+    assert not done.returncode and (tmp_path / "model.safetensors").read_bytes() != b"trained", done.stderr
+    done.restore()
+    assert (tmp_path / "model.safetensors").read_bytes() == b"trained"
+
+
 def state(path):
     if path.is_symlink():
         return os.readlink(path)

@@ -1,4 +1,4 @@
-"""state_dict(): no weights, and which tables they are in."""
+"""state_dict() of modules that open their tables: their rows, and which tables they are in."""
 
 import io
 
@@ -18,15 +18,13 @@ def test_a_state_names_the_tables_and_loads_where_they_are_the_same(cluster, nam
     users, tags = make(cluster, f"{name}-users"), make(cluster, f"{name}-tags", 5)
     model = lambda: nn.ModuleDict(  # noqa: E731
         {
-            "group": nn.ModuleDict({"user": Embedding(table=users), "tags": EmbeddingBag(table=tags)}),
+            "group": nn.ModuleDict({"user": Embedding(9, table=users), "tags": EmbeddingBag(9, table=tags)}),
             "head": nn.Linear(8, 1),
         }
     )
     saved = model()
     state = saved.state_dict()
-    assert state["group.user._extra_state"] == {"table": users.name, "number": users.number, "dim": 3}
-    assert state["group.tags._extra_state"] == {"table": tags.name, "number": tags.number, "dim": 5}
-    assert {key for key, value in state.items() if isinstance(value, torch.Tensor)} == {"head.weight", "head.bias"}
+    assert state["group.user.weight"].shape == (9, 3) and state["group.tags.weight"].shape == (9, 5)
     file = io.BytesIO()
     torch.save(state, file)
     file.seek(0)
@@ -37,6 +35,7 @@ def test_a_state_names_the_tables_and_loads_where_they_are_the_same(cluster, nam
 
 def test_a_state_of_another_table_is_refused(cluster, name):
     state = Embedding(table=make(cluster, name)).state_dict()
+    del state["weight"]
     with pytest.raises(ValueError, match=f"of table '{name}', but the module has table '{name}-other'"):
         Embedding(table=make(cluster, f"{name}-other")).load_state_dict(state)
     cluster.drop_table(name)

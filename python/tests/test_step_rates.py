@@ -105,8 +105,11 @@ def test_other_programs_see_the_scheduled_rate(team, name, tmp_path, monkeypatch
                 if way == "use":
                     own.routing()
                 if way == "push":
-                    with pytest.warns(es.OptimizerWarning, match="scheduler set last"):
+                    with pytest.raises(es.InvalidArgument, match="scheduler set last"):
                         own.table(table).push([1], [[-1.0]])
+                    own.routing()
+                    with es.connect(own.endpoints, namespace=own.namespace) as other:
+                        other.table(table).push([1], [[-1.0]])
                     assert own.table(table).pull([1]).item() == 0.125
                 if way == "exit":
                     raise SystemExit

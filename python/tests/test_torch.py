@@ -337,7 +337,7 @@ def test_dense_parameters_of_two_workers_train_as_one_process(cluster, name):
 
 
 def test_a_table_that_took_no_part_in_the_loss_gets_no_push(cluster, name):
-    tables = [cluster.create_table(f"{name}-{i}", dim=2, optimizer=es.SGD(lr=1.0)) for i in range(2)]
+    tables = [cluster.create_table(f"{name}-{i}", 2, es.SGD(lr=1.0), es.Zeros()) for i in range(2)]
     group = Tables({"a": Embedding(table=tables[0]), "b": Embedding(table=tables[1])})
     learn(group, group({"a": torch.tensor([1]), "b": torch.tensor([1])})["a"].sum())
     assert tables[0].pull([1], return_exists=True)[1].all()
@@ -345,7 +345,7 @@ def test_a_table_that_took_no_part_in_the_loss_gets_no_push(cluster, name):
 
 
 def test_a_failed_push_is_raised_by_step(cluster, name):
-    table = cluster.create_table(name, dim=2, optimizer=es.SGD(lr=1.0))
+    table = cluster.create_table(name, 2, es.SGD(lr=1.0), es.Zeros())
     module = Embedding(table=table)
     with pytest.raises(es.NonFiniteGradient):
         learn(module, module(torch.tensor([1])).sum() * float("nan"))

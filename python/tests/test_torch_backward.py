@@ -1,6 +1,5 @@
 """A backward pass only collects gradients, and needs an Optimizer. Also the modules' inputs and warnings."""
 
-import warnings
 from functools import partial
 
 import pytest
@@ -141,17 +140,11 @@ def test_what_pytorch_refuses_is_refused(sgd, misuse):
 
 
 @pytest.mark.parametrize(
-    ("optimizer", "initializer", "tables", "remedy"),
-    [
-        (es.SGD(), None, "aab", "initializer="),
-        (es.SGD(), es.Normal(seed=77), "abc", "seed="),
-        (es.SGD(schedule=es.WarmUp(5)), es.Zeros(), "aa", "cluster.job()"),
-    ],
+    "optimizer, initializer, remedy",
+    [(es.SGD(), None, "initializer="), (es.SGD(schedule=es.WarmUp(5)), es.Zeros(), "cluster.job")],
 )
-def test_traps_warn_once(small, name, optimizer, initializer, tables, remedy):
-    with es.connect(small.endpoints) as client, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        for table in tables:
-            module = est.Embedding(table=client.create_table(name + table, DIM, optimizer, initializer))
-            learn(module, module(IDS).sum())
-    assert [remedy in str(w.message) for w in caught if issubclass(w.category, UserWarning)] == [True]
+def test_a_table_that_would_not_learn_is_refused(small, name, optimizer, initializer, remedy):
+    module = est.Embedding(table=small.create_table(name, DIM, optimizer, initializer))
+    with pytest.raises(ValueError, match=remedy):
+        learn(module, module(IDS).sum())
+    assert not module.table.size()

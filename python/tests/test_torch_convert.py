@@ -17,8 +17,6 @@ from evershard import initialize_once
 from evershard._torch.compat import private
 from evershard._torch.tables import upload
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*is shared with another model")
-
 
 @pytest.mark.parametrize(
     ("kind", "options"),
@@ -53,8 +51,9 @@ def test_frozen_weights_stay(small, name):
     train(ours, plain, lambda model, step: model(batch(step)))
     pretrained = partial(est.Embedding.from_pretrained, table=name, cluster=small)
     assert not pretrained(torch.ones(2, 2))([1]).requires_grad
-    with pytest.warns(UserWarning, match="keeps its existing rows"):
-        assert pretrained(torch.zeros(2, 2))([1]).tolist() == [[1, 1]]
+    with pytest.raises(es.Conflict, match="if_exists='resume'"):
+        pretrained(torch.zeros(2, 2))
+    assert pretrained(torch.zeros(2, 2), if_exists="resume")([1]).tolist() == [[1, 1]]
 
 
 def test_dtype_follows_to(small, name):
@@ -96,13 +95,14 @@ def test_all_ranks_convert_and_a_restart_keeps_trained_rows(small, name, monkeyp
     def start(rank):
         with es.connect(small.endpoints) as cluster:
             model = nn.Embedding.from_pretrained(torch.full((ROWS, DIM), 100.0 * rank), freeze=False)
-            learn(model, est.convert(model, cluster, es.SGD(lr=1.0), name=name)(torch.arange(ROWS)).sum())
+            est.convert(model, cluster, es.SGD(lr=1.0), name=name, if_exists="resume")
+            learn(model, model(torch.arange(ROWS)).sum())
 
     on_ranks(4, start)
     start(9)
     assert np.unique(small.table(name).pull(np.arange(ROWS))).tolist() in ([-5], [95], [195], [295])
     assert not [job for job in small.jobs() if job["name"].startswith("evershard.")]
-    grown = est.convert(nn.Embedding(ROWS + 1, DIM), small, es.SGD(lr=1.0), name=name)
+    grown = est.convert(nn.Embedding(ROWS + 1, DIM), small, es.SGD(lr=1.0), name=name, if_exists="resume")
     assert grown([0])[0, 0] % 100 == 95 and grown([ROWS]).any()
     with pytest.raises(es.Conflict):
         est.convert(nn.Embedding(ROWS, DIM), small, ADAGRAD, name=name)
@@ -130,7 +130,7 @@ def test_the_meta_device_gets_pytorchs_distribution(small, name):
         est.convert(make("cpu"), small, ADAGRAD, name=name)
     _, plain = pair(small, name)
     for optimizer in (None, ADAGRAD):
-        assert_same(est.convert(Net("meta"), small, optimizer, name=name).user, plain.user)
+        assert_same(est.convert(Net("meta"), small, optimizer, name=name, if_exists="resume").user, plain.user)
 
 
 def test_what_cannot_move_stays_local(small, name):
@@ -257,10 +257,8 @@ def test_saving_and_loading(small, name):
     with small.job(name, 1).worker(0) as worker:
         est.Optimizer(ours, worker)
         file = io.BytesIO()
-        with pytest.warns(UserWarning, match="materialize"):
-            torch.save(ours, file)
-        with pytest.warns(UserWarning, match="materialize"):
-            clone = copy.deepcopy(ours)
+        torch.save(ours, file)
+        clone = copy.deepcopy(ours)
     for model in (clone, torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
         torch.testing.assert_close(model(batch(1)), plain(batch(1)))
 

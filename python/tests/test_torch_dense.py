@@ -78,10 +78,10 @@ def test_saving_and_loading(small, name):
     with pytest.raises(RuntimeError, match=r"DenseParameters\.load_state_dict"):
         ours.load_state_dict(state)
     dense.load_state_dict(state)
-    with pytest.warns(UserWarning, match="materialize"):
-        clones = [copy.deepcopy(ours), pickle.loads(pickle.dumps(ours))]
-    for model in (ours, *clones):
-        assert_same(model, make())
+    for save in (copy.deepcopy, pickle.dumps):
+        with pytest.raises(TypeError, match="materialize"):
+            save(ours)
+    assert_same(ours, make())
     assert b"evershard" not in pickle.dumps(est.materialize(ours))
 
 

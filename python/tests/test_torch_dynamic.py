@@ -66,11 +66,8 @@ def test_max_norm_admits_nothing(small, name):
         assert admitted(module.table) == expected
 
 
-def test_unused_weights_and_a_state_without_rows_warn(small, name):
-    with pytest.warns(UserWarning, match="upload no weights"):
-        model = est.convert(Net(), small, ADAGRAD, name=name, unbounded=True)
-    with es.connect(small.endpoints) as other, pytest.warns(UserWarning, match="come and go"):
-        assert "user.weight" not in est.convert(Net(), other, name=name, unbounded=True).state_dict()
+def test_untouched_weights_are_not_uploaded(small, name):
+    model = est.convert(Net(), small, ADAGRAD, name=name, unbounded=True)
     assert model.user.num_embeddings is None and model.user.table.size() == 0
 
 

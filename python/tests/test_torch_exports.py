@@ -4,7 +4,6 @@ frameworks/check_exports.py has the real loaders.
 """
 
 import copy
-import warnings
 
 import pytest
 import torch
@@ -15,7 +14,7 @@ import evershard.torch as est
 from evershard._torch.layers import decode
 from evershard._torch.tables import made_up
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning:evershard", "ignore:.*is shared with another model")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning:evershard")
 
 
 @pytest.fixture(scope="module")
@@ -60,9 +59,9 @@ def undisturbed(steps):
 
 
 def without_rows(model):
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "state_dict.. has no rows")
-        return model.state_dict()
+    """As release 0.9.0 saved a large model."""
+    state = {key: one for key, one in model.state_dict().items() if key.startswith("head.")}
+    return {**state, **{f"{key}._extra_state": getattr(model, key).get_extra_state() for key in ("user", "item")}}
 
 
 def from_pretrained(state):
@@ -99,7 +98,7 @@ def test_other_rows_than_those_of_an_optimizer_state_are_reported(cluster, name,
     slots = optimizer.state_dict()
     model.load_state_dict(undisturbed(1).state_dict())
     optimizer.load_state_dict(slots)
-    with pytest.warns(es.StateWarning, match="also restored the rows"):
+    with pytest.raises(RuntimeError, match="also restored the rows"):
         optimizer.step()
 
 
@@ -116,14 +115,13 @@ def test_a_run_returns_to_its_export(cluster, name):
 
 
 @pytest.mark.parametrize("plain_files", [None, False, True])
-def test_only_plain_files_lack_the_records(cluster, name, capsys, plain_files):
+def test_only_plain_files_lack_the_records(cluster, name, plain_files):
     with est.Run(cluster, name, Exported(), ADAGRAD, local=torch.optim.Adagrad, plain_files=plain_files) as run:
         for step in run.batches(range(2)):
             train(run.model, run.optimizer, [step])
         saved = run.model.save_pretrained()
-    records = set() if plain_files else {f"{table}._extra_state" for table in ("user", "item", "history")}
+    records = set() if plain_files is not False else {f"{table}._extra_state" for table in ("user", "item", "history")}
     assert saved.keys() - Net().state_dict().keys() == records
-    assert capsys.readouterr().err.count("Pass plain_files=True") == (plain_files is None)
 
 
 @pytest.mark.parametrize("has_checkpoints", [False, True])
@@ -133,7 +131,8 @@ def test_an_export_without_rows_says_so(cluster, name, tmp_path, kind, has_check
     model = est.convert(Exported("meta"), cluster, ADAGRAD, name=name, **options).to_empty(device="cpu")
     if has_checkpoints:
         est.include_tables(model, tmp_path)
-    with pytest.warns(es.StateWarning, match="writes no rows"):
+    warns = pytest.warns(es.StateWarning, match="names a checkpoint")
+    with warns if has_checkpoints else pytest.raises(es.TooLarge, match="include_tables"):
         assert "user.weight" not in model.save_pretrained()
 
 
@@ -153,17 +152,16 @@ def test_made_up_rows_reach_no_trained_table(cluster, name):
     loaded = from_pretrained(without_rows(model))
     with pytest.raises(RuntimeError, match="has not changed table"):
         model.load_state_dict(loaded.state_dict())
-    with pytest.warns(es.StateWarning, match="has not changed table"):
-        model.load_state_dict(loaded.state_dict(), strict=False)
+    assert "user.weight" in model.load_state_dict(loaded.state_dict(), strict=False).missing_keys
     model.user.weight_handle.max_bytes = 1 << 20
     with pytest.raises(ValueError, match="not loaded from their file"):
         model.user.weight.data.copy_(loaded.user.weight)
-    with pytest.raises(ValueError, match="cannot replace"):
+    with pytest.raises(ValueError, match="would start from random rows"):
         est.convert(loaded, cluster, ADAGRAD, name=name, if_exists="replace")
     with pytest.raises(ValueError, match="start_from= has a random"):
         est.Run(cluster, name, Net(), ADAGRAD, local=torch.optim.Adagrad, fresh=True, start_from=loaded.state_dict())
     assert_same(est.convert(copy.deepcopy(loaded), cluster, ADAGRAD, name=name, if_exists="resume"), undisturbed(2))
-    with pytest.warns(es.StateWarning, match="starts from random rows"):
+    with pytest.raises(ValueError, match="would start from random rows"):
         est.convert(copy.deepcopy(loaded), cluster, ADAGRAD, name=f"{name}-other")
     # Rows that the script has put in their place do load.
     loaded.load_state_dict(undisturbed(1).state_dict())
@@ -176,8 +174,10 @@ def test_rows_that_a_partial_load_has_left_are_reported(cluster, name):
     train(model, optimizer, range(2))
     plain = Net()
     plain.load_state_dict(without_rows(model), strict=False)
-    with pytest.warns(es.StateWarning, match="overwrites a table"):
+    with pytest.raises(RuntimeError, match="would overwrite a table"):
         model.load_state_dict(plain.state_dict())
+    assert_same(model.user, undisturbed(2).user)
+    model.load_state_dict(copy.deepcopy(plain.state_dict()))
     assert_same(model, plain)
 
 
@@ -188,7 +188,5 @@ def test_a_new_model_with_the_seed_of_a_partially_loaded_one_is_not_reported(clu
     Net().load_state_dict(without_rows(model), strict=False)
     torch.manual_seed(1)
     new = Net()
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", es.StateWarning)
-        model.load_state_dict(new.state_dict())
+    model.load_state_dict(new.state_dict())
     assert_same(model, new)

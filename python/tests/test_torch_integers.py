@@ -60,5 +60,4 @@ def test_own_modules_and_functions_of_the_weight(team, integer):
     with pytest.raises(IndexError, match=f"for {ROWS} embeddings"):
         module(IDS + 1)
     module.num_embeddings = integer(ROWS)
-    with pytest.warns(es.EvershardWarning):
-        assert type(pickle.loads(pickle.dumps(module)).num_embeddings) is int
+    assert pickle.loads(pickle.dumps(module)).weight.shape == (ROWS, 3)

@@ -3,7 +3,6 @@
 import copy
 import datetime
 import sys
-import warnings
 from pathlib import Path
 
 import pytest
@@ -83,16 +82,12 @@ def scenario(cluster, directory, mode):
 
 def main(cluster, directory):
     loading_ranks.GRACE_SECONDS = 0.2
-    warnings.filterwarnings("error", ".*fresh start")
     for mode in (True, "sharded"):
         for ours, plain in zip(scenario(cluster, directory, mode), scenario(None, directory, mode)):
             assert_same(ours, plain)
             dist.barrier()
     parts = start(cluster, directory, True)
-    if dist.get_rank() == 0:
-        with pytest.warns(UserWarning, match="fresh start"):
-            train(*parts, [0])
-    else:
+    with pytest.raises((RuntimeError, es.EvershardError), match="first rank" if dist.get_rank() else "fresh start"):
         train(*parts, [0])
     print("matches", flush=True)
 

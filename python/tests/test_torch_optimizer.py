@@ -82,7 +82,7 @@ def test_a_scheduler_in_a_job_through_a_restart(small, name):
     def run(rank):
         for stop in (44, STEPS):
             with es.connect(small.endpoints) as cluster:
-                model = est.convert(Net(), cluster, ADAGRAD, name=name)
+                model = est.convert(Net(), cluster, ADAGRAD, name=name, if_exists="resume")
                 dense = est.DenseParameters(model, cluster, name, optimizer=ADAGRAD)
                 worker = cluster.job(name, 2, aggregate="mean", lease=60).worker(rank)
                 optimizer = est.Optimizer(model, worker=worker)
@@ -177,8 +177,11 @@ def test_group_options_apply_or_raise(small, name):
         with pytest.raises(ValueError, match=option):
             optimizer.step()
     groups = [{"params": ours.user.parameters(), "lr": 0.5}, {"params": ours.head.parameters()}]
-    with pytest.warns(UserWarning, match="do not apply"):
-        est.Optimizer(ours, local=torch.optim.SGD(groups, lr=0.1))
+    optimizer = est.Optimizer(ours, local=torch.optim.SGD(groups, lr=0.1))
+    with pytest.raises(ValueError, match=r"a group with lr=0\.5, but its update rule has 0\.1"):
+        optimizer.step()
+    optimizer.table_groups[0]["lr"] = 0.5
+    optimizer.step()
 
 
 def test_the_schedule_reaches_a_local_optimizer_that_loaded_its_state(small, name):

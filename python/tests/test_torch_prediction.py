@@ -210,7 +210,7 @@ def test_a_method_sees_changes_between_its_lookups(small, name, change, monkeypa
         optimizer = est.Optimizer(model, worker if change == "tick" else None)
         if change == "other rank":
             once = lambda _: other.table(table.name).push(range(ROWS), -everything)  # noqa: E731
-            monkeypatch.setattr(optimizer, "table_ranks", lambda: types.SimpleNamespace(once=once))
+            monkeypatch.setattr(optimizer, "table_ranks", lambda: types.SimpleNamespace(once=once, on_all=bool))
         between = {
             "assign": lambda: table.assign(range(ROWS), everything * (step + 1)),
             "step": optimizer.step,
@@ -224,7 +224,6 @@ def test_a_method_sees_changes_between_its_lookups(small, name, change, monkeypa
             assert (model.rows(user, item, between)[1] == step + 1).all()
 
 
-@pytest.mark.filterwarnings("ignore:.*shares its weights")
 def test_the_wrappers_of_methods_stay_out_of_copies_and_end_with_the_loop(small, name):
     model = est.convert(Ranker(), small, es.SGD(), name=name)
     before = set(vars(model))
@@ -260,14 +259,12 @@ def test_ids_that_are_not_found_are_logged_and_rarely_searched_for(small, name, 
     assert f"['{name}.item']" in message and "inputs=" in message
 
 
-@pytest.mark.filterwarnings("ignore:.*shares its weights")
-def test_copies_and_older_pickles_learn_their_own_plan(small, name, calls):
+def test_older_pickles_learn_their_own_plan(small, name, calls):
     model = est.convert(Ranker(), small, es.SGD(), name=name)
     older = Lookahead.__new__(Lookahead)
     older.__setstate__({"module": model, "plan": [(model.user, (0,), None)]})
-    for forward in (model, older, copy.deepcopy(model)):
+    for forward in (model, older):
         for _ in range(3):
             calls.clear()
             forward(ids(8), ids(8))
         assert calls == ["pull_many"]
-    assert len(list(pickle.loads(pickle.dumps(est.pipeline(model, batches(2)))))) == 2

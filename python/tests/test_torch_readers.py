@@ -105,7 +105,6 @@ USES = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:table .* is shared", "ignore:a copied or pickled")
 @pytest.mark.parametrize("optimizer", [None, ADAGRAD])
 @pytest.mark.parametrize("mode", [contextlib.nullcontext, torch.no_grad, torch.inference_mode])
 @pytest.mark.parametrize("use", USES)

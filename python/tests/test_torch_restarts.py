@@ -1,8 +1,7 @@
-"""A run that starts from the beginning on trained rows is warned, and one that resumes is not."""
+"""A run that starts from the beginning on trained rows raises, and one that resumes is not."""
 
 import contextlib
 import copy
-import warnings
 
 import pytest
 from test_torch_surprises import warns_once
@@ -12,7 +11,9 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, batch
 import evershard as es
 import evershard.torch as est
 
-MIXES = "mixes their rows with a fresh start"
+
+def is_refused():
+    return pytest.raises(RuntimeError, match="mix their rows with a fresh start")
 
 
 @pytest.fixture(scope="module")
@@ -51,12 +52,12 @@ def train(model, optimizer):
 
 
 @pytest.mark.parametrize("kind", ["resume", "meta", "small", "large", "dense"])
-def test_a_fresh_start_on_trained_rows_warns(start, kind):
+def test_a_fresh_start_on_trained_rows_raises(start, kind):
     with warns_once():
         # Tables that another process has only uploaded are not trained.
         start(kind)
         train(*start(kind))
-    with warns_once(MIXES):
+    with is_refused():
         train(*start(kind))
 
 
@@ -72,7 +73,7 @@ def test_a_loaded_checkpoint_is_no_fresh_start(start, kind):
                 part.load_state_dict(state)
             if trains:
                 train(*parts)
-    with warns_once(MIXES):
+    with is_refused():
         train(*start(kind))
 
 
@@ -85,11 +86,11 @@ def test_a_load_that_fails_is_a_fresh_start(start, cluster, tmp_path):
     for part, state in zip(parts, saved):
         with pytest.raises(es.InvalidArgument, match="no checkpoint"):
             part.load_state_dict(state)
-    with warns_once(MIXES):
+    with is_refused():
         train(*parts)
 
 
-def test_other_ways_to_start_are_not_warned(start, cluster, name):
+def test_other_ways_to_start_pass(start, cluster, name):
     with warns_once():
         first, _ = parts = start(if_exists="replace")
         train(*parts)
@@ -107,18 +108,31 @@ def test_other_ways_to_start_are_not_warned(start, cluster, name):
         for table in ("user", "item"):
             cluster.table(f"{name}.{table}").clear()
         train(*start())
-    with warns_once(MIXES):
+    with is_refused():
         train(*start())
 
 
+@pytest.mark.parametrize("has_loaded", [False, True])
+def test_new_layers_may_be_trained_on_purpose(start, has_loaded):
+    parts = start("small")
+    saved = copy.deepcopy(parts[0].state_dict())
+    if has_loaded:
+        parts = start("small")
+        parts[0].load_state_dict(saved)
+    train(*parts)
+    model, optimizer = start("small")
+    model.head.load_state_dict(model.head.state_dict())
+    train(model, optimizer)
+
+
 def test_what_frameworks_do_before_they_load_changes_nothing(start):
-    for expected in (None, MIXES):
+    for expectation in (warns_once, is_refused):
         model, optimizer = start("small")
         with warns_once():
             optimizer.load_state_dict(optimizer.state_dict())
             model.load_state_dict(model.state_dict())
             optimizer.step()
-        with warns_once(expected):
+        with expectation():
             train(model, optimizer)
 
 
@@ -136,11 +150,9 @@ def test_a_worker_resumes_unless_its_job_is_new(start, cluster, name):
         with pytest.raises(InterruptedError):
             work(name, ticks=False)
         work(name)
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
+    with pytest.raises(RuntimeError, match="start afresh"):
         work(name)
-    assert not [warning for warning in said if MIXES in str(warning.message)]
     cluster.remove_job(name)
     for job in (name, f"{name}-next"):
-        with warns_once(MIXES):
+        with is_refused():
             work(job)

@@ -513,8 +513,7 @@ def test_a_scheduler_that_steps_after_the_tick_warns(team, tmp_path):
 
 
 @pytest.mark.parametrize("restart", ["forgets", "loads", "keeps the model", "resumes", "is frozen"])
-def test_only_a_restart_with_untrained_layers_warns(team, tmp_path, restart):
-    warnings.filterwarnings("ignore", "table .* is shared with another model of this process")
+def test_only_a_restart_with_untrained_layers_raises(team, tmp_path, restart):
     model = model_in(team)
     for is_first in (True, False):
         if not is_first and restart != "keeps the model":
@@ -522,9 +521,9 @@ def test_only_a_restart_with_untrained_layers_warns(team, tmp_path, restart):
             if restart == "loads":
                 model[1].load_state_dict(trained[1].state_dict())
             model[1].requires_grad_(restart != "is frozen")
-        is_warned = restart == "forgets" and not is_first
-        warns = pytest.warns(UserWarning, match=r"resume\(") if is_warned else contextlib.nullcontext()
-        with team.job("job", 1).worker(0) as worker, warns:
+        is_refused = restart == "forgets" and not is_first
+        expectation = pytest.raises(RuntimeError, match=r"resume\(") if is_refused else contextlib.nullcontext()
+        with team.job("job", 1).worker(0) as worker, expectation:
             optimizer = est.Optimizer(model, worker, local=torch.optim.Adam(model.parameters()))
             if restart == "resumes":
                 est.resume(worker, model, optimizer, directory=tmp_path)

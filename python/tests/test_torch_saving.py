@@ -14,7 +14,7 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch, l
 import evershard as es
 import evershard.torch as est
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning:evershard", "ignore:.*is shared with another model")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning:evershard")
 
 
 @pytest.fixture(scope="module")
@@ -109,7 +109,7 @@ def test_rows_that_come_with_an_optimizer_state_are_reported(cluster, name, tmp_
     saved = optimizer.state_dict()
     run(model, optimizer, range(1))
     optimizer.load_state_dict(saved)
-    with pytest.warns(UserWarning, match="also restored the rows"):
+    with pytest.raises(RuntimeError, match="also restored the rows"):
         optimizer.step()
 
 
@@ -143,8 +143,7 @@ def test_only_the_saver_rolls_back_without_include_tables(cluster, name):
         other = est.convert(Net(), cluster, rule, name=name, if_exists="resume")
         with pytest.raises(RuntimeError, match=r"restored no rows.*include_tables.*strict=False"):
             other.load_state_dict(saved[0])
-        with pytest.warns(es.StateWarning, match="restored no rows"):
-            other.load_state_dict(saved[0], strict=False)
+        assert "user.weight" in other.load_state_dict(saved[0], strict=False).missing_keys
         assert torch.equal(other.head.weight, plain.head.weight)
         # The tables have this state's rows already.
         other.load_state_dict(ours.state_dict())
@@ -152,13 +151,10 @@ def test_only_the_saver_rolls_back_without_include_tables(cluster, name):
     assert_same(ours, undisturbed(2))
     ours.load_state_dict(saved[0])
     assert_same(ours, plain)
-    with pytest.warns(UserWarning, match="was not restored.*include_tables"):
-        optimizer.load_state_dict(saved[1])
-
-
-def test_a_state_without_rows_says_so(cluster, name):
-    with es.connect(cluster.endpoints) as client, pytest.warns(UserWarning, match="has no rows"):
-        est.convert(Net(), client, ADAGRAD, name=name, max_pull_bytes=0).state_dict()
+    optimizer.load_state_dict(saved[1])
+    with pytest.raises(RuntimeError, match=r"was not restored.*include_tables"):
+        run(ours, optimizer, [0])
+    assert_same(ours, plain)
 
 
 class Exported(Net):
@@ -167,23 +163,13 @@ class Exported(Net):
 
 
 @pytest.mark.parametrize("limit", [0, 1 << 20])
-def test_the_state_of_a_jobs_model_has_its_rows_or_says_so(cluster, name, limit):
-    def check(save):
-        if limit or save == model.save_pretrained:
-            torch.testing.assert_close(save()["user.weight"], est.materialize(model).user.weight)
-        else:
-            with pytest.warns(UserWarning, match="no rows"):
-                save()
-
-    with es.connect(cluster.endpoints) as client:
-        model = est.convert(Exported(), client, ADAGRAD, name=name, max_pull_bytes=limit)
-        with client.job(name, 1).worker(0) as worker:
-            run(model, est.Optimizer(model, worker), [0])
-            worker.tick()
-            pulled = client.stats()["rows_pulled"]
-            assert "user.weight" not in model.state_dict() and client.stats()["rows_pulled"] == pulled
-            check(model.save_pretrained)
-        check(model.state_dict)
+def test_the_state_of_a_jobs_model_has_its_rows(cluster, name, limit):
+    model = est.convert(Exported(), cluster, ADAGRAD, name=name, max_pull_bytes=limit)
+    with cluster.job(name, 1).worker(0) as worker:
+        run(model, est.Optimizer(model, worker), [0])
+        worker.tick()
+        for state in (model.state_dict(), model.save_pretrained()):
+            torch.testing.assert_close(state["user.weight"], est.materialize(model).user.weight)
 
 
 @pytest.mark.parametrize("kind", ["small", "large", "dense"])
@@ -217,7 +203,7 @@ def test_rows_of_another_namespace_load_without_include_tables(cluster, name):
 
 
 @pytest.mark.filterwarnings("ignore:.*updates only the rows")
-def test_a_table_of_another_name_loads_or_says_what_differs(cluster, name, tmp_path):
+def test_a_table_of_another_name_loads_whole_or_not_at_all(cluster, name, tmp_path):
     def make(key, rule=ADAGRAD, dim=DIM):
         model = est.convert(nn.Embedding(ROWS, dim, device="meta"), cluster, rule, name=name + key, max_pull_bytes=0)
         est.include_tables(model, tmp_path)
@@ -225,16 +211,17 @@ def test_a_table_of_another_name_loads_or_says_what_differs(cluster, name, tmp_p
 
     theirs, ours = make("a"), make("b", es.SGD(lr=0.1, momentum=0.5))
     empty = theirs.state_dict()
-    learn(theirs, theirs([1]).sum())
+    learn(theirs, theirs(torch.arange(ROWS)).sum())
     learn(ours, ours([2]).sum())
-    with pytest.warns(UserWarning, match="initial values|optimizer state") as said:
-        ours.load_state_dict(theirs.state_dict())
-    assert len(said) == 2 and ours.table.size() == 1 and torch.equal(ours([1]), theirs([1]))
-    with pytest.warns(UserWarning, match="initial values"):
-        ours.load_state_dict(empty)
-    assert ours.table.size() == 0
+    for state, text in ((theirs.state_dict(), "optimizer state"), (empty, "initial values")):
+        with pytest.raises(ValueError, match=text):
+            ours.load_state_dict(state)
+    assert ours.table.size() == 1
+    alike = make("c")
+    alike.load_state_dict(theirs.state_dict())
+    assert_same(alike, est.materialize(theirs))
     with pytest.raises(ValueError, match="has dim"):
-        make("c", dim=2).load_state_dict(empty)
+        make("d", dim=2).load_state_dict(empty)
 
 
 def test_a_released_checkpoint_of_a_wrapped_model_loads_into_new_tables(cluster, name, tmp_path):
@@ -257,8 +244,8 @@ def test_a_released_checkpoint_of_a_wrapped_model_loads_into_new_tables(cluster,
 def test_released_states_load(cluster, name, tmp_path):
     model, optimizer, _ = start(cluster, name, tmp_path)
     table = model.user.table
-    with pytest.warns(UserWarning, match="restored no rows"):
-        model.user.load_state_dict({"_extra_state": {"table": table.name, "number": table.number, "dim": DIM}})
+    state = {"_extra_state": {"table": table.name, "number": table.number, "dim": DIM}}
+    assert model.user.load_state_dict(state, strict=False).missing_keys == ["weight"]
     local = adagrad(model).state_dict()
     groups = [{"params": [0, 1], "lr": 0.25}, {**local["param_groups"][0], "params": [2, 3]}]
     optimizer.load_state_dict({"state": {}, "param_groups": groups, "local": local})
@@ -313,8 +300,7 @@ def test_a_job_resumes_from_a_checkpoint_of_the_cluster(binary, tmp_path):
             with cluster.job("job", 1).worker(0) as worker:
                 optimizer = est.Optimizer(model, worker, local=adagrad(model))
                 if saved:
-                    with pytest.warns(UserWarning, match="restored no rows"):
-                        model.load_state_dict(saved[0])
+                    model.load_state_dict(saved[0])
                     optimizer.load_state_dict(saved[1])
                 while worker.clock < last:
                     run(model, optimizer, [worker.clock])
@@ -372,10 +358,11 @@ def test_a_released_distributed_checkpoint_loads(cluster, name, tmp_path, dcp, i
     if includes_tables:
         est.include_tables(model, tmp_path / "tables")
     optimizer = est.Optimizer(model, local=adagrad(model))
-    with pytest.warns(UserWarning, match="only names the tables|was not restored|single process") as said:
-        dcp.load({"m": model, "o": optimizer}, checkpoint_id=tmp_path / "dcp", no_dist=True)
-    text = " ".join(str(warning.message) for warning in said)
-    assert "only names the tables" in text and ("was not restored" in text) == includes_tables
+    state = model.state_dict()
+    dcp.load({"m": state, "o": optimizer}, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    with pytest.raises(RuntimeError, match="only names the tables"):
+        model.load_state_dict(state)
+    model.load_state_dict(state, strict=False)
     run(model, optimizer, range(3, 6))
     assert_same(model, undisturbed(6))
 
@@ -391,10 +378,18 @@ def test_a_plain_distributed_checkpoint_needs_load_state_dict(cluster, name, tmp
     dcp.save(plain.state_dict(), checkpoint_id=tmp_path, no_dist=True)
     loaded = model.state_dict()
     dcp.load(loaded, checkpoint_id=tmp_path, no_dist=True)
-    with pytest.warns(UserWarning, match="did not change table"):
+    with pytest.raises(RuntimeError, match="did not change table"):
         model(batch(0))
     dcp.state_dict.set_model_state_dict(model, loaded)
     assert_same(model, plain)
+
+
+def test_a_plain_distributed_checkpoint_does_not_lose_the_tables_optimizer_state(cluster, name, tmp_path, dcp):
+    model, plain = pair(cluster, name)
+    states = [dcp.state_dict.get_state_dict(one, adagrad(one)) for one in (plain, model)]
+    dcp.save(dict(zip("mo", states[0])), checkpoint_id=tmp_path, no_dist=True)
+    with pytest.raises(dcp.CheckpointException, match="load the plain model and its optimizer first"):
+        dcp.load(dict(zip("mo", states[1])), checkpoint_id=tmp_path, no_dist=True)
 
 
 def test_a_distributed_checkpoint_that_does_not_fit_is_refused(cluster, name, tmp_path, dcp):
@@ -475,6 +470,17 @@ def test_a_run_continues_in_the_process_that_converts_it(cluster, name):
     optimizer.load_state_dict(before.state_dict())
     run(model, optimizer, range(3, 6))
     assert_same(model, undisturbed(6))
+
+
+def test_a_local_optimizer_does_not_continue_without_the_tables_part(cluster, name):
+    model = Net()
+    before = torch.optim.Adam(model.parameters())
+    run(model, before, range(1))
+    est.convert(model, cluster, ADAGRAD, name=name)
+    with pytest.raises(ValueError, match="build a new one"):
+        est.Optimizer(model, local=before)
+    with pytest.raises(ValueError, match=r"saved learning rate 0\.5"):
+        adagrad(model).load_state_dict(torch.optim.Adagrad(Net().parameters(), 0.5).state_dict())
 
 
 def test_the_state_of_another_rule_is_refused(cluster, name):

@@ -12,7 +12,7 @@ from torch_models import ADAGRAD, DIM, ROWS, adagrad, assert_same, batch, learn,
 import evershard as es
 import evershard.torch as est
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning:evershard", "ignore:.*is shared with another model")
+pytestmark = pytest.mark.filterwarnings("error::UserWarning:evershard")
 
 
 class Scaled(nn.Embedding):
@@ -66,8 +66,7 @@ def test_subclasses_train_as_in_pytorch(small, name):
     assert [key for key, _ in ours.named_parameters()] == [key for key, _ in plain.named_parameters()]
     train(ours, plain, lambda model, step: model(batch(step)))
     assert list(map(type, est.materialize(ours).parts)) == list(map(type, plain.parts))
-    with pytest.warns(es.ModelWarning, match="copied or pickled"):
-        copies = [copy.deepcopy(ours), pickle.loads(pickle.dumps(ours))]
+    copies = [copy.deepcopy(ours), pickle.loads(pickle.dumps(ours))]
     for model in (*copies, pickle.loads(pickle.dumps(est.materialize(ours)))):
         torch.testing.assert_close(model(batch(9)), plain(batch(9)))
 

@@ -1,4 +1,4 @@
-"""Ordinary mistakes either give PyTorch's result, or warn once, or raise."""
+"""Ordinary mistakes either give PyTorch's result, or raise."""
 
 import contextlib
 import functools
@@ -40,8 +40,8 @@ def test_existing_tables_are_resumed_replaced_or_refused(client, name):
 
     with warns_once():
         assert convert(1.0, if_exists="error") == convert(1.0) == convert(2.0, if_exists="resume") == [1]
-    with warns_once("discards"):
-        assert convert(2.0) == [1]
+    with pytest.raises(es.Conflict, match="other rows than the model's weights: pass if_exists='resume'"):
+        convert(2.0)
     with pytest.raises(es.Conflict, match="exist"):
         convert(2.0, if_exists="error")
     with warns_once():
@@ -120,15 +120,17 @@ def test_dense_parameters_need_no_pull(client, name, make):
     assert_same(ours, plain)
 
 
-def test_a_lost_write_to_a_dense_layer_warns(client, name):
+def test_a_lost_write_to_a_dense_layer_raises(client, name):
     layer = nn.Linear(2, 1)
     dense = est.DenseParameters(layer, client, name, optimizer=ADAGRAD)
     nn.init.ones_(layer.weight)
     dense.pull()
     assert layer.weight.tolist() == [[1, 1]]
     nn.init.zeros_(layer.weight)
-    with pytest.warns(UserWarning, match="load_state_dict"):
+    with pytest.raises(RuntimeError, match="load_state_dict"):
         dense.pull()
+    dense.load_state_dict({"weight": torch.zeros(1, 2), "bias": torch.zeros(1)})
+    assert not layer.weight.any()
 
 
 def test_materialize_is_independent_of_a_wrapped_forward(client, name):

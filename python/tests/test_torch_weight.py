@@ -325,11 +325,10 @@ REFUSED = {
     "function": lambda m: Twice.apply(m.weight.T).sum().backward(),
     "parametrize": lambda m: parametrize.register_parametrization(m, "weight", Halved())(IDS),
     "prune": lambda m: prune.l1_unstructured(m, "weight", 0.5)(IDS),
-    "copy": lambda m: copy.deepcopy(m).weight.data.zero_(),
 }
 
 
-@pytest.mark.filterwarnings("ignore:a copied or pickled", "ignore:To copy construct")
+@pytest.mark.filterwarnings("ignore:To copy construct")
 @pytest.mark.parametrize("use", REFUSED)
 def test_what_cannot_work_names_the_alternative(small, name, use):
     ours, plain = pair(small, name, lambda: nn.Embedding(ROWS, DIM))

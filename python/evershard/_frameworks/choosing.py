@@ -59,16 +59,17 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     Lightning's files have the rows of tables up to ``max_pull_bytes``. For larger or dynamic tables, each file names a
     server-side checkpoint at the URL of ``checkpoints=``, which is deleted when Lightning removes or overwrites the
-    file. Without one, loading the file raises ``RuntimeError``, unless the run's tables are still at its step.
+    file. Without a URL, the files have the rows of all tables that were once in this process. If there are other
+    tables, the fit raises ``ValueError`` unless its trainer writes no files.
 
-    - Such a checkpoint is incremental, and named ``lightning-STEP-...``. If it fails, the fit warns and continues.
+    - Such a checkpoint is incremental, and named ``lightning-STEP-...``. If it fails, the fit raises.
       ``keep_last`` spares it, and ``checkpoint prune`` does not.
     - The loading process reads the URL that the file names, with its own credentials, and needs space for the rows in
       ``TMPDIR``. During ``ckpt_path=``, the cluster also holds a copy of the rows that change.
     - ``load_from_checkpoint`` needs ``import evershard.torch``, memory for twice the tables, and no cluster. For
       untrained rows from the meta device, it starts a temporary server. For an ``unbounded`` table, its error gives
       the call of `load` to use instead.
-    - A module that opens its tables itself, outside a run, keeps the cluster's rows and warns.
+    - A module that opens its tables itself, outside a run, loads only a file that has their present rows.
 
     Some of Lightning's callbacks need a change:
 
@@ -112,8 +113,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     - A restart may change the batch size and the accumulation if their product stays the same.
     - The rule trains every table that requires a gradient, also one that the trainer's optimizer was not given.
     - A subclass with a training loop of its own gets no run, and a `LoopWarning`.
-    - The trainer's files lack the rows of tables that were never in its memory, and are too large or dynamic. So
-      these cannot use ``load_best_model_at_end``.
+    - The trainer's files cannot hold tables that are dynamic, or are too large and were never in its memory. These
+      need ``save_strategy="no"``, and cannot use ``load_best_model_at_end``.
     - The trainer cannot move a model from the meta device. Before building it, call `convert` with the run's name and
       ``if_exists="resume"``.
 

@@ -181,6 +181,8 @@ class Encoder:
         if type(tensor) is not torch.Tensor and is_dtensor(tensor):
             whole: Any = tensor.detach()
             return ["dtensor", self._tensor(whole.to_local()), _layout_of(whole), tuple(whole.shape), whole.stride()]
+        if torch.nn.parameter.is_lazy(tensor):
+            return ["lazy"]
         if tensor.layout == torch.sparse_coo:
             parts = local_state.sparse_parts(tensor)
             return ["sparse", *map(self._tensor, parts), tuple(tensor.shape), tensor.is_coalesced()]
@@ -271,6 +273,8 @@ def decode(
         # The constructor would move a shard with values to the device.
         form = build(shard.to("meta"), mesh, placements, run_check=False, shape=torch.Size(shape), stride=tuple(stride))
         return place(local_state.with_shard(form, shard), local[-1], may_wait)
+    if kind == "lazy":
+        return torch.nn.UninitializedParameter()
     if kind == "sparse":
         tensor = torch.sparse_coo_tensor(*(inner(one) for one in fields[:2]), fields[2], check_invariants=True)
         return tensor.coalesce() if fields[3] else tensor

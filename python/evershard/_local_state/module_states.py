@@ -32,7 +32,10 @@ def plain(state: Any) -> Any:
     if not isinstance(state, dict) or _USUAL.issuperset(map(type, state.values())):
         return state
     keys = [key for key, one in state.items() if type(key) is str and _is_subclassed(one)]
-    changed = copy.copy(state) if keys else state
+    # PyTorch can copy a lazy parameter, but not a lazy buffer.
+    lazy = {key: nn.UninitializedParameter() for key, one in state.items() if nn.parameter.is_lazy(one)}
+    changed = copy.copy(state) if keys or lazy else state
+    changed.update(lazy)
     for key in keys:
         parts = quantized.parts_of(state[key])
         if "" not in parts:

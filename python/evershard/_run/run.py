@@ -34,9 +34,8 @@ from evershard._torch.data import Settings
 from evershard._torch.layers import DenseParameters
 from evershard._torch.model import materialize, materialize_on_host
 from evershard._torch.optim import Optimizer, restart_in_place
-from evershard._torch.tables import rules
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning, OptimizerWarning
+from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
@@ -79,8 +78,9 @@ class Run:
         mirror: whether each step sends the local state to a server, by default up to 16 MiB. See `resume`.
         harmless: names of values that a restart may reset, as the run prints them. A name covers the value's parts, and
             ``*`` stands for any text. ``["*"]`` turns the search off.
-        plain_files: True makes ``save_pretrained()`` and ``save_model()`` write files that load strictly without
-            Evershard, with a shared table once. Loading such a file into any converted model overwrites its tables.
+        plain_files: whether ``save_pretrained()`` and ``save_model()`` write files that load strictly without
+            Evershard, with a shared table once. By default they do, except in a trainer's periodic checkpoints. Those
+            name their tables, so that loading one beside the run cannot undo its training.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     The run keeps the model, the optimizer, its schedulers, the global generators and the position in the data. The
@@ -216,22 +216,17 @@ class Run:
         state of the result. So schedulers and hooks stay attached, and a restart keeps the change. Call it on all
         ranks. A PyTorch optimizer that the script builds itself cannot train the tables.
 
+        The next step first resets the tables' optimizer state, such as Adagrad's sums. For that, one rank rewrites all
+        rows through ``TMPDIR``, which `step_timeout` does not count. The state of FTRL stays.
+
         Args:
-            keep_table_state: the tables keep their optimizer state, such as Adagrad's sums, which differs from
-                PyTorch. If they have any, this warns unless it is True.
+            keep_table_state: the tables keep their optimizer state. Without it, this raises ``RuntimeError`` for
+                ``SparseAdam``, for a table that was opened without its rule, and with several independent workers.
             options: such as ``lr``. They are set in every parameter group that has them, also those of the tables.
         """
         parts = self._parts
         fresh = None if parts.given.local is None else parts.given.local(list(self.module.parameters()))
-        restart_in_place(parts.optimizer, fresh, options)
-        stateful = [one.table.name for one in parts.optimizer.table_weights if rules.has_state(one.table)]
-        if stateful and not keep_table_state:
-            warnings.warn(
-                f"the tables {stateful} keep their optimizer state, unlike the parameters of a new PyTorch optimizer: "
-                "pass keep_table_state=True to accept that, or copy the weights to a new run with start_from=",
-                OptimizerWarning,
-                stacklevel=2,
-            )
+        restart_in_place(parts.optimizer, fresh, options, resets_tables=not keep_table_state)
         return parts.optimizer
 
     def after_step(self, function: Callable[[], T], *, every: int = 1) -> Callable[[], T]:
@@ -251,7 +246,8 @@ class Run:
     def materialize(self) -> nn.Module:
         """An independent PyTorch copy of the model, without DDP. After ``device=``, it is on the CPU.
 
-        Its local parameters are loaded only once a loop has started.
+        It raises ``RuntimeError`` between ``step()`` and its commit. Before the first loop of a run that has trained,
+        it has the trained layers only if the run has finished.
         """
         if not isinstance(self._loops.error, AlreadyClosed):
             self._loops.raise_pending()
@@ -407,13 +403,7 @@ class Run:
         self._loops.raise_pending()
         parts, member, is_distributed = self._parts, self._parts.member, self._parts.given.is_distributed
         if self._progress is None and not parts.steps.count():
-            if member.has_trained:
-                warnings.warn(
-                    f"run {member.name!r} has ended without a loop, so its local parameters were not loaded: iterate "
-                    "over epochs() or batches(), which skip what is finished, or read it with evershard.torch.load()",
-                    LoopWarning,
-                    stacklevel=3,
-                )
+            parts.weights.confirm()
             # Other independent workers would wait for this one.
             if not is_distributed and any(one["state"] != "live" for one in member.found[self.rank :][:1]):
                 parts.weights.join()

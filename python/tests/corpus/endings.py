@@ -8,7 +8,7 @@ import torch
 from corpus import program
 from corpus.parts import BATCHES, IDS, loss_of, new_model, open_run, step, train
 
-#: With this, ``state_dict()`` has only the layers.
+#: With this, the table is too large for an operation on its whole weight.
 LARGE = {"max_pull_bytes": 200}
 
 
@@ -52,8 +52,6 @@ SWAPS = {"load": {"put": by_loading}, "copy": {"put": by_copying}}
 
 @program(quick=True)
 def swaps_the_layers_of_a_large_model(script):
-    script.expect_warning("StateWarning: state_dict() has no rows")
-    script.expect_warning("StateWarning: load_state_dict() restored no rows")
     with open_run(script, convert=LARGE) as run:
         train(run, 2)
         trained = copy.deepcopy(run.module.state_dict())

@@ -195,8 +195,6 @@ def loads_an_old_checkpoint_beside_the_run(script, is_direct):
     folder = script.scratch / "output" / "checkpoint-5"
     older = type(last).from_pretrained(folder)
     other = est.convert(new_model(), script.cluster, RULE, name="run", if_exists="resume")
-    if is_direct:
-        script.expect_warning("StateWarning: load_state_dict() restored no rows")
     state = safetensors.torch.load_file(folder / "model.safetensors") if is_direct else older.state_dict()
     other.load_state_dict(state, strict=not is_direct)  # A strict load refuses to skip the file's rows.
     script.expect("rows", rows_of(est.materialize(other)), rows_of(last if is_direct else older))

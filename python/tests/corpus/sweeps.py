@@ -66,8 +66,6 @@ def another_task_continues_a_trial(script, first):
 @program(each={one.__name__: {"first": one} for one in (only_look, pass_another_model)})
 def a_task_opens_a_trial_without_training_it(script, first):
     finish(script)
-    if first is only_look:
-        script.expect_warning("LoopWarning: run 'run' has ended without a loop")
     codes = script.wait(script.start(first, script, **STEP, SLURM_PROCID=0))
     codes += script.wait(script.start(continue_to, script, 2, **STEP, SLURM_PROCID=1))
     script.expect("exit codes", codes, [0, 0])

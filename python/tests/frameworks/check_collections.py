@@ -88,7 +88,6 @@ class Doubled(torchrec.EmbeddingBagCollection):
         return output
 
 
-@pytest.mark.filterwarnings("ignore:.*shares its weights")
 @pytest.mark.parametrize("change", ["hook", "global hook", "subclass", "local table", "copy"])
 def test_a_programs_changes_to_a_collection_still_apply(small, name, request, change):
     def double(module, _, output):

@@ -1,7 +1,6 @@
 """The saves and loads of transformers, PEFT and sentence-transformers keep the rows of large tables."""
 
 import copy
-import warnings
 
 import pytest
 import torch
@@ -11,9 +10,10 @@ from torch_models import ADAGRAD, ROWS, adagrad, assert_same, batch
 
 import evershard as es
 import evershard.torch as est
+from evershard._frameworks.transformers import hugging_face
 from evershard._torch.tables import made_up
 
-pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning", "ignore:.*is shared with another model")
+pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning")
 
 
 @pytest.fixture
@@ -59,18 +59,21 @@ def test_a_saved_model_has_its_rows(cluster, tmp_path, has_checkpoints, shard_by
 
 
 @pytest.mark.parametrize("shard_bytes", [400, 10**9])
-def test_a_file_without_rows_never_randomizes_a_table(cluster, tmp_path, shard_bytes):
+def test_a_file_without_rows_never_randomizes_a_table(cluster, tmp_path, monkeypatch, shard_bytes):
     """Release 0.7.0 wrote such files without a warning."""
     model = bert(transformers.BertForSequenceClassification)
     optimizer = convert(model, cluster, tmp_path)
     trained = train(model, optimizer, range(2))
-    with pytest.warns(es.StateWarning, match="its state_dict= has none"):
+    with pytest.raises(ValueError, match="its state_dict= has none"):
+        model.save_pretrained(tmp_path / "saved", state_dict=model.state_dict(), max_shard_size=shard_bytes)
+    with monkeypatch.context() as patch:
+        patch.setattr(hugging_face, "_check_given_state", lambda *_: None)
         model.save_pretrained(tmp_path / "saved", state_dict=model.state_dict(), max_shard_size=shard_bytes)
     train(model, optimizer, [2])
     model.bert.load_state_dict(transformers.AutoModel.from_pretrained(tmp_path / "saved").state_dict())
     assert_same(model.bert, trained.bert)
     loaded = type(model).from_pretrained(tmp_path / "saved")
-    with pytest.raises(ValueError, match="cannot replace"):
+    with pytest.raises(ValueError, match="would start from random rows"):
         est.Run(cluster, "model", loaded, ADAGRAD, local=torch.optim.Adagrad, fresh=True)
     est.convert(loaded, cluster, ADAGRAD, if_exists="resume")
     assert_same(loaded, trained)
@@ -90,7 +93,7 @@ def test_a_model_of_the_hub_mixin_never_randomizes_a_table(cluster, tmp_path):
     model = Model("meta")
     optimizer = convert(model, cluster, tmp_path)
     trained = train(model, optimizer, range(2))
-    with pytest.warns(es.StateWarning, match="writes no rows"):
+    with pytest.warns(es.StateWarning, match="names a checkpoint"):
         model.save_pretrained(tmp_path / "saved", config={"device": "cpu"})
     train(model, optimizer, [2])
     model.load_state_dict(Model.from_pretrained(tmp_path / "saved", device="cpu").state_dict())
@@ -109,10 +112,7 @@ def test_an_adapter_has_its_rows(cluster, tmp_path, has_checkpoints, kind):
     loaded = peft.PeftModel.from_pretrained(bert(), tmp_path / "saved")
     torch.testing.assert_close(loaded(batch(0))[0], expected)
     train(model, optimizer, [2])
-    with warnings.catch_warnings():
-        # PEFT takes a state only for its keys.
-        warnings.filterwarnings("ignore", "state_dict.. has no rows")
-        model.load_adapter(tmp_path / "saved", "default")
+    model.load_adapter(tmp_path / "saved", "default")
     torch.testing.assert_close(model.eval()(batch(0))[0], expected)
 
 

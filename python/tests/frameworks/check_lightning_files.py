@@ -108,39 +108,34 @@ def test_a_restart_undoes_interrupted_loads(fit, tmp_path, monkeypatch, kind):
     assert outputs(fit(Ranker(None, device), convert=convert).lightning_module) == module.by_step[16]
 
 
-@pytest.mark.parametrize("problem", ["no target", "failing target", "lost target"])
-def test_a_file_without_its_rows_loads_only_at_its_own_step(fit, tmp_path, problem):
-    class Blocker(pl.Callback):
-        def on_train_start(self, *_):
-            if problem == "failing target":
-                replace_with_file(tmp_path / "target", tmp_path / "moved")
-
-    module, callbacks = Ranker(), (Blocker(), ModelCheckpoint(tmp_path, "final"))
-    if problem == "lost target":
-        trainer, message = fit(module, *callbacks), "cannot read the rows"
-        (tmp_path / "target").rename(tmp_path / "moved")
-    else:
-        with pytest.warns(es.StateWarning, match="checkpoints=|check the target"):
-            trainer = fit(module, *callbacks, target=None if problem == "no target" else "target")
-        message = "pass checkpoints="
+def test_a_file_without_its_rows_loads_only_at_its_own_step(fit, tmp_path):
+    trainer = fit(module := Ranker(), ModelCheckpoint(tmp_path, "final"))
+    (tmp_path / "target").rename(tmp_path / "moved")
     path = trainer.checkpoint_callback.best_model_path
     for attempt in (lambda: load(trainer), lambda: Ranker.load_from_checkpoint(path)):
-        with pytest.raises((RuntimeError, es.EvershardError), match=message):
+        with pytest.raises((RuntimeError, es.EvershardError), match="cannot read the rows"):
             attempt()
-    with pytest.warns(es.StateWarning, match="only the layers"):
-        Ranker.load_from_checkpoint(path, strict=False)
+    Ranker.load_from_checkpoint(path, strict=False)
     assert outputs(module) == module.by_step[16] == load(trainer, tmp_path / "final.ckpt")
     module.load_state_dict(Ranker().state_dict())
-    with pytest.raises((RuntimeError, es.EvershardError), match=message):
+    with pytest.raises((RuntimeError, es.EvershardError), match="cannot read the rows"):
         load(trainer, tmp_path / "final.ckpt")
 
 
-def test_a_frozen_table_needs_no_target(fit):
-    module = Ranker()
-    module.items.requires_grad_(False)
-    with pytest.warns(es.StateWarning, match="checkpoints="):
-        fit(module, target=None)
-    trainer = fit(Ranker(), target=None)
+def test_a_file_whose_rows_were_not_saved_is_not_written(fit, tmp_path):
+    class Blocker(pl.Callback):
+        def on_train_start(self, *_):
+            replace_with_file(tmp_path / "target", tmp_path / "moved")
+
+    with pytest.raises(RuntimeError, match="check the target"):
+        fit(Ranker(), Blocker())
+    assert not list(tmp_path.rglob("*.ckpt"))
+
+
+def test_without_a_target_the_files_have_the_rows_or_the_fit_is_refused(fit):
+    with pytest.raises(ValueError, match="checkpoints="):
+        fit(Ranker(None, "meta"), name="meta", target=None)
+    trainer = fit(module := Ranker(), target=None)
     assert load(trainer) == module.by_step[8] != module.by_step[16]
 
 
@@ -156,15 +151,15 @@ def test_another_run_loads_a_file_only_with_all_rows(fit, device):
 
 
 @pytest.mark.parametrize("convert", [{}, LARGE], ids=["small", "large"])
-def test_a_file_from_before_the_commit_gets_the_rows_of_its_step(fit, tmp_path, convert):
+def test_a_file_from_before_the_commit_is_refused(fit, tmp_path, convert):
     class Saving(Ranker):
         def on_train_batch_end(self, *_):
             if self.global_step == 4:
                 self.trainer.save_checkpoint(tmp_path / "early.ckpt")
 
-    with pytest.warns(es.LoopWarning, match="class Checkpoint"):
-        fit(module := Saving(), convert=convert, max_epochs=2)
-    assert outputs(Ranker.load_from_checkpoint(tmp_path / "early.ckpt")) == module.by_step[4]
+    with pytest.raises(RuntimeError, match="class Checkpoint"):
+        fit(Saving(), convert=convert, max_epochs=2)
+    assert not (tmp_path / "early.ckpt").exists()
 
 
 @pytest.mark.parametrize("crash_at, is_kept, best", [(6, True, 8), (10, True, 8), (10, False, 12)])

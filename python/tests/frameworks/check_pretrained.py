@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-import warnings
 
 import datasets
 import peft
@@ -18,7 +17,7 @@ from transformers_scripts import QUIET, RATE, RULE, TOKENS, Crash, finish, llama
 import evershard as es
 import evershard.torch as est
 
-pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning", "ignore:.*is shared with another model")
+pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning")
 SGD = {"optim": "sgd", "learning_rate": RATE}
 EMBEDDING = "model.embed_tokens.weight"
 
@@ -158,10 +157,7 @@ def test_files_have_the_keys_and_values_of_the_plain_trainers(small, name, tmp_p
         transformers.set_seed(0)
         trainer.preprocess_logits_for_metrics = lambda _, labels: labels
         trainer.compute_metrics = lambda _, trainer=trainer: {"age": trainer.state.global_step}
-        with warnings.catch_warnings():
-            # PEFT takes a state only for its keys.
-            warnings.filterwarnings("ignore", "state_dict.. has no rows")
-            trainer.train()
+        trainer.train()
         trainer.save_model(f"{trainer.args.output_dir}/final")
     for folder in ("checkpoint-2", "checkpoint-4", "final"):
         plain, ours = (weights_in(tmp_path / side / "output" / folder) for side in ("plain", "run"))
@@ -176,21 +172,25 @@ def test_a_file_with_records_does_not_roll_back_the_table_of_its_run(small, name
     other = est.convert(llama(), small, rule, name=name, if_exists="resume")
     with pytest.raises(RuntimeError, match="restored no rows, because the tables may have other users"):
         other.load_state_dict(older)
-    with pytest.warns(es.StateWarning, match="restored no rows"):
-        other.load_state_dict(older, strict=False)
+    assert other.load_state_dict(older, strict=False).missing_keys == [EMBEDDING]
     assert torch.equal(est.materialize(other).state_dict()[EMBEDDING], last)
     plain = llama()
     plain.load_state_dict(older)
+    if rule is None:
+        with pytest.raises(RuntimeError, match="only for reading"):
+            other.load_state_dict(plain.state_dict())
+        return
     other.load_state_dict(plain.state_dict())
     assert torch.equal(est.materialize(other).state_dict()[EMBEDDING], older[EMBEDDING])
 
 
 @pytest.mark.parametrize("make", [t5, adapted])
-def test_files_with_records_name_the_option_and_load_with_it(small, name, tmp_path, capsys, make):
-    expected = finish(small, name, trainer := trainer_in(tmp_path, make(), **SGD))
-    trainer.save_model(tmp_path / "old")
-    assert [key for key in weights_in(tmp_path / "old") if key.endswith("_extra_state")]
-    assert capsys.readouterr().err.count("Pass plain_files=True") == 1
+def test_a_saved_model_is_plain_and_a_checkpoint_loads_with_plain_files(small, name, tmp_path, make):
+    expected = finish(small, name, trainer := trainer_in(tmp_path, make(), **SGD, save_strategy="epoch"))
+    trainer.save_model(tmp_path / "final")
+    (tmp_path / "output" / f"checkpoint-{trainer.state.global_step}").rename(tmp_path / "old")
+    for folder in ("final", "old"):
+        assert any(key.endswith("_extra_state") for key in weights_in(tmp_path / folder)) == (folder == "old")
     finish(small, name, later := trainer_in(tmp_path, trainer.model, **SGD), stage="later", plain_files=True)
     later.state.best_model_checkpoint = str(tmp_path / "old")
     later._load_best_model()

@@ -172,15 +172,15 @@ def test_an_optimizer_of_torchrec_resumes(team, tmp_path, local):
 
 
 @pytest.mark.parametrize(
-    "local, warning, match",
+    "local, match",
     [
-        (lambda some: warmed(keyed(some)), es.LoopWarning, "changes its own rate, but not that of"),
-        (lambda some: warmed(combined(keyed(some[1:]))), es.StateWarning, "lacks part of its state"),
+        (lambda some: warmed(keyed(some)), "rate"),
+        (lambda some: warmed(combined(keyed(some[1:]))), "lacks part of its state"),
     ],
 )
-def test_what_torchrec_leaves_out_is_reported(team, tmp_path, local, warning, match):
+def test_what_torchrec_leaves_out_is_reported(team, tmp_path, local, match):
     pytest.importorskip("torchrec")
-    with pytest.raises(warning, match=match):
+    with pytest.raises(RuntimeError, match=match):
         train(team, tmp_path, "run", scheduled, local=local)
 
 

@@ -329,7 +329,7 @@ def test_a_best_checkpoint_that_is_gone_is_reported(small, name, tmp_path):
     with pytest.raises(MemoryError):
         attempt(3)
     shutil.rmtree(tmp_path / "output")
-    with pytest.warns(es.StateWarning, match="checkpoint-2, no longer exists"):
+    with pytest.raises(RuntimeError, match="checkpoint-2, no longer exists"):
         attempt(None)
 
 

@@ -35,19 +35,14 @@ def check_trainer(trainer: Any, package: Any, has_fitted: bool) -> None:
 
 
 def check_averaging(trainer: Any, package: Any) -> None:
-    """It only warns of a fit that may succeed, for example by stopping before the averaging begins."""
-    averaging: Any = getattr(package.callbacks, "WeightAveraging", ())
+    """It only warns of a fit that may succeed, by stopping before the averaging begins."""
     for one in trainer.callbacks:
         what = f"run_trainer() does not support {type(one).__name__}"
+        if isinstance(one, getattr(package.callbacks, "WeightAveraging", ())):
+            raise ValueError(f"{what}, which reads and writes the tables before a step has committed: {_WITHOUT_RUN}")
         if isinstance(one, package.callbacks.StochasticWeightAveraging):
             problem = "so the fit will fail when the averaging begins"
-        elif not isinstance(one, averaging):
-            continue
-        elif trainer.enable_validation and type(one).on_validation_epoch_start is averaging.on_validation_epoch_start:
-            raise ValueError(f"{what}, which overwrites the tables for each validation: {_WITHOUT_RUN}")
-        else:
-            problem = "so a restart loses the average, and its rows can be a step older than its layers"
-        warnings.warn(f"{what}, {problem}: {_WITHOUT_RUN}", StateWarning, stacklevel=1)
+            warnings.warn(f"{what}, {problem}: {_WITHOUT_RUN}", StateWarning, stacklevel=1)
 
 
 def check_rates(trainer: Any, package: Any, optimizer: Optimizer) -> None:

@@ -1,4 +1,4 @@
-"""Pairs each of Lightning's checkpoint files with a server-side checkpoint, if the file cannot hold the rows."""
+"""Pairs each of Lightning's checkpoint files with a server-side checkpoint, in place of the rows of large tables."""
 
 from __future__ import annotations
 
@@ -34,9 +34,13 @@ class Files:
         lightning.wrap(trainer.strategy, "lightning_module_state_dict", self._state_dict)
         lightning.wrap(trainer.strategy, "save_checkpoint", self._save)
         lightning.wrap(trainer.strategy, "remove_checkpoint", self._remove)
-        lacks_rows = any(isinstance(one, Rows) and not one.saves_rows for one in trainer.lightning_module.modules())
-        if lacks_rows and trainer.checkpoint_callbacks and not url:
-            self._warn_of_target()
+        tables = [one for one in trainer.lightning_module.modules() if isinstance(one, Rows)]
+        unsaved = [one.table.name for one in tables if not state.holds_rows(one)]
+        if unsaved and trainer.checkpoint_callbacks and not url:
+            raise ValueError(
+                f"Lightning's files cannot hold the rows of {unsaved}: {file_rows.REMEDY}, or pass "
+                "enable_checkpointing=False and no ModelCheckpoint to the Trainer"
+            )
 
     def __deepcopy__(self, memo: Any) -> Files:
         return self
@@ -48,7 +52,7 @@ class Files:
             identity = {"run": self._weights.run_id, "version": self._weights.version_of(module)}
             return {**identity, "size": module.num_embeddings, "place": place()}
 
-        token = state.describe_rows.set(describe)
+        token = state.describe_rows.set(describe if self._url else None)
         try:
             return original()
         finally:
@@ -60,20 +64,17 @@ class Files:
         if self._place is not None and self._moment == weights.changes and weights.is_training and weights.is_one_step:
             return self._place
         self._place, self._moment = None, weights.changes
-        if not self._url:
-            self._warn_of_target()
-        elif self._trainer.is_global_zero and weights.is_one_step:
+        if self._trainer.is_global_zero and weights.is_one_step:
             name = f"lightning-{self._trainer.global_step}-{secrets.token_hex(8)}"
             try:
                 self._cluster.checkpoint(self._url, name)
-                self._place = list(checkpoint_rows.Place(self._url, self._cluster.namespace, name))
             except EvershardError as error:
-                warnings.warn(
-                    f"Lightning's file of step {self._trainer.global_step} will not load, because its rows were not "
-                    f"saved: check the target {self._url} and the token's role ({error})",
-                    StateWarning,
-                    stacklevel=1,
-                )
+                # Lightning would replace a complete file by this one.
+                raise RuntimeError(
+                    f"the rows for Lightning's file of step {self._trainer.global_step} were not saved: check the "
+                    f"target {self._url} and the token's role, and start again ({error})"
+                ) from error
+            self._place = list(checkpoint_rows.Place(self._url, self._cluster.namespace, name))
         return self._place
 
     def _save(self, original: Callable[..., None], checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
@@ -108,10 +109,3 @@ class Files:
                 StateWarning,
                 stacklevel=1,
             )
-
-    def _warn_of_target(self) -> None:
-        self._cluster._catalog.warn_once(
-            "state_dict() has no rows of large or dynamic tables, so ckpt_path='best' and load_from_checkpoint() will "
-            f"refuse Lightning's files of earlier steps: {file_rows.REMEDY}",
-            StateWarning,
-        )

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import os
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -227,23 +226,12 @@ class _Fit:
         def postpone(original: Any, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
             self._last_batch = outputs, batch
 
-        def save(original: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
-            """A file from between the step and its commit is written again, unless the script has moved it."""
-            original(filepath, *args, **kwargs)
-            if not self.controls.weights.is_one_step:
-                early[str(filepath)] = functools.partial(original, filepath, *args, **kwargs)
-
-        early: dict[str, Callable[[], None]] = {}
         with contextlib.ExitStack() as stack:
-            stack.enter_context(lightning.wrapping(self._trainer, "save_checkpoint", save))
             for callback in self._trainer.checkpoint_callbacks:
                 stack.enter_context(lightning.wrapping(callback, "on_train_batch_end", postpone))
             train(fetcher)
         self._sources.note_step(self._trainer.is_global_zero)
         self.run.commit()
-        for path, save_again in early.items():
-            if self._trainer.strategy.broadcast("://" in path or os.path.exists(path)):
-                save_again()
         self._checkpoint()
 
     def _checkpoint(self) -> None:

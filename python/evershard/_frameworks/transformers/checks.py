@@ -41,12 +41,15 @@ def check_trainer(trainer: Any) -> None:
 
 def check_tables(trainer: Any) -> None:
     """Follows the conversion."""
-    tables = (one for one in trainer.model.modules() if isinstance(one, Rows) and one.weight_handle.is_trained)
-    unsaved = [one.table.name for one in tables if not state.exports_rows(one)]
-    if unsaved and trainer.args.load_best_model_at_end:
+    # The files of PEFT have only what it trains.
+    is_adapter = hasattr(trainer.model, "peft_config")
+    tables = [one for one in trainer.model.modules() if isinstance(one, Rows)]
+    saved = [one for one in tables if one.weight_handle.is_trained or not is_adapter]
+    unsaved = [one.table.name for one in saved if not state.holds_rows(one)]
+    if unsaved and (trainer.args.load_best_model_at_end or trainer.args.save_strategy != "no"):
         raise ValueError(
-            f"run_trainer() does not support load_best_model_at_end, because the trainer's files cannot hold the rows "
-            f"of {unsaved}: remove it, pass checkpoints= to run_trainer(), and return to the best step with "
+            f"the trainer's files cannot hold the rows of {unsaved}: pass save_strategy='no' and no "
+            "load_best_model_at_end to the trainer, and checkpoints= to run_trainer(). Return to the best step with "
             "`evershardctl run rewind`"
         )
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -20,7 +19,6 @@ from evershard._frameworks.transformers import private as transformers
 from evershard._torch.compat import patches
 from evershard._torch.layers import Rows, decode, exports, names_table
 from evershard._torch.tables import made_up
-from evershard.errors import StateWarning
 
 _RECORD = "_extra_state"
 #: For each model that ``from_pretrained()`` is loading: the records of its files, by the path of their module.
@@ -105,7 +103,7 @@ def _save_shared_once(original: Callable[..., Any], model: nn.Module, *args: Any
     _check_given_state(model, kwargs.get("state_dict"))
     users: dict[int, list[tuple[str, Rows]]] = {}
     for path, module in model.named_modules(remove_duplicate=False):
-        if isinstance(module, Rows) and (run := module.effective_run()) is not None and run.plain_files:
+        if isinstance(module, Rows) and exports.is_plain(module.effective_run()):
             users.setdefault(id(module.weight_handle), []).append((f"{path}.weight", module))
     weights: list[Any] = []
     duplicates: set[str] = set()
@@ -128,11 +126,9 @@ def _check_given_state(model: nn.Module, state: object) -> None:
     if isinstance(state, Mapping) and any(isinstance(module, Rows) for module in model.modules()):
         rowless = (key for key in state if key.removesuffix(_RECORD) + "weight" not in state)
         if tables := sorted({record["table"] for key in rowless if (record := _record_in(key, state[key]))}):
-            warnings.warn(
-                f"save_pretrained() writes no rows of the tables {tables}, because its state_dict= has none, so the "
-                "model will load with random ones: omit that argument",
-                StateWarning,
-                stacklevel=4,
+            raise ValueError(
+                f"save_pretrained() would write no rows of the tables {tables}, because its state_dict= has none: omit "
+                "that argument"
             )
 
 

@@ -101,9 +101,10 @@ def driving(trainer: Any, wrappers: Wrappers) -> Iterator[None]:
         yield
 
 
-def wrap_saving(trainer: Any, wrapper: Callable[..., None]) -> None:
-    """Wraps what writes the model's files, for a checkpoint and for ``save_model()``."""
-    wrap(trainer, "_save", wrapper)
+def wrap_saving(trainer: Any, model: Callable[..., None], checkpoint: Callable[..., None]) -> None:
+    """Wraps what writes the model's files, also for ``save_model()``, and what writes a periodic checkpoint."""
+    wrap(trainer, "_save", model)
+    wrap(trainer, "_save_checkpoint", checkpoint)
 
 
 def arguments_of(trainer: Any) -> dict[str, object]:

@@ -39,6 +39,7 @@ from evershard._run.start.driver import Controls
 from evershard._run.stored import saved
 from evershard._run.values.census import Scope
 from evershard._torch.grad import Handle, local_optimizers
+from evershard._torch.layers import exports
 from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
@@ -50,12 +51,17 @@ def attach(trainer: Any, cluster: Cluster, name: str, rule: Any, options: dict[s
         print(note, file=sys.stderr, flush=True)
     transformers_checks.check_trainer(trainer)
     wrap(trainer, "train", _Training(trainer, cluster, name, rule, options).train)
-    transformers.wrap_saving(trainer, _export)
+    transformers.wrap_saving(trainer, _export, _checkpoint)
 
 
 def _export(save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-    """For a model without ``save_pretrained()``, the trainer calls ``state_dict()``, which omits large tables."""
+    """For a model without ``save_pretrained()``, the trainer calls ``state_dict()``."""
     with module_state.exporting():
+        save(*args, **kwargs)
+
+
+def _checkpoint(save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    with exports.writing_checkpoint():
         save(*args, **kwargs)
 
 
@@ -367,15 +373,14 @@ class _Training:
         self._sources.finish(trainer.is_world_process_zero())
         best = trainer.state.best_model_checkpoint
         if best is not None and not os.path.isdir(best):
-            trainer.state.best_model_checkpoint = None
-            if trainer.args.should_save:
-                warnings.warn(
-                    f"the best checkpoint of run {self._name!r}, {best}, no longer exists, so the model keeps the "
-                    "weights of its last step: use one output_dir for all starts, and before a rewind no "
-                    "save_total_limit",
-                    StateWarning,
-                    stacklevel=1,
+            # A start that has trained nothing has the weights with which an earlier one has ended.
+            has_best = self._controls.weights.had_finished and not self._committer.has_ever_committed
+            if trainer.args.load_best_model_at_end and trainer.args.should_save and not has_best:
+                raise RuntimeError(
+                    f"the best checkpoint of run {self._name!r}, {best}, no longer exists: put it back and start "
+                    "again, or pass load_best_model_at_end=False to end with the weights of the last step"
                 )
+            trainer.state.best_model_checkpoint = None
         if self._stops.pause is not None and trainer.args.load_best_model_at_end:
             loads_best = trainer.state.best_model_checkpoint not in (None, transformers.checkpoint_of_step(trainer))
             self._stops.pause["has_other_weights"] |= loads_best

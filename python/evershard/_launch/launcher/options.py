@@ -56,7 +56,10 @@ def read(given: RendezvousParameters) -> Options:
         )
     # The first is torchrun's default.
     if given.run_id in ("none", ""):
-        raise InvalidArgument("--rdzv-backend evershard needs --rdzv-id: pass a name that only this job's hosts use")
+        raise InvalidArgument(
+            "--rdzv-backend evershard needs --rdzv-id: pass a name that only this job's hosts use. Under "
+            "`accelerate launch`, set PET_RDZV_ID instead"
+        )
     endpoints = given.endpoint or os.environ.get("EVERSHARD_ENDPOINTS")
     if not endpoints:
         raise InvalidArgument("--rdzv-backend evershard needs the servers' URLs in --rdzv-endpoint")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,7 +11,7 @@ import torch
 from evershard._run.loop.progress import Progress
 from evershard._run.start import settings
 from evershard._torch.optim import own_state
-from evershard.errors import Conflict, StateWarning
+from evershard.errors import Conflict
 
 
 def require_open(name: str, stage: str | None, history: Sequence[str | None]) -> None:
@@ -33,7 +32,10 @@ def require_position(name: str, progress: Progress, states: list[Any]) -> dict[s
     """The state of `progress`, which is the first of a run's states."""
     stored = states[0] if states else None
     if not isinstance(stored, dict) or stored.get("version") != progress.at.version:
-        raise ValueError(f"job {name!r} was not trained by this version of Run: use another name, or fresh=True")
+        raise ValueError(
+            f"job {name!r} was not trained by this version of Run: continue it with the script and the release that "
+            "have trained it, or use another name. fresh=True would discard it"
+        )
     return stored
 
 
@@ -76,15 +78,12 @@ def _with_slots(own: dict[str, Any], saved: dict[str, Any], old: list[list[str]]
     """The script's parameter groups, with the saved state of each parameter."""
     if "local" in own or "param_groups" not in own or "options" in own:
         # This is a layout of the optimizer's own, which fits only the same parameters.
-        if old == new:
-            return _with_options(own, saved)
-        warnings.warn(
-            "an optimizer starts the new stage without its state, because that has a layout of its own and the "
-            "parameter groups have changed: build the groups that the last stage ended with",
-            StateWarning,
-            stacklevel=1,
-        )
-        return own
+        if old != new:
+            raise ValueError(
+                "an optimizer would start the new stage without its state, because that has a layout of its own and "
+                "the parameter groups have changed: build the groups that the last stage ended with"
+            )
+        return _with_options(own, saved)
 
     def keys(state: dict[str, Any], names: list[list[str]]) -> dict[str, Any]:
         return {of: key for some, group in zip(names, state["param_groups"]) for of, key in zip(some, group["params"])}

@@ -1,8 +1,7 @@
-"""Refuses or reports a ``load_state_dict()`` that would separate the rows and layers of independent workers."""
+"""Refuses a ``load_state_dict()`` that would separate the rows and layers of independent workers."""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,18 +10,6 @@ from torch import nn
 
 from evershard._run.stored import layers
 from evershard._torch.layers import Rows, layers_of
-from evershard.errors import StateWarning
-
-
-def warn_of_shared_rows(name: str, table: str) -> None:
-    """For a state that has only plain rows."""
-    warnings.warn(
-        f"load_state_dict() overwrites table {table!r}, which several independent workers of run {name!r} have begun "
-        "to train. The layers stay as they are, a crash does not undo it, and a restart may repeat it: pass the "
-        "weights to a new run as start_from=, evaluate them in run.materialize(), or use table.assign() to accept that",
-        StateWarning,
-        stacklevel=1,
-    )
 
 
 def check_load(name: str, module: nn.Module, state: Mapping[str, Any], is_shared: bool) -> None:
@@ -38,7 +25,8 @@ def check_load(name: str, module: nn.Module, state: Mapping[str, Any], is_shared
     def refuse(reason: str) -> None:
         raise RuntimeError(
             f"load_state_dict() has changed nothing in run {name!r}, because {reason}: load the state into "
-            "run.materialize() to evaluate it, pass it to a new run as start_from=, or use cluster.restore()"
+            "run.materialize() to evaluate it, pass it to a new run as start_from=, or use cluster.restore() or "
+            "table.assign()"
         )
 
     for path, layer in ((path, layer) for path, one in modules for layer in layers_of(one)):
@@ -46,6 +34,5 @@ def check_load(name: str, module: nn.Module, state: Mapping[str, Any], is_shared
         if changes(path, layer.pull()):
             refuse("it cannot load the dense= layers together with the rows")
     tables = [path for path, one in modules if isinstance(one, Rows) and layers.key_of(path, "weight") in given]
-    is_rollback = any(layers.key_of(path, "_extra_state") in given for path in tables)
-    if is_shared and tables and (is_rollback or changes("", layers.state_of(module))):
+    if is_shared and tables:
         refuse("the other independent workers would continue with their own state")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -22,13 +21,14 @@ from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
 from evershard._run.weights import from_files, independent
 from evershard._run.weights.ending import Ending, differ
+from evershard._run.weights.unloaded import Unloaded
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
 from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import upload
-from evershard.errors import AlreadyClosed, EvershardError, Fenced, LoopWarning, StateWarning, Unavailable
+from evershard.errors import AlreadyClosed, EvershardError, Fenced, Unavailable
 from evershard.job import require_current, step_of
 
 
@@ -40,9 +40,10 @@ class Weights(local_layers.Listener):
         #: Whether no other independent worker trains the same tables.
         self.is_exclusive = is_distributed or job.size == 1
         self.agreement: Agreement | None = None
-        #: The argument of `Run`. It becomes False once the run has named that option.
+        #: The argument of `Run`.
         self.plain_files: bool | None = None
         self._has_layers = bool(layers.shapes_of(layers.state_of(model)))
+        self._unloaded = Unloaded(job, model, job.has_trained and self._has_layers)
         self._is_sharded = layers.is_sharded(model)
         self._progress: Progress | None = None
         self._tracker: Tracker | None = None
@@ -62,13 +63,17 @@ class Weights(local_layers.Listener):
         self._rewritten_at: dict[str, int] = {}
         #: Whether a restart has ignored a load before its first loop, and one of other rows after it.
         self.has_loaded_early = self.has_discarded = False
-        self.is_over = self._is_discarding = self._is_mixed = self._has_warned = False
+        self.is_over = self._is_discarding = self._is_mixed = False
         optimizer.table_run = self
         local_layers.listeners.add(self)
 
     @property
     def lacks_layers(self) -> bool:
-        return self._progress is None and self._job.has_trained and self._has_layers
+        return self._unloaded.is_lacking
+
+    @property
+    def had_finished(self) -> bool:
+        return self._job.has_trained and self._job.had_finished
 
     @property
     def is_training(self) -> bool:
@@ -112,6 +117,7 @@ class Weights(local_layers.Listener):
     def start(self, progress: Progress, tracker: Tracker | None) -> bool:
         """Follows it. Returns whether the weights are those of a load."""
         self._progress, self._tracker = progress, tracker
+        self._unloaded.note_loaded()
         final = None if self._journal is None else self._journal.layers()
         if final is not None:
             layers.put(self._model, final)
@@ -131,37 +137,19 @@ class Weights(local_layers.Listener):
             journal.clear()
 
     def before_lookup(self) -> None:
-        if self.lacks_layers and not self._has_warned:
-            self._has_warned = True
-            warnings.warn(
-                f"the model of run {self._job.name!r} was called before the first loop, so its rows are trained and "
-                "its layers are not loaded: call it inside or after a loop, or use evershard.torch.load()",
-                LoopWarning,
-                stacklevel=1,
-            )
+        self._unloaded.use(self.is_over)
 
     def before_average(self) -> None:
         if self.agreement is not None and not self.is_over:
             self.agreement.before_average()
 
-    def before_whole_read(self) -> None:
+    def before_whole_read(self, copies: dict[int, Any] | None) -> None:
+        self._unloaded.use(self.is_over, copies)
         if self._is_mixed:
-            warnings.warn(
+            raise RuntimeError(
                 f"run {self._job.name!r} has failed, and its layers could not return to the commit that its rows "
-                "belong to: start it again, or use evershard.torch.load()",
-                StateWarning,
-                stacklevel=1,
+                "belong to: start it again, or use evershard.torch.load()"
             )
-
-    def omits_record(self, key: str) -> bool:
-        """Whether an export leaves out this entry, which names the table beside its rows."""
-        if self.plain_files is None:
-            self.plain_files = False
-            self._say(
-                f"saves entries such as {key!r}, which a strict load without Evershard refuses. Pass "
-                "plain_files=True to leave them out, or False to keep them without this note"
-            )
-        return self.plain_files
 
     def before_load(self, module: nn.Module, state: Any) -> None:
         if local_only.get() or not isinstance(state, Mapping):
@@ -194,30 +182,26 @@ class Weights(local_layers.Listener):
 
     def _ignores_loads(self) -> bool:
         progress = self._progress
-        return not self.is_over and (self._job.has_trained if progress is None else progress.target is not None)
+        if self.is_over or progress is not None:
+            return not self.is_over and progress is not None and progress.target is not None
+        # Another independent worker may have begun since this one opened the run.
+        workers = self._job.found if self.is_exclusive else saved.workers_of(self._job.cluster, self._job.name)
+        return any(worker["clock"] for worker in workers)
 
     def load_rows(self, table: Any, weight: torch.Tensor, lacks_layers: bool) -> None:
-        job, progress = self._job, self._progress
+        job = self._job
         if self._skips_load(lambda: not upload.has_values(table, weight)):
             return
-        if not self.is_exclusive and progress is not None:
-            independent.warn_of_shared_rows(job.name, table.name)
         if lacks_layers:
-            warnings.warn(
+            raise RuntimeError(
                 f"this state was saved before the first loop of the restarted run {job.name!r}, so it has trained rows "
-                "and untrained layers: save states inside a loop, to a file or in run.state",
-                StateWarning,
-                stacklevel=1,
+                "and untrained layers: save states inside a loop, to a file or in run.state"
             )
 
         def write(_: bool) -> None:
             with self._writing():
                 self._protect(table, np.arange(len(weight), dtype=np.uint64))
                 assign(table, weight)
-            # Another worker may have begun since this one opened the run.
-            is_early = not self.is_exclusive and progress is None
-            if is_early and any(one["clock"] for one in saved.workers_of(job.cluster, job.name)):
-                independent.warn_of_shared_rows(job.name, table.name)
 
         self._write_once([table.name], write, "")
 
@@ -254,11 +238,9 @@ class Weights(local_layers.Listener):
         """Outside the loops, each rank writes the rows of its state, but only one reads those of a `checkpoint`."""
         job, progress, changes = self._job, self._progress, self.changes
         if self._optimizer.awaits_tick():
-            warnings.warn(
-                "load_state_dict() ran between step() and its commit, so that step will still change the loaded rows: "
-                "load in a function of run.after_step(), or after the loop",
-                LoopWarning,
-                stacklevel=1,
+            raise RuntimeError(
+                "load_state_dict() cannot run between step() and its commit, because that step would still change the "
+                "loaded rows: load at the top of the loop's body, in a function of run.after_step(), or after the loop"
             )
         if job.is_alone and job.rank:
             return
@@ -290,6 +272,10 @@ class Weights(local_layers.Listener):
 
     def confirm(self) -> None:
         """The script ends with the weights that it has loaded, or that its last loop has left."""
+        if self._progress is None and self._unloaded.end():
+            self._say("has ended without a loop or a use of its model, so its layers have been untrained until now")
+        if self._progress is None and self.has_loaded_early:
+            self._say("has kept its trained weights, and has ignored those that the script loaded without a loop")
         if self.loads and self._journal is not None and not self._job.rank:
             self._journal.confirm()
         self.loads = 0

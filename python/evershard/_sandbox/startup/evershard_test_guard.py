@@ -38,8 +38,10 @@ def install() -> None:
 class _Guard:
     def __init__(self, journal: Any):
         self._journal, self._has_wrapped_torch = journal, False
+        self._has_wrapped_safetensors = False
 
     def before(self, event: str, arguments: tuple[Any, ...]) -> None:
+        self._wrap_safetensors()
         if event == "import":
             _refuse_old_package(*arguments[:2])
             self.wrap_torch_save()
@@ -77,6 +79,20 @@ class _Guard:
             return original(file, *rest, **options)
 
         module._open_zipfile_writer = open_writer
+
+    def _wrap_safetensors(self) -> None:
+        """It opens its file in Rust. Its other modules import this function once their file is open."""
+        module: Any = sys.modules.get("safetensors")
+        if self._has_wrapped_safetensors or not hasattr(module, "serialize_file"):
+            return
+        self._has_wrapped_safetensors = True
+        original = module.serialize_file
+
+        def serialize_file(tensor_dict: Any, filename: Any, *rest: Any, **options: Any) -> Any:
+            self._before_write(filename)
+            return original(tensor_dict, filename, *rest, **options)
+
+        module.serialize_file = serialize_file
 
     def _before_write(self, file: Any, is_exclusive: bool = False) -> None:
         if isinstance(file, (str, bytes, os.PathLike)):

@@ -101,6 +101,11 @@ _GLOBAL_CALL_HOOKS = (
 )
 
 
+def with_parameter(state: dict[str, Any], name: str, parameter: torch.Tensor) -> dict[str, Any]:
+    """The result of a module's ``__getstate__()``, with this parameter."""
+    return {**state, "_parameters": {**state["_parameters"], name: parameter}}
+
+
 class OwnWeights(nn.Module):
     """A module whose weight PyTorch must not move, save or load. Each method takes PyTorch's own first."""
 

@@ -348,6 +348,7 @@ def _require_optimizers(requests: list[Request]) -> None:
 def _route(gradients: list) -> None:
     _require_optimizers([route.request for route, _ in gradients])
     optimizers = set()
+    unused = []
     held: tuple = ()
     for request, worker, ids, rows, counts in _after_hooks(gradients):
         optimizer = request.member.table_optimizer
@@ -355,6 +356,7 @@ def _route(gradients: list) -> None:
             optimizers.add(optimizer)
             optimizer.before_table_gradients()
         if ids is not None and not len(ids):
+            unused.append(request.handle)
             continue
         optimizer.add_table_gradient(request, ids, rows, counts)
         # Most tables have the worker and the optimizer of the one before.
@@ -364,6 +366,8 @@ def _route(gradients: list) -> None:
     # All ranks must run their collectives in the same order.
     for optimizer in sorted(optimizers, key=lambda optimizer: optimizer.table_weights[0].table.name):
         optimizer.after_table_gradients()
+    for handle in unused:
+        handle.fill_missing_gradient()
     hooked = [route.request.handle for route, _ in gradients if route.request.handle.post_hooks]
     for handle in {id(handle): handle for handle in hooked}.values():
         for hook in list(handle.post_hooks.values()):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import weakref
+import multiprocessing.context
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -36,12 +36,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     source: Any
     #: Whether an optimizer step has used `grad` since it was last added to.
     is_applied = False
-    #: Whether it belongs to a copy of a model, which shares the original's weights.
+    #: Whether it belongs to a model that a spawned process has received, or that release 0.9.0 or older has pickled.
     is_copy = False
-    #: Whether an optimizer of PyTorch was given it.
-    is_in_local_optimizer = False
-    #: Whether `convert` gave its table the state of such an optimizer.
-    has_carried_state = False
     #: The optimizer steps in which it had a gradient.
     steps = 0
     max_bytes = MAX_PULL_BYTES
@@ -50,7 +46,6 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     #: That of a dense tensor stays on the host until the script reads `grad`.
     stored_gradient: Any = None
     is_blank = False
-    _copying: Any = None
     _grad_view: Gradient | None = None
 
     def __init__(self, data: torch.Tensor, requires_grad: bool = True):
@@ -142,6 +137,12 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         """Replaces `grad` without the checks of an assignment."""
         self.is_applied = self.is_blank = False
         self.stored_gradient, self._grad_view = rows, None
+
+    def fill_missing_gradient(self) -> None:
+        """As in PyTorch, a lookup of only padding or of empty bags gives zeros."""
+        if self.stored_gradient is None:
+            self.set_gradient(SparseRows.zeros(self.source))
+            self.is_blank = True
 
     def set_sum(self, parts: Sequence[Part]) -> None:
         """Replaces `grad` with the sum of one or more gradients. It has all their ids, even if it is zero."""
@@ -256,30 +257,20 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def __repr__(self) -> str:
         return f"Parameter of shape {self.source.shape}: {self.source.name}"
 
-    def copy_with_module(self) -> set:
-        """Called when its module is copied or pickled. Returns a token for the module's state.
-
-        The copier keeps that state until it ends. Until then, copies of the handle share the table.
-        """
-        token: set = set()
-        self._copying = weakref.ref(token)
-        return token
-
-    def _has_own_copy(self) -> bool:
-        """Whether it is copied without its module, and so stands for its values."""
-        return self.source.is_table and (self._copying is None or self._copying() is None)
-
     def __deepcopy__(self, memo: dict) -> Any:
+        self.source.member.before_whole_read(memo)
         make = materializing.get()
-        if make is not None:
-            return make(self)
-        function, arguments = self.__reduce_ex__(2)
-        return function(*arguments)
+        return nn.Parameter(self.source.copy_values(), self.requires_grad) if make is None else make(self)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        if self._has_own_copy():
-            return nn.Parameter(self.detach().clone(), self.requires_grad).__reduce_ex__(protocol)
-        return _copy, (self.like, self.requires_grad, self.max_bytes)
+        if is_spawning():
+            return _copy, (self.like, self.requires_grad, self.max_bytes)
+        return self.__deepcopy__({}).__reduce_ex__(protocol)
+
+
+def is_spawning() -> bool:
+    """Whether ``multiprocessing`` is pickling the arguments of a new process."""
+    return multiprocessing.context.get_spawning_popen() is not None
 
 
 @contextlib.contextmanager

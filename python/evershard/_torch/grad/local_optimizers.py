@@ -7,7 +7,6 @@ step, unless it is the ``local=`` of one. The positions let a state of plain PyT
 from __future__ import annotations
 
 import functools
-import warnings
 import weakref
 from collections.abc import Iterator
 from typing import Any
@@ -18,9 +17,10 @@ from evershard._torch.compat import private
 from evershard._torch.compat.interpreter import live_objects
 from evershard._torch.grad.handle import Handle
 from evershard._torch.tables import rules
-from evershard.errors import OptimizerWarning
 
 _known: weakref.WeakValueDictionary = weakref.WeakValueDictionary()
+#: By optimizer: why `convert` could not give its state of an embedding to the table.
+lost_states: weakref.WeakKeyDictionary[torch.optim.Optimizer, str] = weakref.WeakKeyDictionary()
 
 
 @functools.cache
@@ -61,7 +61,6 @@ def remove_handles(optimizer: Any) -> None:
         vars(optimizer).setdefault("_plain_groups", {}).setdefault(number, list(group["params"]))
         for at, one in reversed(list(enumerate(group["params"]))):
             if isinstance(one, Handle):
-                one.is_in_local_optimizer = True
                 optimizer.state.pop(one, None)
                 for key in {"params", "param_names"} & group.keys():
                     del group[key][at]
@@ -103,23 +102,21 @@ def _remedy_for(handle: Handle) -> str:
 def _before_load(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
     """Sets the tables' part of a plain state aside, until PyTorch has accepted the rest."""
     rest, tables = split_plain(optimizer, saved)
-    for handle, (_, state) in tables.items():
-        rules.slots_in(state, handle.source.table)
+    for handle, (group, state) in tables.items():
+        table = handle.source.table
+        rules.slots_in(state, table)
+        if group.get("lr") != getattr(rules.rule_of(table), "lr", None):
+            raise ValueError(
+                f"the saved learning rate {group.get('lr')} would not apply to {table.name!r}: load the state into "
+                "evershard.torch.Optimizer(model, local=optimizer)"
+            )
     vars(optimizer)["_loading_tables"] = tables
     return rest
 
 
 def _after_load(optimizer: torch.optim.Optimizer) -> None:
-    for handle, (group, state) in vars(optimizer).pop("_loading_tables").items():
-        table = handle.source.table
-        rules.import_state(table, state)
-        if group.get("lr") != getattr(rules.rule_of(table), "lr", None):
-            warnings.warn(
-                f"the saved learning rate {group.get('lr')} does not apply to {table.name!r}: load the state into "
-                "evershard.torch.Optimizer(model, local=optimizer)",
-                OptimizerWarning,
-                stacklevel=4,
-            )
+    for handle, (_, state) in vars(optimizer).pop("_loading_tables").items():
+        rules.import_state(handle.source.table, state)
 
 
 def had_handles(optimizer: Any) -> bool:

@@ -21,13 +21,14 @@ from evershard.tensor import Tensor
 
 #: Attributes that belong to one process and are not copied or pickled.
 NO_CONTEXT: dict[str, Any] = dict.fromkeys(("worker", "table_optimizer", "start_check", "read_check"))
-NO_CONTEXT.update(state_origins=())
+NO_CONTEXT.update(state_origins=(), step_refusal=None, earlier_model=None)
 
 
 class TableRun(Protocol):
     """`Weights` of an `evershard.torch.Run`."""
 
     is_over: bool
+    is_exclusive: bool
     plain_files: bool | None
 
     @property
@@ -37,8 +38,7 @@ class TableRun(Protocol):
     def join(self) -> None: ...
     def before_lookup(self) -> None: ...
     def before_average(self) -> None: ...
-    def before_whole_read(self) -> None: ...
-    def omits_record(self, key: str) -> bool: ...
+    def before_whole_read(self, copies: dict[int, Any] | None) -> None: ...
     def load_rows(self, table: Table, weight: torch.Tensor, lacks_layers: bool) -> None: ...
 
 
@@ -74,7 +74,7 @@ class TableOptimizer(HasRanks, Protocol):
     def before_table_gradients(self) -> None: ...
     def add_table_gradient(self, source: GradientSource, ids: np.ndarray | None, rows: Any, counts: Counts) -> None: ...
     def after_table_gradients(self) -> None: ...
-    def warn_of_early_read(self) -> None: ...
+    def before_whole_read(self, copies: dict[int, Any] | None) -> None: ...
     def check_leased_step(self) -> None: ...
 
 
@@ -87,12 +87,13 @@ class Checkpoints(Protocol):
     def writing(self, tables: Sequence[Table | Tensor]) -> AbstractContextManager[None]: ...
     def note_rows(self, table: Table, weight: torch.Tensor) -> None: ...
     def refuse_jobs(self) -> None: ...
-    def warn_unasked(self) -> None: ...
+    def check_step(self) -> None: ...
 
 
 class StartCheck(Protocol):
     """`Start` of layers/restarts.py."""
 
+    def before_push(self, member: Member, worker: Worker | None) -> None: ...
     def after_push(self, member: Member, worker: Worker | None) -> None: ...
     def record(self, members: Sequence[Member]) -> list[str]: ...
 
@@ -115,11 +116,19 @@ class Member:
     read_check: Callable[[], None] | None = None
     #: Random numbers that mark the states that this object has saved; the last one is current.
     state_origins: tuple[int, ...] = ()
-    #: For restarts.py: the check of the first step, what is known of the rows, and whether `convert` keeps
-    #: trained rows without a warning.
+    #: For restarts.py: the check of the first step, what is known of the rows, and whether `convert` may have
+    #: kept trained rows.
     start_check: StartCheck | None = None
     rows_begin_with: str | None = None
     may_resume_rows = False
+    #: Whether the table had rows that this process has not written. A step or a load makes them its own.
+    has_other_rows = False
+    #: Whether the table had the rows of the last loaded state already, and has not been trained since.
+    matches_loaded_rows = False
+    #: Why a step would train a wrong model.
+    step_refusal: str | None = None
+    #: Until the first step: the module of another model of this process that has the same table.
+    earlier_model: Member | None = None
 
     def cluster_weights(self) -> Sequence[tuple[Table | Tensor, Handle]]:
         raise NotImplementedError
@@ -161,9 +170,10 @@ class Member:
         clock = None if step is None or step.queue.overlaps or step.has_left or step.is_abandoned else step.open_clock
         return optimizer and optimizer.push_stamp, clock
 
-    def before_whole_read(self) -> None:
+    def before_whole_read(self, copies: dict[int, Any] | None = None) -> None:
+        """Raises unless the rows and the layers are of one step. `copies` is the memo of a running ``deepcopy``."""
         if self.table_optimizer is not None:
-            self.table_optimizer.warn_of_early_read()
+            self.table_optimizer.before_whole_read(copies)
         elif self.read_check is not None:
             self.read_check()
 
@@ -175,5 +185,11 @@ class Member:
 
     def after_table_push(self, worker: Worker | None) -> None:
         """Called when the member's gradients have been sent."""
+        self.matches_loaded_rows = False
+        if self.earlier_model is not None and worker is None:
+            self.earlier_model.step_refusal = (
+                "another model of this process has trained the same tables: give each model its own convert(name=...)"
+            )
+            self.earlier_model = None
         if self.start_check is not None:
             self.start_check.after_push(self, worker)

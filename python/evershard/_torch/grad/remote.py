@@ -50,6 +50,7 @@ _REFUSED = names(
 )
 _ASSIGNMENTS = names("__setitem__ __iadd__ __isub__ __imul__ __idiv__ __itruediv__ __ipow__")
 _BY_INDEX = names("index_select index_add_ index_copy_ index_fill_")
+_RANDOM = names("normal_ uniform_ kaiming_uniform_")
 _ARRAYS = (torch.Tensor, np.ndarray)
 #: Distinct ids, and the position among them of each id of an operation.
 _Index = tuple[np.ndarray, np.ndarray]
@@ -102,6 +103,10 @@ class Source:
     def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
         """Replaces these distinct rows."""
         raise NotImplementedError
+
+    def write_random(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        """As `write`, for values that an initializer has drawn."""
+        self.write(ids, rows)
 
 
 class _Complex(Source):
@@ -333,14 +338,15 @@ class _Pull:
         size, stride, offset = remote.geometry
         return values.as_strided(size, stride, offset - self.offset if all(size) else 0)
 
-    def write_back(self) -> None:
+    def write_back(self, is_random: bool) -> None:
         values = self.values.detach()
         if not torch.equal(values, self.before):
             differs = values != self.before
             changed = differs.any(1).cpu()
             # Values that did not change keep the precision that a narrow dtype hides.
             rows = torch.where(differs.to(self.stored.device), values.to(self.stored), self.stored.detach())
-            self.source.write(self.ids[changed.numpy()], rows[changed])
+            write = self.source.write_random if is_random else self.source.write
+            write(self.ids[changed.numpy()], rows[changed])
 
     def as_view(self, result: torch.Tensor) -> torch.Tensor:
         """Turns a result that shares memory with the rows into a view of the source."""
@@ -377,7 +383,7 @@ def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     args, kwargs = replace((args, kwargs), lambda remote: operands[id(remote)])
     result = func(*args, **kwargs)
     for pull in pulls.values():
-        pull.write_back()
+        pull.write_back(name in _RANDOM)
     if isinstance(result, np.ndarray):
         # A write to the array would not reach the source.
         result.flags.writeable = result.flags.owndata

@@ -4,7 +4,7 @@ They implement `Member`, turn their arguments into requests, and save and load t
 ``forward`` of a module that contains them, so that their lookups share a round trip. `find_members` lists them.
 """
 
-from evershard._torch.layers import counters, exports, file_rows, hidden_state, lookahead, restarts, state, ties
+from evershard._torch.layers import copies, counters, exports, file_rows, hidden_state, lookahead, restarts, state, ties
 from evershard._torch.layers.buffers import TAKEN_BUFFERS
 from evershard._torch.layers.dense import DenseParameters
 from evershard._torch.layers.dense_layer import layers_of

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import warnings
 from functools import cache, partial
 from typing import Any, Dict, Iterable, List, Mapping, NamedTuple, Optional, Tuple
 
@@ -15,16 +14,15 @@ import torch
 from torch import nn
 
 from evershard._torch.compat import private
-from evershard.errors import AlreadyClosed, ModelWarning, UnknownTable
+from evershard.errors import AlreadyClosed, UnknownTable
 from evershard.tensor import Tensor
 from evershard._torch.layers.buffers import Buffers
 from evershard._torch.layers.counters import completed
 from evershard._torch.layers.dense_layer import DenseLayer
-from evershard._torch.grad import Request, run, Handle, NO_CONTEXT, Member
+from evershard._torch.grad import Request, run, Handle, NO_CONTEXT, Member, is_spawning, materializing
 from evershard._torch.compat.private import eager
 from evershard._torch.layers.restarts import LOADED_ROWS
 from evershard._torch.layers.rows import Rows
-from evershard._torch.layers.state import warn_shared
 from evershard._torch.tables import tensor_names, upload
 from evershard._torch.layers.weight import TensorWeight
 
@@ -268,6 +266,8 @@ class DenseParameters(Member):
             for tensor, values in self.shared_buffers.stored(name, torch.as_tensor(state[name])):
                 tensor.assign(values)
         self.rows_begin_with = LOADED_ROWS
+        self.step_refusal = None
+        self._loaded = {}
         self.pull()
 
     def prepare_tensors(self, overwrite: bool = False) -> None:
@@ -281,9 +281,7 @@ class DenseParameters(Member):
             upload.upload_tensors([tensor for tensor, _ in parts], [values for _, values in parts], overwrite)
             upload.upload_tensors(tensors, self._initial, overwrite)
         elif not upload.are_initialized(tensors, self._initial):
-            warnings.warn(
-                f"all weights of {self.name!r} are zero: call initialize() in one process first", ModelWarning, stacklevel=2
-            )
+            raise RuntimeError(f"all weights of {self.name!r} are zero: call initialize() in one process first")
         self._is_prepared = True
 
     def _plans(self) -> List[Request]:
@@ -298,14 +296,12 @@ class DenseParameters(Member):
         return plans
 
     def _load(self, number: int, values: torch.Tensor) -> None:
-        self._is_stale = self._lacks_graph = False
         previous, version = self._loaded.get(number, (None, 0))
         if previous is not None and private.version_of(previous) != version:
-            warnings.warn(
-                f"a write to a parameter of {self.name!r} is lost at the next pull: use DenseParameters.load_state_dict()",
-                ModelWarning,
-                stacklevel=2,
+            raise RuntimeError(
+                f"this pull would discard a write to a parameter of {self.name!r}: use DenseParameters.load_state_dict()"
             )
+        self._is_stale = self._lacks_graph = False
         for place in self._places:
             if place.number == number:
                 values = values.to(getattr(place.owner, place.name))
@@ -336,7 +332,8 @@ class DenseParameters(Member):
         super().after_table_push(worker)
 
     def __getstate__(self) -> Dict[str, Any]:
-        warn_shared()
+        if not (materializing.get() or is_spawning()):
+            raise TypeError("a model with DenseParameters cannot be copied or pickled: use evershard.torch.materialize(model)")
         return {**vars(self), **NO_CONTEXT, "_loaded": {}, "_called": frozenset(), "_is_running": False}
 
     def __setstate__(self, state: Dict[str, Any]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from functools import partial
 from typing import Any
 
@@ -13,7 +12,6 @@ from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
 from evershard._torch.layers.restarts import LOADED_ROWS
 from evershard._torch.layers.state import local_only, report_unloaded
-from evershard.errors import AlreadyClosed, StateWarning
 
 
 def layers_of(module: nn.Module) -> list[DenseLayer]:
@@ -66,14 +64,9 @@ class DenseLayer:
             state.pop(prefix + name, None)
         if local_only.get():
             return
-        try:
-            self.dense.prepare_tensors()
-            state.update({prefix + name: values for name, values in self.pull().items()})
-        except AlreadyClosed:
-            warnings.warn(
-                "state_dict() lacks the weights on the cluster: call it before close()",
-                StateWarning, stacklevel=1
-            )
+        self.dense.before_whole_read()
+        self.dense.prepare_tensors()
+        state.update({prefix + name: values for name, values in self.pull().items()})
 
     def _check(self, state: dict, prefix: str, *_: Any) -> None:
         listed = private.parameters_of(self.owner)
@@ -84,12 +77,15 @@ class DenseLayer:
             return self._load(state, prefix)
         # A restarted worker that loads its local state must not roll back the weights that all workers share.
         self.dense._reopen(self.numbers.values())
+        self.dense.matches_loaded_rows = True
         for name, current in self.pull().items():
             saved = state.pop(prefix + name, None)
             if saved is None or not torch.equal(saved.to(current), current):
                 report_unloaded(
+                    self.dense,
                     f"did not restore the weights of {self.dense.name!r} on the cluster",
                     "use DenseParameters.load_state_dict() or cluster.restore()",
+                    is_mixed=saved is not None,
                 )
         return None
 

@@ -1,4 +1,4 @@
-"""Lets the file of a run with ``plain_files=True`` have a shared table only once."""
+"""Makes the files that a run exports plain: they name no table, and have a shared table only once."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from contextvars import ContextVar
 
 import torch
 
-from evershard._torch.tables import upload
-from evershard.table import Table
+from evershard._torch.grad import Handle, TableRun
 
 
 @dataclasses.dataclass
@@ -22,6 +21,21 @@ class _Sharing:
 
 
 _sharing: ContextVar[_Sharing | None] = ContextVar("sharing", default=None)
+_is_checkpoint = ContextVar("is_checkpoint", default=False)
+
+
+@contextlib.contextmanager
+def writing_checkpoint() -> Iterator[None]:
+    """A trainer's periodic checkpoints name their tables, so an evaluator that loads one undoes no training."""
+    token = _is_checkpoint.set(True)
+    try:
+        yield
+    finally:
+        _is_checkpoint.reset(token)
+
+
+def is_plain(run: TableRun | None) -> bool:
+    return run is not None and (not _is_checkpoint.get() if run.plain_files is None else run.plain_files)
 
 
 @contextlib.contextmanager
@@ -39,13 +53,13 @@ def is_duplicate(key: str) -> bool:
     return current is not None and key in current.duplicates
 
 
-def read_rows(weight: torch.Tensor, table: Table, count: int) -> torch.Tensor:
+def read_rows(weight: Handle) -> torch.Tensor:
     """The values of a module's `weight`."""
     current = _sharing.get()
     if current is None or id(weight) not in current.rows:
-        return upload.read_rows(table, count)
+        return weight.source.all_rows()
     rows = current.rows[id(weight)]
     if rows is None:
-        rows = upload.read_rows(table, count)
+        rows = weight.source.all_rows()
         current.rows[id(weight)] = rows
     return rows

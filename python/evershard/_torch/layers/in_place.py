@@ -7,14 +7,12 @@ fewer optimizer entries, and those of plain PyTorch have no records.
 from __future__ import annotations
 
 import json
-import warnings
 from typing import Any
 
 import torch
 
 from evershard._torch.compat import patches, private
 from evershard._torch.tables import rules
-from evershard.errors import StateWarning
 
 #: The names of the tables whose state was filled from a file, but not given to ``load_state_dict()`` yet.
 unloaded: set[str] = set()
@@ -37,16 +35,25 @@ def _set_up_planner(original: Any, self: Any, *args: Any, **kwargs: Any) -> None
             _fit_optimizer(self, path[:-3])
 
 
-def warn_unloaded(name: str) -> None:
+def require_loaded(name: str) -> None:
     """Called before a lookup. Local weights share memory with their state, so scripts may omit the load."""
     if name in unloaded:
-        unloaded.discard(name)
-        warnings.warn(
+        raise RuntimeError(
             f"torch.distributed.checkpoint.load() did not change table {name!r}: pass the loaded state to "
-            "load_state_dict() or set_state_dict()",
-            StateWarning,
-            stacklevel=1,
+            "load_state_dict() or set_state_dict()"
         )
+
+
+def _refuse_plain_slots(planner: Any, weight: str) -> None:
+    """The planner ignores what a file has beyond the wanted keys, such as a plain optimizer's state of a table."""
+    roots = {key.partition("param_groups.")[0] + "state." for key in planner.mappings if "param_groups." in key}
+    shape = getattr(planner.state_dict.get(weight), "shape", None)
+    for key, saved in planner.metadata.state_dict_metadata.items() if shape else ():
+        if key.startswith(tuple(roots)) and key not in planner.mappings and getattr(saved, "size", None) == shape:
+            raise ValueError(
+                f"torch.distributed.checkpoint.load() would leave out {key!r}, the optimizer state of a table: load "
+                "the plain model and its optimizer first, and then call convert()"
+            )
 
 
 def _record(planner: Any, key: str) -> dict[str, Any]:
@@ -67,6 +74,8 @@ def _fit_module(planner: Any, record: str) -> None:
     saved, wanted = planner.metadata.state_dict_metadata, planner.state_dict
     keys = {record, record.removesuffix("_extra_state") + "weight"} & wanted.keys()
     if keys & saved.keys():
+        if record not in saved:
+            _refuse_plain_slots(planner, record.removesuffix("_extra_state") + "weight")
         unloaded.add(_record(planner, record)["table"])
         _fit_size(planner, record)
         for key in keys - saved.keys():

@@ -23,9 +23,9 @@ from torch import nn
 
 from evershard._torch.compat.private import eager, is_under_compile, untraced
 from evershard._torch.device import Distinct, Operands, Outputs, Path, gather
-from evershard._torch.grad import Tracked, hand_over, track_together
+from evershard._torch.grad import Tracked, hand_over, is_spawning, track_together
 from evershard._torch.layers import compiled_layers
-from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of
+from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of, state_without_wrappers
 from evershard._torch.ranks import world_size
 from evershard.timing import OTHER, Span, timed
 
@@ -72,6 +72,11 @@ class Lookahead:
         #: The inputs that the last call used as offsets or weights on a device.
         self.operands: list[Path] = []
 
+    def attach(self) -> None:
+        """Copies and pickles of the module leave it out, because they are plain models."""
+        self.module.forward = self
+        vars(self.module)["__getstate__"] = functools.partial(_state_without_lookahead, self.module)
+
     def __getstate__(self) -> dict[str, Any]:
         """A copy learns its own plan."""
         return {**vars(self), "plan": [], "operands": [], "has_exposed_layers": False}
@@ -116,6 +121,14 @@ class Lookahead:
             yield
         finally:
             _leave(self, depth)
+
+
+def _state_without_lookahead(module: nn.Module) -> Any:
+    state = state_without_wrappers(module)
+    if is_spawning() or not isinstance(state, dict):
+        return state
+    own = ("__getstate__", "forward") if isinstance(state.get("forward"), Lookahead) else ("__getstate__",)
+    return {name: value for name, value in state.items() if name not in own}
 
 
 def take_prepared(module: Any, input: Any) -> torch.Tensor | None:

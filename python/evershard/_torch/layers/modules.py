@@ -35,8 +35,9 @@ class Embedding(Rows):
     An :class:`Optimizer` trains the table. Without one, a ``backward()`` that reaches it raises ``RuntimeError``,
     unless the module is frozen or in eval mode.
 
-    Until `convert` or an `Optimizer` has seen this module, it has no ``weight`` and loads no plain state. Its state is
-    a dict that safetensors rejects, which `include_tables` turns into a tensor that refers to the rows.
+    Until `convert` or an `Optimizer` has seen this module, it has no ``weight``. Its ``state_dict()`` has the rows if
+    `num_embeddings` of them take at most 256 MiB. Otherwise saving the state raises, unless `include_tables` was
+    called.
 
     Args:
         num_embeddings: ids must be below this (``IndexError``); None: any 64-bit id is valid.
@@ -44,7 +45,8 @@ class Embedding(Rows):
         padding_idx: this id reads as zeros and gets no gradient; the servers never see it.
         table: an :class:`evershard.Table`, or the name of one in ``cluster``.
         cluster: an :class:`evershard.Cluster`, for a table given by name.
-        optimizer, initializer: create the table (idempotent), as :meth:`evershard.Cluster.create_table`.
+        optimizer, initializer: create the table (idempotent), as :meth:`evershard.Cluster.create_table`. Its rows
+            start from N(0, 1) by default, as in PyTorch, or from zeros under FTRL.
         lr: the initial rate of its group in the :class:`Optimizer`, in place of the table's.
         gradient_encoding: as for :meth:`evershard.Table.with_encoding`; the table handle's by default.
         max_norm, norm_type, scale_grad_by_freq: as in PyTorch.
@@ -124,6 +126,8 @@ class Embedding(Rows):
     def forward(self, input: Any) -> torch.Tensor:
         """Rows of ``input`` (integer tensor or array of any shape): ``[*input.shape, dim]``."""
         return _forward(self, input)
+
+    _lookup = forward
 
 
 class EmbeddingBag(Rows):
@@ -258,6 +262,8 @@ class EmbeddingBag(Rows):
             per_sample_weights: a factor for each id (mode ``"sum"`` only); gradients flow to it.
         """
         return _forward(self, input, offsets, per_sample_weights)
+
+    _lookup = forward
 
 
 def _looks_like_arguments(input: object) -> bool:

@@ -5,8 +5,8 @@ Not here: pulling and pushing (exchange.py).
 
 from __future__ import annotations
 
+import contextlib
 import secrets
-import warnings
 from functools import partial
 from typing import Any, Callable, Dict, List, Optional, Tuple
 
@@ -15,11 +15,11 @@ import torch
 from torch import fx, nn
 
 from evershard._torch.compat import private
-from evershard._torch.layers import in_place, state as torch_state
-from evershard.definitions import FTRL
-from evershard.errors import InvalidArgument, ModelWarning, UnknownTable
+from evershard._torch.layers import copies, in_place, state as torch_state
+from evershard.definitions import FTRL, Normal
+from evershard.errors import Conflict, InvalidArgument, UnknownTable
 from evershard.table import _checked_bound
-from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member
+from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member, is_spawning
 from evershard._torch.device import download, Distinct, Pooling
 from evershard._torch.tables import plain_integer, upload
 from evershard._torch.layers.weight import TableWeight
@@ -32,8 +32,8 @@ OPTIONS = {"max_norm": None, "norm_type": 2.0, "scale_grad_by_freq": False, "spa
 _NO_TRACING = "a model with weights on the cluster cannot be traced, scripted or exported: use evershard.torch.materialize(model)"
 _NO_WEIGHT = "this module has no weight until convert() or an evershard.torch.Optimizer has seen it: use module(ids) or module.table"
 _REPLACED = (
-    "the weight of a module on the cluster cannot be replaced, pruned, parametrized or sharded: write to it with "
-    "weight.data.copy_(), pass it to fully_shard() in ignored_params, use evershard.torch.materialize(model), or keep the module local with convert(exclude=...)"
+    "the weight of a module on the cluster cannot be replaced, pruned, parametrized or sharded: load new values with "
+    "module.load_state_dict({'weight': values}), pass it to fully_shard() in ignored_params, use evershard.torch.materialize(model), or keep the module local with convert(exclude=...)"
 )
 
 
@@ -50,12 +50,24 @@ def _table(table, cluster, dim, optimizer, initializer):
         else:
             if dim is None:
                 raise ValueError(f"creating table {table!r} needs embedding_dim")
-            table = cluster.create_table(table, dim=dim, optimizer=optimizer, initializer=initializer)
+            table = _create(cluster, table, dim, optimizer, initializer)
     elif optimizer is not None or initializer is not None:
         raise ValueError("optimizer= and initializer= do not apply to an open Table: omit them, or pass its name")
     if dim is not None and dim != table.dim:
         raise ValueError(f"embedding_dim is {dim}, but table {table.name!r} has dim {table.dim}")
     return table
+
+
+def _create(cluster: Any, name: str, dim: int, optimizer: Any, initializer: Any) -> Any:
+    """Without an initializer, a new table gets PyTorch's distribution. An existing one may start from zeros."""
+    if initializer is None and not isinstance(optimizer, FTRL):
+        try:
+            return cluster.create_table(name, dim, optimizer, Normal(std=1.0))
+        except Conflict as conflict:
+            with contextlib.suppress(Conflict):
+                return cluster.create_table(name, dim, optimizer)
+            raise conflict from None
+    return cluster.create_table(name, dim, optimizer, initializer)
 
 
 def check_consistency(consistency: str, max_staleness_ms: Optional[int]) -> None:
@@ -128,21 +140,20 @@ class Rows(Member, private.OwnWeights):
         self.lr = lr
         #: The :class:`evershard.Worker` whose steps the gradients are part of; None: each push counts by itself.
         self.worker: Any = None
-        catalog = self.table.cluster._catalog
-        rule, start, layout = catalog.get(self.table.name)
-        if layout and start is None and rule is not None and not isinstance(rule, FTRL) and not self.table.size():
-            catalog.warn_once(
-                f"the rows of table {self.table.name!r} start as zeros, unlike PyTorch's: create it with "
-                "initializer=es.Normal(std=1.0, seed=...), or with es.Zeros() if zeros are intended",
-                ModelWarning,
-                key="zero rows",
-            )
+        self.state_origins = (secrets.randbits(62),)
+        self.has_other_rows = optimizer is not None and self.table.size() > 0
 
     @classmethod
     def from_pretrained(
-        cls, embeddings: torch.Tensor, freeze: bool = True, *, table: Any, cluster: Any = None, optimizer: Any = None, **options: Any
+        cls, embeddings: torch.Tensor, freeze: bool = True, *, table: Any, cluster: Any = None, optimizer: Any = None,
+        if_exists: Optional[str] = None, **options: Any,
     ) -> Any:
-        """As in PyTorch; `options` go to the constructor. Rows that the table already has are kept, as with `convert`."""
+        """As in PyTorch; `options` go to the constructor.
+
+        If the table has other rows already, this raises `Conflict`, or keeps them with ``if_exists="resume"``.
+        """
+        if if_exists not in (None, "resume"):
+            raise ValueError(f"if_exists must be None or 'resume', not {if_exists!r}")
         if embeddings.dim() != 2 or not embeddings.numel():
             raise ValueError(f"embeddings must have the shape [rows, dim], not {list(embeddings.shape)}")
         rows, dim = embeddings.shape
@@ -151,16 +162,16 @@ class Rows(Member, private.OwnWeights):
         table = _table(table, cluster, dim, optimizer, options.pop("initializer", None))
         upload.upload_rows(table, embeddings)
         sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)
-        if not np.array_equal(table.pull(sample), upload.as_stored(table, embeddings.detach()[sample])):
-            warnings.warn(
-                f"table {table.name!r} keeps its existing rows, which differ from the pretrained ones: "
-                "to replace them, call table.clear() first",
-                ModelWarning,
-                stacklevel=2,
+        has_other_rows = not np.array_equal(table.pull(sample), upload.as_stored(table, embeddings.detach()[sample]))
+        if has_other_rows and if_exists is None:
+            raise Conflict(
+                f"table {table.name!r} has other rows than the pretrained ones: pass if_exists='resume' to keep them, "
+                "or use another table"
             )
         module = cls(rows, dim, table=table, **{"device": embeddings.device, "dtype": embeddings.dtype, **options})
         module.is_from_pytorch = module.was_in_memory = True
-        module.saves_rows, module.state_origins = module.weight_handle.source.fits, (secrets.randbits(62),)
+        module.saves_rows = module.weight_handle.source.fits
+        module.has_other_rows = has_other_rows
         module.list_handles()
         return module.requires_grad_(not freeze)
 
@@ -238,7 +249,7 @@ class Rows(Member, private.OwnWeights):
         if self.lists_handles and private.parameters_of(self).get("weight") is not self.weight_handle:
             raise RuntimeError(_REPLACED)
         if in_place.unloaded:
-            in_place.warn_unloaded(self.table.name)
+            in_place.require_loaded(self.table.name)
 
     def _request_terms(self) -> tuple:
         """What `_check_id_range` and `_unchecked_request` read, of all that a program can change."""
@@ -283,7 +294,7 @@ class Rows(Member, private.OwnWeights):
         return torch_state.describe(self)
 
     def set_extra_state(self, state: Any) -> None:
-        """For ``load_state_dict()``: reopens the table that was saved, and restores its rows or warns.
+        """For ``load_state_dict()``: reopens the table that was saved, and restores its rows.
 
         Raises:
             ValueError: it is another table, one of another dim, or this client dropped it and it is empty.
@@ -299,41 +310,61 @@ class Rows(Member, private.OwnWeights):
             torch_state.save(self, destination, prefix)
 
     def _load_weights(self, inherited: Any, state: Any, prefix: str, *rest: Any) -> None:
-        if not self.lists_handles:
-            return inherited(state, prefix, *rest)
         state, shape = dict(state), (self.num_embeddings, self.embedding_dim)
         # PyTorch would run the hooks later, after the rows have been loaded.
         hooks = private.swap_load_hooks(self, {})
-        private.parameters_of(self)["weight"] = None
+        if self.lists_handles:
+            private.parameters_of(self)["weight"] = None
         try:
             for hook in hooks.values():
                 hook(state, prefix, *rest)
-            weight = state.pop(prefix + "weight", None)
-            if weight is not None:
+            weight, saved = state.pop(prefix + "weight", None), state.get(prefix + "_extra_state")
+            if weight is not None and not isinstance(weight, copies.Unsaved):
                 upload.refuse_sharded(weight, self.table.name)
                 if tuple(weight.shape) != shape:
                     raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
-                torch_state.load(self, weight, state.get(prefix + "_extra_state"))
+            if weight is not None or saved is not None:
+                _, _, missing_keys, *_ = rest
+                if not torch_state.load(self, weight, saved):
+                    missing_keys.append(prefix + "weight")
                 # Leaves nothing for `set_extra_state` to do.
                 state[prefix + "_extra_state"] = self
             inherited(state, prefix, *rest)
         finally:
             private.swap_load_hooks(self, hooks)
-            self.list_handles()
+            if self.lists_handles:
+                self.list_handles()
 
     def __getstate__(self) -> Dict[str, Any]:
-        torch_state.warn_shared()
-        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED, "_copying": self.weight_handle.copy_with_module()}
+        return {**vars(self), **NO_CONTEXT, **private.NOT_COMPILED}
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        if is_spawning():
+            return super().__reduce_ex__(protocol)
+        state = copies.without_cluster(self.__getstate__())
+        return copies.reduce_to(self._class_of_copy(), private.with_parameter(state, "weight", self.weight_handle))
+
+    def _class_of_copy(self) -> type:
+        if "plain_class" in vars(type(self)):
+            return self.plain_class
+        if type(self).forward is not type(self)._lookup:
+            raise ValueError(
+                f"the module of table {self.table.name!r} has a custom forward, so PyTorch has no equivalent: read its "
+                "rows with table.export()"
+            )
+        return nn.EmbeddingBag if self.has_bags else nn.Embedding
+
+    def __copy__(self) -> Any:
+        clone = object.__new__(type(self))
+        vars(clone).update(vars(self))
+        return clone
 
     def __setstate__(self, state: Dict[str, Any]) -> None:
         super().__setstate__(state)
         vars(self).pop("_copying", None)
         self.normalize_sizes()
-        if not torch_state.materializing.get():
-            if not isinstance(self.weight_handle, Handle):
-                raise RuntimeError("a weight was copied before its module: copy evershard.torch.materialize(model) instead")
-            self.lists_handles = private.parameters_of(self).get("weight") is self.weight_handle
-            self.weight_handle.source, self.weight_handle.is_copy = TableWeight(self, self.weight_handle), True
+        self.lists_handles = private.parameters_of(self).get("weight") is self.weight_handle
+        self.weight_handle.source, self.weight_handle.is_copy = TableWeight(self, self.weight_handle), True
 
     def extra_repr(self) -> str:
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"

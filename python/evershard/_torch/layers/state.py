@@ -1,13 +1,11 @@
-"""``state_dict()`` and copies of an embedding module.
+"""``state_dict()`` and ``load_state_dict()`` of an embedding module.
 
-A state names its table in ``_extra_state``. It also has the rows, as ``weight``, if the model's tables are small,
-or else the name of a server-side checkpoint if `include_tables` was called. In a running job it has neither, because
-workers save it as their local state. A `Run` keeps that state itself, so there it has the rows, and the run loads them.
-The files of a run's trainer refer to the rows of large tables, as file_rows.py describes.
+A state names its table in ``_extra_state``, and has the rows as ``weight``. If the model's tables are large, it names a
+server-side checkpoint instead: after `include_tables`, and in Lightning's files as file_rows.py describes. Rows that a
+state can neither hold nor name are an `Unsaved` entry, which raises when it is saved.
 
-A model that ``save_pretrained()`` exports is loaded without the cluster, so its state also has the rows of each large
-table that fits in memory, and the save warns of the others. A loader makes up the rows that its file lacks, and those
-never replace a table's: see tables/made_up.py. A run with ``plain_files=True`` exports rows without ``_extra_state``.
+A model that ``save_pretrained()`` exports is loaded without the cluster, so it has all rows that fit in memory. A
+loader makes up the rows that its file lacks, and those never replace a table's: see tables/made_up.py.
 
 A table may have other users, so a state of the module's own table rolls it back only if this module saved it, or
 after `include_tables`. Otherwise a load with ``strict=True`` raises, unless the table has the state's rows already.
@@ -27,10 +25,10 @@ import numpy as np
 import torch
 
 from evershard._torch.compat.interpreter import is_exporting
-from evershard._torch.grad import TableRun, materializing
 from evershard._torch.layers import exports, in_place, restarts
+from evershard._torch.layers.copies import Unsaved
 from evershard._torch.tables import made_up, rules, upload
-from evershard.errors import AlreadyClosed, ModelWarning, StateWarning
+from evershard.errors import StateWarning
 from evershard.tensor import Tensor
 
 #: While set, saving and loading a state skip everything that is on the cluster.
@@ -74,29 +72,26 @@ def loading_with(strict: bool) -> Iterator[None]:
         _is_strict.reset(token)
 
 
-def report_unloaded(problem: str, remedy: str) -> None:
-    """The state has weights that the load leaves as they are on the cluster."""
+def report_unloaded(member: Any, problem: str, remedy: str, is_mixed: bool = True) -> bool:
+    """The load leaves the member's weights as they are. With `is_mixed`, they are known not to be the state's."""
     if _is_strict.get():
         raise RuntimeError(f"load_state_dict() {problem}: {remedy}. To load only the local layers, pass strict=False")
-    warnings.warn(f"load_state_dict() {problem}: {remedy}", StateWarning, stacklevel=1)
+    if is_mixed:
+        member.step_refusal = (
+            f"step() would train the layers of one state with the rows of another, since load_state_dict() {problem}: "
+            f"{remedy}. If that is intended, delete the entries of the tables from the state before loading it"
+        )
+    return False
 
 
 def remedy_for(member: Any) -> str:
     """How to save and load the rows that a state lacks."""
     if member.effective_run() is None:
         return "call evershard.torch.include_tables(model, url) before saving and loading"
-    return "in a Run, use cluster.checkpoint() and cluster.restore(), or run.materialize() if the tables fit in memory"
-
-
-def warn_shared() -> None:
-    """Warns that a deep copy or pickle is not a snapshot."""
-    if not materializing.get():
-        warnings.warn(
-            "a copied or pickled model shares its weights on the cluster with the original, and has no worker "
-            "or Optimizer: use evershard.torch.materialize(model) for an independent copy",
-            ModelWarning,
-            stacklevel=1,
-        )
+    return (
+        "in a Run, use cluster.checkpoint() and cluster.restore(), or run.materialize() if the tables fit in memory. "
+        "With run_trainer(), use evershard.torch.materialize(model), or pass checkpoints= for Lightning's files"
+    )
 
 
 def encode(record: dict[str, Any], size: int = 0) -> torch.Tensor:
@@ -129,106 +124,94 @@ def size_of(record: dict[str, Any], rest: int) -> int:
 
 def describe(module: Any) -> Any:
     """Identifies a module's table."""
-    if local_only.get():
-        return None
-    record = _identity(module.table)
-    return encode(record) if module.lists_handles or module.table_checkpoints is not None else record
+    return None if local_only.get() else encode(_identity(module.table))
 
 
 def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     """Adds the rows, or a reference to them, to a state that names the table."""
     if local_only.get():
         return
-    table, checkpoints = module.table, module.table_checkpoints
-    record: dict[str, Any] = {}
+    table = module.table
+    checkpoints = module.table_checkpoints
     run = module.effective_run()
+    describe_file = None if run is None else describe_rows.get()
     is_export = _exports.get() or is_exporting()
-    has_rows = module.saves_rows or (is_export and exports_rows(module))
+    is_named = checkpoints is not None or describe_file is not None
+    has_rows = module.saves_rows or (holds_rows(module) and (is_export or not is_named))
     if checkpoints is not None:
         checkpoints.refuse_jobs()
-    elif run is not None:
-        if has_rows:
-            module.before_whole_read()
-        elif (describe_file := describe_rows.get()) is not None:
-            with contextlib.suppress(AlreadyClosed):
-                module.before_whole_read()
-                record["rows"] = describe_file(module)
-    elif (module.is_in_job() or not module.is_from_pytorch) and not is_export:
-        return
+    module.before_whole_read()
+    record: dict[str, Any] = {}
     if has_rows:
-        try:
-            state[prefix + "weight"] = exports.read_rows(module.weight_handle, table, module.num_embeddings)
-        except AlreadyClosed:
-            warnings.warn(
-                "state_dict() lacks the weights on the cluster: call it before close()", StateWarning, stacklevel=1
-            )
-            return
+        state[prefix + "weight"] = exports.read_rows(module.weight_handle)
         record["origin"] = module.state_origins[-1] if module.state_origins else 0
         if run is not None and run.lacks_layers:
             record["lacks_layers"] = True
+    elif describe_file is not None:
+        record["rows"] = describe_file(module)
+    elif checkpoints is None:
+        state[prefix + "weight"] = Unsaved.of(module.weight_handle.source, remedy_for(module))
+    elif is_export:
+        warnings.warn(
+            f"save_pretrained() names a checkpoint in place of the rows of table {table.name!r}, so only a model with "
+            "include_tables() loads them: for a plain file, save evershard.torch.materialize(model)",
+            StateWarning,
+            stacklevel=1,
+        )
     has_unsaved_state = module.table_optimizer is None and rules.has_state(table)
     if checkpoints is not None and (not module.saves_rows or has_unsaved_state):
         record.update(checkpoints.reference(checkpoints.save(module, module.table_optimizer), table))
-    if is_export and has_rows and _needs_no_record(run, record, prefix):
+    is_plain = exports.is_duplicate(prefix + "weight") or (exports.is_plain(run) and record.keys() == {"origin"})
+    if is_export and has_rows and is_plain:
         state.pop(prefix + "_extra_state", None)
     elif record:
         record = {**_identity(table), "namespace": table.cluster.namespace, **record}
         state[prefix + "_extra_state"] = encode(record, size_of(record, 192))
-    if is_export and not has_rows:
-        warnings.warn(
-            f"save_pretrained() writes no rows of table {table.name!r}, so from_pretrained() will draw random ones: "
-            "save evershard.torch.materialize(model), or export a checkpoint of the cluster",
-            StateWarning,
-            stacklevel=1,
-        )
-    elif not record:
-        reason = "the tables are large" if module.dynamic_rows is None else "they come and go"
-        reason, remedy = reason if module.is_from_pytorch else "it only names these tables", remedy_for(module)
-        table.cluster._catalog.warn_once(f"state_dict() has no rows, because {reason}: {remedy}", StateWarning)
 
 
-def _needs_no_record(run: TableRun | None, record: dict[str, Any], prefix: str) -> bool:
-    if exports.is_duplicate(prefix + "weight"):
-        return True
-    return run is not None and record.keys() == {"origin"} and run.omits_record(prefix + "_extra_state")
+def holds_rows(module: Any) -> bool:
+    """Whether a state can have them. They must fit in memory, and a load must not bypass the table's rules."""
+    has_rules = module.dynamic_rows is not None or any(module.table.cluster._catalog.get(module.table.name).layout[2:4])
+    return bool(module.weight_handle.source.can_copy and not has_rules)
 
 
-def exports_rows(module: Any) -> bool:
-    """Whether an exported model has them. They must fit in memory, and a load must not bypass the table's rules."""
-    is_complete = module.is_from_pytorch and module.dynamic_rows is None
-    return bool(is_complete and (module.was_in_memory or module.weight_handle.source.fits))
-
-
-def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
-    """Loads the entries ``weight`` and ``_extra_state``, either of which may be None."""
+def load(module: Any, weight: torch.Tensor | None, saved: Any) -> bool:
+    """Loads the entries ``weight`` and ``_extra_state``, either of which may be None. False if it skips the rows."""
     if local_only.get():
-        return
-    record, checkpoints = decode(saved), module.table_checkpoints
+        return True
+    record = decode(saved)
+    checkpoints = module.table_checkpoints
     in_place.unloaded.discard(module.table.name)
+    module.step_refusal = None
+    module.matches_loaded_rows = False
     if saved is not None and not names_table(record):
         raise ValueError(
             f"the _extra_state for table {module.table.name!r} is not what evershard.torch saves: load an unchanged "
             f"state_dict(), not {record!r}"
         )
+    if isinstance(weight, Unsaved):
+        # As in PyTorch, the entry stands for the weight's current values.
+        source: Any = weight.source
+        return _identity(source.table) == _identity(module.table) or weight.refuse()
     if weight is not None and saved is None and (found := made_up.find(weight, module.table.name)) is not None:
         if found.is_certain:
             return _load_named(module, found)
-        _warn_of_overwrite(module.table, weight, found)
-    if weight is None and preloaded.pop(module, ()) == record:
-        return
+        _refuse_overwrite(module.table, weight, found)
+    if weight is None and (saved is None or preloaded.pop(module, ()) == record):
+        return True
     run = module.effective_run()
     if weight is not None:
         module.require_writable()
         if run is not None and checkpoints is None:
             run.load_rows(module.table, weight, saved is not None and "lacks_layers" in record)
-            return
+            return True
     # Rows beside a record of neither kind were added by the caller, and load like those of a plain state.
     is_ours = saved is not None and record["table"] == module.table.name and record.keys() & {"origin", "checkpoint"}
     namespace = module.table.cluster.namespace
     if is_ours and checkpoints is None and record.get("namespace", namespace) != namespace:
         # This is another table of the same name. Readers and workers may still be using a fork of it.
         is_ours = module.is_table_reader or module.worker is not None
-    if is_ours or (saved is not None and weight is None):
+    if is_ours or weight is None:
         has_rows = weight is not None or "checkpoint" in record
         is_own = record.get("origin") in module.state_origins and module.worker is None
         may_write = checkpoints is not None or is_own
@@ -239,19 +222,14 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
                 checkpoints.restore({module.table.name: record}, module, module.table_optimizer)
                 # After a write, the optimizer's state would restore the table again.
                 if weight is not None and not module.saves_rows and upload.has_values(module.table, weight):
-                    return
+                    return True
             elif not has_rows:
-                warnings.warn(
-                    f"load_state_dict() restored no rows, because the state only names the tables: "
-                    f"{remedy_for(module)}",
-                    StateWarning,
-                    stacklevel=1,
-                )
-                return
+                problem = "restored no rows, because the state only names the tables"
+                return report_unloaded(module, problem, remedy_for(module), is_mixed=False)
             elif weight is None or not may_write:
-                if weight is None or not upload.has_values(module.table, weight):
-                    report_unloaded("restored no rows, because the tables may have other users", remedy_for(module))
-                return
+                return _compare(module, weight, "the tables may have other users", remedy_for(module))
+    elif checkpoints is None and module.has_other_rows and (user := _other_user(module)):
+        return _compare(module, weight, user, "load the state before convert(), or replace rows with table.assign()")
     if weight is not None:
         with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
             # A handle that has written does not follow a restore by another rank.
@@ -260,24 +238,42 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> None:
             checkpoints.note_rows(module.table, weight)
         if not rules.has_state(module.table):
             module.rows_begin_with = module.rows_begin_with or restarts.NEW_ROWS
+    module.has_other_rows = False
+    return True
 
 
-def _load_named(module: Any, found: made_up.MadeUp) -> None:
+def _compare(module: Any, weight: torch.Tensor | None, reason: str, remedy: str) -> bool:
+    """For a load that must not write. It succeeds if the table has the state's rows already."""
+    module.matches_loaded_rows = weight is not None and upload.has_values(module.table, weight)
+    return module.matches_loaded_rows or report_unloaded(module, f"restored no rows, because {reason}", remedy)
+
+
+def _other_user(module: Any) -> str | None:
+    """Why plain rows must not replace those that the module has found in its table."""
+    if module.is_table_reader and module.table_optimizer is None:
+        return "convert() has opened the tables only for reading"
+    for job in module.table.cluster.jobs():
+        is_unfinished = any(worker["clock"] and worker["state"] != "done" for worker in job["workers"])
+        if is_unfinished and f"{module.table.name}.".startswith(f"{job['name']}."):
+            return f"job {job['name']!r} has trained the tables and is not finished"
+    return None
+
+
+def _load_named(module: Any, found: made_up.MadeUp) -> bool:
     """In place of made-up rows, loads those that their file refers to."""
     can_restore = module.table_checkpoints is not None and "checkpoint" in found.record
     if can_restore or preloaded.get(module) == found.record:
-        load(module, None, found.record)
-    else:
-        report_unloaded(f"has not changed table {module.table.name!r}, because {found.problem}", remedy_for(module))
+        return load(module, None, found.record)
+    problem = f"has not changed table {module.table.name!r}, because {found.problem}"
+    return report_unloaded(module, problem, remedy_for(module))
 
 
-def _warn_of_overwrite(table: Any, weight: torch.Tensor, found: made_up.MadeUp) -> None:
-    """After a load with ``strict=False``, the script may have meant to keep rows of its own."""
+def _refuse_overwrite(table: Any, weight: torch.Tensor, found: made_up.MadeUp) -> None:
+    """A plain model has loaded a file with ``strict=False``, and has kept the rows with which it was built."""
     if found.is_of(table.name, table.cluster.namespace) and not upload.has_values(table, weight):
-        warnings.warn(
-            f"load_state_dict() overwrites a table, although {found.problem}: load that file into the converted model",
-            StateWarning,
-            stacklevel=1,
+        raise RuntimeError(
+            f"load_state_dict() would overwrite a table, although {found.problem}: load that file into the converted "
+            "model, or pass a deep copy of this state if its rows are intended"
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +14,7 @@ from evershard._torch.grad import Handle, Request, Source, pull, run
 from evershard._torch.layers.lookahead import discard_rows
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import made_up, read_whole, upload
-from evershard.errors import LoopWarning
+from evershard.errors import TooLarge
 
 
 class _Weight(Source):
@@ -40,35 +41,53 @@ class _Weight(Source):
         request = Request(self.member, self.handle, self.table, ids, self.member.lr, lambda rows: rows, found=found)
         return run([request], [self.member.training])[0] if is_tracked else pull([request])[0]
 
-    def _write(self, assign: Callable[[], None]) -> None:
-        """Runs a write that was computed from the current values, so it must happen once."""
-        optimizer = self.member.table_optimizer
-        self.member.require_writable()
+    def copy_values(self) -> torch.Tensor:
+        """For a deep copy or a pickle."""
+        return self.handle.detach().clone()
+
+    def _write(self, assign: Callable[[], None], is_initial: bool = False) -> None:
+        """Runs a write that was computed from the current values, so it must happen once.
+
+        A script repeats its initialization at each start, so that is skipped unless the table is new.
+        """
+        member = self.member
+        optimizer = member.table_optimizer
+        member.require_writable()
         if self.handle.is_copy and optimizer is None:
             raise RuntimeError(
                 f"a copied model shares {self.name} with the original, and cannot write to it: "
                 "use evershard.torch.materialize(model) for an independent copy"
             )
-        if self.member.is_in_job():
+        if member.is_in_job():
             raise RuntimeError(
                 f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
                 "or call assign() of the table in one worker. In a Run, use load_state_dict(). To perturb an "
                 "embedding within a step, as in adversarial training, change its output with a forward hook, or keep "
-                "it local with convert={'exclude': [path]}. With run_trainer(), initialize weights before train(), or "
-                "under Lightning in the module's setup() if its stage is 'fit'. This run has its initial rows already, "
-                "so for other ones also use a new name, or fresh=True once"
+                "it local with convert={'exclude': [path]}. Initialize weights before Run() or train(), or under "
+                "Lightning in the module's setup() if its stage is 'fit'. This run then keeps the rows that it has, "
+                "so for other initial rows also use a new name"
+            )
+        ranks = None if optimizer is None else optimizer.table_ranks()
+        # Any one of the ranks may have uploaded the table.
+        has_other_rows = member.has_other_rows if ranks is None else ranks.on_all(member.has_other_rows)
+        if has_other_rows and is_initial:
+            print(f"table {self.table.name!r} keeps its rows, and ignores their initialization", file=sys.stderr)
+            return
+        if has_other_rows:
+            raise RuntimeError(
+                f"a write to {self.name} before the first step would change existing rows at each start of the "
+                "script: write before convert(). To change them on purpose, call load_state_dict(), or table.assign()"
+            )
+        if optimizer is None and world_size() > 1 and not is_initial:
+            raise RuntimeError(
+                f"all ranks share {self.name}, so each rank's write would be applied: write before convert(), or on "
+                "all ranks after creating the evershard.torch.Optimizer"
             )
         discard_rows()
-        ranks = None if optimizer is None else optimizer.table_ranks()
-        if ranks is not None:
-            return ranks.once(assign)
-        if optimizer is None and world_size() > 1:
-            self.table.cluster._catalog.warn_once(
-                "all ranks share the weights on the cluster, so a write that each rank makes is applied once per "
-                "rank: write before convert(), or after creating the evershard.torch.Optimizer",
-                LoopWarning,
-            )
-        return assign()
+        if ranks is None:
+            assign()
+        else:
+            ranks.once(assign)
 
 
 class TableWeight(_Weight):
@@ -86,6 +105,27 @@ class TableWeight(_Weight):
     def is_bounded(self) -> bool:  # type: ignore[override]
         return self.member.num_embeddings is not None
 
+    @property
+    def can_copy(self) -> bool:
+        """Whether this process can hold all rows."""
+        return self.is_bounded and (self.fits or self.member.was_in_memory)
+
+    def all_rows(self) -> torch.Tensor:
+        """In float32 and on the host, as lookups return them."""
+        rows = upload.read_rows(self.table, self.shape[0])
+        if self.member.padding_idx is not None and not self.member.stores_padding():
+            rows[self.member.padding_idx] = 0
+        return rows
+
+    def copy_values(self) -> torch.Tensor:
+        if not self.can_copy:
+            raise TooLarge(
+                f"cannot copy or pickle {self.name}, because it has no num_embeddings, or exceeds max_pull_bytes and "
+                "was never in this process: use evershard.torch.materialize(model) if it fits in memory, or else "
+                "cluster.checkpoint()"
+            )
+        return self.all_rows().to(self.like)
+
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
         self.member.before_whole_read()
         return self.select(ids, np.arange(len(ids)), is_tracked)
@@ -100,7 +140,10 @@ class TableWeight(_Weight):
             return rows
         return rows.masked_fill(torch.from_numpy(ids.view(np.int64) == self.member.padding_idx)[:, None], 0)
 
-    def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+    def write_random(self, ids: np.ndarray, rows: torch.Tensor) -> None:
+        self.write(ids, rows, is_initial=self.is_bounded and 2 * len(ids) > self.shape[0])
+
+    def write(self, ids: np.ndarray, rows: torch.Tensor, is_initial: bool = False) -> None:
         if (found := made_up.find_among(ids, rows, self.table.name, self.table.cluster.namespace)) is not None:
             raise ValueError(f"cannot write to {self.name}, because {found.problem}: use load_state_dict()")
 
@@ -108,7 +151,7 @@ class TableWeight(_Weight):
             for chunk in upload.chunks(len(ids), self.width):
                 self.table.assign(ids[chunk], rows[chunk])
 
-        self._write(assign)
+        self._write(assign, is_initial)
 
 
 class TensorWeight(_Weight):

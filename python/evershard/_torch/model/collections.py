@@ -8,10 +8,17 @@ import torch
 import torchrec  # type: ignore
 
 from evershard._torch.compat.private import eager
-from evershard._torch.grad import run
-from evershard._torch.layers import requests_for, split_features
+from evershard._torch.grad import is_spawning, run
+from evershard._torch.layers import copies, requests_for, split_features
 from evershard._torch.model.conversion import move
 from evershard.timing import Span
+
+
+def _reduce(collection: Any, protocol: Any) -> Any:
+    """A copy is TorchRec's own collection."""
+    if is_spawning() or "plain_class" not in vars(type(collection)):
+        return object.__reduce_ex__(collection, protocol)
+    return copies.reduce_to(collection.plain_class, collection.__getstate__())
 
 
 class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
@@ -26,7 +33,8 @@ class EmbeddingBagCollection(torchrec.EmbeddingBagCollection):
     copy or a wait for each feature.
     """
 
-    _plain_class = torchrec.EmbeddingBagCollection
+    plain_class = torchrec.EmbeddingBagCollection
+    __reduce_ex__ = _reduce
 
     def __init__(
         self,
@@ -72,7 +80,8 @@ class EmbeddingCollection(torchrec.EmbeddingCollection):
     `need_indices` is TorchRec's. See `EmbeddingBagCollection` for the other arguments.
     """
 
-    _plain_class = torchrec.EmbeddingCollection
+    plain_class = torchrec.EmbeddingCollection
+    __reduce_ex__ = _reduce
 
     def __init__(
         self,

@@ -6,6 +6,7 @@ A module is converted by changing its class, so its hooks, its options and every
 from __future__ import annotations
 
 import functools
+import gc
 import inspect
 import secrets
 import warnings
@@ -37,7 +38,7 @@ from evershard._torch.ranks import on_first_rank
 from evershard._torch.tables import made_up, plain_path, rules, table_names, upload
 from evershard.catalog import Retunable
 from evershard.definitions import SGD, Adagrad, Adam, Admission, Eviction, Initializer, SparseAdam
-from evershard.errors import Conflict, ModelWarning, OptimizerWarning, StateWarning
+from evershard.errors import Conflict, ModelWarning, OptimizerWarning
 from evershard.job import step_of
 from evershard.tensor import table_dtype_name
 
@@ -105,11 +106,12 @@ def convert(
 
     New tables get the current weights. All ranks may call this at the same time.
     Weights on the meta device are not uploaded: the servers generate `initializer`, or else PyTorch's distribution.
+    If the script has initialized such a weight and passes no `initializer`, creating its table raises ``ValueError``.
     An embedding that cannot move, such as one tied to an ``nn.Linear``, stays local with a warning.
     A later call applies its settings to the embeddings that are still local.
 
     With `admission`, `eviction` or `unbounded`, rows come and go. No weights are uploaded then: the servers generate
-    each row, the padding id reads as zeros, and ``state_dict()`` has no rows.
+    each row in the same way, the padding id reads as zeros, and a ``state_dict()`` cannot hold the rows.
 
     A new table also gets the state of a matching optimizer that has trained the module. One rank uploads each table. If
     it dies, another takes over its lock, the job ``evershard.initialize.*``, after 10 s. For ``if_exists="replace"`` or
@@ -133,10 +135,10 @@ def convert(
         seed: combined with each table's name to seed weights on the meta device.
         exclude: paths of modules that stay local, together with their children.
         if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
-            and ``"error"`` raises. The default resumes, and warns if that discards the model's weights.
-        max_pull_bytes: the most that one operation on a whole ``weight``, or ``state_dict()``, may pull.
-            Above it, such an operation raises ``TooLarge``. ``save_pretrained()`` also writes larger tables, unless
-            they are from the meta device or their rows come and go: it warns of those.
+            and ``"error"`` raises. The default raises if the table has other rows than the model, or belongs to
+            another model of this process.
+        max_pull_bytes: the most that one operation on a whole ``weight`` may pull. Above it, such an operation raises
+            ``TooLarge``. So does copying or saving the model, if the table is from the meta device.
         table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
         admission, eviction: the tables' rules, as for :meth:`evershard.Cluster.create_table`.
         unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None.
@@ -231,7 +233,7 @@ def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], ter
 
     for dynamic, chosen in kinds.items():
         others = set(model.modules()) - chosen
-        move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, is_shared=True, subclasses=True)
+        move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, subclasses=True)
 
 
 def move(
@@ -247,15 +249,14 @@ def move(
     table_dtype: Any = "f32",
     dynamic: Dynamic | None = None,
     job: str = "",
-    is_shared: bool = False,
     caller: Caller = Caller(),  # noqa: B008 - immutable
     initializer: Initializer | None = None,
     subclasses: bool = False,
 ) -> None:
     """`convert` with a function from module path to table name. The model is unchanged if this raises.
 
-    `terms` are the consistency and its bound. `job` is the name of a job that may have trained the model. With
-    `is_shared`, the caller means to read the tables of another model. `initializer` is for weights on the meta device.
+    `terms` are the consistency and its bound. `job` is the name of a job that may have trained the model.
+    `initializer` is for weights on the meta device.
     """
     check_consistency(*terms)
     patches.wrap_frameworks()
@@ -285,21 +286,22 @@ def move(
             raise Conflict(problems[settled[0]])
     names = table_names(cluster, name_of, model, [path for path, _ in movable])
     configs = {module: config for parent in model.modules() for module, config in _torchrec_tables(parent)}
+    kept = set(cluster.tables() if optimizer is not None and movable and if_exists != "replace" else ())
     if optimizer is not None:
         for name, (_, modules) in zip(names, movable):
-            check_initializer(name, modules[0], configs.get(modules[0]), dynamic, initializer)
+            check_initializer(name, modules[0], configs.get(modules[0]), dynamic, initializer, name not in kept)
     if initializer is not None and movable and not any(modules[0].weight.is_meta for _, modules in movable):
         _require_generated(cluster, [] if if_exists == "replace" else names)
     if optimizer is not None and dynamic is None:
         for name, (_, modules) in zip(names, movable):
-            _check_origin(cluster, name, modules[0].weight, if_exists)
+            _check_origin(name, modules[0].weight, name in kept)
     if movable and if_exists in ("replace", "error"):
         device = movable[0][1][0].weight.device
         device = torch.device("cpu") if device.type == "meta" else device
         if caller.before_replacing is not None:
             caller.before_replacing({name: modules[0].weight for name, (_, modules) in zip(names, movable)}, device)
         on_first_rank(lambda: _make_room(cluster, names, if_exists), device)
-    opened, discarded = [], []
+    opened = []
     rule = Retunable(optimizer) if caller.may_retune and optimizer is not None else optimizer
     for name, (_, modules) in zip(names, movable):
         path, weight = paths[modules[0]], modules[0].weight
@@ -307,18 +309,16 @@ def move(
         options = (config, seed, dtype, dynamic, initializer)
         table, is_uploaded, kind = open_table(cluster, name, modules[0], rule, *options)
         is_generated = weight.is_meta or kind is not None
-        if if_exists is None and optimizer is not None and not (is_uploaded or is_generated):
-            discarded += [] if upload.has_values(table, weight) else [name]
-        earlier = _converted.get((cluster, table.number))
-        if not is_shared and (earlier is None or _has_ended(earlier)):
-            _converted[cluster, table.number] = modules[0]
-        elif not is_shared and earlier is not modules[0]:
-            warnings.warn(
-                f"table {name!r} is shared with another model of this process: use name= to separate them",
-                ModelWarning,
-                stacklevel=3,
+        is_new = table.size() <= (kind is None and modules[0].padding_idx is not None) if is_generated else is_uploaded
+        # A run refuses writes, and a frozen table may be large.
+        is_compared = if_exists is None or (weight.requires_grad and caller.before_replacing is None)
+        is_compared &= optimizer is not None and not (is_new or is_generated)
+        has_other_rows = not (is_new or (is_compared and upload.has_values(table, weight)))
+        if if_exists is None and is_compared and has_other_rows:
+            raise Conflict(
+                f"table {name!r} exists with other rows than the model's weights: pass if_exists='resume' to keep its "
+                "rows. To start from the model's weights, use another name=, or if_exists='replace'"
             )
-        is_empty = is_generated and table.size() <= (kind is None and modules[0].padding_idx is not None)
         attributes = {
             "_settings": (path, name_of(path), seed),
             "_excluded": excluded_paths,
@@ -328,25 +328,11 @@ def move(
             "dynamic_rows": kind,
             "was_in_memory": not weight.is_meta,
             "may_resume_rows": if_exists is not None or is_generated,
-            "rows_begin_with": restarts.NEW_ROWS if is_uploaded or is_empty else None,
+            "rows_begin_with": restarts.NEW_ROWS if is_new else None,
+            "has_other_rows": has_other_rows,
+            "earlier_model": None if optimizer is None else _earlier_model(table, if_exists),
         }
         opened.append((table, modules, attributes))
-    if discarded:
-        warnings.warn(
-            f"convert() keeps the rows of the existing tables {discarded} and discards the model's weights: pass "
-            "if_exists='resume' to confirm that, or if_exists='replace' to start from the model's weights",
-            StateWarning,
-            stacklevel=3,
-        )
-    if dynamic is not None and dynamic.initializer is None and optimizer is not None:
-        unused = [table.name for table, (first, *_), _ in opened if first.weight.numel() and not first.weight.is_meta]
-        if unused:
-            warnings.warn(
-                f"the rows of {unused} start from the modules' default distribution, because admission=, eviction= "
-                "and unbounded= upload no weights: pass initializer=, or build the embeddings on the meta device",
-                ModelWarning,
-                stacklevel=3,
-            )
     if any(modules[0].sparse for _, modules, _ in opened) and isinstance(optimizer, Adam):
         cluster._catalog.warn_once(
             "es.Adam corrects its bias by each row's own number of updates, while torch.optim.SparseAdam counts all "
@@ -362,6 +348,8 @@ def move(
         )
     for table, modules, attributes in opened:
         _take_over(modules, table, attributes, is_reader=optimizer is None)
+        if optimizer is not None:
+            _converted[cluster, table.number] = modules[0]
     for module in model.modules():
         if isinstance(module, Rows):
             module.list_handles()
@@ -374,7 +362,7 @@ def move(
             plan = [
                 (child, (0, feature), None) for child, config in tables for feature in config.feature_names
             ]
-            module.forward = (CollectionLookahead if tables else lookahead.Lookahead)(module, plan)
+            (CollectionLookahead if tables else lookahead.Lookahead)(module, plan).attach()
     converted: list[Any] = [module for module in model.modules() if isinstance(module, _Converted)]
     complete = [module for module in converted if module.dynamic_rows is None]
     size = sum(4 * module.num_embeddings * module.embedding_dim for module in complete)
@@ -397,24 +385,31 @@ def _require_generated(cluster: Any, names: list[str]) -> None:
         )
 
 
-def _check_origin(cluster: Any, name: str, weight: torch.Tensor, if_exists: str | None) -> None:
+def _check_origin(name: str, weight: torch.Tensor, is_kept: bool) -> None:
     """Keeps rows that a loader has made up from replacing the trained ones, or from passing for them."""
     found = made_up.find(weight, name)
-    if found is None or not found.is_certain:
-        return
-    exists = name in cluster.tables()
-    if exists and if_exists == "replace" and found.is_of(name, cluster.namespace):
+    if found is not None and found.is_certain and not is_kept:
         raise ValueError(
-            f"cannot replace table {name!r}, because {found.problem}: keep the table, use another name, or call the "
-            "embedding's reset_parameters() if random rows are intended"
+            f"table {name!r} would start from random rows, because {found.problem}: convert with that table's name and "
+            "if_exists='resume', or call the embedding's reset_parameters() if random rows are intended"
         )
-    if not exists or if_exists == "replace":
-        warnings.warn(
-            f"table {name!r} starts from random rows, because {found.problem}: convert with that table's name, or "
-            "restore it first",
-            StateWarning,
-            stacklevel=4,
+
+
+def _earlier_model(table: Any, if_exists: str | None) -> Any:
+    """The module through which another model of this process can train the table."""
+    key = (table.cluster, table.number)
+    if if_exists is None and key in _converted:
+        # A converted model has reference cycles.
+        gc.collect()
+    earlier = _converted.get(key)
+    if earlier is None or _has_ended(earlier):
+        return None
+    if if_exists is None:
+        raise Conflict(
+            f"table {table.name!r} belongs to another model of this process: give each model its own name=, or pass "
+            "if_exists='resume' to continue with this one"
         )
+    return earlier
 
 
 def _has_ended(module: Any) -> bool:
@@ -444,7 +439,7 @@ def _difference(module: Any, cluster: Any, optimizer: Any, settings: tuple, is_n
 def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
     existing = sorted(set(names) & set(cluster.tables()))
     if existing and if_exists == "error":
-        raise Conflict(f"the tables {existing} exist: use another name=, or if_exists='resume' or 'replace'")
+        raise Conflict(f"the tables {existing} exist: pass if_exists='resume' to keep them, or use another name=")
     for name in existing:
         cluster.drop_table(name)
 

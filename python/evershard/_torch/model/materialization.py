@@ -14,24 +14,10 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from evershard._torch.compat import libraries, private
-from evershard._torch.grad import NO_CONTEXT, Handle, materializing
-from evershard._torch.layers import (
-    TAKEN_BUFFERS,
-    DenseParameters,
-    Embedding,
-    EmbeddingBag,
-    Rows,
-    layers_of,
-    lookahead,
-)
+from evershard._torch.grad import Handle, materializing
+from evershard._torch.layers import TAKEN_BUFFERS, DenseParameters, Rows, layers_of, lookahead
 from evershard._torch.model.mapped import MappedEmbedding, MappedEmbeddingBag
 from evershard._torch.tables import upload
-
-_CLUSTER_ATTRIBUTES = (
-    "table lr consistency max_staleness_ms weight_handle table_checkpoints saves_rows dynamic_rows is_from_pytorch "
-    "lists_handles is_table_reader rows_begin_with may_resume_rows _settings _excluded _reset is_read_only "
-    "was_in_memory _initializer"
-)
 
 
 class _DetachingCopies(TorchFunctionMode):
@@ -46,7 +32,7 @@ class _DetachingCopies(TorchFunctionMode):
 def materialize(model: nn.Module) -> nn.Module:
     """Returns a copy of the model with the cluster's current weights as ordinary parameters.
 
-    The copy needs no cluster. Tied weights stay tied. Pause training first if the copy must be consistent.
+    The copy needs no cluster. Tied weights stay tied. Unlike ``copy.deepcopy()``, it has no size limit.
     Activations that the modules have kept are copied without their autograd graph. The copy of a model of TRL's
     trainers has the ``forward`` of its class again.
 
@@ -56,6 +42,7 @@ def materialize(model: nn.Module) -> nn.Module:
     ids. ``torch.export`` or ``torch.jit.script`` makes a copy of such a module that loads without Evershard.
 
     Raises:
+        RuntimeError: a synchronous job has a ``step()`` that is not committed yet, so the rows lack it.
         ValueError: a module overrides the ``forward`` of an :class:`Embedding`, or is a converted subclass without
             ``num_embeddings``, or has the weight of such an embedding, or its ``forward`` was replaced by a function
             that calls the original model.
@@ -93,15 +80,8 @@ def _copy(model: nn.Module, device: torch.device | None) -> nn.Module:
         for name, value in list(vars(module).items()):
             if isinstance(value, (lookahead.Lookahead, DenseParameters)) or name == TAKEN_BUFFERS:
                 delattr(module, name)
-        if isinstance(module, Rows):
-            _restore_embedding(module, ids.get(module.weight_handle))
-        elif any(parameter in ids for parameter in module.parameters(recurse=False)):
-            raise ValueError(
-                f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
-                "stores in another order: look ids up by calling the embedding"
-            )
-        elif "_plain_class" in vars(type(module)):
-            module.__class__ = module._plain_class
+        if any(parameter in ids for parameter in module.parameters(recurse=False)):
+            _map_ids(module, ids)
     return plain
 
 
@@ -111,7 +91,6 @@ def _parameter(
     """The ordinary parameter that replaces every reference to a handle. That of an unbounded table goes into `ids`."""
     source: Any = handle.source
     module, table = source.member, source.table
-    module.before_whole_read()
     like = (device or handle.like.device, handle.like.dtype)
     if not source.is_table:
         return nn.Parameter(upload.read_tensor(table).to(*like), handle.requires_grad)
@@ -122,10 +101,7 @@ def _parameter(
         made[key] = nn.Parameter(values.to(*like), handle.requires_grad)
         ids[made[key]] = existing.to(like[0])
     elif key not in made:
-        values = upload.read_rows(table, module.num_embeddings).to(*like)
-        if zero_row is not None:
-            values[zero_row] = 0
-        made[key] = nn.Parameter(values, handle.requires_grad)
+        made[key] = nn.Parameter(source.all_rows().to(*like), handle.requires_grad)
     return made[key]
 
 
@@ -137,25 +113,17 @@ def _export(table: Any) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.from_numpy(ids.view(np.int64)[order]), torch.from_numpy(values)
 
 
-def _restore_embedding(module: Any, ids: torch.Tensor | None) -> None:
-    own = vars(type(module)).get("_plain_class")
-    has_forward = type(module).forward not in (Embedding.forward, EmbeddingBag.forward)
-    if has_forward if own is None else ids is not None:
+def _map_ids(module: Any, ids: dict[nn.Parameter, torch.Tensor]) -> None:
+    """For the copy of a module that has the weight of an unbounded table."""
+    kind = {nn.Embedding: MappedEmbedding, nn.EmbeddingBag: MappedEmbeddingBag}.get(type(module))
+    if kind is None or module.num_embeddings is not None:
         raise ValueError(
-            f"the module of table {module.table.name!r} has a custom forward, so PyTorch has no equivalent: read its "
-            "rows with table.export()"
+            f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
+            "stores in another order: look ids up by calling an embedding that has no custom forward"
         )
-    weight = module.weight_handle
-    for name in (*NO_CONTEXT, *_CLUSTER_ATTRIBUTES.split()):
-        vars(module).pop(name, None)
-    if ids is None:
-        module.__class__ = own or (nn.Embedding if isinstance(module, Embedding) else nn.EmbeddingBag)
-        module.weight = weight
-    else:
-        module.__class__ = MappedEmbedding if isinstance(module, Embedding) else MappedEmbeddingBag
-        private.parameters_of(module).pop("weight", None)
-        module.rows = weight
-        module.register_buffer("ids", ids)
+    module.__class__ = kind
+    module.rows = private.parameters_of(module).pop("weight")
+    module.register_buffer("ids", ids[module.rows])
 
 
 def _refuse_closures(model: nn.Module) -> None:

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
-import warnings
+import math
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
+from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
 from evershard._torch.layers import Embedding
 from evershard._torch.tables import plain_integer, rules, upload
 from evershard.definitions import Constant, Normal, Uniform
-from evershard.errors import Conflict, OptimizerWarning
+from evershard.errors import Conflict
 from evershard.hashing import hash_ids
 
-CONVERT_AGAIN = "Convert with the table's settings, another name= or if_exists='replace'"
+CONVERT_AGAIN = "Convert with the table's settings to keep it. Otherwise use another name=, or if_exists='replace'"
+_SAMPLE_ROWS = 1024
 
 
 class Dynamic(NamedTuple):
@@ -47,15 +49,36 @@ def _initializer(module: Any, config: Any, seed: int) -> Any:
     return Constant(low) if low == high else Uniform(low, high, seed)
 
 
-def check_initializer(name: str, module: Any, config: Any, dynamic: Dynamic | None, given: Any) -> None:
-    """Raises if the initial rows of a new table would be unknown. It precedes `open_table`."""
-    default = _initializer(module, config, 0)
-    if dynamic is not None:
-        _dynamic_initializer(name, dynamic.initializer, default, 0)
-    elif module.weight.is_meta and default is None and config is None and given is None:
+def check_initializer(name: str, module: Any, config: Any, dynamic: Dynamic | None, given: Any, is_new: bool) -> None:
+    """Raises if the servers would generate other rows than the script has asked for. It precedes `open_table`."""
+    given = given if dynamic is None else dynamic.initializer
+    if given is not None or (dynamic is None and (config is not None or not module.weight.is_meta)):
+        return
+    if _initializer(module, config, 0) is None:
+        remedy = "build that module on the CPU, or pass initializer=" if dynamic is None else "pass initializer="
+        raise ValueError(f"the initial distribution of {name!r} is unknown: {remedy}")
+    if is_new and config is None and _is_initialized_by_script(module):
         raise ValueError(
-            f"the initial distribution of {name!r} is unknown: build that module on the CPU, or pass initializer="
+            f"the script has initialized {name!r}, but the servers generate the rows of a table that is on the meta "
+            "device, is unbounded, or has admission= or eviction=: pass the distribution, as in "
+            "initializer=es.Normal(std=0.02), or convert={'initializer': ...} to a run"
         )
+
+
+def _is_initialized_by_script(module: Any) -> bool:
+    """PyTorch's constructor draws from N(0, 1), and then clears the padding row."""
+    weight = module.weight
+    padding = plain_integer(module.padding_idx)
+    if not weight.is_inference() and private.version_of(weight) > 1 + (padding is not None):
+        return True
+    # A write through ``.data`` does not count in the version, and only real weights show it.
+    ids = [] if weight.is_meta else [at for at in range(min(len(weight), _SAMPLE_ROWS)) if at != padding]
+    sample = weight.detach()[ids].double()
+    if not sample.numel():
+        return False
+    # N(0, 1) exceeds this less often than once in a million times.
+    tolerance = 6 * math.sqrt(2 / sample.numel()) + 30 / sample.numel()
+    return not abs(sample.square().mean().log()) <= tolerance
 
 
 def has_generated_rows(cluster: Any, name: str) -> bool:
@@ -140,8 +163,6 @@ def _seed(*parts: Any) -> int:
 
 def _dynamic_initializer(name: str, given: Any, default: Any, seed: int) -> Any:
     """Tables that share an initializer get different random rows."""
-    if given is None and default is None:
-        raise ValueError(f"the initial distribution of {name!r} is unknown: pass initializer=")
     if given is None:
         return default
     return dataclasses.replace(given, seed=_seed(seed, name, given.seed)) if hasattr(given, "seed") else given
@@ -163,9 +184,10 @@ def _carry_state(table: Any, weight: torch.Tensor) -> None:
             if state.get("step", 1):
                 rules.import_state(table, state, weight)
                 # `Handle.take_over` keeps the attributes.
-                vars(weight).update(has_carried_state=bool(state), steps=int(state.get("step", 0)))
+                vars(weight).update(steps=int(state.get("step", 0)))
         except ValueError as error:
-            warnings.warn(f"convert() starts without optimizer state: {error}", OptimizerWarning, stacklevel=2)
+            # That matters only if the script goes on with this optimizer.
+            local_optimizers.lost_states[optimizer] = str(error)
 
 
 def _run_initializer(module: Any, config: Any) -> torch.Tensor:

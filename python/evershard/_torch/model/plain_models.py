@@ -8,7 +8,6 @@ rolling the table back. PyTorch's embeddings ignore it instead.
 from __future__ import annotations
 
 import copy
-import warnings
 from typing import Any
 
 from torch import nn
@@ -18,7 +17,6 @@ from evershard._torch.compat.interpreter import is_loading_hub_model
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import decode, file_rows, loading_with, names_table
 from evershard._torch.tables import checkpoint_rows, made_up
-from evershard.errors import EvershardError, StateWarning
 
 
 def install() -> None:
@@ -42,10 +40,10 @@ def _with_saved_rows(model: nn.Module, state: Any, strict: bool) -> Any:
     if found := [one for one in found if strict or not one.module.weight.is_meta]:
         try:
             return _with_rows(state, found)
-        except (EvershardError, RuntimeError) as error:
+        except RuntimeError:
+            # The file has no rows that fit, and PyTorch lists them as missing.
             if strict:
                 raise
-            warnings.warn(f"load_state_dict() has loaded only the layers: {error}", StateWarning, stacklevel=1)
     return state
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import multiprocessing.context
+import math
 import os
 import secrets
 import warnings
@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import nn
 
 from evershard import ctl
-from evershard._torch.grad import ShardedRanks, TableOptimizer
+from evershard._torch.grad import ShardedRanks, TableOptimizer, is_spawning
 from evershard._torch.layers import assign, members_of, restarts
 from evershard._torch.model.pruning import Pruner
 from evershard._torch.ranks import load_once, world_size
@@ -34,13 +34,14 @@ def include_tables(
 
     Loading then rolls the tables back for all their users. Call this in every run, before saving or loading.
 
-    Loading only the optimizer warns, because a large table's rows and optimizer state return together. If only rank 0
-    loads, it waits 5 s for the others; after a sharded optimizer has stepped, the rows then pass through ``TMPDIR``.
+    A large table's rows and optimizer state return together, so the next step raises if only the optimizer was loaded.
+    If only rank 0 loads, it waits 5 s for the others; after a sharded optimizer has stepped, the rows then pass through
+    ``TMPDIR``.
 
     A model can load another model's state, as in population-based training, and the two `url`s may differ in their
     path. For the same name in another namespace, the servers restore the tables, which needs the ``read`` role there.
-    For another name, this process exports them to ``TMPDIR`` and imports them, which is not atomic. Untrained rows from
-    the meta device then keep their own initial values, with a warning.
+    For another name, this process exports them to ``TMPDIR`` and imports them, which is not atomic. That raises if the
+    tables differ in their kind of optimizer, or have untrained rows from the meta device with other initial values.
 
     Pruning reads each new file of `prune_with` once, in full, and needs write access to the target. Moving a file out
     or compressing it counts as deleting it. Checkpoints that no file ever named are kept; accelerate, the transformers
@@ -53,16 +54,15 @@ def include_tables(
       copy.
     - The tables outlive a run that dies before its first checkpoint. To start afresh, convert with
       ``if_exists="resume" if checkpoint else "replace"``.
-    - A job's worker cannot save or load this way, because the job's clock would not roll back with the rows. Outside
-      `Run`, its ``state_dict()`` has only the local layers.
+    - A job's worker cannot save or load this way, because the job's clock would not roll back with the rows.
 
-    Without this call, a state has the rows of small tables, but not their optimizer state. Only the model that saved
-    it rolls them back. Any other model keeps the cluster's rows and warns, so that it cannot undo training.
+    Without this call, a state has the rows but not their optimizer state. Only the model that saved it rolls them back,
+    so that another one cannot undo training. There the load raises if the rows differ. With ``strict=False`` it loads
+    only the layers and lists the tables in ``missing_keys``, and a step raises.
 
     A plain model loads a state that has the rows. Without ``evershard.torch``, it needs ``strict=False``, unless a
-    run with ``plain_files=True`` has saved the file. ``save_pretrained()`` also writes the rows of most
-    large tables; see `convert`. If a file lacks rows, those that ``from_pretrained()`` draws in their place never
-    replace a table.
+    run has exported the file. ``save_pretrained()`` also writes the rows of most large tables; see `convert`. If a file
+    lacks rows, those that ``from_pretrained()`` draws in their place never replace a table.
 
     Args:
         model: has weights on one cluster.
@@ -204,16 +204,13 @@ class TableCheckpoints:
         self._loaded[table.name] = (len(weight), upload.checksum(table, len(weight), weight))
         self._unasked.discard(table.name)
 
-    def warn_unasked(self) -> None:
+    def check_step(self) -> None:
         """Called before a step."""
         self._loaded.clear()
         if self._unasked:
-            names, self._unasked = sorted(self._unasked), set()
-            warnings.warn(
-                f"loading the optimizer state also restored the rows of {names}, which are too large to keep "
-                "apart from it: load the model state of the same checkpoint",
-                StateWarning,
-                stacklevel=2,
+            raise RuntimeError(
+                f"loading the optimizer state also restored the rows of {sorted(self._unasked)}, which are too large "
+                "to keep apart from it: load the model state of the same checkpoint"
             )
 
     def refuse_jobs(self) -> None:
@@ -259,15 +256,9 @@ class TableCheckpoints:
         weights = {table.name: (table, member) for member in self._members for table, _ in member.cluster_weights()}
         for key in sorted(tables.keys() - set(same)):
             (table, member), source = weights[key], sources[key]
-            copy_table(url, name, namespace, source, table)
-            is_complete = isinstance(table, Tensor) or table.size() == member.num_embeddings
-            if source != key and not is_complete and tables[key].get("initializer") != _initializer_of(table):
-                warnings.warn(
-                    f"the rows that {source!r} never trained have other initial values in {key!r}: for equal ones, "
-                    "give both models the same name and seed, in different namespaces",
-                    StateWarning,
-                    stacklevel=1,
-                )
+            is_alike = source == key or tables[key].get("initializer") == _initializer_of(table)
+            needed = 0 if is_alike or isinstance(table, Tensor) else member.num_embeddings or math.inf
+            copy_table(url, name, namespace, source, table, needed)
 
     def _wrapped_names(self, name: str, tables: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
         """Completes the references of version 0.2.0, in whose checkpoints the names include wrappers."""
@@ -308,7 +299,7 @@ class TableCheckpoints:
 
     def __reduce__(self) -> Any:
         # A trainer may send the model to the processes that it spawns. Other copies must not roll tables back.
-        if multiprocessing.context.get_spawning_popen() is None:
+        if not is_spawning():
             return type(None), ()
         return TableCheckpoints, (self._cluster, [], self.url, self._directory), {"_members": self._members}
 

@@ -13,6 +13,7 @@ from typing import Any
 from torch import nn
 
 from evershard._torch.compat import private
+from evershard._torch.grad import is_spawning
 
 #: The attributes that a converted module gets besides those of its class, and PyTorch's methods that it needs.
 _TAKEN = {"table", "lr", "weight_handle", "get_extra_state", "set_extra_state"}
@@ -47,14 +48,16 @@ def clashes(module: nn.Module, converted: type[nn.Module]) -> list[str]:
     return sorted(taken & (own | (set(dir(module)) - set(dir(type(module))))))
 
 
-def combined(own: type[nn.Module], converted: type[nn.Module]) -> type[nn.Module]:
+def combined(own: type[nn.Module], converted: Any) -> type[nn.Module]:
     """The class of a moved module. It keeps its name, by which libraries select modules."""
 
-    def reduce(module: Any, protocol: int) -> tuple:
+    def reduce(module: Any, protocol: int) -> Any:
+        if not is_spawning():
+            return converted.__reduce_ex__(module, protocol)
         return _new, (own, converted), module.__getstate__()
 
     if (own, converted) not in _combined:
-        members = {"__module__": __name__, "__reduce_ex__": reduce, "_plain_class": own}
+        members = {"__module__": __name__, "__reduce_ex__": reduce, "plain_class": own}
         metaclass: Any = type(own)
         _combined[own, converted] = metaclass(own.__name__, (own, converted), members)
     return _combined[own, converted]

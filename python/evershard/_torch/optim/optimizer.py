@@ -6,9 +6,8 @@ import dataclasses
 import inspect
 import math
 import secrets
-import warnings
 from collections.abc import Callable, Iterable
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 import torch
@@ -33,13 +32,12 @@ from evershard._torch.grad import (
 )
 from evershard._torch.layers import members_of
 from evershard._torch.optim import groups as script_groups
-from evershard._torch.optim import optimizer_state, schedulers
-from evershard._torch.optim.rebuilding import accepts_parameters
+from evershard._torch.optim import optimizer_state, rebuilding, schedulers
 from evershard._torch.ranks import Ranks, pace, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
-from evershard.errors import LoopWarning, OptimizerWarning
+from evershard.errors import OptimizerWarning
 from evershard.job import require_current, step_of
 from evershard.timing import OTHER, SET_OPTIONS, Span, timed
 
@@ -65,52 +63,15 @@ class _Weight:
         return self.handle.source.table  # type: ignore[attr-defined]
 
 
-class _Group(dict):
-    """A parameter group of tables, which explains a missing key."""
-
-    #: The keys that come from the script's own groups, and those on which the groups of its tables differ.
-    script_keys: tuple[str, ...] = ()
-    differing_keys: tuple[str, ...] = ()
-    #: Its first rate, if the script's groups have ``initial_lr``. As a key, it would override the rule's schedule.
-    initial_rate: float | None = None
-
-    def __missing__(self, key: str) -> Any:
-        if key == "initial_lr" and self.initial_rate is not None:
-            return self.initial_rate
-        raise KeyError(_MISSING.get(key) or (self._explain(key) if key in self.differing_keys else key))
-
-    def get(self, key: str, default: Any = None) -> Any:
-        if key == "initial_lr" and self.initial_rate is not None:
-            return self[key]
-        if key in self.differing_keys and key not in self:
-            warnings.warn(self._explain(key), OptimizerWarning, stacklevel=2)
-        return super().get(key, default)
-
-    def _explain(self, key: str) -> str:
-        return (
-            f"tables with one initial rate share a parameter group, which lacks {key!r} because the script's groups "
-            "differ in it: convert these tables separately with different rates, or set it in optimizer.table_groups"
-        )
-
-
-_UNKNOWN_RATE = (
-    "the optimizer of a table that was opened by name is unknown, so its rate cannot be scheduled: "
-    "open it with cluster.create_table() or with optimizer="
-)
-_MISSING = {
-    "lr": _UNKNOWN_RATE,
-    "initial_lr": "a group of tables lacks 'initial_lr': set it in a loop over the evershard.torch.Optimizer's "
-    "param_groups, or in the local optimizer before you wrap it",
-}
-
-
 class Optimizer(torch.optim.Optimizer):
     """Trains a model's tables: ``backward()`` accumulates their gradients, and ``step()`` pushes them together.
 
     It also covers the model's `DenseParameters`. There is one parameter group for each initial learning rate.
     As in PyTorch, gradients stay until ``zero_grad()``, and ``eval()`` does not stop them.
 
-    The tables' optimizer state is on the servers, so a new `Optimizer` continues with it.
+    The tables' optimizer state is on the servers, so the first `Optimizer` of a process continues with it. A later one
+    resets it at its first step, as in PyTorch, unless it has loaded a state, or has the same `local` or a new worker.
+    In the same worker of a job, that step raises instead.
 
     Any optimizer of PyTorch other than `local` raises ``RuntimeError`` at its ``step()`` if it was given a table that
     is not frozen, because it cannot train that. Give it only local parameters. If it only edits gradients, as a task
@@ -140,8 +101,7 @@ class Optimizer(torch.optim.Optimizer):
     `Conflict`: first call ``set_optimizer`` with the original rule on each restored table.
 
     ``type(optimizer)(params, **options)``, by which trainers such as PyKEEN's rebuild their optimizer, works with the
-    same parameters and the options of the first group. The `local` optimizer is then new, and the tables keep their
-    state.
+    same parameters and the options of the first group. The `local` optimizer is then new too.
 
     Args:
         model: contains the modules; may be wrapped in ``DistributedDataParallel``.
@@ -150,6 +110,7 @@ class Optimizer(torch.optim.Optimizer):
             and saves both, and a ``GradScaler`` overflow in either skips both.
         distributed: whether to average gradients over the ranks if ``torch.distributed`` is initialized. With
             ``"sharded"``, each rank sums and pushes only a share of the ids, and ``.grad`` holds only that share.
+        keep_table_state: continues with the optimizer state that an earlier `Optimizer` has given the tables.
     """
 
     table_run: TableRun | None = None
@@ -160,7 +121,7 @@ class Optimizer(torch.optim.Optimizer):
     #: Stands in for `state` while PyTorch packs it.
     _packed_state: dict[Any, Any] | None = None
 
-    @accepts_parameters
+    @rebuilding.accepts_parameters
     def __init__(
         self,
         model: nn.Module,
@@ -168,11 +129,14 @@ class Optimizer(torch.optim.Optimizer):
         *,
         local: torch.optim.Optimizer | None = None,
         distributed: bool | Literal["sharded"] = True,
+        keep_table_state: bool = False,
     ):
         if not isinstance(model, nn.Module):
             raise TypeError(f"Optimizer takes the model itself, not a {type(model).__name__}")
         if isinstance(distributed, str) and distributed != "sharded":
             raise ValueError(f"distributed must be True, False or 'sharded', not {distributed!r}")
+        if local is not None and local in local_optimizers.lost_states:
+            raise ValueError(f"local= cannot continue, so build a new one: {local_optimizers.lost_states[local]}")
         self.table_members = members_of(model)
         for member in self.table_members:
             member.require_writable()
@@ -192,14 +156,17 @@ class Optimizer(torch.optim.Optimizer):
         #: For mistakes.py: its checks, and what `resume` keeps for them.
         self.loop_checks: Any = None
         self.step_history: dict[str, Any] = {"steps": 0, "schedulers": []}
-        self._local_rates = _rates_of(local)
-        #: Changes with each push, so that a loaded state shows whether the tables have moved on.
+        #: The tables whose optimizer state the next step resets first.
+        self.tables_to_reset = [] if keep_table_state else rebuilding.inherited_states(self.table_members, local)
+        #: The members whose tables have moved on since a loaded state was saved, unless they have its rows.
+        self.unrestored_members: list[Member] = []
         earlier = self.table_members[0].table_optimizer
         if earlier is not None and earlier.table_run is not None and earlier.table_run.is_training:
             raise RuntimeError(
                 "a new Optimizer would take the tables from a Run, which commits only the steps of run.optimizer: use "
                 "run.rebuild_optimizer(lr=...)"
             )
+        #: Changes with each push, so that a loaded state shows whether the tables have moved on.
         self.push_stamp: int = secrets.randbits(62) if earlier is None else earlier.push_stamp
         by_rate: dict[float | None, list[_Weight]] = {}
         for weight in self.table_weights:
@@ -207,12 +174,14 @@ class Optimizer(torch.optim.Optimizer):
         groups = [_group_of(rate, weights, local) for rate, weights in by_rate.items()]
         self._local, self._own_groups = None, len(groups)
         super().__init__(groups, {})
-        self._local = self._all_groups.local = local
+        self._local = local
         # Schedulers look here to see whether there is a momentum to cycle.
         self.defaults = {k: v for k, v in (groups[0] if local is None else local.defaults).items() if k != "params"}
+        self._contradiction = None
         if local is not None:
-            self._warn_of_groups_without_effect(local)
             self._copy_own_keys(local)
+            self._contradiction = script_groups.find_contradiction(groups, local)
+        self.param_groups = self.param_groups[:]
         for member in self.table_members:
             member.table_optimizer = self
             member.list_handles()
@@ -223,9 +192,13 @@ class Optimizer(torch.optim.Optimizer):
     def param_groups(self) -> list[dict[str, Any]]:
         """The tables' groups, then the current ones of the `local` optimizer.
 
-        So positions differ from those in plain PyTorch, and ``param_groups[0]["lr"] = x`` misses the layers, with an
-        `OptimizerWarning`. Loop over all groups, over `table_groups`, or over those of `local_optimizer`. A table's
-        group has the further keys of the group in which the script gave that table to `local`. If those have
+        A loop over all groups changes the tables and the layers. So does ``param_groups[0]["lr"] = x``, if the tables
+        and layers that the script gave `local` as that group have equal values. Otherwise the change is undone, and the
+        next use of the optimizer raises ``RuntimeError``. A scheduler of `local` reaches the tables in the same way. To
+        change only one part, use `table_groups`, or the groups of `local_optimizer`. After a use of `table_groups`,
+        positions are those of this list.
+
+        A table's group has the further keys of the group in which the script gave that table to `local`. If those have
         ``initial_lr``, it reads as the table's own first rate. PyTorch's schedulers also take a list with a value for
         each of the script's groups.
         """
@@ -237,16 +210,22 @@ class Optimizer(torch.optim.Optimizer):
     def param_groups(self, groups: list[dict[str, Any]]) -> None:
         self._all_groups = script_groups.Groups(groups)
         self._all_groups.local = self._local
+        self._all_groups.start_following()
+        for group in groups[: self._own_groups]:
+            if isinstance(group, script_groups.TableGroup):
+                group.owner = self._all_groups
 
     @property
     def table_groups(self) -> list[dict[str, Any]]:
         """The groups of the weights on the cluster. Use it to change only their rate or options."""
+        self._all_groups.settle()
         self._all_groups.is_layout_known = True
         return self._all_groups[: self._own_groups]
 
     @property
     def local_optimizer(self) -> torch.optim.Optimizer | None:
         """The one that was given as `local`."""
+        self._all_groups.settle()
         return self._local
 
     @property
@@ -275,6 +254,8 @@ class Optimizer(torch.optim.Optimizer):
     @worker.setter
     def worker(self, worker: Any) -> None:
         is_rejoining = any(member.worker not in (None, worker) for member in self.table_members)
+        if any(member.worker is not worker for member in self.table_members):
+            self.tables_to_reset = []
         for member in self.table_members:
             member.worker = worker
         if worker is not None:
@@ -295,7 +276,8 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             NonFiniteGradient: on all ranks, if the tables' gradient is not finite. Nothing has changed, so the loop
                 can skip the batch with ``zero_grad()``.
-            RuntimeError: the last backward pass ran under ``no_sync()``, or a newer optimizer has taken over.
+            RuntimeError: the last backward pass ran under ``no_sync()``, a newer optimizer has taken over, or a
+                load has left the rows, the layers and the optimizer's state at different steps.
         """
         with torch.enable_grad():
             loss = None if closure is None else closure()
@@ -304,8 +286,8 @@ class Optimizer(torch.optim.Optimizer):
             self.is_half_stepped = True
             self._local.step()
             self.is_half_stepped = False
-            if _rates_of(self._local) != self._local_rates:
-                self._warn_of_own_schedule()
+            # Some change their own rate, as TorchRec's ``WarmupOptimizer`` does.
+            self._groups().follow_local(lambda: not schedulers.of(self))
         return loss
 
     @eager
@@ -328,7 +310,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds local parameters to the `local` optimizer, or raises ``ValueError`` without one."""
-        if isinstance(param_group, _Group):
+        if isinstance(param_group, script_groups.TableGroup):
             super().add_param_group(param_group)
         elif self._local is None:
             raise ValueError("this Optimizer updates only weights on the cluster: give it local= for others")
@@ -337,6 +319,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """The groups and the `local` optimizer's state. After `include_tables`, also that of the tables."""
+        self._settle_groups()
         self._packed_state = optimizer_state.visible_state(self)
         try:
             saved = super().state_dict()
@@ -350,22 +333,17 @@ class Optimizer(torch.optim.Optimizer):
         for hook in before:
             state_dict = hook(self, dict(state_dict)) or state_dict
         optimizer_state.load(self, state_dict)
+        self._groups().accept()
         for hook in after:
             hook(self)
 
-    def _warn_of_groups_without_effect(self, local: torch.optim.Optimizer) -> None:
-        for group, parameters in zip(local.param_groups, local_optimizers.plain_groups(local)):
-            special = {key: group[key] for key, value in local.defaults.items() if group.get(key, value) != value}
-            for weight in self.table_weights:
-                known = {"lr": weight.table_lr, **weight.options}
-                ignored = {key: value for key, value in special.items() if key in known and known[key] != value}
-                if ignored and any(weight.handle is one for one in parameters):
-                    self._cluster._catalog.warn_once(
-                        f"the options {ignored} of a local parameter group do not apply to {weight.table.name!r}: "
-                        "set them in the table's update rule, or in this Optimizer's param_groups",
-                        OptimizerWarning,
-                        key=f"group options {ignored}",
-                    )
+    def _groups(self) -> script_groups.Groups:
+        return cast(script_groups.Groups, self.param_groups)
+
+    def _settle_groups(self) -> None:
+        groups = self._groups()
+        groups.settle()
+        groups.follow_local(lambda: bool(schedulers.of(self._local)) and not schedulers.of(self))
 
     def _copy_own_keys(self, local: torch.optim.Optimizer) -> None:
         for group in self._all_groups[: self._own_groups]:
@@ -377,47 +355,6 @@ class Optimizer(torch.optim.Optimizer):
             if "name" in (*keys, *differing):
                 patches.wrap_frameworks()
 
-    def _warn_of_missed_group(self) -> None:
-        groups: Any = self.param_groups
-        if (miss := groups.take_miss()) is not None:
-            self._cluster._catalog.warn_once(
-                f"param_groups[{miss[0]}][{miss[1]!r}] was changed, but that is not group {miss[0]} of the local "
-                "optimizer as the script built it, because the tables' groups come first: loop over all param_groups, "
-                "or over optimizer.table_groups or optimizer.local_optimizer.param_groups",
-                OptimizerWarning,
-            )
-
-    def _warn_of_local_scheduler(self, local: torch.optim.Optimizer) -> None:
-        """In plain PyTorch, a scheduler of `local` would also cover the tables that were given to it."""
-        before, self._local_rates = self._local_rates, _rates_of(local)
-        if not schedulers.of(local) or schedulers.of(self):
-            return
-        groups = zip(local_optimizers.plain_groups(local), before, self._local_rates)
-        scheduled = {id(one) for parameters, old, new in groups if old != new for one in parameters}
-        rates = {id(handle): group.get("lr") for group in self.param_groups for handle in group["params"]}
-        for weight in self.table_weights:
-            if id(weight.handle) in scheduled and _has_constant_rate(weight, rates[id(weight.handle)]):
-                self._cluster._catalog.warn_once(
-                    f"a scheduler of the local optimizer does not change the rate of {weight.table.name!r}: give the "
-                    "scheduler the evershard.torch.Optimizer, or give the local optimizer only the local parameters",
-                    LoopWarning,
-                    key="local scheduler",
-                )
-
-    def _warn_of_own_schedule(self) -> None:
-        """The local optimizer has changed its rate in its step, as TorchRec's ``WarmupOptimizer`` does."""
-        self._local_rates = _rates_of(self._local)
-        rates = {id(handle): group.get("lr") for group in self.param_groups for handle in group["params"]}
-        for weight in self.table_weights:
-            if weight.handle.is_in_local_optimizer and _has_constant_rate(weight, rates[id(weight.handle)]):
-                self._cluster._catalog.warn_once(
-                    f"the local {type(self._local).__name__} changes its own rate, but not that of "
-                    f"{weight.table.name!r}: give the table's rule a schedule=, or give the local optimizer only the "
-                    "local parameters",
-                    LoopWarning,
-                    key="local scheduler",
-                )
-
     def attached_schedulers(self) -> list[Any]:
         return schedulers.of(self) + ([] if self._local is None else schedulers.of(self._local))
 
@@ -425,18 +362,16 @@ class Optimizer(torch.optim.Optimizer):
         """Whether a synchronous job has a step of this optimizer that only the next tick applies."""
         return self.last_job_step is not None and id(self) in step_of(self.last_job_step[0]).stepped
 
-    def warn_of_early_read(self) -> None:
-        """Precedes a read of whole weights."""
+    def before_whole_read(self, copies: dict[int, Any] | None) -> None:
         self._cluster._deferred.run_due()
         if self.table_run is not None:
-            self.table_run.before_whole_read()
+            self.table_run.before_whole_read(copies)
         if self.awaits_tick():
             in_run = "in a function of run.after_step(), or with run_trainer() in a callback of the class Checkpoint"
-            remedy = "after worker.tick()" if self.table_run is None else in_run
-            self._cluster._catalog.warn_once(
-                "weights were read after step() and before the job's step ended, so their rows lack this step while "
-                f"the local parameters have it: read them {remedy}",
-                LoopWarning,
+            remedy = "after worker.tick()" if self.table_run is None else f"at the top of the loop's body, {in_run}"
+            raise RuntimeError(
+                "weights cannot be read, copied or saved after step() and before the job's step ends, because their "
+                f"rows lack this step while the local parameters have it: do that {remedy}"
             )
 
     def before_table_gradients(self) -> None:
@@ -520,8 +455,7 @@ class Optimizer(torch.optim.Optimizer):
     @eager
     @timed(OTHER)
     def _push(self) -> None:
-        if any(member.table_optimizer is not self for member in self.table_members):
-            raise RuntimeError("a newer Optimizer has taken over modules of this one: step the newer one")
+        self._require_one_model()
         if not self._is_averaged:
             raise RuntimeError("the last backward pass ran under no_sync(): run one outside it before step()")
         worker, ranks = self.worker, self.table_ranks()
@@ -532,13 +466,16 @@ class Optimizer(torch.optim.Optimizer):
                 "at most once per batch of run.batches(), and with commit='manual', call run.commit() after each "
                 "step(). For a trainer of transformers or Lightning, use evershard.torch.run_trainer()"
             )
-        self._warn_of_missed_group()
+        self._settle_groups()
+        if self._contradiction is not None and not self._all_groups.is_layout_known:
+            raise ValueError(self._contradiction)
         if self.loop_checks is not None:
             self.loop_checks.before_push(self, worker)
-        if self._local is not None and _rates_of(self._local) != self._local_rates:
-            self._warn_of_local_scheduler(self._local)
         for checkpoints in {one.table_checkpoints for one in self.table_members if one.table_checkpoints}:
-            checkpoints.warn_unasked()
+            checkpoints.check_step()
+        # Libraries create optimizer state by a step without a backward pass, before they load one.
+        if self.tables_to_reset and self.has_unpushed_gradients:
+            rebuilding.reset_tables(self, worker, ranks)
         self._accept_assigned_zeros()
         if ranks is None:
             self._send(worker, 1)
@@ -567,18 +504,29 @@ class Optimizer(torch.optim.Optimizer):
             if handle.stored_gradient is not None and not handle.is_blank:
                 follows_clock = worker is not None and rules.counts_steps(weight.table)
                 handle.steps = (step_of(worker).open_clock if follows_clock else handle.steps) + 1
+        self.unrestored_members = []
         for member in self.table_members:
             member.after_table_push(worker)
         if self.loop_checks is not None:
             self.step_history["steps"] += 1
 
+    def _require_one_model(self) -> None:
+        for member in self.table_members:
+            if member.table_optimizer is not self:
+                raise RuntimeError("a newer Optimizer has taken over modules of this one: step the newer one")
+            if member.step_refusal is not None:
+                raise RuntimeError(member.step_refusal)
+        optimizer_state.require_restored(self)
+
     def _accept_assigned_zeros(self) -> None:
         """They count as in PyTorch, except in a step of only zeros, by which libraries create optimizer state."""
-        blank = [weight.handle for weight in self.table_weights if weight.handle.is_blank]
+        # A table without rows in the step changes only its count of steps.
+        blank = [weight for weight in self.table_weights if weight.handle.is_blank]
+        blank = [one for one in blank if not one.handle.source.is_table or rules.counts_steps(one.table)]
         grads = (one.grad for group in self.param_groups for one in group["params"])
         if blank and any(grad is not None and private.stored_values(grad).any() for grad in grads):
-            for handle in blank:
-                handle.is_blank = False
+            for weight in blank:
+                weight.handle.is_blank = False
 
     def _send(self, worker: Any, factor: int) -> None:
         with gradients_on_host(weight.handle for weight in self.table_weights):
@@ -643,6 +591,8 @@ class Optimizer(torch.optim.Optimizer):
                 if any(occurrences := handle.occurrences):
                     ids = with_counts(ids, combined(*occurrences))
                 items.append((table, ids, rows, rate if worker is None else None))
+        if items and (start := self.table_members[0].start_check) is not None:
+            start.before_push(self.table_members[0], worker)
         return items, changed
 
     def _rate_at_step(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float | None:
@@ -664,7 +614,7 @@ class Optimizer(torch.optim.Optimizer):
         if not changed:
             return
         if any(rules.rule_of(weight.table) is None for weight, _ in changed):
-            raise ValueError(_UNKNOWN_RATE)
+            raise ValueError(script_groups.UNKNOWN_RATE)
         rest = changed if worker is None else _carry_rates(worker, changed, writes)
         self._cluster._deferred.forget_rates([weight.table.name for weight, _ in rest])
         if rest and writes:
@@ -707,21 +657,11 @@ def current_optimizers(objects: Iterable[object]) -> list[Optimizer]:
     return sorted((one for one in found if found[one] is one), key=lambda one: one.table_weights[0].table.name)
 
 
-def _rates_of(local: Any) -> list[Any]:
-    """Reading a rate that is a tensor would wait for its device."""
-    rates = () if local is None else (group.get("lr") for group in local.param_groups)
-    return [rate if isinstance(rate, float) else None for rate in rates]
-
-
-def _has_constant_rate(weight: _Weight, rate: Any) -> bool:
-    """Whether it is trained, and nothing schedules it. `rate` is that of its group."""
-    is_scheduled = getattr(rules.rule_of(weight.table), "schedule", None) is not None
-    return weight.handle.is_trained and rate in (weight.table_lr, weight.module_lr) and not is_scheduled
-
-
-def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> _Group:
+def _group_of(rate: float | None, weights: list[_Weight], local: Any) -> script_groups.TableGroup:
     """A group with the options on which the weights agree."""
-    group = _Group(params=[weight.handle for weight in weights], **({} if rate is None else {"lr": rate}))
+    group = script_groups.TableGroup(params=[weight.handle for weight in weights])
+    if rate is not None:
+        group["lr"] = rate
     for key in {key: None for weight in weights for key in weight.options}:
         values = {weight.options.get(key) for weight in weights}
         if len(values) == 1:
@@ -744,6 +684,8 @@ def _weights_of(members: list[Member]) -> dict[str, _Weight]:
             options = shared.setdefault(tuple(options.items()), options)
             new = _Weight(handle, member.lr, getattr(rule, "lr", None), options)
             weight = weights.setdefault(table.name, new)
+            if not getattr(member, "is_from_pytorch", True) and handle.is_trained:
+                rules.require_initializer(table)
             if table.cluster is not next(iter(weights.values())).table.cluster:
                 raise ValueError("the model's tables belong to several clusters: use one Optimizer for each")
             if weight.module_lr != member.lr:

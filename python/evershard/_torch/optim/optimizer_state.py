@@ -10,7 +10,6 @@ into this layout, with any further keys under ``local_extras``. Any other is und
 from __future__ import annotations
 
 import copy
-import warnings
 from typing import Any
 
 import torch
@@ -20,7 +19,6 @@ from evershard._torch.layers import restarts, state
 from evershard._torch.optim import own_state
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import rules
-from evershard.errors import StateWarning
 
 _LISTS = ("params", "param_names")
 
@@ -41,10 +39,13 @@ def save(optimizer: Any, saved: dict[str, Any]) -> dict[str, Any]:
         counts = [(type(one).__name__, getattr(one, "last_epoch", 0)) for one in optimizer.attached_schedulers()]
         if optimizer._local is not None:
             _add_local(saved, optimizer, len(keys))
-        return {**saved, "history": {**optimizer.step_history, "schedulers": sorted(set(counts))}}
+        history = {**optimizer.step_history, "schedulers": sorted(set(counts))}
+        return {**saved, "history": {**history, "reset": list(optimizer.tables_to_reset)}}
     names = {one: one.save(optimizer, optimizer) for one in _stateful(optimizer) if one is not None}
     for key, handle in zip(keys, _handles(optimizer)):
         record = {"stamp": optimizer.push_stamp, "checkpoint": None}
+        if handle.source.table.name in optimizer.tables_to_reset:
+            record["reset"] = 1
         checkpoints = handle.source.member.table_checkpoints
         if checkpoints in names:
             record.update(checkpoints.reference(names[checkpoints], handle.source.table))
@@ -83,9 +84,12 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
             del group[key]
         group.update({key: copy.deepcopy(value) for key, value in options.items() if key not in _LISTS})
     for handle, loaded in by_handle.items():
-        handle.steps = int(loaded.get("step", 0))
+        # Otherwise the count only shows that the table is trained, which a load does not undo.
+        is_exact = state.local_only.get() or rules.counts_steps(handle.source.table)
+        handle.steps = int(loaded.get("step", 0 if is_exact else handle.steps))
     if state.local_only.get():
         optimizer.step_history = saved.get("history", optimizer.step_history)
+        optimizer.tables_to_reset = list(saved.get("history", {}).get("reset", ()))
         return
 
     def import_all(_: bool) -> None:
@@ -97,24 +101,33 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
         steps = repr([int(entry.get("step", 0)) for entry in plain.values()])
         load_once(import_all, optimizer, first.like.device, f"plain {first.source.table.name}", steps)
     records = {h: state.decode(entry["table"]) for h, entry in by_handle.items() if entry.get("table") is not None}
+    optimizer.tables_to_reset = [h.source.table.name for h, record in records.items() if "reset" in record]
     # Frameworks load a state straight back, which resumes nothing.
     is_own = any(record["stamp"] == optimizer.push_stamp for record in records.values())
     with restarts.loading([] if is_own else optimizer.table_members):
-        _restore(optimizer, by_handle, records, plain)
+        _restore(optimizer, records)
 
 
-def _restore(optimizer: Any, by_handle: dict[Any, dict], records: dict[Any, dict], plain: dict[Any, dict]) -> None:
-    """Restores the tables' state from the checkpoints that the records name, or warns."""
+def _restore(optimizer: Any, records: dict[Any, dict]) -> None:
+    """Restores the tables' state from the checkpoints that the records name."""
+    optimizer.unrestored_members = []
     for checkpoints, handles in _stateful(optimizer).items():
-        entry, record = by_handle.get(handles[0]), records.get(handles[0], {})
+        record = records.get(handles[0], {})
         if checkpoints is not None and record.get("checkpoint"):
             checkpoints.restore({h.source.table.name: records.get(h, {}) for h in handles}, optimizer, optimizer)
-        elif record:
-            _warn_unless(optimizer, record["stamp"] == optimizer.push_stamp or optimizer.worker is not None)
-        elif entry is None:
-            _warn_unless(optimizer, all(handle.has_carried_state for handle in handles))
-        else:
-            _warn_unless(optimizer, checkpoints is None or any(handle in plain for handle in handles))
+        elif record and record["stamp"] != optimizer.push_stamp and optimizer.worker is None:
+            trained = [h for h in handles if h.requires_grad and "reset" not in records.get(h, {})]
+            optimizer.unrestored_members += [handle.source.member for handle in trained]
+
+
+def require_restored(optimizer: Any) -> None:
+    """Precedes a step. The model's state, which may be loaded second, can show that the tables have not moved on."""
+    for member in optimizer.unrestored_members:
+        if not member.matches_loaded_rows:
+            raise RuntimeError(
+                "the loaded optimizer state is of another step than that of the tables, which was not restored: "
+                f"{state.remedy_for(member)}. To load only that of the layers, use optimizer.local_optimizer"
+            )
 
 
 def _split(optimizer: Any, saved: dict[str, Any]) -> tuple[list[dict], list[dict], dict[str, Any]]:
@@ -164,9 +177,3 @@ def _without_record(entry: dict[str, Any]) -> dict[str, Any]:
 
 def _sizes(groups: list[dict[str, Any]]) -> list[int]:
     return [len(group["params"]) for group in groups]
-
-
-def _warn_unless(optimizer: Any, is_restored: bool) -> None:
-    if not is_restored:
-        remedy = state.remedy_for(optimizer.table_members[0])
-        warnings.warn(f"the optimizer state of the tables was not restored: {remedy}", StateWarning, stacklevel=5)

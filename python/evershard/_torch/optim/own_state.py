@@ -7,13 +7,11 @@ leave out their options, and load only into a state that exists already.
 from __future__ import annotations
 
 import copy
-import warnings
 from typing import Any
 
 import torch
 
 from evershard._torch.compat import libraries
-from evershard.errors import StateWarning
 
 
 def save(optimizer: Any) -> Any:
@@ -26,11 +24,9 @@ def save(optimizer: Any) -> Any:
         return state
     known = {id(one) for name, one in optimizer.params.items() if name in state["state"]}
     if any(id(one) not in known for one in optimizer.state):
-        warnings.warn(
+        raise RuntimeError(
             f"the state_dict() of this {type(optimizer).__name__} lacks part of its state, which a restart would "
-            "lose: wrap each optimizer inside the CombinedOptimizer instead",
-            StateWarning,
-            stacklevel=1,
+            "lose: wrap each optimizer inside the CombinedOptimizer instead"
         )
     options = [{key: one for key, one in group.items() if key != "params"} for group in optimizer.param_groups]
     return {**state, "options": options}

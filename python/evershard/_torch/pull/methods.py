@@ -49,7 +49,7 @@ def _wrappers_of(kind: type) -> dict[str, Any]:
         is_own = base.__module__.partition(".")[0] not in ("torch", "evershard") and not name.startswith("__")
         if is_own and isinstance(vars(base)[name], FunctionType):
             wrappers[name] = functools.wraps(vars(base)[name])(_wrapper(name))
-    wrappers.update({"__getstate__": _getstate} if wrappers else {})
+    wrappers.update({"__getstate__": state_without_wrappers} if wrappers else {})
     for name, wrapper in wrappers.items():
         # A custom `__reduce__` may still pickle one, which stores this name.
         wrapper.__name__ = name
@@ -75,7 +75,7 @@ def _is_wrapper(value: Any) -> bool:
     return type(value) is MethodType and getattr(value.__func__, "__globals__", None) is globals()
 
 
-def _getstate(module: nn.Module) -> Any:
+def state_without_wrappers(module: nn.Module) -> Any:
     """Keeps the wrappers out of copies and pickles."""
     state = getattr(type(module), "__getstate__", vars)(module)
     return {key: one for key, one in state.items() if not _is_wrapper(one)} if isinstance(state, dict) else state

@@ -145,6 +145,12 @@ class Ranks:
                 key="unsharded",
             )
 
+    def on_all(self, value: bool) -> bool:
+        """Whether it is true on all ranks. Inside ``join()``, only this rank counts."""
+        if self.active is not None:
+            return value
+        return bool(self.meet(_ONCE, False, [value] * (PARTS * len(self.weights)))[1].all())
+
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
         if self.active is None:

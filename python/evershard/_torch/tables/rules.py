@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +12,8 @@ import numpy as np
 import torch
 
 from evershard import ctl
-from evershard._torch.tables.upload import read_rows, read_tensor
-from evershard.definitions import SGD, Adagrad, Adam, AdamW, RMSprop, SparseAdam
+from evershard._torch.tables.upload import CHUNK_VALUES, read_rows, read_tensor
+from evershard.definitions import FTRL, SGD, Adagrad, Adam, AdamW, RMSprop, SparseAdam
 from evershard.errors import EvershardError
 from evershard.tensor import Tensor
 
@@ -30,6 +31,16 @@ def has_state(table: Any) -> bool:
     """Whether the table may keep optimizer state."""
     rule = rule_of(table)
     return not isinstance(rule, SGD) or bool(rule.momentum)
+
+
+def require_initializer(table: Any) -> None:
+    """For an embedding that is about to be trained. Two tables of zeros in a dot product would never learn."""
+    rule, initializer, layout = table.cluster._catalog.get(table.name)
+    if layout and initializer is None and rule is not None and not isinstance(rule, FTRL) and not table.size():
+        raise ValueError(
+            f"the rows of table {table.name!r} start as zeros, unlike PyTorch's: create it with "
+            "initializer=es.Normal(std=1.0), or with es.Zeros() if zeros are intended"
+        )
 
 
 def options_of(rule: Any) -> dict[str, Any]:
@@ -85,14 +96,43 @@ def import_state(table: Any, state: Mapping[str, Any], weight: torch.Tensor | No
     slots = slots_in(state, table)
     if not slots:
         return
-    arrays = {f"t.slots.{key}": (v.to_dense() if v.is_sparse else v).detach().cpu().float() for key, v in slots.items()}
-    shape, steps = next(iter(arrays.values())).shape, int(state.get("step", 1))
+    arrays = {key: (v.to_dense() if v.is_sparse else v).detach().cpu().float() for key, v in slots.items()}
+    count = len(next(iter(arrays.values()))) if not isinstance(table, Tensor) else 0
     if isinstance(table, Tensor):
-        arrays.update({"t": read_tensor(table), "t.steps": np.full(table.blocks, steps)})
+        weight = read_tensor(table)
+    values = read_rows(table, count) if weight is None else weight.detach().cpu().float()
+    _replace(table, np.arange(count, dtype=np.uint64), values, arrays, int(state.get("step", 1)))
+
+
+def reset_state(table: Any) -> None:
+    """Gives each row the optimizer state of a new one. FTRL's state stays, because it determines the weights."""
+    rule = rule_of(table)
+    is_rowwise = getattr(rule, "rowwise", False)
+    names = {"sum"} if is_rowwise else _slot_names(rule)
+    if not names:
+        return
+    for ids, values in [(np.empty(0), read_tensor(table))] if isinstance(table, Tensor) else _large_pieces(table):
+        initial = np.full((len(ids), 1) if is_rowwise else values.shape, getattr(rule, "initial_accumulator", 0), "f4")
+        _replace(table, ids, values, dict.fromkeys(names, initial), 0)
+
+
+def _large_pieces(table: Any) -> Iterator[tuple[np.ndarray, Any]]:
+    """Each import starts a program, so this joins the pieces of a scan."""
+    pieces = []
+    for piece in itertools.chain(table.scan(), [None]):
+        pieces += [] if piece is None or not len(piece[0]) else [piece]
+        if pieces and (piece is None or sum(rows.size for _, rows in pieces) >= 4 * CHUNK_VALUES):
+            yield np.concatenate([ids for ids, _ in pieces]), np.concatenate([rows for _, rows in pieces])
+            pieces = []
+
+
+def _replace(table: Any, ids: np.ndarray, values: Any, slots: Mapping[str, Any], steps: int) -> None:
+    """Sets the weights and the optimizer state of each row together, or those of a whole tensor."""
+    arrays = {f"t.slots.{key}": value for key, value in slots.items()}
+    if isinstance(table, Tensor):
+        arrays.update({"t": values, "t.steps": np.full(table.blocks, steps)})
     else:
-        rows = read_rows(table, shape[0]) if weight is None else weight.detach().cpu().float()
-        arrays.update({"t.ids": np.arange(shape[0], dtype=np.uint64), "t.vectors": rows})
-        arrays["t.steps"] = np.full(shape[0], steps)
+        arrays.update({"t.ids": ids, "t.vectors": values, "t.steps": np.full(len(ids), steps)})
     with tempfile.TemporaryDirectory(prefix="evershard-") as directory:
         path = Path(directory, "state.npz")
         np.savez(path, **{key: np.asarray(array) for key, array in arrays.items()})  # type: ignore[arg-type]
