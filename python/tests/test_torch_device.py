@@ -18,22 +18,33 @@ SELECTION = {
     "device/check_frozen.py": "",
     "device/check_threads.py": "",
     "device/check_hangs.py": "",
-    "device/check_shards.py": "",
-    "device/check_quantized.py": "",
+    "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[2]",
     "test_torch_convert.py": "options_match frozen_weights_stay dtype_follows_to",
     "test_torch_weight.py": "writes_reach_the_table the_gradient_is_indexed_by_id "
     "penalties_and_second_derivatives_cover_all_parameters a_large_table_is_used_by_rows_only",
+}
+LONG_SELECTION = {
+    "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[4]",
+    "device/check_quantized.py": "",
 }
 #: The simulated device has neither sparse nor complex tensors. ``options1`` has ``sparse=True``.
 EXCLUDED = "not (options1 or complex or imaginary or rotations)"
 
 
 def test_on_an_accelerator(binary):
+    run(binary, SELECTION)
+
+
+def test_four_ranks_and_quantized_layers_on_an_accelerator(binary):
+    run(binary, LONG_SELECTION)
+
+
+def run(binary, selection):
     is_real = "EVERSHARD_TEST_DEVICE" in os.environ
     if not is_real and not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
         pytest.skip("this PyTorch cannot simulate a device")
     tests = []
-    for file, names in SELECTION.items():
+    for file, names in selection.items():
         tests += [f"{TESTS / file}::test_{name}" for name in names.split()] or [str(TESTS / file)]
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(TESTS / "device")]))
     command = [sys.executable, "-m", "pytest", "-qrs", "-p", "on_device", "-p", "no:cacheprovider", "--tb=short"]

@@ -83,7 +83,7 @@ def start(
     step.hooks.add(Slot.STATE, tracker)
     step.tick_ranks = TickRanks(team) if is_shared else None
     if is_shared:
-        pace.report(worker, team.group, kept.ddps, kept.device)
+        pace.report(worker, team.group, kept.ddps, kept.fsdp_units, kept.device)
     weakref.finalize(worker, keeper.stop).atexit = False
     if kept.frozen is not None:
         # This may take minutes, so the keeper must already serve checkpoints and signals.

@@ -69,6 +69,7 @@ class Objects:
         self._dense = [member for member in members if isinstance(member, DenseParameters)]
         self.reorder(objects)
         self.parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
+        self.fsdp_units = [one for module in modules for one in module.modules() if private.is_fsdp_unit(one)]
         self.device = next((one.device for one in self.parameters), torch.device("cpu"))
         #: Replaces the pairing by position: turns the saved states into pairs of an object and its state.
         self.fit: Callable[[list[Any]], list[Any]] | None = None

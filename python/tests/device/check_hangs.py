@@ -47,7 +47,31 @@ class Model(nn.Module):
         return self.last(hidden).square().mean()
 
 
-def check(cluster, name, directory, device, **options):
+class Unit(nn.Linear):
+    """As under FSDP2, a collective precedes each of its passes."""
+
+    def forward(self, rows):
+        def gather(_):
+            dist.all_reduce(rows.new_zeros(1))
+
+        gather(None)
+        self.at("forward")
+        output = super().forward(rows)
+        output.register_hook(lambda grad: gather(grad) or self.at("backward"))
+        return output * 1
+
+
+class Units(nn.Sequential):
+    def __init__(self, at):
+        super().__init__(nn.Embedding(ROWS, DIM), *(Unit(DIM, DIM) for _ in range(3)))
+        for unit in list(self)[1:]:
+            unit.at = at if unit is self[2] else lambda _: None
+
+    def forward(self, ids):
+        return super().forward(ids.cpu()).square().mean()
+
+
+def check(cluster, name, directory, device, kind=Model, places=PLACES, **options):
     def compare(measured, key, end):
         """Takes the figure once the training thread waits, as it would for good."""
         seen = []
@@ -77,9 +101,9 @@ def check(cluster, name, directory, device, **options):
     store, rank = private.default_store().clone(), dist.get_rank()
     pending, threads, found = [], [], {}
     options.update(local=torch.optim.Adam, device=device, directory=directory, harmless=["*"])
-    with est.Run(cluster, name, Model(at), ADAGRAD, **options) as run:
+    with est.Run(cluster, name, kind(at), ADAGRAD, **options) as run:
         train(2)
-        for number, place in enumerate(PLACES):
+        for number, place in enumerate(places):
             faulty, key = number % 2, f"{name}/{place}"
             pending[:] = place, faulty, key
             train(2)
@@ -91,6 +115,8 @@ def main(cluster, name, directory, device):
     pace.STILL_SECONDS = 0.1
     check(cluster, name, directory, device)
     check(cluster, f"{name}-overlap", directory, device, overlap=True, distributed="sharded")
+    private.is_fsdp_unit = lambda module: isinstance(module, Unit)
+    check(cluster, f"{name}-units", directory, device, Units, PLACES[:2])
 
 
 if __name__ == "__main__":

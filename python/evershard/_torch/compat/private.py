@@ -47,6 +47,11 @@ def is_dtensor(value: Any) -> bool:
     return isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
 
 
+def is_fsdp_unit(module: object) -> bool:
+    """Whether ``fully_shard`` was called on it, so that collectives surround its forward and backward passes."""
+    return isinstance(module, getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ()))
+
+
 def stored_values(tensor: torch.Tensor) -> torch.Tensor:
     """Also of a sparse tensor that is not coalesced."""
     return tensor._values() if tensor.is_sparse else tensor

@@ -119,7 +119,9 @@ class Pace(Hook):
         self.stop()
 
 
-def report(worker: Worker, group: Any, ddps: Iterable[nn.Module], device: torch.device) -> None:
+def report(
+    worker: Worker, group: Any, ddps: Iterable[nn.Module], fsdp_units: Iterable[nn.Module], device: torch.device
+) -> None:
     """Starts the reports of a worker, unless the backend of its process group does not count collectives."""
     if (collectives := private.collective_counter(group)) is None:
         return
@@ -129,8 +131,16 @@ def report(worker: Worker, group: Any, ddps: Iterable[nn.Module], device: torch.
     trained = [one for ddp in ddps for one in ddp.parameters() if type(one) is nn.Parameter and one.requires_grad]
     handles = [one.register_hook(unserializable_hook(private.eager(lambda _: pace.mark()))) for one in trained[-1:]]
     # The first layer gets the last one, before the device waits for DDP's collectives.
-    after_backward = unserializable_hook(private.eager(lambda _: pace.mark_device()))
-    handles += [one.register_hook(after_backward) for one in trained[:1] if not one.is_cpu]
+    at_gradient = unserializable_hook(private.eager(lambda _: pace.mark_device()))
+    handles += [one.register_hook(at_gradient) for one in trained[:1] if not one.is_cpu]
+
+    def after_unit(module: nn.Module, inputs: object, output: object) -> None:
+        pace.mark_device()
+        first = output[0] if isinstance(output, tuple) and output else output
+        if isinstance(first, torch.Tensor) and first.grad_fn is not None:
+            first.register_hook(at_gradient)
+
+    handles += [one.register_forward_hook(private.eager(after_unit)) for one in fsdp_units if device.type != "cpu"]
 
     def sample() -> None:
         while not stopped.wait(_SAMPLE_SECONDS):
