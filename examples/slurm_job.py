@@ -1,8 +1,7 @@
 """A job that Slurm may preempt and requeue at any moment. examples/slurm_job.sbatch submits it.
 
-It has no signal handler. It needs checkpoints only if its ranks are lost together with the server that has their
-mirror, as when a job on one node loses that node. At the end it prints a digest of all weights, which is the same
-whether or not the job was interrupted.
+It has no signal handler, and its checkpoints are optional. At the end it prints a digest of all weights, which is the
+same whether or not the job was interrupted.
 """
 
 from __future__ import annotations
@@ -51,7 +50,6 @@ def main() -> None:
     if options.checkpoints:
         # A real model would take one every few minutes.
         settings["checkpoints"] = es.CheckpointEvery(options.checkpoints.absolute().as_uri(), seconds=5, keep_last=3)
-        settings["if_lost"] = "restore"
     with (
         es.connect(options.endpoints, timeout=120) as cluster,
         est.Run(cluster, options.name, Model(), rule, **settings) as run,

@@ -81,7 +81,7 @@ def main() -> None:
     restarts = {"fresh": options.fresh, "launch_id": options.launch_id, "step_timeout": options.step_timeout}
     if options.checkpoints:
         every = es.CheckpointEvery(options.checkpoints, steps=options.checkpoint_steps, keep_last=3)
-        restarts.update(checkpoints=every, if_lost="restore")
+        restarts.update(checkpoints=every)
 
     with es.connect(options.endpoints) as cluster:
         rule = es.Adagrad(lr=LR, initial_accumulator=ACCUMULATOR)

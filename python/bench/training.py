@@ -8,7 +8,7 @@ In `speed`, `habits` and `shapes`, the sides run in alternating turns. A ratio i
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
 `speed` runs the `--cases`. Those named `run` use `est.Run`: by default, with `overlap=True`, or one step stale. With
-`-state` they also keep `--state-mb` of local state. Those named `usual` have Adam, small dense layers, a scheduler
+`-state` they also keep `--state-mb` of unmirrored state. Those named `usual` have Adam, small dense layers, a scheduler
 and clipping. The others use the lower layer.
 
 `habits` compares tiny steps with those of plain PyTorch, less the sleep, as a loop gains a scheduler and clipping.
@@ -193,7 +193,8 @@ def plain_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Arg
         """The sleep stands for the update of the other values."""
         model.get_buffer("state")[:1].add_(1)
 
-    with est.Run(cluster, case, model, rule, device=args.device, overlap="overlap" in case) as job:
+    mirror = False if "state" in case else None
+    with est.Run(cluster, case, model, rule, device=args.device, overlap="overlap" in case, mirror=mirror) as job:
         endings = [job.optimizer.step, job.optimizer.zero_grad, change_state]
         yield job.model, job.batches(loader, staleness=int("stale" in case)), endings
 

@@ -71,9 +71,9 @@ def resume(
         directory: holds this host's copies of the state, and must outlive the process. By default ``/dev/shm``, or
             the temporary directory if that would leave too little of it. Hosts may share a directory.
         mirror: whether each tick first sends the state to a server's memory, so that it survives the loss of all hosts.
-            By default it does up to 16 MiB, if the cluster can take it. With True, a start's first tick raises
-            `TooLarge` if no server has space. A later tick says so, and the next one tries again. Unless it is False,
-            the state is also uploaded every three minutes.
+            By default it does if the cluster can take it, and says so once if that adds over a tenth to the step. With
+            True, a start's first tick raises `TooLarge` if no server has space. A later tick says so, and the next one
+            tries again. Unless it is False, the state is also uploaded every three minutes.
 
     Raises:
         LocalStateLost: neither a host of the job nor the cluster has the state of the job's clock.

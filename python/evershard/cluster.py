@@ -466,7 +466,7 @@ class Cluster:
                 that a restore has abandoned. Checkpoints of the whole cluster count if the token may read them.
             checkpoint: in place of `before_step`, a checkpoint's name. It may be abandoned, which undoes a rewind.
             dry_run: only returns what it would do.
-            url: the target of the checkpoints, by default that of the run's schedule.
+            url: the target of the checkpoints, by default that of the run's schedule, or its recovery points.
 
         Returns:
             ``{"run", "checkpoint", "url", "namespace", "created_ms", "dry_run", "from", "to", "discarded_steps",
@@ -484,6 +484,24 @@ class Cluster:
         if not dry_run and done["tables"]:
             self._deferred.forget_rates(done["tables"])
         return done
+
+    def bring_back(self, name: str) -> Dict[str, Any]:
+        """Brings back the last run of this name that ``fresh=True`` has discarded, with its layers and position.
+
+        If the run that has taken its name has trained, that one is set aside in turn, so a second call undoes the first.
+        It runs ``evershardctl run bring-back``, and needs the admin role in the namespace.
+
+        Returns:
+            ``{"run", "step", "set_aside_step"}``. The last is None if no run was set aside.
+
+        Raises:
+            EvershardError: there is no such discarded run, or a run of this name is live. Nothing has changed then.
+        """
+        if not isinstance(name, str):
+            raise TypeError(f"bring_back() takes the name of a run, not a {type(name).__name__}")
+        self._connection().check_seat()
+        with restores.announced(changes_jobs=True):
+            return dict(ctl.run(self, "run", "bring-back", "--yes", "--", name))
 
     def checkpoints(self, url: str) -> List[Dict[str, Any]]:
         """The namespace's checkpoints at a target, the newest last. It runs ``evershardctl``, which needs access to

@@ -26,6 +26,8 @@ __all__ = ["LocalCluster", "find_binary", "local"]
 
 READY_SECONDS = 120.0
 STOP_SECONDS = 20.0
+#: The ids of the temporary clusters of this process and its ancestors. A server refuses the usual prefix.
+_TEMPORARY = "_EST_TEMPORARY_CLUSTERS"
 
 
 def local(
@@ -45,7 +47,8 @@ def local(
         nodes: server processes.
         shards: shards, each with a replica on up to three of the nodes.
         dir: where its data live. A directory used before continues with its data, and with the nodes and shards that
-            it has, whatever is asked for here; by default a temporary one, removed by ``close()``.
+            it has, whatever is asked for here; by default a temporary one, removed by ``close()``. Only with a
+            directory of your own do runs have recovery points, in its ``recovery-points/``.
         durability: ``"fsync"`` or ``"memory"``.
         base_port: first port; by default free ones are found.
         server_args: more flags for every ``evershard server``.
@@ -103,6 +106,7 @@ class LocalCluster(Cluster):
         # A temporary cluster does not outlive this process, so its runs need no recovery points.
         variables = {**os.environ, "EVERSHARD_CHECKPOINT_TARGET": "none"} if self._temporary else None
         self._owner = os.getpid()
+        self._id = ""
         with open(self._log, "ab") as log:
             #: The ``evershard dev`` process.
             self.process = subprocess.Popen(
@@ -116,7 +120,9 @@ class LocalCluster(Cluster):
                 certs = self.dir / "certs"
                 options = {"tls_ca": certs / "ca.crt", "token_file": certs / "admin.token", **options}
             super().__init__(endpoints, **options)
-            self._connection()
+            self._id = self.routing()["cluster_id"]
+            if self._temporary:
+                os.environ[_TEMPORARY] = f"{os.environ.get(_TEMPORARY, '')} {self._id}"
         except BaseException:
             self._stop()
             raise
@@ -216,6 +222,12 @@ class LocalCluster(Cluster):
                 pipe.close()
         if self._temporary:
             shutil.rmtree(self.dir, ignore_errors=True)
+            os.environ[_TEMPORARY] = " ".join(one for one in os.environ.get(_TEMPORARY, "").split() if one != self._id)
+
+
+def is_temporary(cluster_id: str) -> bool:
+    """Whether this process or an ancestor has started the cluster without a directory, so it ends with this host."""
+    return cluster_id in os.environ.get(_TEMPORARY, "").split()
 
 
 def free_ports(count: int) -> int:

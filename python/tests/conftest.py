@@ -21,7 +21,7 @@ import sys
 os.environ.update(OMP_NUM_THREADS="1", MKL_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
 # Zeroing log segments of the default size would take much of a short test.
 os.environ["EVERSHARD_LOG_SEGMENT_BYTES"] = "8MiB"
-# In a pod, fresh=True warns.
+# In a pod, fresh=True refuses an unfinished run.
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)
 
 sys.path.append(str(pathlib.Path(__file__).parents[2] / "scripts"))
@@ -39,6 +39,8 @@ PROTO = pathlib.Path(__file__).parents[2] / "proto"
 _numbers = itertools.count(1)
 # For clusters that lose no node: fewer heartbeats while idle, and no elections on a busy machine.
 CALM = ["--heartbeat-ms", "200", "--election-min-ms", "1000", "--election-max-ms", "1500"]
+# For the shared clusters, whose many short runs would each wait for one. test_run_recovery.py and the corpus have them.
+NO_RECOVERY_POINTS = "--checkpoint-target=none"
 PORTS_PER_PROCESS = 24
 #: These take a minute or more. If they began last, the other processes would be idle meanwhile.
 LONG_FILES = ("test_torch_device.py", "test_torch_weight.py", "test_whole_job.py", "test_torch_sharded.py")
@@ -116,7 +118,7 @@ def binary():
 @pytest.fixture(scope="session")
 def cluster(binary, tmp_path_factory):
     """Three nodes, four shards; kept for the session, so no test may kill its nodes."""
-    with es.local(3, 4, str(tmp_path_factory.mktemp("cluster")), server_args=CALM) as cluster:
+    with es.local(3, 4, str(tmp_path_factory.mktemp("cluster")), server_args=[*CALM, NO_RECOVERY_POINTS]) as cluster:
         yield cluster
 
 
@@ -153,7 +155,8 @@ def movielens():
 @pytest.fixture(scope="module")
 def small(binary, tmp_path_factory):
     """One node and two shards without fsync, for tests that take many steps."""
-    with es.local(1, 2, str(tmp_path_factory.mktemp("small")), durability="memory") as cluster:
+    home = str(tmp_path_factory.mktemp("small"))
+    with es.local(1, 2, home, durability="memory", server_args=[NO_RECOVERY_POINTS]) as cluster:
         yield cluster
 
 

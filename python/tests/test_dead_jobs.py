@@ -78,7 +78,7 @@ def test_a_run_restores_itself_after_each_loss(team, tmp_path, capsys, mode):
     start("a", 6), start("b", 5), start("c", 6)
     assert start("c") == ([6], calm(team, tmp_path, **mode))
     said = capsys.readouterr().err
-    assert "'run-000001' of clock 4, which costs 2 steps" in said and "which costs 1 step\n" in said
+    assert "'run-000001' of clock 4, so it repeats 2 steps" in said and "so it repeats 1 step\n" in said
 
 
 def test_a_restore_keeps_the_launches_since_its_checkpoint(team, tmp_path):

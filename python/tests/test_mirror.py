@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import threading
+import types
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -218,30 +219,40 @@ def test_a_quota_delays_a_mirror_and_does_not_lose_it(client, tmp_path, monkeypa
     assert loaded(client, tmp_path / "b") == "state"
 
 
+def test_the_default_mirrors_a_large_state(team, tmp_path):
+    worker, box = resumed(team, tmp_path / "a", bytes(17 * MIB))
+    worker.tick(), crash(worker)
+    assert loaded(team, tmp_path / "b") == box.state
+
+
 @pytest.mark.parametrize(
-    "option, has_schedule, words",
-    [(None, False, "exceed the default limit"), (False, False, "mirror=False"), (None, True, ""), (True, False, "")],
+    "size, seconds, options, is_said",
+    [
+        (MIB, 0.12, {}, True),
+        (MIB, 0.08, {}, False),
+        (1000, 0.5, {}, False),
+        (MIB, 0.5, {"mirror": True}, False),
+    ],
 )
-def test_a_growing_state_says_once_what_it_risks(team, tmp_path, monkeypatch, capsys, option, has_schedule, words):
-    monkeypatch.setattr(mirror, "DEFAULT_BYTES_MAX", 5000)
-    schedule = es.CheckpointEvery((tmp_path / "checkpoints").as_uri(), steps=1000) if has_schedule else None
-    worker, box = resumed(team, tmp_path / "a", checkpoints=schedule, mirror=option)
-    for size in (1, 6000, 1, 7000):
-        box.state = bytes(size)
+def test_a_costly_mirror_says_so_once(team, tmp_path, monkeypatch, capsys, size, seconds, options, is_said):
+    def takes_time(*_):
+        clock.now += seconds
+
+    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(mirror, "time", clock)
+    monkeypatch.setattr(mirror.Mirror, "replenish", lambda _: None)
+    monkeypatch.setattr(store.Store, "mirror", takes_time)
+    worker, _ = resumed(team, tmp_path, bytes(size), **options)
+    for _ in range(25):
+        clock.now += 1
         worker.tick()
-    crash(worker)
-    said = capsys.readouterr().err
-    assert said.count("If it loses all of its hosts") == bool(words) and words in said
-    if option:
-        assert loaded(team, tmp_path / "b") == box.state
-    else:
-        with pytest.raises(es.LocalStateLost):
-            loaded(team, tmp_path / "b")
+    worker.leave()
+    said = "job 'job' takes 120 ms of each step's 1120 ms to mirror 1 MiB of local state. mirror=False"
+    assert [line[: len(said)] for line in capsys.readouterr().err.splitlines()] == [said] * is_said
 
 
 def test_states_are_uploaded_in_the_background_unless_that_is_refused(small, name, tmp_path, monkeypatch):
     monkeypatch.setattr(mirror, "UPLOAD_SECONDS", 0)
-    monkeypatch.setattr(mirror, "DEFAULT_BYTES_MAX", 0)
     monkeypatch.setattr(StateTable, "put", None)
     clients = {one: es.connect(small.endpoints, namespace=f"{name}-{one}".lower()) for one in (False, None, True)}
     workers = [resumed(client, tmp_path, "state", mirror=option)[0] for option, client in clients.items()]

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import evershard as es
 import evershard.torch as est
+from evershard._run.stored import opened
 from evershard._torch.compat import interpreter
 
 ROWS = 24
@@ -410,6 +411,7 @@ def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
     for variable in ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"):
         with monkeypatch.context() as patch:
             patch.setenv(variable, "1")
+            patch.setattr(opened, "_runs", {})
             assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), twice)
     assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), once)
     converted = est.convert(new_model(), team, RULE, name="other")

@@ -345,15 +345,13 @@ def test_fresh_resumes_only_its_own_launch(team, monkeypatch):
 
 def test_fresh_discards_once_for_each_launch_id(team, monkeypatch):
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
-    with pytest.warns(es.StateWarning, match=r"pass launch_id=.*JobSet.*/jobset-uid"):
-        train(team, fresh=True)
+    train(team, fresh=True)
     launches = enumerate(["a", "a", None, "a", "b", "a"])
     steps = [train(team, fresh=bool(one), launch_id=one, stage=str(at)).step for at, one in launches]
     assert steps == [2, 4, 6, 8, 2, 4]
 
 
-def test_a_refused_fresh_start_changes_nothing(binary, tmp_path):
-    (tmp_path / "file").touch()
+def test_a_refused_fresh_start_changes_nothing(binary):
     with es.local(1, 1, tls=True, durability="memory") as admin:
         certs = admin.dir / "certs"
         with es.connect(admin.endpoints, tls_ca=certs / "ca.crt", token_file=certs / "train.token") as trainer:
@@ -361,13 +359,13 @@ def test_a_refused_fresh_start_changes_nothing(binary, tmp_path):
             with pytest.raises(es.AccessDenied, match="unchanged"):
                 train(trainer, fresh=True)
         schedule = es.CheckpointEvery("nowhere", steps=1)
-        for options in ({"lease": 1e-3}, {"rule": "sgd"}, {"checkpoints": schedule}, {"directory": tmp_path / "file"}):
-            with pytest.raises((ValueError, TypeError, OSError)):
+        for options in ({"lease": 1e-3}, {"rule": "sgd"}, {"checkpoints": schedule}):
+            with pytest.raises((ValueError, TypeError)):
                 train(admin, fresh=True, **options)
             assert torch.equal(stored(admin), expected), options
 
 
-def test_fresh_tries_the_model_and_its_optimizer_first(team):
+def test_a_bad_model_or_optimizer_undoes_fresh(team):
     def with_second(kind=nn.Embedding, **options):
         return new_model().append(kind(2, 2, **options))
 
@@ -391,24 +389,6 @@ def test_fresh_tries_the_model_and_its_optimizer_first(team):
         once = (model := new_model()).parameters()
         assert torch.equal(weights(train(team, model=model, fresh=True, local=make).materialize()), expected)
     assert len(hooks) == 1
-
-
-def test_fresh_checks_the_quotas_first(team):
-    def large(*more):
-        return nn.Sequential(nn.Embedding(1024, 256), nn.Linear(256, 1), *more)
-
-    expected = train(team, model=large(), rule=es.Adagrad(lr=0.1)).materialize()(IDS)
-    team.job("other", 1).worker(0).leave()
-    for unit, jobs, options in (
-        ("jobs", 1, {"model": large()}),
-        ("tables", 2, {"model": large(nn.Embedding(2, 2))}),
-        ("bytes", 2, {"model": large(), "rule": es.SparseAdam(lr=0.1)}),
-    ):
-        ctl.run(team, "namespace", "set-quota", team.namespace, f"--jobs={jobs}", "--tables=3", "--bytes=2600000")
-        with pytest.raises(es.TooLarge, match=rf"unchanged.*quota of \d+ {unit}"):
-            open_run(team, fresh=True, **options)
-        assert torch.equal(est.load(team, "run", large())(IDS), expected)
-    assert train(team, [IDS], model=large(), rule=es.Adagrad(lr=0.1), fresh=True).step == 1
 
 
 @pytest.mark.parametrize("options", [{}, {"fresh": True}, APART])

@@ -16,6 +16,7 @@ from torch.optim import lr_scheduler
 
 import evershard as es
 import evershard.torch as est
+from evershard._run.stored import opened
 from evershard._torch.compat import interpreter
 
 # ruff: noqa: F811
@@ -319,6 +320,8 @@ def test_a_table_that_is_a_plain_parameter_gets_advice_that_helps(team):
 def test_fresh_under_ray_train_needs_a_launch_id(team, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray.train", types.ModuleType("ray.train"))
     script = looping(lambda run: run.batches([IDS] * 3))
-    with pytest.raises(es.StateWarning, match="if Ray Train restarts"):
+    train(team, tmp_path, "run", script, 2, fresh=True)
+    monkeypatch.setattr(opened, "_runs", {})
+    with pytest.raises(es.Conflict, match="Ray Train may have restarted"):
         train(team, tmp_path, "run", script, fresh=True)
     assert [train(team, tmp_path, "run", script, 2, fresh=True, launch_id="a") for _ in "ab"] == [None, 3]

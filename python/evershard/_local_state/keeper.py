@@ -243,6 +243,8 @@ class Keeper:
                     self._rates.write()
                     clock, record = self._store.read()
                     self._upload(self._store, record.run_of(clock) or "", clock)
+                    if self.mirror is not None:
+                        self.mirror.note_upload()
                     self._stopped.wait(_POLL_SECONDS)
                 else:
                     self._maintain_mirror()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import statistics
 import sys
 import time
 
@@ -18,13 +19,18 @@ from evershard._local_state.copies import Copies
 from evershard._local_state.store import Store
 from evershard.errors import EvershardError, TooLarge
 
-DEFAULT_BYTES_MAX = 16 << 20
 #: From the end of one background upload to the next.
 UPLOAD_SECONDS = 180.0
+#: Recovery points have the same interval, and their upload must come first to take the place of that one.
+_CHECKPOINT_SLACK_SECONDS = 20.0
 #: How long the default sends nothing after the nodes had no space.
 REFUSED_SECONDS = 60.0
 #: Steps that are closer than this replace a lost copy by themselves.
 _IDLE_SECONDS = 1.0
+#: The cost is the median of this many steps.
+_TIMED_STEPS = 9
+#: A smaller state costs about one round trip, which is a tenth only of a step that computes almost nothing.
+_TIMED_BYTES_MIN = 1 << 20
 
 
 def check_option(option: object) -> None:
@@ -42,21 +48,32 @@ class Mirror:
         self._uploaded_at = time.monotonic()
         self._said: set[str] = set()
         self._is_closed = False
-        self._has_mirrored_a_step = False
+        self.has_mirrored_a_step = False
+        #: A `Run` sets these two: whether it can go back after a loss, and whether it must otherwise have a mirror.
+        self.has_recovery_points = False
+        self.is_required = False
+        self._sent_at: float | None = None
+        #: For recent steps: the seconds of the mirror, and of the whole step.
+        self._timings: list[tuple[float, float]] = []
 
-    def send(self, run: str, clock: int) -> None:
-        """Returns when a node has this host's sealed copy, unless the state is not mirrored."""
+    def send(self, run: str, clock: int, is_behind: bool = False) -> None:
+        """Returns when a node has this host's sealed copy, unless the state is not mirrored.
+
+        With `is_behind`, the next step is being computed meanwhile.
+        """
         # The slot is not reused before the tick of this copy has ended.
         data = self._copies.view(run, clock)
         if data is None or self._is_closed:
             return
         self._last_clock, self._idle_from = clock, math.inf
         try:
-            if self._takes(len(data)):
+            if self._is_wanted() or self._must_fit():
+                began = time.monotonic()
                 self._put(run, clock, data)
-                self._has_mirrored_a_step = True
-            else:
-                self._explain(len(data))
+                self.has_mirrored_a_step = True
+                self._time(began, len(data), is_behind)
+        except TooLarge as error:
+            self._after_refusal(error)
         except EvershardError:
             if not self._is_closed:
                 raise
@@ -65,17 +82,19 @@ class Mirror:
 
     def replenish(self) -> None:
         """Sends the copies that a restart may need and the cluster lacks: at a start, and after a node's failure."""
-        if not self._takes(0) or time.monotonic() < self._idle_from:
+        if not self._is_wanted() or time.monotonic() < self._idle_from:
             return
         now, record = self._store.read()
         for clock in sorted({now, max(now, self._last_clock)}):
             run = record.run_of(clock) or ""
             view = self._copies.view(run, clock)
-            if view is None or not self._takes(len(view)) or record.find(clock) or self._store.is_mirrored(clock):
+            if view is None or not self._is_wanted() or record.find(clock) or self._store.is_mirrored(clock):
                 continue
             # Training may continue at any time, and overwrite the view.
             if time.monotonic() >= self._idle_from and (data := self._copies.read(run, clock)) is not None:
-                self._put(run, clock, np.frombuffer(data, np.uint8))
+                # The next step reports a refusal.
+                with contextlib.suppress(TooLarge):
+                    self._put(run, clock, np.frombuffer(data, np.uint8))
 
     def upload_if_due(self) -> None:
         """Mirrored states are uploaded too, because the hosts and the node may lose power together."""
@@ -91,45 +110,67 @@ class Mirror:
             self._say("upload", f"could not upload its local state in the background, and will try again: {error}")
         self._uploaded_at = time.monotonic()
 
+    def note_upload(self) -> None:
+        """A checkpoint or a reader has asked for one."""
+        self._uploaded_at = time.monotonic() + _CHECKPOINT_SLACK_SECONDS
+
     def close(self) -> None:
         """Follows the last upload. A tick in flight, or that of an exit handler, then needs no mirror."""
         self._is_closed = True
 
-    @functools.cached_property
-    def _has_checkpoints(self) -> bool:
-        return self._store.handle.has_schedule()
+    def _is_wanted(self) -> bool:
+        return time.monotonic() >= self._refused_until if self._option is None else self._option
 
-    def _takes(self, size: int) -> bool:
-        if self._option is not None:
-            return self._option
-        return size <= DEFAULT_BYTES_MAX and time.monotonic() >= self._refused_until
+    def _must_fit(self) -> bool:
+        """Once a step has had its room, a refusal may be due to a server's restart, which must not end the run."""
+        return bool(self._option or self.is_required) and not self.has_mirrored_a_step
 
     def _put(self, run: str, clock: int, data: np.ndarray) -> None:
         try:
             self._store.mirror(run, clock, data)
-        except TooLarge as error:
-            # Once a step has had its room, the cause may be a server's restart, which must not end the run.
-            if self._option and not self._has_mirrored_a_step:
-                raise
-            self._refused_until = time.monotonic() + REFUSED_SECONDS
-            self._say_unmirrored("the servers have refused it", str(error))
+        except TooLarge:
+            # Only the refusal of a step keeps the next steps from trying.
+            if self._last_clock:
+                self._refused_until = time.monotonic() + REFUSED_SECONDS
+            raise
 
-    def _explain(self, size: int) -> None:
-        is_refused = self._option is None and size <= DEFAULT_BYTES_MAX
-        if not (is_refused or self._has_checkpoints):
-            too_large = f"its {size / 2**20:.1f} MiB exceed the default limit of {DEFAULT_BYTES_MAX >> 20} MiB"
-            reason = too_large if self._option is None else "it has mirror=False"
-            self._say_unmirrored(reason, "pass mirror=True, or schedule checkpoints with checkpoints=")
-
-    def _say_unmirrored(self, reason: str, remedy: str) -> None:
-        if self._has_checkpoints:
-            cost = "the steps since its last checkpoint"
-        elif self._option is None:
-            cost = f"what its local layers have learned in about the last {UPLOAD_SECONDS / 60:g} minutes"
+    def _after_refusal(self, error: TooLarge) -> None:
+        if self._is_closed or "unmirrored" in self._said:
+            return
+        if self._must_fit():
+            if self._option:
+                raise error
+            raise TooLarge(
+                f"run {self._store.job!r} would not survive the loss of its hosts, because it has neither recovery "
+                "points nor a mirror. Set the servers' checkpoint_target, pass checkpoints=, or accept the risk with "
+                f"mirror=False. The servers have refused the mirror, because {error}"
+            ) from None
+        if self.has_recovery_points or self._store.handle.has_schedule():
+            cost = "the steps since its last checkpoint or recovery point"
         else:
-            cost = "all that its local layers have learned since its last orderly stop or checkpoint"
-        text = f"does not mirror its local state, because {reason}. If it loses all of its hosts, it loses {cost}"
-        self._say("unmirrored", f"{text}: {remedy}")
+            cost = f"what its local layers have learned in about the last {UPLOAD_SECONDS / 60:g} minutes"
+        text = "does not mirror its local state, because the servers have refused it"
+        self._say("unmirrored", f"{text}. If it loses all of its hosts, it loses {cost}: {error}")
+
+    def _time(self, began: float, size: int, is_behind: bool) -> None:
+        """Says once if the default adds over a tenth to the step, or takes half of a step that could hide it."""
+        if size < _TIMED_BYTES_MIN or self._option or "cost" in self._said:
+            return
+        now = time.monotonic()
+        if self._sent_at is not None:
+            self._timings.append((now - began, now - self._sent_at))
+        self._sent_at = now
+        if len(self._timings) < _TIMED_STEPS:
+            return
+        own, step = map(statistics.median, zip(*self._timings))
+        self._timings.clear()
+        if own > (step - own) * (1.0 if is_behind else 0.1):
+            self._say(
+                "cost",
+                f"takes {1e3 * own:.0f} ms of each step's {1e3 * step:.0f} ms to mirror {size / 2**20:.0f} MiB of "
+                "local state. mirror=False saves that, but the loss of all hosts then takes it back to its last "
+                "checkpoint or recovery point, if it has one",
+            )
 
     def _say(self, topic: str, text: str) -> None:
         """Not a warning, which would end a correct program that treats warnings as errors."""

@@ -43,7 +43,7 @@ _FIRST_NOTE, _NOTE_ROWS = 0xFFFF_FFFF_FFFF_0000, 256
 class Note(enum.IntEnum):
     """A stored format. Writing a note of up to 12 KiB is atomic."""
 
-    #: The run's random id, the launch that has joined it last, and digests of its ``launch_id`` values.
+    #: The run's random id, the launch that has joined it last, digests of its ``launch_id`` values, and how it began.
     IDENTITY = 0
     #: Its name, stages and tables. ``evershardctl run`` reads this one.
     DESCRIPTION = 1

@@ -65,7 +65,7 @@ class Tracker(Hook):
             self._copy(self._clock + 1, tick)
         if self._wait_for_copy is not None:
             tick.before_sending.append(self._wait_for_copy)
-        tick.before_sending.append(functools.partial(self._mirror, self._copied))
+        tick.before_sending.append(functools.partial(self._mirror, self._copied, tick.is_behind))
 
     def after_tick(self, clock: int | None) -> None:
         self._clock = self._clock + 1 if clock is None else clock
@@ -103,9 +103,9 @@ class Tracker(Hook):
         # The worker's queue has stopped, so at most one tick may still complete.
         self.keeper.close(is_saved=has_left, ahead=1)
 
-    def _mirror(self, clock: int) -> None:
+    def _mirror(self, clock: int, is_behind: bool = False) -> None:
         if self.keeper.mirror is not None:
-            self.keeper.mirror.send(self._run, clock)
+            self.keeper.mirror.send(self._run, clock, is_behind)
 
     def _finish_copy(self) -> None:
         if self._wait_for_copy is not None:

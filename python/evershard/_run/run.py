@@ -57,7 +57,8 @@ class Run:
         rule: the tables' update rule. None for a model whose weights are on the cluster already.
         local: makes the optimizer of the other parameters from ``model.parameters()``.
         dense: instead of `local` for independent workers: the update rule of those parameters on the cluster.
-        fresh: discards the tables and the job of this name, unless torchrun or Slurm has restarted the script.
+        fresh: discards the run of this name, unless torchrun or Slurm has restarted the script. It refuses a live
+            one, and :meth:`evershard.Cluster.bring_back` undoes it.
         launch_id: an id that all restarts of one launch share, like a JobSet's uid. `fresh` discards once per id.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
@@ -72,10 +73,11 @@ class Run:
         distributed: as for `Optimizer`. False, the default unless `staleness` is 0, makes workers *independent*: they
             have no process group, restart one at a time, and refuse `local`, `fresh` and `ddp`.
         rank, workers: of an independent worker. By default ``$RANK`` and ``$WORLD_SIZE``.
-        if_lost: what to do if the local state is lost. ``"error"`` raises, ``"continue"`` warns and loads the newest
-            older state, and ``"restore"`` returns to the last complete checkpoint of the job's schedule.
+        if_lost: what to do if the local state is lost. By default the run returns to its last recovery point or
+            scheduled checkpoint, unless that would undo an operator's restore or leave its stage. ``"restore"`` returns
+            even then, ``"error"`` raises, and ``"continue"`` warns and loads the newest older state.
         directory: where this host keeps its copies of the local state, by default ``/dev/shm``. See `resume`.
-        mirror: whether each step sends the local state to a server, by default up to 16 MiB. See `resume`.
+        mirror: whether each step sends the local state to a server, by default if it fits. See `resume`.
         harmless: names of values that a restart may reset, as the run prints them. A name covers the value's parts, and
             ``*`` stands for any text. ``["*"]`` turns the search off.
         plain_files: whether ``save_pretrained()`` and ``save_model()`` write files that load strictly without
@@ -121,7 +123,7 @@ class Run:
         distributed: bool | Literal["sharded"] | None = None,
         rank: int | None = None,
         workers: int | None = None,
-        if_lost: str = "error",
+        if_lost: str | None = None,
         directory: str | os.PathLike | None = None,
         mirror: bool | None = None,
         harmless: Collection[str] = (),

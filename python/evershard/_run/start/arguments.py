@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import numbers
 import operator
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, Literal
 
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from evershard._local_state.copies import Copies
 from evershard._local_state.mirror import check_option
 from evershard._run.start.driver import Driver
 from evershard._run.stored.layers import is_sharded
@@ -48,7 +46,7 @@ class Arguments:
     distributed: bool | Literal["sharded"] | None
     rank: int | None
     workers: int | None
-    if_lost: str
+    if_lost: str | None
     directory: str | os.PathLike | None
     mirror: bool | None
     harmless: Collection[str]
@@ -121,18 +119,12 @@ def _check_recovery(launch_id: Any, step_timeout: Any) -> None:
         raise InvalidArgument(f"step_timeout must be None or above 0, not {step_timeout}")
 
 
-def check_fresh(ddp: Mapping[str, Any] | None, directory: Any) -> None:
-    """These would otherwise fail only after the run is discarded."""
-    inspect.signature(DistributedDataParallel).bind(None, **(ddp or {}))
-    Copies("", directory)
-
-
-def require_trained(model: nn.Module, is_independent: bool, is_converted: bool, moving: Sequence[Any] = ()) -> None:
+def require_trained(model: nn.Module, is_independent: bool, is_converted: bool) -> None:
     """For a run without `local` and `dense`. Embeddings count only once `convert` has chosen those to move."""
     movable = () if is_converted else (nn.Embedding, nn.EmbeddingBag)
     others = (module for module in model.modules() if not isinstance(module, movable))
     parameters = (one for module in others for one in module.parameters(recurse=False))
-    if any(one.requires_grad and not isinstance(one, Remote) and id(one) not in map(id, moving) for one in parameters):
+    if any(one.requires_grad and not isinstance(one, Remote) for one in parameters):
         remedy = "dense= to share them through the cluster" if is_independent else "local= to train them"
         raise ValueError(f"the model has parameters that stay local: pass {remedy}, or freeze them")
 
@@ -144,7 +136,7 @@ def _check_overlap(overlap: Any, staleness: int | None) -> None:
         raise ValueError(f"overlap=True is for synchronous steps: remove it, or staleness={staleness}")
 
 
-def _check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mapping[str, Any]) -> None:
+def _check_job(staleness: int | None, distributed: Any, if_lost: str | None, job: Mapping[str, Any]) -> None:
     if unknown := sorted(job.keys() - {"lease", "aggregate", "sums", "checkpoints"}):
         known = "lease, aggregate, sums and checkpoints"
         raise TypeError(f"Run has no argument {unknown[0]!r}: of a job's, it takes {known}")
@@ -158,8 +150,8 @@ def _check_job(staleness: int | None, distributed: Any, if_lost: str, job: Mappi
     ):
         if value not in allowed:
             raise InvalidArgument(f"{name} must be one of {allowed}{condition}, not {value!r}")
-    if if_lost not in ("error", "continue", "restore"):
-        raise InvalidArgument(f"if_lost must be 'error', 'continue' or 'restore', not {if_lost!r}")
+    if if_lost not in (None, "error", "continue", "restore"):
+        raise InvalidArgument(f"if_lost must be None, 'error', 'continue' or 'restore', not {if_lost!r}")
 
 
 def _check_ranks(**options: Any) -> None:

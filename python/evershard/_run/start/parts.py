@@ -19,6 +19,7 @@ from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.peers import Peers
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.start import arguments, stages, tables
+from evershard._run.start.fresh import starts_afresh
 from evershard._run.start.warm_start import WarmStart
 from evershard._run.stored import attempt, description, layers
 from evershard._run.stored.membership import Membership
@@ -51,8 +52,6 @@ class Parts:
                 f"is in another cluster or namespace than launch {seat.name!r}, so a host that has lost its seat can "
                 "still join it: give torchrun the run's endpoints and $EVERSHARD_NAMESPACE"
             )
-        if given.fresh:
-            arguments.check_fresh(given.ddp if workers > 1 else None, given.directory)
         lacks_group = given.is_distributed and launch.lacks_group()
         #: Whether the run has initialized the process group.
         self.owns_group = lacks_group and tables.meet_ranks(member, given.stage, given.fresh, self.device)
@@ -96,9 +95,7 @@ class Parts:
     def _move_weights(self) -> None:
         """Moves the model's weights to the cluster, and its layers to their device."""
         member, model, given = self.member, self.module, self.given
-        fresh = given.fresh and tables.starts_afresh(member, self.device)
-        if fresh and given.launch_id is None:
-            tables.require_new_launch(member)
+        fresh = given.fresh and starts_afresh(member, given.launch_id is not None, self.device)
         if member.found and not fresh:
             stages.require_open(member.name, given.stage, member.table.read(Note.DESCRIPTION).get("stages", []))
         own = member.found if given.is_distributed else member.found[member.rank :][:1] or member.found
@@ -108,7 +105,7 @@ class Parts:
             # If the job is refused, no table is left, even for a token that cannot drop one.
             member.join()
         if given.rule is not None:
-            tables.open_tables(member, model, given, fresh, warm is not None)
+            tables.open_tables(member, model, given, fresh)
         if warm is not None:
             tables.start_warm(member, warm, given.is_distributed, self.device)
         if given.device is not None:

@@ -1,42 +1,52 @@
-"""``if_lost="restore"``: returns a run's job and tables to the last complete checkpoint of its schedule."""
+"""Returns a run whose local state is lost to its last recovery point, or to the last checkpoint of its schedule."""
 
 from __future__ import annotations
 
 import json
 import time
 
-from torch import nn
-
-from evershard._local_state.team import Team
-from evershard._run.stored import description, ownership, saved
-from evershard._run.stored.cursor import decode
+from evershard._run.start import fresh
+from evershard._run.start.parts import Parts
+from evershard._run.start.recovery import tables_of
+from evershard._run.stored import ownership, saved
+from evershard._run.stored.cursor import decode, label_of
 from evershard._run.stored.membership import Membership
-from evershard._torch.optim import Optimizer
 from evershard._torch.tables import rules
 from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, Unavailable
 from evershard.job import step_of
 
 _RETRY_SECONDS, _TURN_SECONDS_MAX = 0.5, 300.0
+#: Servers below this cluster version may not tell whether a return would undo an operator's restore.
+_AUTOMATIC_VERSION_MIN = 15
 
 
-def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team) -> str:
-    """All ranks of `team` call this, and have new workers afterwards. Returns what it has cost, as a predicate."""
-    lost, name, failure = job.join().clock, "", None
-    tables, last = [weight.table for weight in optimizer.table_weights], decode(job.join().cursor)
-    with team.patiently():
+def restore(parts: Parts, loss: str) -> str:
+    """All ranks call this, and have new workers afterwards. `loss` is the message of the error that has led here.
+
+    Returns what it has cost, as a predicate.
+    """
+    job = parts.member
+    optimizer = parts.optimizer
+    lost = job.join().clock
+    last = decode(job.join().cursor)
+    name: str | None = None
+    failure = None
+    with parts.team.patiently():
         try:
-            if not team.rank:
-                names = [*description.describe(job.name, model)["tables"], *(one.name for one in tables)]
-                names = ownership.own_tables(job.cluster, job.name, names)
-                if team.size < job.size:
-                    _require_stopped_workers(job)
-                name = _request(job, names)
+            name = None if parts.team.rank else _go_back(parts)
         except EvershardError as error:
             failure = error
-    name, reason = json.loads(team.gather(json.dumps([name, str(failure)]).encode())[0])
+    name, reason = json.loads(parts.team.gather(json.dumps([name, str(failure)]).encode())[0])
     what = f"has lost its local state at clock {lost}"
-    if not name:
+    if name is None and parts.given.if_lost is None:
+        raise LocalStateLost(f"{loss}. The run cannot go back by itself: {reason}") from failure
+    if name is None:
         raise LocalStateLost(f"run {job.name!r} {what}, and cannot restore a checkpoint: {reason}") from failure
+    if not name:
+        raise LocalStateLost(
+            f"run {job.name!r} {what}, before its first recovery point was complete, and was set aside: start it "
+            "again to train from the beginning"
+        )
     worker = optimizer.worker = job.join_restored()
     for member in optimizer.table_members:
         member.reopen_tables()
@@ -46,7 +56,7 @@ def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team)
     job.cluster._catalog.mark_scheduled(trained)
     restored = decode(worker.cursor)
     cost, unit = (last.step - restored.step, "step") if last and restored else (lost - worker.clock, "commit")
-    what += f", and has restored checkpoint {name!r} of clock {worker.clock}, which costs {cost} {unit}"
+    what += f", and has restored checkpoint {name!r} of clock {worker.clock}, so it repeats {cost} {unit}"
     what += "s" * (cost != 1)
     if not worker.clock:
         # This start has skipped what only a new run does, such as start_from.
@@ -54,12 +64,41 @@ def restore(job: Membership, model: nn.Module, optimizer: Optimizer, team: Team)
     return what
 
 
-def _request(job: Membership, tables: list[str]) -> str:
+def _go_back(parts: Parts) -> str:
+    """Returns the name of the restored checkpoint, or an empty one if the run must begin again."""
+    job = parts.member
+    is_automatic = parts.given.if_lost is None
+    if is_automatic:
+        _require_harmless(job)
+    tables = ownership.own_tables(job.cluster, job.name, tables_of(parts))
+    if parts.team.size < job.size:
+        _require_stopped_workers(job)
+    try:
+        return _request(job, tables, is_automatic)
+    except InvalidArgument:
+        # The cluster keeps one discarded run of a name, and an earlier one may be worth more.
+        if not (is_automatic and job.is_beginning(tables)) or fresh.has_discarded_run(job):
+            raise
+    fresh.set_aside(job, tables, max(one["epoch"] for one in saved.workers_of(job.cluster, job.name)))
+    return ""
+
+
+def _require_harmless(job: Membership) -> None:
+    if job.cluster.routing()["cluster_version"] < _AUTOMATIC_VERSION_MIN:
+        raise InvalidArgument(f"that needs cluster version {_AUTOMATIC_VERSION_MIN}")
+    cursor = decode(job.join().cursor)
+    if cursor is not None and cursor.label != label_of(job.stage):
+        raise InvalidArgument(
+            f"stage {job.stage!r} would skip the steps that the previous stage must repeat, so start that one again"
+        )
+
+
+def _request(job: Membership, tables: list[str], is_automatic: bool) -> str:
     """The servers run one restore at a time. A repeated request cannot restore twice, because its worker is fenced."""
     deadline = time.monotonic() + _TURN_SECONDS_MAX
     while True:
         try:
-            return step_of(job.join()).handle.local_states().restore_job(tables)
+            return step_of(job.join()).handle.local_states().restore_job(tables, is_automatic)
         except Unavailable:
             if time.monotonic() > deadline:
                 raise

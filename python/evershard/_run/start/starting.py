@@ -24,6 +24,7 @@ from evershard._run.loop.progress import Progress
 from evershard._run.start import catching_up, restoring, settings, watching
 from evershard._run.start.contents import Contents
 from evershard._run.start.parts import Parts
+from evershard._run.start.recovery import RecoveryPoints
 from evershard._run.stored import description, ownership
 from evershard._run.stored.saved import is_live
 from evershard._torch.ranks import pace
@@ -47,6 +48,7 @@ class Start:
         self.is_resumed = False
         self._observers: list[Observer] = []
         self._waits: CheckpointWaits | None = None
+        self._loss = ""
 
     def load(self, values: dict[Any, Any], may_restore: bool = True) -> Started:
         """Starts or restarts the run. `values` is ``run.state``.
@@ -95,6 +97,9 @@ class Start:
         # 7. Prepare the commits, record this start, and compare the script's settings with the stored ones.
         started = self._assemble(progress, kept, contents.objects, values)
         self._announce(progress, has_loaded)
+        if tracker is not None and tracker.keeper.mirror is not None:
+            # It needs the record of this start. The loops and the committer share this list.
+            self._observers.append(RecoveryPoints(parts, tracker.keeper.mirror, started.checkpoint_waits))
         settings.compare(member.name, progress.at.settings, contents.settings)
         return started
 
@@ -110,18 +115,20 @@ class Start:
         member, given = self._parts.member, self._parts.given
         replaces_live = is_live(member.found if given.is_distributed else member.found[member.rank :][:1])
         worker = member.join()
+        if_lost = given.if_lost or "restore"
         try:
-            return call.start(worker, kept, attached, given.if_lost, given.directory, replaces_live, given.mirror)
-        except LocalStateLost:
-            if not may_restore or given.if_lost != "restore":
+            return call.start(worker, kept, attached, if_lost, given.directory, replaces_live, given.mirror)
+        except LocalStateLost as error:
+            if not may_restore or if_lost != "restore":
                 raise
+            self._loss = str(error)
         return None
 
     def _load_checkpoint(self, values: dict[Any, Any]) -> Started:
         parts = self._parts
         if parts.peers is not None:
             parts.peers.expect_restore()
-        parts.say(restoring.restore(parts.member, parts.module, parts.optimizer, parts.team))
+        parts.say(restoring.restore(parts, self._loss))
         started = self.load(values, may_restore=False)
         if not self.is_resumed:
             warnings.warn(

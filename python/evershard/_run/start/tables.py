@@ -6,23 +6,21 @@ import contextlib
 import functools
 import os
 import sys
-import warnings
 from collections.abc import Iterator
 
 import torch
 from torch import nn
 
-from evershard import _seat
 from evershard._local_state.table import Note
 from evershard._run.ranks import launch
 from evershard._run.start.arguments import Arguments
-from evershard._run.start.fresh import discard
+from evershard._run.start.fresh import discard, undo
 from evershard._run.start.warm_start import WarmStart
 from evershard._run.stored import saved
 from evershard._run.stored.membership import Membership
 from evershard._torch.model import CONVERT_AGAIN, Caller, convert_for
 from evershard._torch.ranks import on_first_rank
-from evershard.errors import Conflict, EvershardError, StateWarning, Unavailable
+from evershard.errors import Conflict, EvershardError, Unavailable
 from evershard.initialize_once import initialize_once
 from evershard.job import step_of
 
@@ -43,46 +41,15 @@ def meet_ranks(job: Membership, stage: str | None, fresh: bool, device: torch.de
     return not job.is_alone
 
 
-def starts_afresh(job: Membership, device: torch.device) -> bool:
-    """For ``fresh=True``. No rank joins before all have answered."""
-    if "KUBERNETES_SERVICE_HOST" in os.environ and not (job.launch_id or job.rank or "SLURM_JOB_ID" in os.environ):
-        warnings.warn(
-            f"fresh=True will discard run {job.name!r} again if Kubernetes replaces or restarts this pod: pass "
-            "launch_id=, such as the uid of the Job. JobSet and Kubeflow Trainer replace their Jobs, so there pass "
-            "the pod's label jobset.sigs.k8s.io/jobset-uid",
-            StateWarning,
-            stacklevel=5,
-        )
-    elif "ray.train" in sys.modules and not (job.launch_id or job.rank):
-        warnings.warn(
-            f"fresh=True will discard run {job.name!r} again if Ray Train restarts its workers: pass launch_id= with "
-            "a value that the driver makes once, such as uuid.uuid4().hex in train_loop_config",
-            StateWarning,
-            stacklevel=5,
-        )
-    return not launch.on_any_rank(job.is_own_restart(), device)
-
-
-def require_new_launch(job: Membership) -> None:
-    """Precedes the discarding of a run. A spare that arrives after its job has finished looks like a new job."""
-    seat = _seat.current()
-    if seat is not None and seat.is_reused and job.has_trained:
-        raise Conflict(
-            f"fresh=True has left run {job.name!r} unchanged, because a launch with --rdzv-id {seat.name} has "
-            "finished before, and this host may be one of its spares. To discard the run, pass another --rdzv-id, or "
-            "--rdzv-conf launch=ID with a new ID for each submission"
-        )
-
-
-def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool, is_warm: bool) -> None:
-    """Converts the model. With `fresh`, it removes the job just before the tables."""
+def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool) -> None:
+    """Converts the model. With `fresh`, it discards the run once `convert` has accepted the model."""
     if not fresh and job.has_trained and not _tables_of(job):
         raise Conflict(
             f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
             "start again with fresh=True"
         )
     rule, options = given.rule, given.convert or {}
-    before_replacing = functools.partial(discard, job, model, given, is_warm)
+    before_replacing = functools.partial(discard, job, model)
     caller = Caller(before_replacing, may_retune=given.stage is not None)
     if_exists = "replace" if fresh else "resume"
     try:
@@ -93,6 +60,11 @@ def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool
             "but starts the data and the schedulers again: to change only a rate, set it inside the loop"
         )
         raise Conflict(str(error).replace(CONVERT_AGAIN, remedy)) from None
+    if fresh and job.has_trained:
+        raise Conflict(
+            f"fresh=True has left run {job.name!r} unchanged, because the model has no embedding to convert, and so "
+            "no table to start again: use another name, or `evershardctl run remove`"
+        )
     if fresh:
         job.found.clear()
 
@@ -112,8 +84,7 @@ def start_warm(job: Membership, warm: WarmStart, is_distributed: bool, device: t
 
 @contextlib.contextmanager
 def leaving_nothing(job: Membership, is_distributed: bool) -> Iterator[None]:
-    """If a new run is refused, this removes the job and the tables that it has made, as far as its token may."""
-    before = set(job.cluster.tables())
+    """If a new run is refused, this removes the job and the tables that it has made, and undoes its discard."""
     try:
         yield
     except BaseException as error:
@@ -125,17 +96,19 @@ def leaving_nothing(job: Membership, is_distributed: bool) -> Iterator[None]:
                     job.cluster.remove_job(job.name)
                 if not saved.workers_of(job.cluster, job.name):
                     made = _tables_of(job) & job.cluster._catalog.definitions.keys()
-                    for table in (made | {job.table.name} & {*job.cluster.tables()}) - before:
+                    for table in (made | {job.table.name} & {*job.cluster.tables()}) - job.tables_before:
                         job.cluster.drop_table(table)
+                    undo(job)
         raise
 
 
 def _is_still_unused(job: Membership) -> bool:
     """This process may have been frozen while it opened the run, and another may have taken its place."""
     workers = saved.workers_of(job.cluster, job.name)
-    if job.worker is None or not workers:
+    if not workers or any(one["clock"] for one in workers):
         return False
-    return workers[0]["epoch"] == job.worker.epoch and not any(one["clock"] for one in workers)
+    # A join that is refused for its schedule has made the job already.
+    return job.has_set_aside if job.worker is None else workers[0]["epoch"] == job.worker.epoch
 
 
 def _tables_of(job: Membership) -> set[str]:

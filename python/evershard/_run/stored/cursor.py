@@ -68,6 +68,10 @@ class Cursor(NamedTuple):
         return " ".join([_PREFIX, *(f"{key}={one}".replace(" ", "") for key, one in given)]).encode()
 
 
+def label_of(stage: str | None) -> int:
+    return 0 if stage is None else zlib.crc32(json.dumps(stage).encode())
+
+
 def cursor_of(at: Position, item_counts: dict[int, int]) -> Cursor:
     start, (*earlier, stage) = at.start or {}, json.loads(at.stages)
     first, last = start.get("first"), start.get("last")
@@ -80,7 +84,7 @@ def cursor_of(at: Position, item_counts: dict[int, int]) -> Cursor:
         outer=at.place[0],
         loop=at.place[2],
         when=_MOMENTS.index(at.moment),
-        label=0 if stage is None else zlib.crc32(json.dumps(stage).encode()),
+        label=label_of(stage),
         leased_epochs=at.leased_epochs,
         ranks=start.get("ranks", 0),
         first=first[1] if first else None,

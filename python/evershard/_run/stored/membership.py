@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import hashlib
 import os
 import secrets
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from evershard import _seat
 from evershard._local_state.table import Note, StateTable
-from evershard._run.stored import attempt, ownership, saved, slurm_tasks
-from evershard.errors import Conflict, EvershardError, Fenced, JobAborted, PartialPush, SessionExpired, UnknownTable
+from evershard._run.stored import attempt, opened, ownership, saved, slurm_tasks
+from evershard.errors import EvershardError, Fenced, PartialPush, SessionExpired, UnknownTable
 from evershard.job import Job, Worker, fenced_writes, lease_of, set_lease_rule, silence_seconds, step_of
 from evershard.launch import from_environment
 
@@ -37,8 +36,20 @@ class Membership:
         self.found = saved.workers_of(self.cluster, self.name)
         self._launch = os.environ.get("SLURM_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID")
         self.launch_id = launch_id and hashlib.blake2b(launch_id.encode(), digest_size=10).hexdigest()
-        #: Read here, because ``fresh=True`` drops the note.
-        self._launch_ids: list[str] = self.table.read(Note.IDENTITY).get("launch_ids", []) if self.found else []
+        routing = self.cluster.routing()
+        self.cluster_id: str = routing["cluster_id"]
+        #: The tables that this start has not made.
+        self.tables_before = {table["name"] for table in routing["tables"]}
+        self._key = (self.cluster_id, self.cluster.namespace, self.name)
+        #: The last start of this run in this process.
+        self.earlier = opened.last(self._key)
+        # Read here, because ``fresh=True`` sets the note aside.
+        identity = self.table.read(Note.IDENTITY) if self.found else {}
+        self._launch_ids: list[str] = identity.get("launch_ids", [])
+        #: Whether the run has replaced one that its script had opened before, as in a cross-validation.
+        self.is_repetition: bool = identity.get("is_repetition", False)
+        #: On the first rank: whether this start has discarded a run that had trained.
+        self.has_set_aside = False
         #: Whether this rank has restarted without the others, which had finished.
         self.is_alone = False
         self.silence_seconds = silence_seconds(job)
@@ -98,6 +109,7 @@ class Membership:
         if self.worker is None:
             attempt.require_no_rewind(self.cluster, self.name)
             self.worker = self._definition.worker(self.rank)
+            opened.record(self._key, self.worker, self.stage)
             self.reporter = step_of(self.worker).handle.reporter()
             self.lease = lease_of(self._definition)
             self.silence_seconds = silence_seconds(self._definition)
@@ -135,17 +147,8 @@ class Membership:
             if isinstance(reason, Fenced) and str(reason) != str(error):
                 raise reason from error
 
-    def check_definition(self) -> None:
-        """Raises if the servers would refuse the job's settings. Otherwise it may fence the rank's current worker."""
-        # Joining adopts the stored lease, which must not pass to the job that replaces this one.
-        trial = copy.copy(self._definition)
-        # To change the lease of a job that is about to go would raise the cluster version.
-        set_lease_rule(trial, "keep")
-        with contextlib.suppress(Conflict, JobAborted):
-            step_of(trial.worker(self.rank)).abandon()
-
     def identify(self, is_new: bool) -> None:
-        """Records the launch. The state table of a new job may be left from an earlier one."""
+        """Records the launch, and ends `note_beginning`. A new job's state table may be left from an earlier one."""
         if self._is_slurm_task:
             # ``fresh=True`` has dropped the note.
             slurm_tasks.record(self.table, self.join().epoch)
@@ -156,8 +159,25 @@ class Membership:
             identity = {"id": secrets.token_hex(8) if is_new or not known else known["id"], "launch": self._launch}
             if ids := list(filter(None, dict.fromkeys([*self._launch_ids, self.launch_id]))):
                 identity["launch_ids"] = ids[-_LAUNCH_IDS_MAX:]
+            if self.is_repetition:
+                identity["is_repetition"] = True
             if identity != known:
                 self.table.write(Note.IDENTITY, identity)
+
+    def note_beginning(self, tables: Collection[str] | None) -> None:
+        """Records that this start has made the run and its `tables`, and that nothing has saved them. None ends it."""
+        identity = self.table.read(Note.IDENTITY)
+        identity["beginning"] = None if tables is None else self._digest(tables)
+        self.table.write(Note.IDENTITY, identity)
+
+    def is_beginning(self, tables: Collection[str]) -> bool:
+        """Whether that record holds. A restore gives the job or a table another number."""
+        return bool(self.table.read(Note.IDENTITY).get("beginning") == self._digest(tables))
+
+    def _digest(self, tables: Collection[str]) -> str:
+        numbers = sorted(table["number"] for table in self.cluster.routing()["tables"] if table["name"] in tables)
+        text = repr([self.cluster_id, self.cluster._connection().job_number(self.name), *numbers])
+        return hashlib.blake2b(text.encode(), digest_size=10).hexdigest()
 
     def describe(self, fields: dict[str, Any]) -> None:
         if not self.rank:

@@ -1,4 +1,4 @@
-"""Which tables go back with a run, in a rewind and with ``if_lost="restore"``.
+"""Which tables go back with a run, in a rewind and after the loss of its local state.
 
 A table is the run's if its name has the run's prefix, or once the run has written to it. The run's description lists
 the others as ``read_only``, and ``evershardctl run rewind`` reads the same list. Release 0.7.0 stored no such list, so

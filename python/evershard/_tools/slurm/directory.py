@@ -90,6 +90,11 @@ class Directory:
     def __exit__(self, *_: object) -> None:
         self.claim.release()
 
+    @property
+    def recovery_points(self) -> Path:
+        """The servers' ``checkpoint_target``."""
+        return self.path / "recovery-points"
+
     def data_of(self, server: int) -> Path:
         return self.path if self.record.is_flat else self.path / self._names()[server - 1]
 
@@ -103,6 +108,9 @@ class Directory:
             self._take_over()
         record.is_stopped = False
         self.save()
+        if record.is_local:
+            # Only the cluster that has made them knows them.
+            self.claim.discard(self.recovery_points)
         for path in list(self.path.iterdir()):
             is_data = _FOLDER.fullmatch(path.name.removesuffix(_ASIDE)) is not None
             if path.name.startswith("certs-") or (is_data and path.name not in self._names()):

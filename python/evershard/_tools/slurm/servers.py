@@ -297,7 +297,7 @@ class Servers:
         digest = hashlib.blake2b(os.fsencode(self._directory.path), digest_size=6).hexdigest()
         return node.Launch(
             flags=[f"--{name}={value}" for name, value in flags.items()],
-            settings=self._settings,
+            settings={**self._settings, "EVERSHARD_CHECKPOINT_TARGET": self._directory.recovery_points.as_uri()},
             log=str(self._log_of(server)),
             data=self._local_disk or str(self._directory.data_of(server)),
             local_prefix=f"evershard-{digest}-" if record.is_local else None,
