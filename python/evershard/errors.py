@@ -22,6 +22,7 @@ __all__ = [
     "EvershardWarning",
     "Exhausted",
     "Fenced",
+    "InexactRestart",
     "Internal",
     "InvalidArgument",
     "JobAborted",
@@ -149,6 +150,22 @@ class JobAborted(EvershardError):
 
 class LocalStateLost(EvershardError):
     """No host and no cluster has the local state of the job's clock. Rewind or restore, or pass ``if_lost=``."""
+
+
+class InexactRestart(EvershardError):
+    """A run cannot continue exactly, or its script has a habit that no restart could continue. It has committed nothing
+    since it found that.
+
+    The message has the cause and the remedy. ``Run(accept=[error.kind])`` continues with the difference.
+    """
+
+    def __init__(self, message: str, kind: str):
+        super().__init__(message)
+        #: ``"data"``, ``"ids"``, ``"order"``, ``"position"``, ``"settings"`` or ``"values"``.
+        self.kind = kind
+
+    def __reduce__(self) -> Any:
+        return type(self), (self.args[0], self.kind)
 
 
 class StreamError(EvershardError):

@@ -41,6 +41,9 @@ options = {"checkpoints": es.CheckpointEvery(f"file://{home}/target", steps=2), 
 if "child" in habits:
     subprocess.run(f"setsid sleep 600 & echo $! >> {home}/pids", shell=True)
 options.update(local=torch.optim.Adam, overlap=True, fresh="fresh" in habits)
+if "kept" not in habits:
+    options["harmless"] = ["count", "best", "data"]
+others = itertools.cycle([1.0, 2.0, 3.0])
 with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
     for epoch in run.epochs(2 if "ends" in habits else 3 if "best" in habits else 1000):
         seen = count
@@ -57,6 +60,7 @@ with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
             if "moments" in habits and count == 1:
                 run.optimizer.state.clear()
             scale = count if "counter" in habits else run.step + 1
+            scale *= next(others) if "iterator" in habits else 1
             scale += ("noise" in habits) * int.from_bytes(os.urandom(2), "little") / 1e6
             (scale * run.model(ids).square().mean()).backward()
             run.optimizer.step()
@@ -152,8 +156,8 @@ def test_servers_that_lose_a_step_are_found(check, binary, monkeypatch):
     ("habit", "words"),
     [
         ("patience", "the number of steps differs.*continued after 12 steps.*early stopping"),
-        ("best", "the final model differs.*the tables.*best score.*not kept: count, best"),
-        ("mean", "the restart has failed.*ZeroDivisionError.*run.state.*not kept: count"),
+        ("best", "the final model differs.*the tables.*best score"),
+        ("mean", "the restart has failed.*ZeroDivisionError.*run.state"),
     ],
 )
 def test_state_that_only_the_end_of_an_epoch_needs_is_found(check, habit, words):
@@ -167,10 +171,14 @@ def test_a_first_start_may_fill_a_cache(check):
     assert "Not reached: the end of an epoch" in output
 
 
-def test_a_counter_in_a_variable_is_found(check):
+def test_a_counter_that_starts_again_is_found(check):
     status, output = check("counter")
     assert status == 1 and "is in step 1: the gradients differ" in output and "run.state" in output, output
-    assert re.search(r"^These values change, and are not kept: count\b", output, re.MULTILINE), output
+
+
+def test_a_restart_that_stops_is_reported_with_its_value(check):
+    status, output = check("counter", "kept", "iterator", flags=("--steps", "2"))
+    assert status == 1 and "InexactRestart" in output and output.rstrip().endswith("cannot keep them: others"), output
 
 
 def test_a_stuck_script_is_ended(check):

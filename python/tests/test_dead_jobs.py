@@ -45,7 +45,7 @@ def train(cluster, home, host, dies_at=None, has_scheduler=True, **options):
     """Returns the steps that it has trained, and the weights. The only checkpoint is of step `EVERY`."""
     url, steps = (home / "checkpoints").as_uri(), []
     options = {"checkpoints": es.CheckpointEvery(url, steps=EVERY), "if_lost": "restore", "mirror": False, **options}
-    with contextlib.suppress(Crash), open_run(cluster, directory=home / host, **options) as run:
+    with contextlib.suppress(Crash), open_run(cluster, directory=home / host, harmless=["steps"], **options) as run:
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.8) if has_scheduler else None
         if "dense" in options:
             run.model(IDS)

@@ -30,7 +30,7 @@ RUN_FOLDERS = ["stored", "ranks", "loaders", "loop", "values", "weights", "start
 #: The files that name private parts of PyTorch, Python or another library.
 UNPORTABLE = ("_torch/compat/", "_launch/heap.py", "_launch/open_files.py", "_run/values/variables.py")
 UNPORTABLE += ("_frameworks/lightning/private.py", "_frameworks/transformers/private.py")
-UNPORTABLE += ("_frameworks/transformers/tested_code.py",)
+UNPORTABLE += ("_frameworks/transformers/tested_code.py", "_run/values/liveness.py")
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
 CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_set_optimizer", "_settled", "_source", "_unsettled"}

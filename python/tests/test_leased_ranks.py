@@ -303,7 +303,7 @@ class Normalized(nn.Module):
 def train_normalized(cluster, name, data, directory, is_done=lambda seen: False, **options):
     """Trains with `est.Run`. Returns the batches of all ranks, after checking that the table counts just their ids."""
     seen, options = [], {"local": torch.optim.Adam, "directory": directory, **options}
-    with est.Run(cluster, name, Normalized(), es.SGD(lr=1.0), **options) as run:
+    with est.Run(cluster, name, Normalized(), es.SGD(lr=1.0), harmless=["seen"], **options) as run:
         for step in run.batches(data):
             batches, everyone = step if isinstance(step, list) else [step], [None] * run.world_size
             for ids in batches:

@@ -80,7 +80,7 @@ def main(endpoints, namespace, home, name, kill_at, overlap):
     model.register_buffer("ballast", torch.rand(MIB // 4))
     torch.manual_seed(rank)
     options = {"local": torch.optim.Adam, "overlap": overlap == "True", "directory": home / str(rank), "lease": 60}
-    with open_run(es.connect(endpoints, namespace=namespace), name, model, **options) as run:
+    with open_run(es.connect(endpoints, namespace=namespace), name, model, harmless=["steps"], **options) as run:
         for step in run.batches(range(STEPS)):
             if step == int(kill_at):
                 with contextlib.suppress(RuntimeError):

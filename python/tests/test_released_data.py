@@ -136,9 +136,10 @@ def train_run(cluster, until=None):
         torch.nn.init.ones_(parameter)
     data, steps = [torch.arange(first, first + 3) for first in range(4)], []
     local = functools.partial(torch.optim.SGD, lr=1.0, momentum=0.5)
+    options = {"sums": "bf16", "harmless": ["steps"]}
     with (
         tempfile.TemporaryDirectory() as copies,
-        est.Run(cluster, "run", model, es.SGD(lr=1.0), local=local, directory=copies, sums="bf16") as run,
+        est.Run(cluster, "run", model, es.SGD(lr=1.0), local=local, directory=copies, **options) as run,
     ):
         scheduler = torch.optim.lr_scheduler.StepLR(run.optimizer, 1, 0.5)
         for epoch in run.epochs(3):

@@ -92,6 +92,7 @@ def train(cluster, directory, name, script, crash_at=None, **options):
             raise Crash
 
     options = {"local": sgd, "directory": directory, **options}
+    options["harmless"] = ["points", "crash_at", *options.get("harmless", ())]
     with contextlib.suppress(Crash), est.Run(cluster, name, new_model(), RULE, **options) as run:
         return script(run, point)
 
@@ -412,7 +413,7 @@ def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setenv(variable, "1")
             patch.setattr(opened, "_runs", {})
-            assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), twice)
+            assert torch.equal(train(team, tmp_path, "run", over(Endless, 2), fresh=True), twice)
     assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), fresh=True), once)
     converted = est.convert(new_model(), team, RULE, name="other")
     for model, options in ((converted, {}), (new_model(), {"convert": {"exclude": "absent"}})):
@@ -449,7 +450,7 @@ def test_a_restart_that_differs_is_reported(team, tmp_path):
     train(team, tmp_path, "run", over(lambda: [IDS] * 3), 2)
     with pytest.raises(ValueError, match="other schedulers or kept objects"):
         train(team, tmp_path, "run", with_average)
-    with pytest.warns(es.DataWarning, match="now ends after 1"):
+    with pytest.raises(es.InexactRestart, match="length of the data was 3 and is now 1"):
         train(team, tmp_path, "run", over(lambda: [IDS]))
 
 

@@ -233,7 +233,7 @@ def test_two_ranks_agree_or_raise(team, tmp_path):
     done = forks.run_together([__file__, ",".join(team.endpoints), team.namespace, tmp_path], environments, 120)
     assert not any(one.returncode for one in done), "".join(one.stderr for one in done)
     warnings.simplefilter("ignore", es.StateWarning)
-    with pytest.warns(es.DataWarning, match="number of ranks was 2 and is now 1"), open_run(team) as run:
+    with open_run(team) as run:
         loop(run), loop(run)
 
 

@@ -59,9 +59,9 @@ def stored(cluster, name="run"):
         ([IDS[:4]] * 6, "checksum of batch [15] was"),
     ],
 )
-def test_other_data_warns_with_both_values(team, data, match, crash_at):
+def test_other_data_stops_with_both_values(team, data, match, crash_at):
     train(team, DataLoader(IDS, 4), crash_at)
-    with pytest.warns(es.DataWarning, match=match):
+    with pytest.raises(es.InexactRestart, match=match):
         train(team, data)
 
 
@@ -92,25 +92,25 @@ def of_torchdata(ids, **options):
     return pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(ids, 12, shuffle=True, **options)
 
 
-def two_epochs(cluster, data, crash_at=None):
-    with contextlib.suppress(Crash), open_run(cluster) as run:
+def two_epochs(cluster, data, crash_at=None, **options):
+    with contextlib.suppress(Crash), open_run(cluster, **options) as run:
         for _ in run.epochs(2):
             loop(run, data, crash_at)
 
 
 @pytest.mark.parametrize("make", [Shuffled, of_torchdata])
 @pytest.mark.parametrize("crash_at", [2, 4])
-def test_a_loader_with_a_state_warns_only_of_other_data(team, make, crash_at):
+def test_a_loader_with_a_state_stops_only_for_other_data(team, make, crash_at):
     two_epochs(team, make(IDS), crash_at), two_epochs(team, make(IDS), crash_at)
-    with pytest.warns(es.DataWarning, match=r"checksum of batch 0 was \w{8} and is now \w{8}"):
+    with pytest.raises(es.InexactRestart, match=r"checksum of (batch 0|the data) was \w{8} and is now \w{8}"):
         two_epochs(team, make(IDS.flip(0)))
 
 
 def test_a_loader_with_a_state_and_random_batches_is_not_taken_for_other_data(team):
     two_epochs(team, Shuffled(IDS, noise=1), 4)
-    with pytest.warns(es.DataWarning, match="does not determine its next batches") as caught:
+    with pytest.raises(es.InexactRestart, match="does not determine its next batches"):
         two_epochs(team, Shuffled(IDS, noise=1))
-    assert len(caught) == 1
+    two_epochs(team, Shuffled(IDS, noise=1), accept=["order", "ids"])
     assert team.jobs()[0]["workers"][0]["state"] == "done"
 
 
@@ -145,22 +145,22 @@ def test_a_loader_with_a_state_is_compared_beyond_its_first_batch(team, make, cr
     train(team, make(IDS), 3), train(team, make(IDS), crash_at), train(team, make(IDS), crash_at)
     assert "cannot compare" not in capsys.readouterr().err
     for ids, match in ((IDS.clamp(max=4), "checksum of batch [25] was"), (IDS[:20], "batches was 6 and is now 5")):
-        with pytest.warns(es.DataWarning, match=match):
+        with pytest.raises(es.InexactRestart, match=match):
             train(team, make(ids), crash_at)
 
 
 @pytest.mark.parametrize("options, why", [({"drops": True}, "not determine"), ({"handle": threading.Lock()}, "lock")])
 def test_a_comparison_that_gives_up_says_so(team, options, why, capsys):
     train(team, Cursor(IDS, **options), 4)
-    with pytest.warns(es.DataWarning, match="shuffle buffer") if "drops" in options else contextlib.nullcontext():
+    with pytest.raises(es.InexactRestart, match="shuffle buffer") if "drops" in options else contextlib.nullcontext():
         train(team, Cursor(IDS, **options), 4)
     assert why in capsys.readouterr().err.partition("cannot compare the last batch")[2]
-    with pytest.warns(es.DataWarning, match="batches was 6 and is now 5"):
+    with pytest.raises(es.InexactRestart, match="batches was 6 and is now 5"):
         train(team, Cursor(IDS[:20], **options))
 
 
 def test_finished_epochs_say_that_their_data_was_not_compared(team, capsys):
-    two_epochs(team, [IDS]), two_epochs(team, [IDS // 2])
+    two_epochs(team, Shuffled(IDS)), two_epochs(team, Shuffled(IDS // 2))
     assert "was not compared, which needs run.epochs(data=loader)" in capsys.readouterr().err
 
 
@@ -185,17 +185,18 @@ def test_finished_epochs_compare_the_data_that_they_are_given(team, make, capsys
 
     assert day(IDS, 0) == day(IDS, 1) == 4 and "compare" not in capsys.readouterr().err
     for ids, match in ((IDS.flip(0), "checksum of batch 0 was"), (IDS.repeat(2), "batches was 2 and is now 4")):
-        with pytest.warns(es.DataWarning, match=match):
+        with pytest.raises(es.InexactRestart, match=match):
             day(ids, 0)
     assert day(IDS[:12], 0, stage="next") == 6
 
 
-def test_other_settings_warn_until_a_stage_applies_them(team, capsys):
+def test_other_settings_stop_until_a_stage_applies_them(team, capsys):
     slow = {"local": functools.partial(torch.optim.SGD, lr=0.01), "rule": es.SGD(lr=0.01)}
     train(team, crash_at=2)
-    with pytest.warns(es.OptimizerWarning, match=r"lr of group 1 of run.optimizer was 0.1 and is now 0.01"):
+    with pytest.raises(es.InexactRestart, match=r"lr of group 1 of run.optimizer was 0.1 and is now 0.01"):
         train(team, local=slow["local"])
-    assert capsys.readouterr().err == "run 'run' continues at step 1, after batch 1 of 2\n"
+    assert train(team, local=slow["local"], accept=["settings"]).optimizer.param_groups[1]["lr"] == 0.1
+    assert capsys.readouterr().err.endswith("and accepts that\nrun 'run' continues at step 1, after batch 1 of 2\n")
     with pytest.raises(es.Conflict, match=r"fresh=True\. A new stage="):
         train(team, **slow)
     for options in ({"rule": es.Adagrad(lr=0.1)}, {"model": new_model(dim=4), **slow}):
@@ -208,11 +209,11 @@ def test_other_settings_warn_until_a_stage_applies_them(team, capsys):
             open_run(team, stage=stage, **slow)
 
 
-def test_a_script_that_ends_before_its_resume_point_warns_each_time(team):
+def test_a_script_that_ends_before_its_resume_point_raises_each_time(team):
     with contextlib.suppress(Crash), open_run(team) as run:
         loop(run), loop(run, crash_at=4)
     for _ in range(2):
-        with pytest.warns(es.LoopWarning, match="ended before the point"):
+        with pytest.raises(es.InexactRestart, match="ended before that point"):
             train(team)
 
 

@@ -124,7 +124,7 @@ def test_an_epoch_from_before_the_run_counts_unless_a_pass_has_used_it(team, tmp
     assert train(team, tmp_path, "chosen", epochs_of(sampler)) == [7, 7, 7]
     sampler.set_epoch(7), list(sampler)
     assert train(team, tmp_path, "used", epochs_of(sampler)) == [0, 1, 2]
-    for crash_at, expected in ((1, None), (None, [1, 2])):
+    for crash_at, expected in ((1, None), (None, [0, 1, 2])):
         sampler.set_epoch(0)
         assert train(team, tmp_path, "zero", epochs_of(sampler), crash_at) == expected
 

@@ -56,11 +56,14 @@ def test_each_restart_says_whether_it_has_repeated_the_ids(team, train, tmp_path
     train((1, 0), **options)
     train((1, 5), **options)
     assert OTHER_IDS not in capsys.readouterr().err
-    train((2, 3), shift=1, is_early=True, **options)
+    for _ in range(2):
+        with pytest.raises(es.InexactRestart, match=OTHER_IDS):
+            train(shift=1, **options)
+    train((2, 3), shift=1, is_early=True, accept=["ids"], **options)
     said = capsys.readouterr().err
     assert said.count(OTHER_IDS) == 1 and "table 'run.0'" in said
     train(**options)
-    assert verdicts(team) == [None, "equal", "equal", "different", "unknown"]
+    assert verdicts(team) == [None, "equal", "equal", *["different"] * 3, "unknown"]
     assert not list(tmp_path.glob("*/ids-*")), "a finished run leaves nothing"
 
 
@@ -69,7 +72,7 @@ def test_ids_in_the_middle_of_a_long_lookup_count(team, train):
     train((0, 1), data=long)
     changed = long[1].clone()
     changed[1000] = 20
-    train((0, 2), data=[long[0], changed, long[2]])
+    train((0, 2), data=[long[0], changed, long[2]], accept=["ids", "data"])
     assert verdicts(team) == [None, "different"]
 
 
@@ -114,7 +117,7 @@ endpoints, namespace, directory, kill_at, shift = sys.argv[1:]
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Embedding(24, 3), torch.nn.Linear(3, 1))
 cluster = es.connect(endpoints, namespace=namespace)
-with est.Run(cluster, "run", model, es.SGD(lr=0.1), local=torch.optim.Adam, directory=directory) as run:
+with est.Run(cluster, "run", model, es.SGD(lr=0.1), local=torch.optim.Adam, directory=directory, lease=2) as run:
     for ids in run.batches(torch.arange(20).split(4)):
         loss = run.model(ids + run.rank * int(shift)).sum()
         if run.step == int(kill_at):

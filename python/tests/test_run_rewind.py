@@ -31,7 +31,7 @@ def url(tmp_path):
 def train(cluster, name="ml", url=None, saves=(), rate=1, before_step=lambda run: None, **options):
     """Three epochs of four steps, with checkpoints at the steps `saves`. Returns its steps, and the weights."""
     options = {"local": torch.optim.Adam, "checkpoints": url and es.CheckpointEvery(url, steps=1000), **options}
-    with est.Run(cluster, name, new_model(), RULE, lease=60, **options) as run:
+    with est.Run(cluster, name, new_model(), RULE, lease=60, harmless=["steps"], **options) as run:
         steps, scheduler = [], torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9)
         for _ in run.epochs(3):
             for ids in run.batches(DataLoader(IDS, 6, shuffle=True)):

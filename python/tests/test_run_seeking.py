@@ -128,11 +128,11 @@ def test_tensors_are_skipped_without_the_option(team, tmp_path, monkeypatch, wor
     torch.testing.assert_close(found, plain(script), atol=1e-5, rtol=0)
 
 
-def test_a_dataset_with_its_own_generator_is_reported(team, tmp_path):
+def test_a_dataset_with_a_generator_that_is_not_kept_is_refused(team, tmp_path):
     script = recording(lambda: DataLoader(Negatives(random.Random(0))), seek=True)
-    train(team, tmp_path, "run", script, 5)
-    with pytest.raises(es.DataWarning, match="a generator or a position of its own"):
-        train(team, tmp_path, "run", script)
+    train(team, tmp_path, "run", script, 5, harmless=["*"])
+    with pytest.raises(es.InexactRestart, match="a generator or a position of its own"):
+        train(team, tmp_path, "run", script, harmless=["*"])
 
 
 def test_data_that_cannot_seek_is_refused(team, tmp_path):
@@ -159,7 +159,7 @@ def test_a_loader_whose_state_lacks_its_workers_generators_is_reported(team, tmp
     script = recording(lambda: kind(Negatives(), 4, shuffle=True, num_workers=workers))
     train(team, tmp_path, "run", script, crash_at)
     if workers:
-        with pytest.raises(es.DataWarning, match=r"random generators of the workers.*seek=True"):
+        with pytest.raises(es.InexactRestart, match=r"random generators of the workers.*seek=True"):
             train(team, tmp_path, "run", script)
     else:
         assert train(team, tmp_path, "run", script) == train(team, tmp_path, "calm", script)

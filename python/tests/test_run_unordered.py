@@ -1,4 +1,4 @@
-"""Data that is known not to repeat its order gets a warning before anything is stored."""
+"""Data that is known not to repeat its order is refused before anything is stored."""
 
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from multiprocessing.pool import ThreadPool
@@ -16,15 +16,15 @@ needs_option = pytest.mark.skipif(not hasattr(DataLoader([0]), "in_order"), reas
 
 
 @needs_option
-def test_the_first_loop_warns_before_it_reads(team, tmp_path):
+def test_the_first_loop_raises_before_it_reads(team, tmp_path):
     def script(run, point):
         next(iter(run.batches(DataLoader(IDS, 8, num_workers=2, in_order=False))))
 
-    with pytest.raises(es.DataWarning, match=r"has in_order=False.*pass in_order=True"):
+    with pytest.raises(es.InexactRestart, match=r"has in_order=False.*pass in_order=True"):
         train(team, tmp_path, "run", script)
 
 
-def test_a_later_loop_warns_only_if_it_trains(team, tmp_path):
+def test_a_later_loop_raises_only_if_it_trains(team, tmp_path):
     def script(run, point):
         for ids in run.batches([IDS]):
             backward(run, ids), step(run)
@@ -33,7 +33,7 @@ def test_a_later_loop_warns_only_if_it_trains(team, tmp_path):
                 (backward(run, ids), step(run)) if trains else evaluated.append(ids)
 
     evaluated = []
-    with ThreadPool(2) as pool, pytest.raises(es.DataWarning, match="imap_unordered"):
+    with ThreadPool(2) as pool, pytest.raises(es.InexactRestart, match="imap_unordered"):
         train(team, tmp_path, "run", script)
     assert len(evaluated) == 3 and team.jobs()[0]["workers"][0]["clock"] == 2
 

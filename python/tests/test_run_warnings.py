@@ -17,7 +17,6 @@ from torch.optim import lr_scheduler
 import evershard as es
 import evershard.torch as est
 from evershard._run.stored import opened
-from evershard._torch.compat import interpreter
 
 # ruff: noqa: F811
 
@@ -34,9 +33,18 @@ def looping(batches, epochs=1, ids_of=lambda ids: ids):
 
 def test_a_prefetcher_is_noticed_by_its_ids_or_else_at_the_end_of_the_loop(team, tmp_path):
     for name, ids_of, steps in (("early", lambda ids: ids, 0), ("late", lambda ids: (ids * ids + 5) % ROWS, 5)):
-        with pytest.raises(es.LoopWarning, match="the script reads ahead"):
+        with pytest.raises(es.InexactRestart, match="the script reads ahead"):
             train(team, tmp_path, name, looping(lambda run: ahead(run.batches(IDS.split(4)), 1), ids_of=ids_of))
         assert {job["name"]: job["workers"][0]["clock"] for job in team.jobs()}[name] == steps
+
+
+def test_a_prefetcher_that_shows_late_stops_only_the_restart(team, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr("evershard._diagnostics.habits.FIRST_STEPS", 0)
+    script = looping(lambda run: ahead(run.batches(IDS.split(4)), 1), 2, lambda ids: (ids * ids + 5) % ROWS)
+    assert train(team, tmp_path, "run", script, 9) is None
+    assert "the script reads ahead, so a restart would stop" in capsys.readouterr().err
+    with pytest.raises(es.InexactRestart, match="the script reads ahead"):
+        train(team, tmp_path, "run", script)
 
 
 def test_a_prefetchers_thread_is_noticed(team, tmp_path):
@@ -44,7 +52,7 @@ def test_a_prefetchers_thread_is_noticed(team, tmp_path):
         with ThreadPoolExecutor(1) as pool:
             pool.submit(list, run.batches(IDS.split(8))).result(60)
 
-    with pytest.raises(es.LoopWarning, match="the script reads ahead"):
+    with pytest.raises(es.InexactRestart, match="the script reads ahead"):
         train(team, tmp_path, "run", script)
 
 
@@ -79,12 +87,10 @@ def sliced(run):
     return itertools.islice(run.batches(IDS.split(3)), 6)
 
 
-@pytest.mark.skipif(not interpreter.IS_KNOWN, reason="the package does not read this Python's bytecode")
-@pytest.mark.parametrize("batches, epochs, at", [(sliced, 1, 1), (sliced, 2, 4), (sliced, 2, 10), (counted, 2, 4)])
-def test_a_count_that_starts_again_is_reported(team, tmp_path, batches, epochs, at):
+@pytest.mark.parametrize("batches, epochs, at", [(sliced, 1, 1), (sliced, 2, 10), (counted, 2, 4)])
+def test_a_count_continues(team, tmp_path, batches, epochs, at):
     assert train(team, tmp_path, "run", looping(batches, epochs), at) is None
-    with pytest.raises(es.LoopWarning, match="pass limit="):
-        train(team, tmp_path, "run", looping(batches, epochs))
+    assert train(team, tmp_path, "run", looping(batches, epochs)) == epochs * (6 if batches is sliced else 3)
 
 
 def test_a_count_from_the_runs_step_is_correct(team, tmp_path):
@@ -126,12 +132,6 @@ def shuffling(keeps):
         return weights(run.materialize())
 
     return script
-
-
-@pytest.mark.parametrize("make, variable", [(streaming, "stream"), (shuffling, "batches")])
-def test_data_that_outlives_an_epoch_is_named_before_any_restart(team, tmp_path, capsys, make, variable):
-    train(team, tmp_path, "run", make(keeps=False))
-    assert f"does not keep {variable}," in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("script", [streaming(True), streaming(True, limit=3, read_ahead=True), shuffling(True)])
@@ -218,22 +218,6 @@ def test_the_optimizer_can_be_rebuilt(team, tmp_path):
     run = est.Run(team, "other", new_model(), es.Adagrad(lr=0.1), local=sgd, directory=tmp_path)
     with run, pytest.raises(TypeError, match="no parameter group has the options"):
         run.rebuild_optimizer(rate=0.1)
-
-
-@pytest.mark.parametrize("kind, keeps", [(torch.optim.Adam, False), (torch.optim.Adam, True), (torch.optim.SGD, False)])
-def test_a_second_optimizer_with_a_state_must_be_kept(team, tmp_path, kind, keeps):
-    def script(run, point):
-        second = kind([run.module[2].bias], lr=0.1)
-        second = run.keep(second) if keeps else second
-        for ids in run.batches(IDS.split(8)):
-            backward(run, ids), second.step(), step(run)
-        return run.step
-
-    if keeps or kind is torch.optim.SGD:
-        assert train(team, tmp_path, "run", script) == 3
-    else:
-        with pytest.raises(es.StateWarning, match="Adam that run 'run' does not keep"):
-            train(team, tmp_path, "run", script)
 
 
 def optimizer_of(team, *groups, **keys):

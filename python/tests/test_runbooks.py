@@ -47,7 +47,8 @@ def train(endpoints, host, steps, kill_at=None, name="ml", **options):
     torch.manual_seed(0)
     model, trained = nn.Sequential(nn.Embedding(16, 4), nn.Linear(4, 1)), []
     with es.connect(endpoints) as cluster:
-        with est.Run(cluster, name, model, es.SGD(lr=0.1), local=torch.optim.Adam, directory=host, **options) as run:
+        options["harmless"] = ["trained"]
+    with est.Run(cluster, name, model, es.SGD(lr=0.1), local=torch.optim.Adam, directory=host, **options) as run:
             for step in run.batches(range(steps)):
                 if step == kill_at:
                     os.kill(os.getpid(), signal.SIGKILL)

@@ -41,8 +41,8 @@ class Recorder(Observer):
         self._plan = plan
         self._progress = run.progress
         self._modules = [kept for kept in run.objects if isinstance(kept, nn.Module)]
-        self._unkept = run.unkept
-        self._written_messages = 0
+        self._lost = run.lost
+        self._written_lost = 0
         self._path = Path(plan.output, f"{parts.member.rank}.steps")
         #: Includes the steps of the script's earlier runs.
         self._count = self._path.read_text().count("\n") if self._path.exists() else 0
@@ -126,9 +126,9 @@ class Recorder(Observer):
         return not self._parts.given.is_distributed and self._parts.member.size > 1
 
     def _write_unkept(self) -> None:
-        for names in self._unkept.messages[self._written_messages :]:
+        if names := self._lost[self._written_lost :]:
             self._write("unkept", names)
-        self._written_messages = len(self._unkept.messages)
+        self._written_lost = len(self._lost)
 
     def _write_model(self) -> None:
         if self._has_unsettled_tables:

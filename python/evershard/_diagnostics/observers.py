@@ -21,8 +21,8 @@ def observers_of(run: LoadedRun) -> list[Observer]:
     mistakes.watch(member.join(), run.objects, is_run=True)
     observers = [
         Stalls(member.name, run.progress, parts.module, parts.optimizer, run.others, reports),
-        Habits(run.progress, member.name),
-        RepeatedIds(member, run.progress, Copies("", parts.given.directory).directory, reports),
+        Habits(run.progress, parts.differences),
+        RepeatedIds(member, run.progress, Copies("", parts.given.directory).directory, reports, parts.differences),
     ]
     if (plan := plans.read()) is not None:
         observers.append(digests.Recorder(plan, run))

@@ -1,4 +1,4 @@
-"""Compares the ids of the step that a restart repeats with those of the interrupted step. It only prints and reports.
+"""Compares the ids of the step that a restart repeats with those of the interrupted step, and stops if they differ.
 
 Each rank notes its lookups with gradients in a small mapped file next to its local state, which outlives the process.
 The file is a ring of 64-bit words. Half of a word identifies the lookup: the commit that it follows, its batch, and its
@@ -13,7 +13,6 @@ import hashlib
 import json
 import mmap
 import os
-import sys
 import zlib
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from evershard._run.loop.loop import Loop
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.progress import Progress
 from evershard._run.ranks.reports import Reports
+from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard.job import step_of
 
@@ -37,13 +37,17 @@ _IDS_MAX = 256
 class RepeatedIds(Observer):
     """`directory` is private to this user. `reports` gets whether the ids were equal, at most once."""
 
-    def __init__(self, member: Membership, progress: Progress, directory: Path, reports: Reports):
+    def __init__(
+        self, member: Membership, progress: Progress, directory: Path, reports: Reports, differences: Differences
+    ):
+        self._differences = differences
         self._member = member
         self._at = progress.at
         self._reports = reports
         self._directory = directory
         identity = [member.cluster.routing()["cluster_id"], member.cluster.namespace, member.name, member.rank]
         self._prefix = "ids-" + hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest()
+        self._newest = b""
         #: Until the first step is committed: the lookups of earlier starts, and the commit from which this one starts.
         self._earlier = self._read() if progress.target is not None and progress.gap is None else {}
         self._loaded = (self._at.committer, self._at.steps)
@@ -79,8 +83,9 @@ class RepeatedIds(Observer):
         if self._earlier:
             self._compare(table, found)
         words = self._words or self._create()
-        if words is not None:
-            words[self._written % _WORDS] = (hash((self._commit, batch, self._lookups)) & _HALF) << 32 | found
+        key = hash((self._commit, batch, self._lookups)) & _HALF
+        if words is not None and key not in self._earlier:
+            words[self._written % _WORDS] = key << 32 | found
             self._written += 1
 
     def after_commit(self) -> None:
@@ -109,14 +114,15 @@ class RepeatedIds(Observer):
             self._earlier = {}
             member = self._member
             rank = f" on rank {member.rank}" if member.size > 1 else ""
-            print(
-                f"run {member.name!r} repeats step {self._at.steps}{rank} with other ids than before the restart, in "
-                f"table {table!r}. So its data or its sampling depends on something that is not kept, such as a "
-                "generator in a loader's workers: find it with `python -m evershard.check_resume`",
-                file=sys.stderr,
-                flush=True,
-            )
             self._reports.repeated(False)
+            cause = f"repeats step {self._at.steps}{rank} with other ids than before the restart, in table {table!r}"
+            remedy = (
+                "its data or sampling depends on something that is not kept, such as a generator in a loader's "
+                "workers. Find that with `python -m evershard.check_resume`"
+            )
+            self._differences.stop("ids", cause, remedy)
+            # The file must not have the earlier ids beside the accepted ones.
+            self._words = None
 
     def _read(self) -> dict[int, int]:
         """Hosts may share the directory. The file of the latest start comes last."""
@@ -126,6 +132,7 @@ class RepeatedIds(Observer):
                 with path.open("rb") as file:
                     data = file.read(_BYTES)
                 if len(data) == _BYTES:
+                    self._newest = data
                     found.update((word >> 32, word & _HALF) for word in memoryview(data).cast("Q") if word)
         return found
 
@@ -142,6 +149,9 @@ class RepeatedIds(Observer):
                 self._words = memoryview(mmap.mmap(descriptor, _BYTES)).cast("Q")
             finally:
                 os.close(descriptor)
+            # A start that stops must leave the evidence for the next one.
+            if self._earlier and len(self._newest) == _BYTES:
+                self._words[:] = memoryview(self._newest).cast("Q")
         except OSError:
             self._has_failed = True
         return self._words

@@ -12,7 +12,7 @@ from evershard.cluster import Cluster
 
 _OPTIONS = (
     "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
-    "checkpoints seek mirror keep data if_stopped harmless plain_files"
+    "checkpoints seek mirror keep data if_stopped harmless accept plain_files"
 )
 
 
@@ -22,35 +22,28 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         est.run_trainer(cluster, "ranking", trainer, es.Adagrad(lr=0.05), overlap=True)
         trainer.fit(model, train_loader, val_loader)  # or trainer.train()
 
-    ``keep=`` lists more state for a restart to restore. A string names an attribute of the trainer, and a tuple names
+    The run keeps the changing attributes of the model, the trainer and the callbacks, as `Run` keeps a script's values.
+    ``keep=`` lists what it cannot reach, or text. A string names an attribute of the trainer, and a tuple names
     attributes of another object. An entry may also be a dict, a list, a random generator, or an object with
     ``state_dict()``::
 
         est.run_trainer(cluster, "grpo", trainer, rule, keep=["_step", "_buffered_inputs", (callback, "best"), rng])
 
     You can add plain values and generators at a restart, and a new stage starts them as the script sets them. Objects
-    with ``state_dict()`` follow the rules of `Run.keep`: each start needs the same ones.
+    with ``state_dict()`` follow the rules of `Run.keep`.
 
-    A start that finds its run finished gives a `DataWarning` if its data or its trainer's arguments differ, as in the
-    next fold of a cross-validation. It compares the dataset's length and 16 samples, which it reads from the dataset's
-    lists, arrays or Arrow table. For other data, such as a stream, pass a name or a list of files, as in
-    ``data="fold-2"``, or a dataset to compare in its place.
+    A start raises `InexactRestart` if its data or its trainer's arguments differ, as in the next fold of a
+    cross-validation. Data may grow if steps are left. It compares the dataset's length and 16 samples, which it reads
+    from the dataset's lists, arrays or Arrow table. For other data, such as a stream, pass a name or a list of files,
+    as in ``data="fold-2"``, or a dataset to compare in its place.
 
     **Lightning.** ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
     ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers.
 
     Besides what `Run` keeps, this keeps the trainer's counters, the values of ``self.log()``, and the ``state_dict()``
-    of the callbacks, the data module and the precision plugin. It also calls the module's ``on_save_checkpoint()`` at
-    each step, and keeps the keys that this adds. It keeps all metrics of torchmetrics in the module, so one that
-    collects an epoch's training samples, such as ``AUROC`` without ``thresholds``, makes each commit slower.
-
-    A callback that has both ``on_save_checkpoint()`` and ``on_load_checkpoint()`` gets such a call too, and the entries
-    that it adds or replaces are kept. Its checkpoint has only ``epoch``, ``global_step``, ``callbacks`` and a
-    ``state_dict`` without rows. If a hook fails with that, the fit continues with a `StateWarning`.
-    What such a call writes through ``open`` or ``torch.save`` replaces no file. It is kept with the step, and
-    ``on_load_checkpoint()`` reads it under the same path. If a hook adds no entry, and writes a file, starts a process
-    or uses the network, the run says so and stops these calls. To decide this yourself, give the callback the
-    attribute ``evershard_each_step``: True allows these calls everything, and False makes none.
+    of the callbacks, the data module and the precision plugin. It keeps all metrics of torchmetrics in the module. One
+    that collects an epoch's training samples, such as ``AUROC`` without ``thresholds``, makes each commit slower.
+    Only Lightning's own checkpoints call ``on_save_checkpoint()``.
 
     A batch is committed after its last hook. Only then does ``on_train_batch_end`` of ``Checkpoint`` callbacks run.
     A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last
@@ -94,24 +87,25 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     Besides what `Run` keeps, this keeps ``trainer.state`` with its log, the running loss, the gradient scaler, the
     ``state()`` of each ``ExportableState`` callback, and optimized parameters outside the model, such as those of a
-    loss. It also keeps the collator's random generators. Other attributes of callbacks and subclasses need ``keep=``.
+    loss. It also keeps the collator's random generators.
     Later edits to old entries of the log are not kept.
 
     A step is committed just before ``on_step_end``. A restart repeats ``on_train_begin``, ``on_epoch_begin``, and all
     since that commit, so an external logger may get a line twice. ``train_runtime`` and ``train_loss`` cover all
     starts. A run that has trained loads no file for ``resume_from_checkpoint=``, and a new one refuses it.
 
-    A callback's stop finishes the run. To continue after a time limit, pass ``if_stopped="continue"``. The next start
-    then calls the hook that stopped the training once more, and trains on from the next batch unless that stops it
-    again. This covers stops in ``on_step_end``, ``on_epoch_end`` and ``on_save``, except by an ``ExportableState``, so
-    ``EarlyStoppingCallback`` is final. With this option, list the counters of a homemade one in ``keep=``. After
-    ``load_best_model_at_end``, the run needs the trainer's checkpoint of its last step. Without that, it warns and
-    continues from the best weights.
+    If a callback stops the training, the next start calls that hook once more, with the values from before its last
+    call. Unless that stops it again, it trains on from the next batch. So it continues after a time limit, and early
+    stopping stays final. This covers stops in ``on_step_end``, ``on_epoch_end`` and ``on_save``, except by an
+    ``ExportableState``. With ``if_stopped="continue"``, that callback's attributes also start again, as a budget of
+    steps needs. With ``"finish"``, every stop is final. After ``load_best_model_at_end``, the run needs the trainer's
+    checkpoint of its last step. Without that, it warns and continues from the best weights.
 
     - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it. After
       ``load_best_model_at_end``, it continues from the best weights.
     - A restart may change the batch size and the accumulation if their product stays the same.
-    - The rule trains every table that requires a gradient, also one that the trainer's optimizer was not given.
+    - The rule trains every table that requires a gradient. If the trainer's optimizer lacks such a table and also some
+      layers, ``train()`` raises ``ValueError``.
     - A subclass with a training loop of its own gets no run, and a `LoopWarning`.
     - The trainer's files cannot hold tables that are dynamic, or are too large and were never in its memory. These
       need ``save_strategy="no"``, and cannot use ``load_best_model_at_end``.
@@ -127,8 +121,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         name, rule: as for `Run`.
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
-            ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``, ``harmless``
-            and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and
+            ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``, ``harmless``,
+            ``accept`` and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and
             ``if_stopped``. ``step_timeout`` also covers validation, and files except for their server-side checkpoints.
 
     Raises:

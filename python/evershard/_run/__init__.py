@@ -16,7 +16,7 @@ Each folder imports only from those above it:
 * `ranks`: the process group, and what keeps its ranks together or ends them.
 * `loaders`: returns a loop's data to a stored position.
 * `loop`: where the script is in its loops, and the commits.
-* `values`: the search for values that change and are not kept.
+* `values`: finds, stores and writes back the script's own changing values.
 * `weights`: keeps rows and layers together through loads and exceptions.
 * `start`: from the arguments of `Run` to a loaded state.
 

@@ -35,7 +35,7 @@ from evershard._torch.layers import DenseParameters
 from evershard._torch.model import materialize, materialize_on_host
 from evershard._torch.optim import Optimizer, restart_in_place
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, InvalidArgument, LoopWarning
+from evershard.errors import AlreadyClosed, InexactRestart, InvalidArgument, LoopWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
@@ -78,16 +78,18 @@ class Run:
             even then, ``"error"`` raises, and ``"continue"`` warns and loads the newest older state.
         directory: where this host keeps its copies of the local state, by default ``/dev/shm``. See `resume`.
         mirror: whether each step sends the local state to a server, by default if it fits. See `resume`.
-        harmless: names of values that a restart may reset, as the run prints them. A name covers the value's parts, and
-            ``*`` stands for any text. ``["*"]`` turns the search off.
+        harmless: names of values that start again in each start, such as a budget of steps for one job. A name covers
+            the value's parts, and ``*`` stands for any text. With ``["*"]``, the run keeps none of the script's values.
+        accept: the kinds of difference with which a start continues instead of raising `InexactRestart`: ``"data"``,
+            ``"ids"``, ``"order"``, ``"position"``, ``"settings"`` and ``"values"``.
         plain_files: whether ``save_pretrained()`` and ``save_model()`` write files that load strictly without
             Evershard, with a shared table once. By default they do, except in a trainer's periodic checkpoints. Those
             name their tables, so that loading one beside the run cannot undo its training.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
-    The run keeps the model, the optimizer, its schedulers, the global generators and the position in the data. The
-    first loop loads them, so create schedulers, and call `keep` and `after_step`, before it. Put other changing values
-    into `state`. By default the ranks step together under DDP, and must run the same loops.
+    The run keeps the model, the optimizer, its schedulers, the position in the data, and the script's own values that
+    change while it trains. The first loop loads them, so create schedulers, and call `keep` and `after_step`, before
+    it. By default the ranks step together under DDP, and must run the same loops.
 
     `step_timeout` covers reading a batch, the loop's body, `after_step` and each commit, also at the end of a loop or
     epoch. If native code holds the GIL, or the process is suspended, the rank exits 10 s later and uploads nothing.
@@ -98,6 +100,7 @@ class Run:
 
     Raises:
         Conflict: the tables or the job exist with other settings, the job has lost its tables, or `stage` is over.
+        InexactRestart: from a loop or the end of the block, if the run cannot continue exactly.
     """
 
     def __init__(
@@ -127,6 +130,7 @@ class Run:
         directory: str | os.PathLike | None = None,
         mirror: bool | None = None,
         harmless: Collection[str] = (),
+        accept: Collection[str] = (),
         plain_files: bool | None = None,
         _driver: Driver | None = None,
         **job: Any,
@@ -152,7 +156,8 @@ class Run:
         )
         self._cleanup = contextlib.ExitStack()
         if _driver is not None:
-            _driver.connect(Controls(self._loops.between_loops, parts.weights))
+            shared = (parts.weights, parts.differences, parts.say, start.get_values, lambda: start.is_resized)
+            _driver.connect(Controls(self._loops.between_loops, *shared))
 
     @property
     def step(self) -> int:
@@ -161,31 +166,27 @@ class Run:
         It raises ``RuntimeError`` before the first loop. Test a limit on it before the step, or a finished script
         takes one more step when it is started again.
         """
-        progress = self._started("step")
-        progress.counter_reads += 1
-        progress.step_reads_between_loops += self._loops.open_loop is None
-        return int(progress.at.steps + self._parts.steps.count())
+        return int(self._started("step").at.steps + self._parts.steps.count())
 
     @property
     def batch(self) -> int:
-        """The index of the current or last batch in its loop. Unlike ``enumerate``, it continues after a restart.
+        """The index of the current or last batch in its loop.
 
         With ``commit="manual"``, the current batch is the oldest one that is not committed.
         """
         loop = self._loops.open_loop
         progress = self._started("batch")
-        progress.counter_reads += 1
         return progress.at.batches - (loop is None or not loop.open_batches)
 
     def keep(self, one: T) -> T:
-        """Adds an object to the run's state, and returns it.
+        """Adds an object to the run's state, and returns it. The run finds most by itself.
 
         It has ``state_dict()`` and ``load_state_dict()``, is a metric of torchmetrics, or is a random generator of
-        PyTorch, NumPy or Python. The metrics inside the model are kept anyway, unless they collect samples in lists.
+        PyTorch, NumPy or Python. Unlike the values that the run finds, it lasts into a new stage.
 
         The state is stored under the object's class and the script's names for it, such as ``ema`` or
-        ``metrics["train"]``. So a later start may reorder these calls, or rename the variables. Objects of one class
-        that have no such names at the first loop are told apart by their order.
+        ``metrics["train"]``. So a later start may add or reorder these calls, or rename the variables. Objects of one
+        class that have no such names at the first loop are told apart by their order.
 
         It may also be an iterator that outlives an epoch. Use the result in its place. A restart then reads and drops
         the items of earlier starts, so the iterator must repeat them, with a seed and a generator of its own::
@@ -258,8 +259,8 @@ class Run:
     def epochs(self, count: int, *, data: Any = None) -> Iterator[int]:
         """Yields the unfinished epochs below `count`, and commits the end of each.
 
-        `data` is what the epochs give to `batches`. A restart warns if it differs, even if no epoch is left.
-        Without it, finished epochs are skipped unseen.
+        `data` is what the epochs give to `batches`. A restart raises if it differs, even if no epoch is left.
+        Without it, the run can only sample a dataset or list that the script has in a variable before its first loop.
 
         The end of an epoch is not committed while gradients are accumulated across it, or if a table has
         ``SparseAdam`` or a ``schedule``, which count commits. A restart then repeats the code since the last step.
@@ -291,7 +292,7 @@ class Run:
         Args:
             data: a loader or other iterable, :class:`evershard.Partitions`, a :class:`PartitionDataset` or its
                 loader, or an :class:`evershard.Stream`.
-            limit: ends the loop after this many batches. Unlike ``islice``, it counts those before a restart too.
+            limit: ends the loop after this many batches. It counts those before a restart too.
             inputs, staleness, read_ahead: as for `pipeline`. A loader with a state can be read ahead only with
                 ``commit="manual"``.
             seek: a restart skips the trained batches of a map-style ``DataLoader`` without loading them. For that, the
@@ -365,6 +366,7 @@ class Run:
 
     def __enter__(self) -> Run:
         self._cleanup.enter_context(self._parts.member.cluster._catalog.marking_checkpoints(self._checkpoint_mark))
+        self._start.begin()
         self._parts.watchdog.start(self._is_timed, self._needs_peers)
         return self
 
@@ -380,6 +382,7 @@ class Run:
             kind, error = type(raised), raised
             raise
         finally:
+            is_finished |= isinstance(error, InexactRestart) and self._start.is_still_finished(self._progress)
             self._loops.error = AlreadyClosed("the run has ended: train inside its with block")
             parts.weights.is_over = True
             with self._cleanup as cleanup:
@@ -403,6 +406,7 @@ class Run:
     def _finish(self) -> bool:
         """Returns whether the worker's part is done."""
         self._loops.raise_pending()
+        self._parts.differences.raise_if_stopped()
         parts, member, is_distributed = self._parts, self._parts.member, self._parts.given.is_distributed
         if self._progress is None and not parts.steps.count():
             parts.weights.confirm()
@@ -413,12 +417,8 @@ class Run:
         started = self._loops.between_loops(is_at_end_of_run=True)
         progress = started.progress
         if progress.target is not None and (not member.had_finished or parts.weights.has_discarded):
-            warnings.warn(
-                f"the script has ended before the point where run {member.name!r} continues, at step {self.step}, so "
-                "it has changed nothing: loop over run.epochs(), and keep what ends a loop in run.state",
-                LoopWarning,
-                stacklevel=3,
-            )
+            cause = f"continues at step {self.step}, but the script has ended before that point"
+            parts.differences.stop("position", cause, "loop over run.epochs(), whose finished epochs run no code")
             return member.had_finished or not is_distributed
         if parts.optimizer.has_unpushed_gradients and not self.step:
             warnings.warn(
@@ -430,7 +430,10 @@ class Run:
         # A script that ends with a break continues there when it is started again.
         is_broken = progress.at.moment == BROKEN
         moment = INSIDE if is_broken else progress.at.moment
-        started.committer.commit(None, moment, is_forced=is_broken and progress.has_saved_break)
+        is_forced = is_broken and progress.has_saved_break
+        if progress.target is None and (is_forced or progress.open_steps):
+            progress.values.freeze(has_changed=progress.open_steps > 0)
+        started.committer.commit(None, moment, is_forced)
         step_of(member.join()).drain()
         parts.weights.confirm()
         started.committer.writes.record()

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import evershard.torch as est
-from corpus import program
+from corpus import Difference, program
 from corpus.parts import BATCHES, RULE, loss_of, new_model, sgd
 from evershard.local import free_ports
 
@@ -134,7 +134,7 @@ def writes_on_one_rank_while_the_other_waits(script):
 
 @program(needs=NEEDS)
 def uploads_the_best_checkpoint(script):
-    """A program that it starts stands for the upload. One call at the run's first step finds that out."""
+    """A program that it starts stands for the upload."""
 
     def save(trainer, module, checkpoint):
         subprocess.run(["sh", "-c", f"echo {trainer.global_step} > best.json"], check=True)
@@ -211,7 +211,7 @@ def load_beside(trainer, module, checkpoint):
     module.factor = torch.load(checkpoint["path"])
 
 
-@program(needs=NEEDS)
+@program(needs=NEEDS, differences=[Difference("no longer calls `on_save_checkpoint` at each step", fields=("files",))])
 def asks_for_its_file_at_each_step(script):
     expect_exact_restart(script, save_beside, load_beside, each_step=True)
 
@@ -248,22 +248,6 @@ def keeps_a_value_in_a_file_of_the_first_rank(script):
     main = functools.partial(expect_exact_restart, script, save, load_beside, ranks=2)
     group = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_ports(1), "GLOO_SOCKET_IFNAME": "lo"}
     script.expect("exit codes", script.wait(*[script.start(main, LOCAL_RANK=rank, **group) for rank in (0, 1)]), [0, 0])
-
-
-@program(needs=NEEDS)
-def never_continues_with_the_file_of_another_step(script):
-    def save(trainer, module, checkpoint):
-        checkpoint["path"] = "factor.pt"
-        if trainer.global_step <= BEST:
-            save_beside(trainer, module, checkpoint)
-
-    def load(trainer, module, checkpoint):
-        load_beside(trainer, module, checkpoint)
-        script.require(False, "the hook has read the best checkpoint's file")
-
-    script.expect_warning("StateWarning: a restart has lost the state of the callback")
-    fit(script, save, load, crash_at=BEST + 2)
-    fit(script, save, load)
 
 
 @program(needs=NEEDS)

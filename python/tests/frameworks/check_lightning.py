@@ -161,7 +161,7 @@ def fit(case, directory, endpoints=None, point=None, number=signal.SIGKILL):
     trainer = pl.Trainer(callbacks=callbacks, default_root_dir=directory, **QUIET, **case["trainer"])
     if endpoints is not None:
         options = {"overlap": case.get("overlap", False), "directory": directory, **case.get("options", {})}
-        est.run_trainer(es.connect(endpoints), directory.name, trainer, ADAGRAD, **options)
+        est.run_trainer(es.connect(endpoints), directory.name, trainer, ADAGRAD, harmless=["*.points"], **options)
     workers = {"num_workers": 1, "persistent_workers": True} if "workers" in case else {}
     train = DataLoader(Samples(5 * trainer.num_devices), 8, shuffle=True)
     train = DataLoader(Unsized(), None) if "is_unsized" in case else train

@@ -1,6 +1,7 @@
-"""Under `run_trainer`, callbacks keep the state of their checkpoint hooks, and files do not trip ``step_timeout``."""
+"""Under `run_trainer`, callbacks keep their attributes, and files do not trip ``step_timeout``."""
 
 import contextlib
+import io
 import time
 
 import pytest
@@ -11,6 +12,7 @@ from lightning_models import LOADER, RULE, Crash, Ranker, outputs, trainer_in
 
 import evershard as es
 import evershard.torch as est
+from evershard._frameworks.lightning.state import TrainerState
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.filterwarnings("error::evershard.EvershardWarning")
@@ -53,7 +55,7 @@ def with_lambdas():
     return pl.callbacks.LambdaCallback(**{name: getattr(inner, name) for name in hooks})
 
 
-def test_each_entry_that_a_hook_adds_or_replaces_survives_restarts(team, tmp_path):
+def test_the_attributes_of_callbacks_survive_restarts(team, tmp_path):
     def callbacks():
         paths = [("factor",), ("callbacks", "mine"), ("state_dict", "average"), ("epoch",)]
         return [*(Decaying(*path) for path in paths), with_lambdas()]
@@ -63,32 +65,49 @@ def test_each_entry_that_a_hook_adds_or_replaces_survives_restarts(team, tmp_pat
     assert fit(team, tmp_path, "run", callbacks()) == fit(team, tmp_path, "calm", callbacks())
 
 
-def test_a_new_callback_is_not_loaded_and_one_that_only_saves_is_not_called(team, tmp_path):
-    def uploading():
-        return pl.callbacks.LambdaCallback(on_save_checkpoint=lambda *_: calls.append(True))
+def test_no_step_calls_a_checkpoint_hook(team, tmp_path):
+    def note(*_):
+        calls.append(True)
 
     calls = []
-    fit(team, tmp_path, "run", [uploading()], 2)
-    assert fit(team, tmp_path, "run", [uploading(), Decaying("factor")]) and not calls
+    for crash_at in (2, None):
+        fit(
+            team,
+            tmp_path,
+            "run",
+            [pl.callbacks.LambdaCallback(on_save_checkpoint=note, on_load_checkpoint=note)],
+            crash_at,
+        )
+    assert not calls
 
 
-@pytest.mark.parametrize(
-    "save, load, match",
-    [
-        (lambda *given: given[2]["optimizer_states"][0], print, "would lose.*IndexError"),
-        (lambda *given: given[2].update(config=object()), print, "would lose.*cannot be saved"),
-        (lambda *given: given[2].update(count=1), lambda *given: given[2]["loops"], "has lost.*KeyError"),
-    ],
-)
-def test_a_hook_that_fails_warns_and_stops_nothing(team, tmp_path, save, load, match):
-    with pytest.warns(es.StateWarning, match=match):
-        for crash_at in (2, None):
-            failing = pl.callbacks.LambdaCallback(on_save_checkpoint=save, on_load_checkpoint=load)
-            found = fit(team, tmp_path, "run", [failing, Decaying("factor")], crash_at)
-    assert found == fit(team, tmp_path, "calm", [Decaying("factor")])
+class InFile(Decaying):
+    def on_load_checkpoint(self, trainer, module, checkpoint):
+        self.factor = torch.load(checkpoint["path"])
 
 
-def test_all_ranks_load_what_only_the_first_saves(team, tmp_path):
+def test_the_entries_and_files_that_release_0_9_0_has_stored_are_loaded(team, tmp_path, monkeypatch):
+    def older(state):
+        path = str(tmp_path.resolve() / "factor.pt")
+        torch.save(second.factor, file := io.BytesIO())
+        effects = {"files": {"InFile/0": [path]}, "contents": {"InFile/0": {path: file.getvalue()}}, "stopped": []}
+        hooks = {"Decaying/0": [(("factor",), first.factor)], "InFile/0": [(("path",), path)]}
+        return {
+            **current(state),
+            "module": None,
+            "hooks": {**hooks, "evershard effects": [(("evershard effects",), effects)]},
+        }
+
+    first, second, current = Decaying("factor"), InFile(), TrainerState.state_dict
+    with monkeypatch.context() as patch:
+        patch.setattr(TrainerState, "state_dict", older)
+        patch.setattr("evershard._run.values.keeping.Values.state_dict", lambda _: {})
+        fit(team, tmp_path, "run", [first, second], 3)
+    found, expected = (fit(team, tmp_path, name, [Decaying("factor"), InFile()]) for name in ("run", "calm"))
+    assert found == expected and not (tmp_path / "factor.pt").exists()
+
+
+def test_each_rank_keeps_its_own_attributes(team, tmp_path):
     def start(name, crash_at=None):
         callbacks = [Decaying("factor", first_rank_only=True)]
         found = fit(team, tmp_path, name, callbacks, crash_at, devices=2, strategy="ddp")

@@ -26,9 +26,9 @@ def with_optimizer(directory, model, parameters):
     return trainer_in(directory, model, given={"optimizers": (torch.optim.SGD(parameters, lr=RATE), None)})
 
 
-def test_an_optimizer_of_the_head_warns_until_the_embedding_is_frozen(small, name, tmp_path):
+def test_an_optimizer_of_the_head_is_refused_until_the_embedding_is_frozen(small, name, tmp_path):
     model = llama()
-    with pytest.warns(es.OptimizerWarning, match=r"only a part of the model.*embed_tokens.*requires_grad_\(False\)"):
+    with pytest.raises(ValueError, match=r"only a part of the model.*embed_tokens.*requires_grad_\(False\)"):
         finish(small, name, with_optimizer(tmp_path, model, model.lm_head.parameters()))
     model = llama()
     model.model.embed_tokens.requires_grad_(False)

@@ -201,7 +201,7 @@ def test_a_kept_metric_has_each_sample_once(team, tmp_path):
     assert_resumes(team, tmp_path, script, gaps=[1] * 8)
 
 
-def test_the_models_metrics_are_kept_unless_they_collect_samples(team, tmp_path, monkeypatch):
+def test_the_models_metrics_are_kept(team, tmp_path, monkeypatch):
     def with_metrics():
         model = new_model()
         model[2].total, model[2].collected = torchmetrics.SumMetric(), torchmetrics.CatMetric()
@@ -211,12 +211,11 @@ def test_the_models_metrics_are_kept_unless_they_collect_samples(team, tmp_path,
         for ids in run.batches(IDS.split(8)):
             point(), backward(run, ids), step(run)
             run.module[2].total.update(ids.float()), run.module[2].collected.update(ids.float())
-        return run.module[2].total.compute()
+        return run.module[2].total.compute(), run.module[2].collected.compute().tolist()
 
     monkeypatch.setattr("test_run.new_model", with_metrics)
     train(team, tmp_path, "run", script, 2)
-    with pytest.warns(es.StateWarning, match="'2.collected' has lost its 2 updates"):
-        assert train(team, tmp_path, "run", script) == IDS.sum()
+    assert train(team, tmp_path, "run", script) == (IDS.sum(), IDS.tolist())
 
 
 def test_a_persistent_metric_keeps_its_samples(team, tmp_path, monkeypatch):

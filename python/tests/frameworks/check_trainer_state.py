@@ -63,11 +63,11 @@ def mixing(directory, crash_at):
     return trainer, ["previous", "seen", "noise", "average", trainer.factors, (warmth, "value")]
 
 
-@pytest.mark.parametrize("overlap", [False, True])
-def test_keep_restores_attributes_containers_generators_and_modules(small, name, tmp_path, overlap):
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_attributes_containers_generators_and_modules_are_kept(small, name, tmp_path, is_listed):
     def attempt(name, crash_at):
         trainer, entries = mixing(tmp_path, crash_at)
-        return finish(small, name, trainer, keep=entries, overlap=overlap)
+        return finish(small, name, trainer, keep=entries * is_listed, overlap=is_listed)
 
     assert_restarts_exactly(attempt, name, [2, 5, 7])
 
@@ -77,7 +77,7 @@ def test_a_restart_may_add_values_and_generators_in_any_order(small, name, tmp_p
         trainer, _ = mixing(tmp_path, crash_at)
         trainer.other = random.Random(0)
         with pytest.raises(MemoryError):
-            finish(small, name, trainer, keep=list(entries))
+            finish(small, name, trainer, keep=list(entries), harmless=["*"])
         return trainer
 
     attempt(2, "noise")
@@ -197,7 +197,7 @@ FOLDS = {
 
 
 @pytest.mark.parametrize("fold", FOLDS.values(), ids=FOLDS)
-def test_the_next_fold_under_one_name_is_warned_each_time(small, name, tmp_path, capsys, fold):
+def test_the_next_fold_under_one_name_is_refused_each_time(small, name, tmp_path, capsys, fold):
     def attempt(first, folder, **options):
         data = fold(list(range(first, first + 10)), folder)
         finish(small, name, trainer_in(tmp_path, data=data, max_steps=5), **options)
@@ -206,7 +206,7 @@ def test_the_next_fold_under_one_name_is_warned_each_time(small, name, tmp_path,
     attempt(0, "/job-2")
     assert "compare" not in capsys.readouterr().err
     for _ in range(2):
-        with pytest.warns(es.DataWarning, match="has finished with other data.*checksum of the data"):
+        with pytest.raises(es.InexactRestart, match=r"has other data.*checksum of the data"):
             attempt(10, "/job-1")
     attempt(10, "/job-1", stage="second")
 
@@ -220,15 +220,17 @@ def test_the_comparison_reads_no_sample(small, name, tmp_path):
     assert counts[0] == counts[1]
 
 
-def test_other_arguments_warn_only_if_nothing_is_trained(small, name, tmp_path, capsys):
+def test_other_arguments_stop_unless_they_are_accepted(small, name, tmp_path, capsys):
     finish(small, name, trainer_in(tmp_path, max_steps=5))
-    with pytest.warns(es.DataWarning, match="seed was 42 and is now 7"):
+    with pytest.raises(es.InexactRestart, match="seed was 42 and is now 7"):
         finish(small, name, trainer_in(tmp_path, max_steps=5, seed=7))
-    with pytest.warns(es.DataWarning, match="batch size times the accumulation was 2 and is now 4"):
+    with pytest.raises(es.InexactRestart, match="batch size times the accumulation was 2 and is now 4"):
         finish(small, name, trainer_in(tmp_path, max_steps=5, gradient_accumulation_steps=2))
-    for _ in range(2):
+    with pytest.raises(es.InexactRestart, match="seed was 42 and is now 7"):
         finish(small, name, trainer_in(tmp_path, max_steps=7, seed=7))
-    assert capsys.readouterr().err.count("continues with other data or arguments") == 1
+    for _ in range(2):
+        finish(small, name, trainer_in(tmp_path, max_steps=7, seed=7), accept=["settings", "data", "ids"])
+    assert capsys.readouterr().err.count("has other arguments than before") == 1
 
 
 def test_a_stream_is_named_with_data(small, name, tmp_path, capsys):
@@ -241,7 +243,7 @@ def test_a_stream_is_named_with_data(small, name, tmp_path, capsys):
     assert "run.epochs" not in said
     attempt(name, data=[tmp_path / "a.txt"])
     assert "cannot compare its data" not in attempt(name, data=[tmp_path / "a.txt"])
-    with pytest.warns(es.DataWarning, match="checksum of data="):
+    with pytest.raises(es.InexactRestart, match="checksum of data="):
         attempt(name, data=[tmp_path / "b.txt"])
     with pytest.raises(TypeError, match="data= cannot identify this object"):
         attempt(name, data=object())
@@ -265,10 +267,11 @@ def fit(cluster, name, directory, module, loader=lightning_models.LOADER, **opti
     return lightning_models.outputs(module)
 
 
-def test_lightning_takes_keep(small, name, tmp_path):
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_lightning_keeps_the_attributes_of_its_module(small, name, tmp_path, is_listed):
     def attempt(name, crash_at=None):
         module = Annealed(crash_at)
-        return fit(small, name, tmp_path, module, keep=[(module, "temperature", "noise")])
+        return fit(small, name, tmp_path, module, keep=[(module, "temperature", "noise")] * is_listed)
 
     for step in (3, 8):
         with pytest.raises(lightning_models.Crash):
@@ -276,8 +279,8 @@ def test_lightning_takes_keep(small, name, tmp_path):
     assert attempt(name) == attempt(f"{name}-whole")
 
 
-def test_lightning_warns_of_the_next_fold(small, name, tmp_path):
+def test_lightning_refuses_the_next_fold(small, name, tmp_path):
     for _ in range(2):
         fit(small, name, tmp_path, lightning_models.Ranker())
-    with pytest.warns(es.DataWarning, match="has finished with other data"):
+    with pytest.raises(es.InexactRestart, match="has other data"):
         fit(small, name, tmp_path, lightning_models.Ranker(), DataLoader(range(4, 20), 4))

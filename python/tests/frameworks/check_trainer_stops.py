@@ -94,13 +94,41 @@ def test_jobs_with_a_time_limit_end_as_one_long_job(small, name, tmp_path, budge
     assert losses_of(trainer) == losses_of(whole)
 
 
-def test_a_stop_lasts_until_the_script_asks_to_continue(small, name, tmp_path, capsys):
+class Deadline(transformers.TrainerCallback):
+    def __init__(self, step):
+        self.step, self.calls = step, 0
+
+    def on_step_end(self, args, state, control, **_):
+        self.calls += 1
+        control.should_training_stop |= state.global_step >= self.step
+
+
+class Patience(transformers.TrainerCallback):
+    def __init__(self):
+        self.scores = []
+
+    def on_step_end(self, args, state, control, **_):
+        self.scores.append(state.global_step)
+        control.should_training_stop |= len(self.scores) == 5
+
+
+def test_by_default_a_time_limit_ends_and_early_stopping_lasts(small, name, tmp_path):
+    def steps_after(step, **options):
+        trainer = job(tmp_path, deadline := Deadline(step), Patience())
+        finish(small, name, trainer, **options)
+        return trainer.state.global_step, deadline.calls
+
+    assert [steps_after(3), steps_after(9, if_stopped="finish"), steps_after(3)] == [(3, 3)] * 3
+    assert [steps_after(9), steps_after(9), steps_after(9)] == [(5, 5)] * 3
+
+
+def test_a_budget_of_steps_lasts_until_the_script_asks_to_continue(small, name, tmp_path, capsys):
     def steps_after(*callbacks, resume=None, **options):
         trainer = job(tmp_path, *callbacks)
         est.run_trainer(small, name, trainer, RULE, directory=tmp_path, **options)
         return trainer.train(resume).global_step
 
-    assert [steps_after(Budget(3)), steps_after(Budget(3), resume=True), steps_after()] == [3, 3, 3]
+    assert [steps_after(Budget(3)), steps_after(Budget(3), resume=True), steps_after(if_stopped="finish")] == [3, 3, 3]
     assert "stopped at step 3 by Budget: if that was a time limit, pass if_stopped=" in capsys.readouterr().err
     with pytest.raises(MemoryError):
         steps_after(Budget(3), Crash(3), if_stopped="continue")

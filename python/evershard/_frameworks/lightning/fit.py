@@ -25,10 +25,11 @@ from evershard._frameworks.lightning import tuning as lightning_tuning
 from evershard._frameworks.lightning.files import Files
 from evershard._frameworks.lightning.state import TrainerState
 from evershard._frameworks.sources import Sources
+from evershard._run.loop.progress import Progress
 from evershard._run.ranks import launch, links, meeting
 from evershard._run.run import Run
 from evershard._run.start.driver import Controls
-from evershard._run.values.census import Scope
+from evershard._run.values.search import Scope
 from evershard._torch.compat import libraries
 from evershard._torch.data import stand_in
 from evershard._torch.optim import Optimizer
@@ -90,13 +91,14 @@ class _Fit:
     run: Run
     controls: Controls
     state: TrainerState
+    _progress: Progress
 
     def __init__(self, trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]):
         self._trainer, self._package = trainer, package
         self._cluster, self._name, self._rule, self._options = cluster, name, rule, dict(options)
         self._reading = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self._to_keep: list[object] = self._options.pop("keep", [])
-        self._sources = Sources(name, self._options.pop("data", None))
+        self._sources = Sources(self._options.pop("data", None))
         self.cleanup = contextlib.ExitStack()
         self._loaders: list[Any] = []
         #: What Lightning gets when it iterates over the training loader. Other code gets the loader's own batches.
@@ -122,14 +124,15 @@ class _Fit:
 
     def load(self) -> None:
         """Later calls load nothing."""
-        generators = self.controls.load().progress.generators
+        self._progress = self.controls.load().progress
+        generators = self._progress.generators
         for label, generator in self.state.kept.generators.items():
             generators.add(label, generator)
 
     def end(self) -> None:
         """An epoch that ``max_steps`` has cut short stays open, so that a higher limit continues it."""
         trainer = self._trainer
-        self._sources.finish(trainer.is_global_zero)
+        self._sources.finish(self.controls)
         if self.state.before_epoch is None or trainer.should_stop or lightning.has_seen_all_batches(trainer):
             self._pass_epoch_boundary()
         self.cleanup.close()
@@ -154,6 +157,7 @@ class _Fit:
 
     def connect(self, controls: Controls) -> None:
         self.controls = controls
+        self.state.differences = controls.differences
 
     def watched(self) -> Scope:
         return watched.of_lightning(self._trainer, self._package, self.state.kept)
@@ -213,8 +217,14 @@ class _Fit:
         with self.serving(()):
             begin(fetcher)
         batches: Any = self.run.batches(self._loaders[0], **self._reading)
+        position = self._progress.at
+        trained = position.batches
         batches.open()
         is_continued = self.state.pending is not None
+        if is_continued and position.batches not in (0, trained):
+            cause = "has another number of samples in a step, so Lightning's count of this epoch's batches is wrong"
+            remedy = "finish the epoch on the earlier ranks, or divide the same global batch among the new ones"
+            self.controls.differences.stop("order", cause, remedy)
         self.state.apply()
         with self.serving(batches):
             lightning.start_fetching(self._trainer, fetcher)
@@ -230,7 +240,7 @@ class _Fit:
             for callback in self._trainer.checkpoint_callbacks:
                 stack.enter_context(lightning.wrapping(callback, "on_train_batch_end", postpone))
             train(fetcher)
-        self._sources.note_step(self._trainer.is_global_zero)
+        self._sources.note_step(self.controls)
         self.run.commit()
         self._checkpoint()
 

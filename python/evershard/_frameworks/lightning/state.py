@@ -6,23 +6,24 @@ import copy
 from typing import Any
 
 from evershard._frameworks.kept import Kept
+from evershard._frameworks.lightning import hooks
 from evershard._frameworks.lightning import private as lightning
-from evershard._frameworks.lightning.hooks import CallbackHooks
 from evershard._frameworks.sources import Sources
+from evershard._run.stored.differences import Differences
 from evershard._torch.layers import only_local
 
 
 class TrainerState:
     """An object for `Run.keep`, whose state is a stored format. A loaded state waits in `pending` for `apply`."""
 
+    differences: Differences
+
     def __init__(self, trainer: Any, package: Any, stage: str | None, sources: Sources):
         self._trainer, self._stage = trainer, stage
         self._sources = sources
         #: Replaced when the run opens, because the module may create its attributes in ``setup()``.
         self.kept = Kept(trainer, [])
-        hook = type(trainer.lightning_module).on_save_checkpoint
-        self._has_hook = hook is not package.LightningModule.on_save_checkpoint
-        self._hooks = CallbackHooks(trainer, package)
+        self._package = package
         #: A logger gives these a new directory at each start, where they would forget their best files.
         self._follow_logger = [one for one in trainer.checkpoint_callbacks if getattr(one, "dirpath", "") is None]
         #: The keys of the other checkpoint callbacks that have a new directory, and can still reach their best file.
@@ -46,9 +47,7 @@ class TrainerState:
             "logged": lightning.save_logged(trainer),
             "objects": objects,
             "checkpointers": {one.state_key: lightning.save_checkpointer(one) for one in trainer.checkpoint_callbacks},
-            "module": self._save_module() if self._has_hook else None,
             "files": self.files,
-            "hooks": self._hooks.save(self._for_callbacks(objects)) if self._hooks.callbacks else {},
             "kept": self.kept.save(),
             "sources": self._sources.trained,
         }
@@ -92,13 +91,13 @@ class TrainerState:
                 one.dirpath = state["objects"][one.state_key]["dirpath"]
             elif one.state_key in self._moved:
                 state["objects"][one.state_key]["dirpath"] = one.dirpath
-        if self._hooks.callbacks:
-            # Releases up to 0.7.0 stored none.
-            self._hooks.load(self._for_callbacks(state["objects"]), state.get("hooks", {}))
+        if "hooks" in state:
+            hooks.load(trainer, self._package, self._for_callbacks(state["objects"]), state["hooks"], self.differences)
         for key, one in self._objects().items():
             if key in state["objects"]:
                 one.load_state_dict(state["objects"][key])
-        if state["module"] is not None:
+        # Releases up to 0.9.0 stored what the module's hook adds to a checkpoint.
+        if state.get("module") is not None:
             trainer.lightning_module.on_load_checkpoint({**self._checkpoint(), **state["module"]})
         # Releases up to 0.8.0 stored neither.
         self.kept.load(state.get("kept", {}))
@@ -109,13 +108,6 @@ class TrainerState:
         others = {"precision plugin": trainer.precision_plugin, "data module": trainer.datamodule}
         callbacks = {one.state_key: one for one in trainer.callbacks}
         return {**callbacks, **{key: one for key, one in others.items() if one is not None}}
-
-    def _save_module(self) -> dict[str, Any]:
-        """What the module's hook adds to a checkpoint."""
-        checkpoint = self._checkpoint()
-        given = set(checkpoint)
-        self._trainer.lightning_module.on_save_checkpoint(checkpoint)
-        return {key: value for key, value in checkpoint.items() if key not in given}
 
     def _for_callbacks(self, objects: dict[str, Any]) -> dict[str, Any]:
         keys = [one.state_key for one in self._trainer.callbacks]

@@ -11,7 +11,7 @@ from evershard._run.loaders import seeking
 from evershard._torch.compat import libraries
 from evershard._torch.grad import Handle, local_optimizers
 from evershard._torch.layers import Rows, state
-from evershard.errors import InvalidArgument, LoopWarning, OptimizerWarning
+from evershard.errors import InvalidArgument, LoopWarning
 
 _USE_DDP = "start one process for each device with torchrun, which uses DDP"
 #: Words in the names of optimizers that step during the backward pass, or swap the weights for an evaluation.
@@ -64,8 +64,8 @@ def check_optimizer(trainer: Any, say: Callable[[str], None]) -> None:
     remedy = "call requires_grad_(False) of those that must not change, or give their weights to the optimizer"
     # A script that leaves out only the tables probably means to leave them to their rule.
     if any(one.requires_grad and not isinstance(one, Handle) for one in left_out):
-        message = f"the trainer's optimizer has only a part of the model, but the rule still trains {tables}: {remedy}"
-        warnings.warn(message, OptimizerWarning, stacklevel=1)
+        problem = f"the trainer's optimizer has only a part of the model, but the rule would still train {tables}"
+        raise ValueError(f"{problem}: {remedy}")
     else:
         say(f"trains {tables} by the rule, although the trainer's optimizer lacks them: {remedy}")
 

@@ -13,6 +13,7 @@ import contextlib
 import functools
 import os
 import sys
+import threading
 import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -37,7 +38,7 @@ from evershard._run.loop.progress import Progress
 from evershard._run.run import Run
 from evershard._run.start.driver import Controls
 from evershard._run.stored import saved
-from evershard._run.values.census import Scope
+from evershard._run.values.search import Scope
 from evershard._torch.grad import Handle, local_optimizers
 from evershard._torch.layers import exports
 from evershard._torch.layers import state as module_state
@@ -88,11 +89,13 @@ class _Training:
         self._options = dict(options)
         self._reading: dict[str, Any] = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self._to_keep: list[object] = self._options.pop("keep", [])
-        self._sources = Sources(name, self._options.pop("data", None))
-        self._continues_pauses = self._options.pop("if_stopped", None) == "continue"
+        self._sources = Sources(self._options.pop("data", None))
+        self._if_stopped = self._options.pop("if_stopped", None)
+        #: Whether the callback that has stopped the last start lets this one continue. None before it is asked.
+        self._continues: bool | None = None
         #: The generators of the collator that the run keeps only once a restart has arrived.
         self._late_generators: dict[str, object] = {}
-        self._stops = Stops(trainer)
+        self._stops = Stops(trainer, lambda: self._controls.values())
         self._cleanup = contextlib.ExitStack()
         self._has_begun = False
         #: The checkpoint from which the script has asked to resume.
@@ -223,6 +226,14 @@ class _Training:
         trainer = self._trainer
         state = self._state
         arguments["start_time"] -= state.earlier_seconds
+        values = self._controls.values()
+        values.enter(threading.get_ident())
+        if self._if_stopped == "continue" and self._stops.pause is not None:
+            # Such a callback may count the steps of one start.
+            for callback in self._stops.callbacks_of(self._stops.pause):
+                values.start_again(callback)
+        if not state.place.is_in_epoch:
+            self._ask_again()
         epochs: Any = self._run.epochs(sys.maxsize)
         for epoch in self._cleanup.enter_context(contextlib.closing(epochs)):
             # A restart may find the commit that ends the epoch's loop, and not yet the one that ends the epoch.
@@ -251,13 +262,13 @@ class _Training:
         loader = arguments["train_dataloader"]
         was_cut = state.place.is_in_epoch and not state.place.owes_step_end and trainer.control.should_training_stop
         state.place.is_in_epoch = True
-        if was_cut and self._stops.pause is not None and not self._may_continue():
+        if not was_cut or self._may_continue():
+            trainer.control = self._begin_epoch(trainer.args, trainer.state, trainer.control)
+        if was_cut and self._stops.pause is not None and not self._ask_again():
             # The stop is final, so this start may lack the data, and must not read it again.
             self._progress.arrive()
             state.apply()
             return self._end_pause()
-        if not was_cut or self._may_continue():
-            trainer.control = self._begin_epoch(trainer.args, trainer.state, trainer.control)
         transformers.set_epoch(loader, arguments["epoch"])
         if state.pending is not None and state.pending.get("step_size") == transformers.step_size(trainer):
             transformers_data.regroup(self._progress.at, loader, self._say)
@@ -275,8 +286,18 @@ class _Training:
         return not is_cut or self._progress.at.batches == length_of(loader)
 
     def _may_continue(self) -> bool:
-        """``resume_from_checkpoint=`` shows no intent, because scripts that stop early pass it at every start too."""
-        return self._continues_pauses and self._stops.pause is not None
+        """Release 0.9.0 did not keep a callback's counters, so asking it again would end an early stopping."""
+        pause = self._stops.pause
+        if pause is None or self._trainer.state.global_step >= self._trainer.state.max_steps:
+            return False
+        return self._if_stopped == "continue" or (self._if_stopped is None and "before" in pause)
+
+    def _ask_again(self) -> bool:
+        """Precedes the arrival of a restart, which undoes whatever the question changes."""
+        pause = self._stops.pause
+        if self._continues is None and pause is not None and self._may_continue():
+            self._continues = not self._committer.on_any_rank(self._stops.still_stops(pause))
+        return bool(self._continues)
 
     def _end_pause(self) -> bool:
         """Follows the arrival of a restart. Returns whether the training continues after a callback's stop."""
@@ -285,23 +306,20 @@ class _Training:
         if pause is None or trainer.state.global_step >= trainer.state.max_steps:
             return False
         where = f"at step {trainer.state.global_step} by {pause['callback'].rpartition('.')[0]}"
-        if not self._may_continue():
+        if self._continues is None:
             self._say(f"was stopped {where}: if that was a time limit, pass if_stopped='continue' to run_trainer()")
             return False
-        # The question and the load must not change what the training continues with.
-        draws = self._progress.generators.get()
-        values = self._kept.save()
-        continues = not self._committer.on_any_rank(self._stops.still_stops(pause))
-        if continues and pause["has_other_weights"]:
-            self._load_last_weights()
-        self._kept.load(values)
-        self._progress.generators.set(draws)
-        if continues:
+        if self._continues:
+            if pause["has_other_weights"]:
+                # The load must not change what the training continues with.
+                draws = self._progress.generators.get()
+                self._load_last_weights()
+                self._progress.generators.set(draws)
             self._stops.pause = None
             trainer.control.should_training_stop = False
             trainer.control.should_epoch_stop = False
-        self._say(f"was stopped {where}, which {'now lets it continue' if continues else 'still stops it'}")
-        return continues
+        self._say(f"was stopped {where}, which {'now lets it continue' if self._continues else 'still stops it'}")
+        return self._continues
 
     def _load_last_weights(self) -> None:
         trainer = self._trainer
@@ -339,7 +357,7 @@ class _Training:
                 # The scaler has skipped this step.
                 self._run.optimizer.zero_grad()
             place.owes_step_end = True
-            self._sources.note_step(self._trainer.is_world_process_zero())
+            self._sources.note_step(self._controls)
             self._run.commit()
         place.owes_step_end = False
         return callbacks(*args, **kwargs)
@@ -370,7 +388,9 @@ class _Training:
     def _finalize(self, finalize: Callable[..., Any], trial: object, samples: int, start_time: float) -> Any:
         trainer = self._trainer
         self._state.freeze()
-        self._sources.finish(trainer.is_world_process_zero())
+        if trainer.args.load_best_model_at_end:
+            self._controls.values().freeze(has_changed=True)
+        self._sources.finish(self._controls)
         best = trainer.state.best_model_checkpoint
         if best is not None and not os.path.isdir(best):
             # A start that has trained nothing has the weights with which an earlier one has ended.

@@ -32,10 +32,6 @@ class OwnGenerators:
         self._ends, self._unclaimed = ends, set(ends)
         self._known: dict[int, Any] = {}
 
-    @property
-    def known(self) -> list[Any]:
-        return list(self._known.values())
-
     def adopt(self, generator: Any) -> None:
         """Precedes a loop. After a restart, the generator continues from the end of its last one."""
         state, is_known = state_of(generator), any(generator is one for one in self._known.values())

@@ -14,10 +14,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from evershard._local_state.snapshot import pack, unpack
-from evershard._run.loaders import seeking
+from evershard._run.loaders import evidence, resizing, seeking
 from evershard._run.loaders.carried import OwnGenerators, remember
-from evershard._run.loaders.checksums import checksum
 from evershard._run.loaders.generators import Generators, set_state, state_of
 from evershard._run.loaders.loader_copies import Trial, reread, spare_of, take
 from evershard._run.loaders.loader_traits import (
@@ -30,22 +28,17 @@ from evershard._run.loaders.loader_traits import (
     may_carry,
 )
 from evershard._run.loaders.replays import Replays
-from evershard._run.loaders.sampler_epochs import SamplerEpochs, parts_of
+from evershard._run.loaders.sampler_epochs import SamplerEpochs
 from evershard._run.stored import attempt
 from evershard._run.stored.cursor import Cursor
+from evershard._run.stored.differences import NEW_DATA, Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import LoopStart
 from evershard._torch.compat import libraries, local_state
 from evershard._torch.compat.interpreter import live_objects
 from evershard.errors import DataWarning, InvalidArgument
 
-#: Each commit copies a loader's states before its first and its last batch, unless they are larger.
-_STATE_BYTES_MAX = 1 << 20
-_NO_STATE = "the loader's state before it is unknown or above 1 MiB"
-OUTLIVING_ADVICE = (
-    "If the data outlives an epoch, read an iterator through stream = run.keep(stream), and put a list that is "
-    "shuffled in place into run.state"
-)
+_REMEDY = f"{NEW_DATA}. Shuffle with a seed, and read an iterator that outlives an epoch through run.keep()"
 _SEEKING_ADVICE = (
     "With seek=True, a batch must depend only on its indices and the global generators: if the dataset has a generator "
     "or a position of its own, use the global ones, or leased data"
@@ -55,42 +48,23 @@ _RANDOM = "it differs between any two reads"
 _with_workers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
 
-def has_grown(loader: Any, start: LoopStart | None, ranks: int) -> bool:
-    """Whether it has more batches of the same size than when its loop began."""
-    if start is None or start["length"] is None or start["ranks"] != ranks:
-        return False
-    size = batch_size_of(loader)
-    return bool((length_of(loader) or 0) > start["length"]) and start.get("batch_size", size) == size
-
-
-def note_batch(start: LoopStart, index: int, batch: Any) -> None:
-    note_checksum(start, index, checksum_of(index, batch))
-
-
-def note_checksum(start: LoopStart, index: int, found: int) -> None:
-    start["last" if index else "first"] = (index, found)
-
-
-def checksum_of(index: int, batch: Any) -> int:
-    """Only the first batch is worth a wait for its device."""
-    return checksum(batch, reads_device=not index)
-
-
-def packed(state: Any) -> bytes | None:
-    """A copy of a loader's state, if it is small enough to keep for a comparison."""
-    with contextlib.suppress(Exception):
-        data = pack(state)
-        return data if len(data) <= _STATE_BYTES_MAX else None
-    return None
-
-
 class Loaders:
     """What the loaders of one run carry from loop to loop. `memory` is part of the run's state."""
 
-    def __init__(self, generators: Generators, memory: dict[str, Any], member: Membership, replays: Replays):
+    def __init__(
+        self,
+        generators: Generators,
+        memory: dict[str, Any],
+        member: Membership,
+        replays: Replays,
+        differences: Differences,
+    ):
+        self.differences = differences
         self.replays, self.epochs = replays, SamplerEpochs(replays.say)
         self._generators, self._memory = generators, memory
-        self._name, self._rank, self._ranks = member.name, member.rank, member.size
+        self._name = member.name
+        self._rank = member.rank
+        self.ranks = member.size
         #: The thread that trains.
         self.thread = threading.get_ident()
         self._own_generators = OwnGenerators(memory.setdefault("generators", {}))
@@ -102,10 +76,6 @@ class Loaders:
         self._started: dict[tuple, Any] = {}
         #: By the keys of `_loops`: the loader that this start has seen there.
         self._users: dict[tuple, Any] = {}
-
-    def carried(self) -> list[Any]:
-        """The generators, and the loaders with a state, that this start has kept from loop to loop so far."""
-        return [*self._own_generators.known, *self._users.values()]
 
     def skip(self, loader: Any, place: tuple) -> None:
         """Gives the loader the state that it had after the last loop in this place, once after a restart."""
@@ -154,8 +124,7 @@ class Loaders:
         self.skip(loader, place)
         if libraries.is_prepared(loader):
             own_epochs = self.epochs.begin(loader, epoch)
-        earlier, self._memory["ranks"] = self._memory.get("ranks", self._ranks), self._ranks
-        self._report([("the number of ranks", earlier, self._ranks)])
+        self._memory["ranks"] = self.ranks
         start = self._describe(loader, self._adopt(loader))
         if own_epochs:
             start["epochs"] = own_epochs
@@ -174,19 +143,13 @@ class Loaders:
             self._prime(loader, place)
         self._rewind(start, self._adopt(loader))
         self._note_start(loader, place)
-        facts = _sizes(loader, start)
-        start.update({"length": length_of(loader), "batch_size": batch_size_of(loader)})
-        self._memory["ranks"] = self._ranks
-        if start["ranks"] != self._ranks:
-            count, state = count * start["ranks"] // self._ranks, None
-            warnings.warn(
-                f"the run has changed from {start['ranks']} to {self._ranks} ranks inside a loop over a loader, so it "
-                f"continues after {count} batches, and may skip or repeat samples of this epoch: use leased data",
-                DataWarning,
-                stacklevel=1,
-            )
-            start.update({"ranks": self._ranks, "first": None, "last": None})
+        facts = evidence.sizes_of(loader, start)
+        self._memory["ranks"] = self.ranks
+        if start["ranks"] != self.ranks:
+            count = self._resize(loader, start, count)
+            state = None
             facts = []
+        start.update({"length": length_of(loader), "batch_size": batch_size_of(loader)})
         if seeks and state is not None:
             raise InvalidArgument(
                 f"run {self._name!r} is inside a loop that a loader with a state has begun, so another loader cannot "
@@ -217,33 +180,41 @@ class Loaders:
             iterator, found, again = self._replay(loader, start, count)
             sums = sums if sums == again else []
         if found < count:
-            warnings.warn(
-                f"the run had trained {count} batches of this loop, but its loader now ends after {found}: give "
-                "batches() the same data after a restart, or pass a new stage=. " + OUTLIVING_ADVICE,
-                DataWarning,
-                stacklevel=1,
-            )
+            cause = f"had trained {count} batches of this loop, but its data now ends after {found}"
+            self.differences.stop("data", cause, _REMEDY)
         else:
-            if len(sums) < sum(mark[0] < count for mark in _marks(start)):
+            if len(sums) < sum(mark[0] < count for mark in evidence.marks_of(start)):
                 self._give_up("the last batch" if sums else "the batches", "the loader draws random numbers")
-            self._report(facts + sums, _SEEKING_ADVICE if "seeds" in start else OUTLIVING_ADVICE)
+            self._report(facts + sums, _SEEKING_ADVICE if "seeds" in start else _REMEDY)
         return iterator, count
+
+    def _resize(self, loader: Any, start: LoopStart, count: int) -> int:
+        before = start["ranks"]
+        count, is_exact = resizing.continue_on(loader, start, count, self.ranks)
+        if not is_exact:
+            cause = (
+                f"has changed from {before} to {self.ranks} ranks inside a loop whose samples it cannot divide again, "
+                "so it would skip or repeat some of this epoch"
+            )
+            remedy = f"finish the loop on {before} ranks, and use a DistributedSampler or leased data"
+            self.differences.stop("order", cause, remedy)
+        return count
 
     def position(self, start: LoopStart, state: Any) -> bytes | None:
         """A copy of the state that `resume` will load. It is empty if there is none."""
-        return packed(state) if state is not None and start["ranks"] == self._ranks else b""
+        return evidence.packed(state) if state is not None and start["ranks"] == self.ranks else b""
 
     def sample(self, loader: Any) -> LoopStart:
         """What `compare_finished` needs of data that no loop has begun."""
         start: LoopStart = {**self._describe(loader, self._own(loader)), "has_workers": False}
         if type(loader) in INDEXED:
             for index in {0, len(loader) - 1} if len(loader) else ():
-                note_batch(start, index, loader[index])
+                evidence.note_batch(start, index, loader[index])
         elif is_stateful(loader) or is_repeatable(loader):
             with self._reading(loader, "the batches") as shared:
-                spare = spare_of(loader, shared) if is_stateful(loader) else _without_workers(loader)
+                spare = spare_of(loader, shared) if is_stateful(loader) else evidence.without_workers(loader)
                 for batch in itertools.islice(spare, 1):
-                    note_batch(start, 0, batch)
+                    evidence.note_batch(start, 0, batch)
                 # This records the seeds that the loader has used.
                 self._generators.get()
         return start
@@ -252,19 +223,19 @@ class Loaders:
         """Compares as much of a finished loop's data as can be read without an effect. Returns if it is outdated."""
         if start is None:
             return False
-        if start["ranks"] != self._ranks:
-            self._give_up("the batches", f"the number of ranks was {start['ranks']} and is now {self._ranks}")
+        if start["ranks"] != self.ranks:
+            self._give_up("the batches", f"the number of ranks was {start['ranks']} and is now {self.ranks}")
             return True
-        facts, marks = _sizes(loader, start, may_grow), _marks(start)
+        facts, marks = evidence.sizes_of(loader, start, may_grow), evidence.marks_of(start)
         if marks and type(loader) in INDEXED:
-            facts += [_compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
+            facts += [evidence.compared(mark, loader[mark[0]]) for mark in marks if mark[0] < len(loader)]
         elif marks and is_stateful(loader):
             facts += self._compare_stateful(loader, start, self._trial(loader, start), may_grow)
         elif marks and is_repeatable(loader) and not start["has_workers"]:
             with self._reading(loader, "the first batch"):
-                fact = self._read_first(_without_workers(loader), start, self._own(loader))
+                fact = self._read_first(evidence.without_workers(loader), start, self._own(loader))
                 if fact is not None and fact[1] != fact[2]:
-                    if fact != self._read_first(_without_workers(loader), start, self._own(loader)):
+                    if fact != self._read_first(evidence.without_workers(loader), start, self._own(loader)):
                         raise ValueError(_RANDOM)
                     facts.append(fact)
         elif start["length"] != 0:
@@ -277,10 +248,11 @@ class Loaders:
             "generators": self._generators.get(),
             "own": [state_of(one) for one in own],
             "has_workers": id(loader) in _with_workers or any(one is loader for one in self._started.values()),
-            "ranks": self._ranks,
+            "ranks": self.ranks,
             "length": length,
             "batch_size": batch_size_of(loader),
-            "state": _first_state(loader),
+            "order": resizing.order_of(loader, self.ranks),
+            "state": evidence.first_state(loader),
             "state_length": length,
         }
 
@@ -313,8 +285,8 @@ class Loaders:
             with self._reading(loader, "the length") as shared:
                 new = length_of(loader)
                 # The length may depend on the state.
-                if new != old and (start["state"] is None or _first_state(loader) != start["state"]):
-                    new = length_of(_at_start(loader, start, shared))
+                if new != old and (start["state"] is None or evidence.first_state(loader) != start["state"]):
+                    new = length_of(evidence.at_start(loader, start, shared))
                 if new is not None and (new < old or not may_grow):
                     facts.append(("the number of batches", old, new))
         if start.get("first"):
@@ -325,24 +297,23 @@ class Loaders:
         if (last := start.get("last")) and all(old == new for _, old, new in facts):
             with self._reading(loader, "the last batch") as shared:
                 if (before := start.get("before_last")) is None:
-                    raise ValueError(_NO_STATE)
-                facts.append(_fact(last, reread(loader, shared, before, last[1], trial)))
+                    raise ValueError(evidence.NO_STATE)
+                facts.append(evidence.fact_of(last, reread(loader, shared, before, last[1], trial)))
         return facts
 
     def _check_continuation(self, loader: Any, trial: Trial) -> None:
-        """Warns of a loader whose state is not enough to continue its pass."""
+        """Stops for a loader whose state is not enough to continue its pass."""
         is_exact = True
         # The comparison has reported a loader that cannot be copied.
         with self._reading(loader, "the batches"), contextlib.suppress(Exception):
             is_exact = trial.is_exact is not False
         if not is_exact:
-            warnings.warn(
-                f"the state of this {type(loader).__name__} does not determine its next batches, so run {self._name!r} "
-                "continues with other ones than without the restart. Such a state usually lacks the random generators "
-                f"of the workers or the dataset, or a shuffle buffer: {seeking.OTHER_DATA}",
-                DataWarning,
-                stacklevel=1,
+            cause = (
+                f"would continue with other batches than without the restart, because the state of its "
+                f"{type(loader).__name__} does not determine its next batches. Such a state usually lacks the random "
+                "generators of the workers or the dataset, or a shuffle buffer"
             )
+            self.differences.stop("order", cause, seeking.OTHER_DATA)
 
     def _compare_first(self, loader: Any, start: LoopStart, shared: list[Any]) -> list[tuple]:
         """Reads the loop's first batch from copies of the loader.
@@ -351,7 +322,7 @@ class Loaders:
         """
 
         def passes(loads: bool) -> Iterator[tuple | None]:
-            spare = _at_start(loader, start, shared) if loads else spare_of(loader, shared)
+            spare = evidence.at_start(loader, start, shared) if loads else spare_of(loader, shared)
             if start["has_workers"]:
                 iter(spare)
             for _ in range(1 + loads):
@@ -379,7 +350,8 @@ class Loaders:
 
     def _replay(self, loader: Any, start: LoopStart, count: int) -> tuple[Iterator[Any], int, list[tuple]]:
         """An iterator after `count` batches, how many it had, and their comparison with those that were trained."""
-        marks = {one[0]: one for one in _marks(start)}
+        marks = {one[0]: one for one in evidence.marks_of(start)}
+        loader = resizing.view_of(loader, start)
         iterator = seeking.begin(loader, start.get("seeds"), self._rank, self.thread)
         advance, found, sums, drawn = self.replays.begin(count, "batches"), 0, [], None
         for batch in take(iterator, count):
@@ -389,7 +361,7 @@ class Loaders:
             # Only the rank that makes the batches can tell.
             can_compare = found - 1 in marks and (found == 1 or not libraries.receives_batches(loader))
             if can_compare and drawn == self._generators.get_random():
-                sums.append(_compared(marks[found - 1], batch))
+                sums.append(evidence.compared(marks[found - 1], batch))
             if found == 1 and seeking.can_skip(loader, start.get("seeds")):
                 # The last trained batch is loaded for its checksum.
                 for _ in seeking.skip(loader, iterator, count - 1):
@@ -401,16 +373,8 @@ class Loaders:
                 self._generators.set(draws)
         return iterator, found, sums
 
-    def _report(self, facts: Sequence[tuple], advice: str = OUTLIVING_ADVICE) -> bool:
-        if changes := [f"{what} was {old} and is now {new}" for what, old, new in facts if old != new]:
-            warnings.warn(
-                f"the data of run {self._name!r} differs from that of its last start ({'; '.join(changes)}), and it "
-                "continues at its stored position: give it the same data, or pass a new stage= to train all of this. "
-                f"{advice}",
-                DataWarning,
-                stacklevel=1,
-            )
-        return bool(changes)
+    def _report(self, facts: Sequence[tuple], advice: str = _REMEDY) -> bool:
+        return self.differences.compare_data(facts, advice)
 
     def _own(self, loader: Any) -> list[Any]:
         return [one for one in generators_in(loader) if not self._generators.has(one)]
@@ -457,55 +421,3 @@ class Loaders:
         for generator, state in states:
             set_state(generator, state)
         self._note_start(loader, place)
-
-
-def _with_state(loader: Any) -> list[Any]:
-    """Asking a DataLoader for its state would start its workers."""
-    return list(filter(is_stateful, parts_of(loader)[1:])) if isinstance(loader, DataLoader) else [loader]
-
-
-def _first_state(loader: Any) -> bytes | None:
-    if is_stateful(loader) and not local_state.has_prepared_pass(loader):
-        # Some loaders have no state before their first batch.
-        with contextlib.suppress(Exception):
-            return packed([part.state_dict() for part in _with_state(loader)])
-    return None
-
-
-def _at_start(loader: Any, start: LoopStart, shared: list[Any]) -> Any:
-    """A copy with the state in which the loop began."""
-    if (saved := start.get("state")) is None:
-        raise ValueError(_NO_STATE)
-    spare = spare_of(loader, shared)
-    for part, state in zip(_with_state(spare), unpack(saved)):
-        part.load_state_dict(state)
-    return spare
-
-
-def _without_workers(loader: Any) -> Any:
-    """A shallow copy that leaves the persistent workers alone."""
-    spare = copy.copy(loader)
-    vars(spare)["persistent_workers"] = False
-    return spare
-
-
-def _marks(start: LoopStart) -> list[Any]:
-    return [one for one in map(start.get, ("first", "last")) if one]
-
-
-def _compared(mark: tuple[int, int], batch: Any) -> tuple[str, str, str]:
-    return _fact(mark, checksum_of(mark[0], batch))
-
-
-def _fact(mark: tuple[int, int], found: int) -> tuple[str, str, str]:
-    return f"the checksum of batch {mark[0]}", f"{mark[1]:08x}", f"{found:08x}"
-
-
-def _sizes(loader: Any, start: LoopStart, may_grow: bool = True) -> list[tuple]:
-    """Leaves out the length of a loader with a state, other than a DataLoader, which may depend on that state."""
-    size, length = batch_size_of(loader), length_of(loader)
-    facts: list[tuple] = [("the batch size", start.get("batch_size", size), size)]
-    is_fixed = isinstance(loader, DataLoader) or not is_stateful(loader)
-    if is_fixed and length is not None and start["length"] is not None and (length < start["length"] or not may_grow):
-        facts.append(("the number of batches", start["length"], length))
-    return facts

@@ -25,11 +25,11 @@ class BreakDetection:
     """That of one loop. Its generator must call the constructor and `after_close` itself.
 
     Args:
-        commit: ends the loop with its last step. It is told whether an iterator such as ``islice`` has left the loop.
+        commit: ends the loop with its last step.
         raise_pending: raises the error of that commit.
     """
 
-    def __init__(self, loop: Loop, cluster: Cluster, commit: Callable[[bool], None], raise_pending: Callable[[], None]):
+    def __init__(self, loop: Loop, cluster: Cluster, commit: Callable[[], None], raise_pending: Callable[[], None]):
         self._loop, self._cluster, self._commit, self._raise_pending = loop, cluster, commit, raise_pending
         self._consumer = [id(frame) for frame in interpreter.consumers()[1:][-1:]]
         self._handled = sys.exc_info()[1]
@@ -42,10 +42,10 @@ class BreakDetection:
             self._loop.stop_pipeline()
             self._cluster._deferred.before_next_use(self._at_next_use)
         elif frames and [id(frames[-1])] == self._consumer and not interpreter.is_raising(frames):
-            self._commit(interpreter.is_advancing(frames))
+            self._commit()
 
     def _at_next_use(self) -> None:
         """A script that uses the cluster again, and is handling no new exception, has left the loop on purpose."""
         if self._loop.is_open and sys.exc_info()[1] in (None, self._handled):
-            self._commit(False)
+            self._commit()
             self._raise_pending()

@@ -16,6 +16,7 @@ from evershard._run.loop.other_optimizers import OtherOptimizers
 from evershard._run.loop.progress import OpenSteps, Progress
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored.cursor import cursor_of
+from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.ownership import Writes
 from evershard._run.stored.position import BROKEN, INSIDE, Place
@@ -47,6 +48,7 @@ class Committer:
     writes: Writes
     others: OtherOptimizers
     observers: Sequence[Observer]
+    differences: Differences
     #: Whether the last call of `commit` has made one, and whether any call has.
     has_just_committed: bool = False
     has_ever_committed: bool = False
@@ -76,6 +78,7 @@ class Committer:
             return
 
         # 1. Check. An error here leaves the cluster at the previous commit.
+        self.differences.raise_if_stopped()
         self._require_whole_step()
         if self.agreement is not None:
             self.agreement.before_commit(steps > 0)
@@ -83,7 +86,8 @@ class Committer:
         for observer in self.observers:
             observer.before_commit(steps > 0)
 
-        # 2. Record the position, in the local state and in the job's cursor.
+        # 2. Record the script's values, and the position, in the local state and in the job's cursor.
+        progress.values.before_commit()
         progress.is_committing = True
         at.count_steps(steps, progress.token)
         self.steps.clear()
@@ -97,6 +101,7 @@ class Committer:
         # 4. Drop what only a restart from the previous commit needed.
         self.weights.after_commit()
         self.marks.after_commit()
+        progress.values.after_commit()
         if not self.has_ever_committed:
             self._record_stage()
             self.has_ever_committed = True

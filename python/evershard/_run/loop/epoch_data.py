@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from evershard._run.loaders.evidence import has_grown
 from evershard._run.loaders.loaders import Loaders
 from evershard._run.loop.loop import leased_data
 from evershard._run.loop.progress import Progress
@@ -22,21 +23,24 @@ class EpochData:
         #: Whether this start has skipped epochs without a look at their data.
         self.has_gap = False
 
-    def check(self, data: Any, outer: int) -> None:
+    def check(self, data: Any, outer: int, has_epochs_left: bool) -> None:
         """Precedes the loop over epochs of this number."""
         target = self._progress.target
         if data is not self._previous:
             is_repeated = target is None or not 0 < outer < target[0]
             is_readable = data is not None and leased_data(data) is None
-            self._previous, self._is_compared = data, is_repeated and is_readable and self._compare(data, outer)
+            self._previous = data
+            self._is_compared = is_repeated and is_readable and self._compare(data, outer, has_epochs_left)
         self.has_gap |= target is not None and not self._is_compared
 
-    def _compare(self, data: Any, outer: int) -> bool:
+    def _compare(self, data: Any, outer: int, may_grow: bool) -> bool:
         """Returns whether there was a sample. A new one lasts only if the run trains on."""
         samples = self._progress.at.samples
         stored = samples.get(outer)
         self._loaders.epochs.set(data, 0, {})
-        if stored is None or self._loaders.compare_finished(data, stored, may_grow=False):
+        # More data is shuffled in another way, so its first batch says nothing.
+        is_grown = may_grow and has_grown(data, stored, self._loaders.ranks)
+        if stored is None or is_grown or self._loaders.compare_finished(data, stored, may_grow=False):
             if outer:
                 for old in samples.keys() - {0}:
                     del samples[old]

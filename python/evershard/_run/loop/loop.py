@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import DataLoader
 
 from evershard._data.leased_batches import LeasedBatches
-from evershard._run.loaders import loaders, seeking
+from evershard._run.loaders import evidence, loaders, seeking
 from evershard._run.loaders.loader_copies import take
 from evershard._run.loaders.loader_traits import is_stateful
 from evershard._run.loop.progress import Gap, Progress
@@ -122,6 +122,14 @@ class Loop:
         return self._data
 
     @property
+    def reads_ahead(self) -> bool:
+        """Whether its data has made more batches than are counted."""
+        return self._is_one_ahead or self._asked > self.progress.at.batches
+
+    def end_after(self, batches: int) -> None:
+        self._source = self._source._replace(limit=batches)
+
+    @property
     def seeks(self) -> bool:
         return self._source.seeks
 
@@ -197,7 +205,7 @@ class Loop:
         with Span(None if self.is_threaded else OTHER):
             if self.is_threaded:
                 self._save_state()
-            self._open.append(_Open(0 if self.is_leased else loaders.checksum_of(index, batch), [batch]))
+            self._open.append(_Open(0 if self.is_leased else evidence.checksum_of(index, batch), [batch]))
             if not self.is_threaded:
                 self.begin_next()
         return [batch]
@@ -208,14 +216,14 @@ class Loop:
         for _ in range(batches):
             oldest, state = self._open.popleft(), None
             if not self.is_leased:
-                loaders.note_checksum(self._start, at.batches, oldest.checksum)
+                evidence.note_checksum(self._start, at.batches, oldest.checksum)
                 self._start["before_last"] = self._position or None
             if self._is_one_ahead:
                 self._start["before_last_read"] = at.ahead[0] if at.ahead else None
             if self.is_stateful:
                 is_saved = at.batches + 1 in self._states
                 state = self._states.pop(at.batches + 1) if is_saved else copy.copy(self._data.state_dict())
-                self._position = None if self._position is None else loaders.packed(state)
+                self._position = None if self._position is None else evidence.packed(state)
             at.count_batch(state)
         if self.is_threaded:
             self._left_off = self.progress.generators.get()
@@ -273,7 +281,7 @@ class Loop:
                 self._resume_from(at.start, epoch, gap.unread)
         if has_gap and self.is_stateful:
             at.loader = copy.copy(self._data.state_dict())
-            self._position = loaders.packed(at.loader)
+            self._position = evidence.packed(at.loader)
             self._start["last"] = None
         self.resumed_after = at.batches
 

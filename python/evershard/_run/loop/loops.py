@@ -9,7 +9,8 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from evershard._run.loaders.loaders import Loaders, has_grown
+from evershard._run.loaders.evidence import has_grown
+from evershard._run.loaders.loaders import Loaders
 from evershard._run.loop.automatic import BreakDetection
 from evershard._run.loop.checkpoint_waits import CheckpointWaits
 from evershard._run.loop.commit import Committer
@@ -107,13 +108,20 @@ class Loops:
         progress = started.progress
         committer = started.committer
         outer, self._outer, target = self._outer, self._outer + 1, progress.target
-        started.epoch_data.check(data, outer)
-        if target is not None and outer < target[0]:
-            return progress.skip_outer(outer)
-        progress.begin_outer()
-        for observer in started.observers:
-            observer.begin_outer(True, threading.get_ident())
+        values = progress.values
+        values.enter(threading.get_ident())
+        is_skipped = target is not None and outer < target[0]
         first = target[1] if target is not None and outer == target[0] else 0
+        started.epoch_data.check(data, outer, has_epochs_left=is_skipped or first < count)
+        if data is None:
+            values.check_data(has_epochs_left=is_skipped or first < count)
+        if is_skipped:
+            return progress.skip_outer(outer)
+        if target is not None and outer == target[0] and (outer, count, -1) < target:
+            cause = f"is at {progress.at.describe()}, which is beyond the script's {count} epochs"
+            committer.differences.stop("position", cause, "train another experiment under another name")
+        progress.begin_outer()
+        values.begin_outer()
         try:
             for epoch in range(first, count):
                 if progress.target is None or progress.target <= (outer, epoch, -1):
@@ -124,6 +132,7 @@ class Loops:
                     progress.pass_place((outer, epoch, -1))
                     progress.generators.set(progress.at.marks[EPOCH_START])
                 self._next = (outer, epoch, 0)
+                values.begin_epoch(self._next, skipped=first * (epoch == first))
                 steps_before = progress.at.steps + progress.open_steps if progress.target is None else None
                 for observer in started.observers:
                     observer.begin_epoch()
@@ -136,28 +145,34 @@ class Loops:
             progress.arrive()
             if first < count and not committer.has_just_committed:
                 committer.note_uncommitted_end()
+            values.end_outer(outer)
         except GeneratorExit:
             # An exception in the loop's body also gets here, and may have left the device unusable.
             with contextlib.suppress(RuntimeError):
                 committer.note_uncommitted_end()
+                values.end_outer(outer)
             raise
         finally:
             self._next = None
-            for observer in started.observers:
-                observer.end_outer()
             progress.end_outer(progress.generators.get())
 
     def batches(self, source: Source, pauses: bool) -> Iterator[Any]:
         """With `pauses`, it yields True once the loop has started."""
         started = self.between_loops()
+        values = started.progress.values
+        values.enter(source.thread)
         if (loop := self._new_loop(started, source)) is None:
             return
         breaks = BreakDetection(loop, self._member.cluster, functools.partial(self._break, loop), self.raise_pending)
         try:
             self._begin(started, loop)
+            first = started.progress.at.batches
+            values.continue_counts(loop, skipped=first)
             if pauses:
                 yield True
             while loop.is_open and (batch := loop.next()):
+                if loop.last_index == first:
+                    values.after_first_read()
                 for observer in started.observers:
                     observer.after_read(loop, batch[0])
                 if self._manual is not None:
@@ -181,10 +196,6 @@ class Loops:
             if loop.is_open:
                 self._fail(loop, error)
             raise
-        finally:
-            if not loop.is_in_epoch:
-                for observer in started.observers:
-                    observer.end_outer()
 
     def commit(self, batches: int, is_last: bool) -> None:
         """The script's own call."""
@@ -258,8 +269,7 @@ class Loops:
             return None
         if not is_in_epoch:
             progress.begin_outer()
-            for observer in started.observers:
-                observer.begin_outer(False, source.thread)
+            progress.values.begin_outer()
         measured = None if self._agreement is None else pace.of(self._member.worker)
         loop = Loop(progress, started.loaders, measured, self._watchdog, source, place, is_in_epoch, self._is_manual)
         self._loop = loop
@@ -273,6 +283,7 @@ class Loops:
         worker = self._member.join()
         for observer in started.observers:
             observer.begin_loop(loop)
+        progress.values.begin_loop(loop)
         # A failed commit ends the run.
         step_of(worker).pull_ahead = ahead.pull_ahead
         self._watchdog.note_loop(is_open=True)
@@ -281,6 +292,7 @@ class Loops:
             progress.arrive()
             started.marks.before_loop(loop.place[2])
             started.committer.commit(loop.place, BEFORE)
+        progress.values.start_loop(loop, is_resumed)
         loop.start(worker, is_resumed)
         if self._agreement is not None:
             self._agreement.begin_loop()
@@ -294,9 +306,9 @@ class Loops:
         is_last = may_commit and loop.is_exhausted and have_all_ended and not loop.is_in_epoch and loop.has_trained
         self._commit_end(loop, AFTER if loop.is_exhausted else BROKEN, is_last and committer.may_commit_end())
 
-    def _cut(self, loop: Loop, is_forced: bool = False, is_by_iterator: bool = False) -> None:
+    def _cut(self, loop: Loop, is_forced: bool = False) -> None:
         """Ends the loop before its data, in one commit with its last step."""
-        self._close(loop, is_exhausted=False, is_by_iterator=is_by_iterator)
+        self._close(loop, is_exhausted=False)
         self._commit_end(loop, BROKEN, is_forced)
         if self._overlaps:
             step_of(self._member.join()).drain()
@@ -304,9 +316,10 @@ class Loops:
         if self._agreement is not None:
             self._agreement.end_loop(is_exhausted=False)
 
-    def _close(self, loop: Loop, is_exhausted: bool, is_by_iterator: bool = False) -> None:
+    def _close(self, loop: Loop, is_exhausted: bool) -> None:
         for observer in self._loaded().observers:
-            observer.end_loop(loop, is_by_iterator)
+            observer.end_loop(loop)
+        loop.progress.values.end_loop(loop)
         loop.close(is_exhausted)
 
     def _commit_end(self, loop: Loop, moment: str, is_forced: bool) -> None:
@@ -350,13 +363,14 @@ class Loops:
                 self._agreement.end_loop(is_exhausted=at.moment == AFTER)
         elif self._next is not None:
             progress.generators.set(started.marks.after(place[2]))
+            progress.values.skip(place, is_outer=False)
         else:
             progress.skip_outer(place[0])
         return True
 
-    def _break(self, loop: Loop, is_by_iterator: bool) -> None:
+    def _break(self, loop: Loop) -> None:
         try:
-            self._cut(loop, is_by_iterator=is_by_iterator)
+            self._cut(loop)
         except BaseException as error:
             if self._agreement is not None:
                 # The script's next collective may wait before the run can raise this.

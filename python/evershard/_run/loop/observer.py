@@ -10,22 +10,15 @@ class Observer:
 
     Each method does nothing by default. A script with epochs causes these calls::
 
-        for epoch in run.epochs(3):        between_loops, begin_outer, and for each epoch begin_epoch
+        for epoch in run.epochs(3):        between_loops, and for each epoch begin_epoch
             for batch in run.batches(x):   between_loops, begin_loop, and for each batch after_read
                 ...                        after_batches, and if the step commits, before_commit and after_commit
             ...                            end_loop
                                            between_loops, end_epoch
-        ...                                end_outer
-                                           between_loops, finish, close
+        ...                                between_loops, finish, close
 
     A restart skips finished epochs and loops, and with them their calls. The end of a loop or epoch may commit too.
     """
-
-    def begin_outer(self, is_epochs: bool, thread: int) -> None:
-        """An outermost loop begins, over epochs or batches. The script runs on `thread`."""
-
-    def end_outer(self) -> None:
-        """The script has left that loop, perhaps by an exception."""
 
     def begin_epoch(self) -> None:
         """Precedes the script's code for an epoch."""
@@ -43,8 +36,8 @@ class Observer:
     def after_batches(self, loop: Loop, count: int) -> None:
         """The script is done with the oldest `count` open batches. The position does not include them yet."""
 
-    def end_loop(self, loop: Loop, is_by_iterator: bool) -> None:
-        """With `is_by_iterator`, something like ``islice`` between the run and the loop's body has ended the loop."""
+    def end_loop(self, loop: Loop) -> None:
+        """Its data has ended, or the script has left it."""
 
     def between_loops(self) -> None:
         """The script begins a loop, or ends an epoch or the run. No loop over batches is open."""

@@ -1,31 +1,30 @@
-"""Warns of a PyTorch optimizer in the run's loops that takes the place of the run's own, or is not kept."""
+"""Warns of a PyTorch optimizer in the run's loops that takes the place of the run's own."""
 
 from __future__ import annotations
 
 import functools
 import warnings
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 
-from evershard._local_state.objects import is_transparent
 from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
-from evershard._torch.optim import Optimizer, schedulers
-from evershard.errors import LoopWarning, StateWarning
+from evershard._torch.optim import Optimizer
+from evershard.errors import LoopWarning
 
 _REMEDY = "use run.rebuild_optimizer(lr=...), or pass a new stage= for another kind of optimizer"
-#: One for each open run of this process.
-_open: weakref.WeakSet[OtherOptimizers] = weakref.WeakSet()
 
 
 class OtherOptimizers:
-    """`objects` are those that the run keeps, and `values` is ``run.state``."""
+    """`objects` are those that the run keeps."""
 
-    def __init__(self, name: str, main: Optimizer, objects: Sequence[Any], values: Mapping[Any, Any]):
-        self._name, self._main, self._objects, self._values = name, main, objects, values
+    def __init__(self, name: str, main: Optimizer, objects: Sequence[Any]):
+        self._name = name
+        self._main = main
+        self._objects = objects
         self._at_start = weakref.WeakSet(local_optimizers.existing())
         self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
         self._hooks: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
@@ -37,13 +36,11 @@ class OtherOptimizers:
         #: In how many batches or gaps between loops any of them has stepped.
         self.steps = 0
         self._committed_steps = 0
-        _open.add(self)
 
     def after_batch(self, has_stepped: bool) -> None:
         """`has_stepped` tells whether the run's own optimizer has."""
         for optimizer in list(self._stepped):
-            has_warned = not has_stepped and self._warn_of_replacement(optimizer)
-            if has_warned or (optimizer in self._earlier and self._warn_of_state(optimizer)):
+            if not has_stepped and self._warn_of_replacement(optimizer):
                 self._hooks.pop(optimizer).remove()
             self._earlier.add(optimizer)
         self.between_batches()
@@ -78,14 +75,13 @@ class OtherOptimizers:
             )
 
     def close(self) -> None:
-        _open.discard(self)
         for hook in list(self._hooks.values()):
             hook.remove()
 
-    def _keeps(self, optimizer: Any, with_main: bool) -> bool:
+    def _keeps(self, optimizer: Any) -> bool:
         """Also if it is inside one that is kept."""
         kept = [one for one in self._objects if isinstance(one, torch.optim.Optimizer)]
-        kept = [one for one in kept if with_main or one is not self._main]
+        kept = [one for one in kept if one is not self._main]
         return any(one is optimizer for one in kept) or any(_ids_in(optimizer) <= _ids_in(one) for one in kept)
 
     def _warn_of_replacement(self, optimizer: Any) -> bool:
@@ -93,7 +89,7 @@ class OtherOptimizers:
         if not _ids_in(optimizer) & _ids_in(self._main):
             return False
         kind = type(optimizer).__name__
-        is_new = optimizer not in self._at_start and optimizer in self._earlier and not self._keeps(optimizer, False)
+        is_new = optimizer not in self._at_start and optimizer in self._earlier and not self._keeps(optimizer)
         if not is_new:
             self._uncommitted = kind
             return False
@@ -105,23 +101,6 @@ class OtherOptimizers:
             stacklevel=1,
         )
         return True
-
-    def _warn_of_state(self, optimizer: Any) -> bool:
-        if any(one._keeps(optimizer, with_main=one is not self) for one in list(_open)):
-            return False
-        kind = type(optimizer).__name__
-        has_state = any(optimizer.state.values()) or schedulers.of(optimizer)
-        # The script may save it in an object of its own.
-        is_elsewhere = any(isinstance(one, dict) and "param_groups" in one for one in self._values.values())
-        if has_state and not is_elsewhere and all(map(is_transparent, self._objects)):
-            warnings.warn(
-                f"the script steps a {kind} that run {self._name!r} does not keep, so a restart would lose its state: "
-                "create it before the first loop, and pass it and any module outside the model to run.keep()",
-                StateWarning,
-                stacklevel=1,
-            )
-            return True
-        return False
 
 
 def _note_step(main: weakref.ref[Optimizer], stepped: weakref.WeakSet[Any], optimizer: Any, *_: Any) -> None:

@@ -13,6 +13,7 @@ import torch
 from evershard._local_state import module_states, placement
 from evershard._run.loaders.generators import Generators
 from evershard._run.loop.script_changes import ScriptChanges
+from evershard._run.loop.script_values import ScriptValues
 from evershard._run.stored.cursor import Cursor
 from evershard._run.stored.position import BROKEN, EPOCH_START, Draws, Place, Position
 from evershard._torch.compat import private
@@ -46,7 +47,9 @@ class Gap(NamedTuple):
 
 
 class Progress:
-    """An object for ``resume``. Its state is a stored format: `at`, the generators and the script's changes."""
+    """An object for ``resume``. Its state is a stored format: `at`, the generators, the script's changes and values."""
+
+    values: ScriptValues
 
     def __init__(
         self,
@@ -65,9 +68,6 @@ class Progress:
         self.at = at
         #: Each function with its interval in steps.
         self._after_step = after_step
-        #: How often the script has read ``run.step`` or ``run.batch``, and how often ``run.step`` between loops.
-        self.counter_reads = 0
-        self.step_reads_between_loops = 0
         #: Whether a trainer repeats, after a restart, what it does between a commit and the next batch.
         self.is_driven = is_driven
         #: Identifies this start of the workers.
@@ -80,7 +80,7 @@ class Progress:
         #: Until then, if the state is older than the target: the steps between, and the place of the state.
         self.gap: Gap | None = None
         self._older: Place | None = None
-        self._has_put_back = False
+        self.has_put_back = False
         #: Until then: the loaded states, on the host.
         self._loaded: list[Any] = []
         self._places = placement.Placement()
@@ -115,11 +115,13 @@ class Progress:
 
     def state_dict(self) -> dict[str, Any]:
         generators = {"generators": self.generators.get(), "drawn": self.generators.drawn}
-        return {**self.at.state_dict(), **generators, "extras": self.changes.state_dict()}
+        script = {"extras": self.changes.state_dict(), "script": self.values.state_dict()}
+        return {**self.at.state_dict(), **generators, **script}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.generators.load_drawn(state.pop("drawn"))
         self._saved_generators, changes = state.pop("generators"), state.pop("extras", None)
+        self.values.load_state_dict(state.pop("script", {}))
         self.at.load(state)
         self.target, self.has_saved_break = self.at.place, self.at.moment == BROKEN
         if changes is not None:
@@ -166,7 +168,7 @@ class Progress:
             # A step() that ends the accumulation of a skipped loop had no gradients.
             self._optimizer.last_job_step = None
             self._steps.clear()
-            if not self._has_put_back:
+            if not self.has_put_back:
                 self._put_back()
             self.gap = None
             self._left_off = self._saved_generators
@@ -183,6 +185,7 @@ class Progress:
 
     def skip_outer(self, outer: int) -> None:
         """The code after the last skipped loop may draw the data of the next one."""
+        self.values.skip((outer, 0, 0), is_outer=True)
         self.pass_place((outer, sys.maxsize, 0))
         if self.target is not None and outer + 1 == self.target[0]:
             self.generators.set(self.at.between)
@@ -213,7 +216,8 @@ class Progress:
         if self._saved_changes is not None:
             self.changes.load_state_dict(self._places.for_loading(None, self._saved_changes))
         self.changes.arrive()
-        self._older, self._has_put_back = None, True
+        self.values.put_back()
+        self._older, self.has_put_back = None, True
 
 
 def _state_of(one: Any) -> Any:

@@ -37,17 +37,18 @@ class ScriptChanges:
         self._groups: tuple[list[int], str] = ([], "")
         self._patched: list[Any] = []
         found = ((f"{at}.{plain_key(key)}", one) for at, root in roots for key, one in root.named_modules())
-        self._metrics = {key: one for key, one in found if libraries.is_metric(one)}
-        #: A metric that collects its samples in lists makes each commit slower, so the script must ask for it.
         kept = {id(one) for _, root in roots[1:] for one in root.modules()}
-        self._unasked = {key for key, one in self._metrics.items() if id(one) not in kept and _has_lists(one)}
+        #: The others collect their samples in lists. values/ keeps those, and encodes only the new samples.
+        self.metrics = {
+            key: one for key, one in found if libraries.is_metric(one) and (id(one) in kept or not _has_lists(one))
+        }
 
     def _are_trained(self) -> list[bool]:
         return [one.is_trained if type(one) is Handle else one.requires_grad for one in self._named.values()]
 
-    def kept(self) -> list[Any]:
-        """``run.state``, its values, and the schedulers."""
-        return [self._values, *self._values.values(), *self._schedulers]
+    @property
+    def schedulers(self) -> Sequence[Any]:
+        return self._schedulers
 
     def has_value(self, value: Any) -> bool:
         return any(one is value for one in self._values.values())
@@ -66,7 +67,7 @@ class ScriptChanges:
 
     def state_dict(self) -> dict[str, Any]:
         values = self._values
-        metrics = {"metrics": self._metric_states()} if self._metrics else {}
+        metrics = {"metrics": self._metric_states()} if self.metrics else {}
         return {
             "values": values,
             "is_initial": {key: values.get(key) is one for key, one in self._initial.items()},
@@ -95,32 +96,31 @@ class ScriptChanges:
             self._load_metrics(state["metrics"])
 
     def _metric_states(self) -> dict[str, Any]:
-        """Of those that have had an update since their reset: their values or None, and that count."""
+        """Of those that have had an update since their reset: their values, and that count."""
         return {
-            key: (None if key in self._unasked else libraries.metric_values(one), updates)
-            for key, one in self._metrics.items()
+            key: (libraries.metric_values(one), updates)
+            for key, one in self.metrics.items()
             if (updates := libraries.metric_updates(one))
         }
 
     def _load_metrics(self, states: dict[str, Any]) -> None:
         # The modules load these values themselves. A reset may change them in place.
-        found = [libraries.metric_values(one, persistent=True) for one in self._metrics.values()]
+        found = [libraries.metric_values(one, persistent=True) for one in self.metrics.values()]
         loaded = [{name: _detached(value) for name, value in values.items()} for values in found]
-        for one in self._metrics.values():
+        for one in self.metrics.values():
             one.reset()
-        for one, values in zip(self._metrics.values(), loaded):
+        for one, values in zip(self.metrics.values(), loaded):
             libraries.set_metric(one, values, 0)
-        for key in states.keys() & self._metrics.keys():
-            values, updates = states[key]
-            if values is not None:
-                libraries.set_metric(self._metrics[key], values, updates)
-            else:
+        for key, (values, updates) in states.items():
+            if values is None:
                 warnings.warn(
-                    f"the model's metric {key.partition('.')[2]!r} has lost its {updates} updates in this restart: "
-                    "pass it to run.keep(), which saves all of its samples with each step",
+                    f"the model's metric {key.partition('.')[2]!r} has lost its {updates} updates, which release 0.9.0 "
+                    "or an older one did not store",
                     StateWarning,
                     stacklevel=1,
                 )
+            elif key in self.metrics:
+                libraries.set_metric(self.metrics[key], values, updates)
 
     def add_groups(self, state: dict[str, Any]) -> None:
         """Precedes the load of the optimizers. Until `arrive`, the script's own additions are repetitions."""

@@ -15,8 +15,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._local_state.mirror import check_option
 from evershard._run.start.driver import Driver
+from evershard._run.stored import differences
 from evershard._run.stored.layers import is_sharded
-from evershard._run.values import unkept_report
+from evershard._run.values import watching
 from evershard._torch.grad import Remote
 from evershard._torch.layers import find_members
 from evershard._torch.ranks import world_size
@@ -50,6 +51,7 @@ class Arguments:
     directory: str | os.PathLike | None
     mirror: bool | None
     harmless: Collection[str]
+    accept: Collection[str]
     plain_files: bool | None
     job: Mapping[str, Any]
     driver: Driver | None
@@ -75,7 +77,8 @@ class Arguments:
         _check_job(self.staleness, self.distributed, self.if_lost, self.job)
         _check_overlap(self.overlap, self.staleness)
         check_option(self.mirror)
-        unkept_report.check_option(self.harmless)
+        watching.check_option(self.harmless)
+        differences.check_option(self.accept)
         if not isinstance(self.plain_files, (bool, type(None))):
             raise TypeError(f"plain_files must be True, False or None, not {self.plain_files!r}")
         if self.commit not in ("auto", "manual"):

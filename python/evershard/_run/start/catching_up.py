@@ -22,6 +22,8 @@ def catch_up(parts: Parts, progress: Progress) -> None:
     at, name = progress.at, parts.member.name
     if (cursor := _later_cursor(parts, at)) is None:
         return
+    # The script has asked for an older state, which cannot be exact.
+    parts.differences.accept(("data", "ids", "order", "values"))
     # Whole stages may be missing too.
     stages = [*parts.member.table.read(Note.DESCRIPTION).get("stages", ()), *json.loads(at.stages)]
     at.stages = json.dumps(list(dict.fromkeys(stages)))

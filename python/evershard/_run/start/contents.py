@@ -21,7 +21,10 @@ from evershard._run.start import settings, stages
 from evershard._run.start.parts import Parts
 from evershard._run.stored.position import Position
 from evershard._run.values import names, variables
+from evershard._run.values.counts import Counts
+from evershard._run.values.keeping import Subject, Values
 from evershard._run.values.names import Label
+from evershard._run.values.search import Scope
 from evershard._torch.optim import schedulers
 
 #: The model and the run's optimizer come first, and need no names.
@@ -44,6 +47,7 @@ class Contents:
         values: dict[Any, Any],
         after_step: Sequence[tuple[Callable[[], object], int]],
         thread: int,
+        counts: Counts,
     ):
         self._parts = parts
         self._values = values
@@ -60,10 +64,49 @@ class Contents:
         self.progress = Progress(
             at, optimizer.worker, parts.steps, self.objects, generators, changes, after_step, is_driven
         )
+        subject = Subject(
+            member=parts.member,
+            team=parts.team,
+            model=parts.module,
+            kept=self._kept_by_label,
+            parts=self._kept_parts,
+            functions=[function for function, _ in after_step],
+            scope=self._scope,
+            is_driven=is_driven,
+            harmless=parts.given.harmless,
+            differences=parts.differences,
+            counts=counts,
+            say=parts.say,
+        )
+        self.values = self.progress.values = Values(subject, self.progress)
         #: Those of the script. The load replaces the position's with the stored ones.
         self.settings = at.settings
         self.local_state = Objects([self.progress, *self.objects])
         self.local_state.fit = self._fit
+
+    def _kept_by_label(self) -> dict[str, object]:
+        """What the search for the script's values leaves out."""
+        parts = self._parts
+        found: dict[str, object] = {"model": parts.module, "run.model": parts.model, "run.optimizer": parts.optimizer}
+        found["run.optimizer.local_optimizer"] = parts.local
+        visible = [kept.iterator() if isinstance(kept, ItemCount) else kept for kept in self.progress.generators.all]
+        for kept in (*self.objects[_FIRST_NAMED:], *self.progress.changes.schedulers, *visible):
+            label = f"<{type(kept).__name__}>"
+            found[label + "'" * sum(known.startswith(label) for known in found)] = kept
+        return found
+
+    def _kept_parts(self) -> dict[str, object]:
+        """A load replaces these."""
+        found: dict[str, object] = {"run.state": self._values}
+        found.update({f"run.state[{key!r}]": part for key, part in self._values.items() if type(key) in (str, int)})
+        for at, optimizer in enumerate(self.progress.changes.optimizers):
+            found.update({f"group {n} of optimizer {at}": group for n, group in enumerate(optimizer.param_groups)})
+        return found
+
+    def _scope(self) -> Scope:
+        driver = self._parts.given.driver
+        scope = Scope() if driver is None else driver.watched()
+        return scope._replace(trusted=[*scope.trusted, *self.progress.changes.metrics.values()])
 
     def _find_labels(self, thread: int) -> dict[int, Label]:
         """By the ``id()`` of each object and generator."""
@@ -98,9 +141,10 @@ class Contents:
         """Pairs of an object and the state to load into it."""
         name = self._parts.member.name
         stored = stages.require_position(name, self.progress, states)
-        if stored.get("labels"):
+        states = states[1:]
+        if "labels" in stored:
             try:
-                self._arrange(stored)
+                states = self._arrange(stored, states)
             except names.AmbiguousNames as error:
                 raise ValueError(
                     f"run {name!r} cannot tell which stored states belong to {error}, because both their names and "
@@ -109,12 +153,12 @@ class Contents:
                 ) from None
         # The next commit has today's names.
         stored["labels"] = self.progress.at.labels
-        return stages.fit(name, self._parts.given.stage, self.progress, self.objects, stored, states[1:])
+        return stages.fit(name, self._parts.given.stage, self.progress, self.objects, stored, states)
 
-    def _arrange(self, stored: dict[str, Any]) -> None:
-        """Puts the objects and generators into the order of the stored position."""
+    def _arrange(self, stored: dict[str, Any], states: list[Any]) -> list[Any]:
+        """Puts the objects and generators into the stored order. Returns the states for the objects of today."""
         before = list(map(id, (*self.objects, *self._generators)))
-        labels = json.loads(stored["labels"])
+        labels = json.loads(stored["labels"] or '{"objects": [], "generators": []}')
         is_same_stage = json.loads(stored["stages"])[-1] == self._parts.given.stage
         old = {index: Label(*label) for index, label in enumerate(labels["objects"], _FIRST_NAMED)}
         new = dict(list(enumerate(self.objects))[_FIRST_NAMED:])
@@ -124,11 +168,20 @@ class Contents:
             # A new stage starts its schedulers and generators as the script sets them.
             old = {index: label for index, label in old.items() if index not in stored["schedulers"]}
             new = {index: kept for index, kept in new.items() if not stages.is_scheduler(kept)}
-        # `stages.fit` refuses another number of objects.
+        pairs = names.match(old, {index: self._labels[id(kept)] for index, kept in new.items()})
+        added = sorted(new.keys() - pairs.keys())
+        dropped = sorted(old.keys() - set(pairs.values()))
         if len(old) == len(new):
-            pairs = names.match(old, {index: self._labels[id(kept)] for index, kept in new.items()})
             # The script has changed the classes of the others.
-            pairs.update(zip(sorted(new.keys() - pairs.keys()), sorted(old.keys() - set(pairs.values()))))
+            pairs.update(zip(added, dropped))
+        elif self._may_change(stored, new, pairs, dropped):
+            if dropped:
+                self._parts.say(f"has no place for the stored {', '.join(old[at].describe() for at in dropped)}")
+            states = [*(state for at, state in enumerate(states) if at not in dropped), *[stages.NEW] * len(added)]
+            stored["schedulers"] = [at - sum(gone < at for gone in dropped) for at in stored["schedulers"]]
+            pairs.update({index: len(old) + len(self.objects) + index for index in added})
+        # Otherwise `stages.fit` refuses the other number of objects.
+        if len(pairs) == len(new):
             for place, index in zip(new, sorted(new, key=pairs.__getitem__)):
                 self.objects[place] = new[index]
         if before != list(map(id, (*self.objects, *self._generators))):
@@ -136,6 +189,16 @@ class Contents:
             progress.at, progress.generators, progress.changes = self._describe()
             self.settings = progress.at.settings
             self.local_state.reorder([progress, *self.objects])
+        return states
+
+    @staticmethod
+    def _may_change(stored: dict[str, Any], new: dict[int, Any], pairs: dict[int, int], dropped: list[int]) -> bool:
+        """A schedule is a setting. And the rest of a state numbers the modules and optimizers, so none may move up."""
+        has_new_schedule = any(stages.is_scheduler(new[at]) for at in new.keys() - pairs.keys())
+        if has_new_schedule or {*dropped} & {*stored["schedulers"]}:
+            return False
+        numbered = [pairs[at] for at in pairs if isinstance(new[at], (torch.nn.Module, torch.optim.Optimizer))]
+        return not (dropped and numbered and min(dropped) < max(numbered))
 
     def _arrange_generators(self, labels: list[Any]) -> None:
         """Those that the script has added come last."""

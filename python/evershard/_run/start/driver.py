@@ -8,7 +8,9 @@ from typing import NamedTuple, Protocol
 from torch import nn
 
 from evershard._run.loop.loops import Started
-from evershard._run.values.census import Scope
+from evershard._run.stored.differences import Differences
+from evershard._run.values.keeping import Values
+from evershard._run.values.search import Scope
 from evershard._run.weights.weights import Weights
 from evershard._torch.optim import Optimizer
 
@@ -19,6 +21,12 @@ class Controls(NamedTuple):
     #: Loads the run's state before its first loop. Later calls load nothing.
     load: Callable[[], Started]
     weights: Weights
+    differences: Differences
+    #: Prints a predicate of the run, on one rank.
+    say: Callable[[str], None]
+    #: After `load`: the script's values, and whether the stored state is of another number of ranks.
+    values: Callable[[], Values]
+    is_resized: Callable[[], bool]
 
 
 class Driver(Protocol):
@@ -31,4 +39,4 @@ class Driver(Protocol):
         """Called once the run is constructed."""
 
     def watched(self) -> Scope:
-        """What the search for unkept values covers of the trainer, as it is now."""
+        """What the search for the script's values covers of the trainer, as it is now."""

@@ -22,6 +22,7 @@ from evershard._run.start import arguments, stages, tables
 from evershard._run.start.fresh import starts_afresh
 from evershard._run.start.warm_start import WarmStart
 from evershard._run.stored import attempt, description, layers
+from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.weights.weights import Weights
 from evershard._torch.layers import DenseParameters, find_members
@@ -47,6 +48,7 @@ class Parts:
         job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **options)
         launch_id = given.launch_id or (None if seat is None else seat.launch_id)
         member = self.member = Membership(job, rank, launch_id, given.stage, "lease" in given.job)
+        self.differences = Differences(name, given.accept, self.say)
         if seat is not None and not seat.is_known_to(cluster._connection(), cluster.namespace):
             self.say(
                 f"is in another cluster or namespace than launch {seat.name!r}, so a host that has lost its seat can "

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import collections
 import json
-import warnings
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
+from evershard._run.start.parts import Parts
 from evershard._torch.optim import Optimizer
 from evershard._torch.tables import rules
-from evershard.errors import OptimizerWarning
 
 #: These follow from other settings, or do not affect the result.
 _IGNORED = {"params", "param_names", "initial_lr", "base_lrs", "foreach", "fused", "capturable", "verbose"}
 _SHOWN_MAX = 4
+_NUMBERS = re.compile(r"[-+\d.e(), ]+")
 
 
 def describe(main: Optimizer, local: Any, kept: Sequence[Any], schedulers: Sequence[Any]) -> str:
@@ -34,22 +35,23 @@ def describe(main: Optimizer, local: Any, kept: Sequence[Any], schedulers: Seque
     return json.dumps(found)
 
 
-def has_same_optimizer(before: str, now: str) -> bool:
-    return bool(json.loads(before)["the local optimizer"] == json.loads(now)["the local optimizer"])
-
-
-def compare(name: str, before: str, now: str) -> None:
-    """Another version of PyTorch may have other options, so only those of both starts count."""
-    old, new = json.loads(before), json.loads(now)
-    changes = [f"{key} was {old[key]} and is now {new[key]}" for key in old if new.get(key, old[key]) != old[key]]
-    if changes:
-        warnings.warn(
-            f"the script's settings differ from those that run {name!r} began with ({'; '.join(changes[:_SHOWN_MAX])}),"
-            " and it continues with its stored rates and schedulers: pass a new stage= to apply the script's, which "
-            "starts the data and the schedulers again, or change the rates inside the loop",
-            OptimizerWarning,
-            stacklevel=1,
+def compare(parts: Parts, before: str, now: str, is_resized: bool) -> str:
+    """Returns those that the run stores from now on. Only the options of both starts count, as PyTorch may add some."""
+    old = json.loads(before)
+    new = json.loads(now)
+    changed = [key for key in old if new.get(key, old[key]) != old[key]]
+    changes = "; ".join(f"{key} was {old[key]} and is now {new[key]}" for key in changed[:_SHOWN_MAX])
+    if changed and is_resized and all(_NUMBERS.fullmatch(old[key] + new[key]) for key in changed):
+        # A script may derive its rates and their schedule from the number of ranks.
+        parts.say(f"has another number of ranks, and continues with its stored rates and schedulers ({changes})")
+        return now
+    if changed:
+        remedy = (
+            "use another name for another experiment. A new stage= applies the script's settings to these weights, and "
+            "starts the data and the schedulers again. Or change the rates inside the loop"
         )
+        parts.differences.stop("settings", f"has other stored settings than the script ({changes})", remedy)
+    return before
 
 
 def _plain(options: Mapping[Any, Any], owner: str) -> Iterator[tuple[str, str]]:

@@ -9,9 +9,11 @@ from typing import Any
 import torch
 
 from evershard._run.loop.progress import Progress
-from evershard._run.start import settings
 from evershard._torch.optim import own_state
 from evershard.errors import Conflict
+
+#: Stands for the state of an object that the script has begun to keep.
+NEW = object()
 
 
 def require_open(name: str, stage: str | None, history: Sequence[str | None]) -> None:
@@ -46,12 +48,17 @@ def fit(
     history = json.loads(stored.setdefault("stages", "[null]"))
     require_open(name, stage, history)
     if stage != history[-1]:
+        progress.values.load_state_dict(stored.get("script", {}), is_same_stage=False)
         progress.at.begin_stage(stored, [*history, stage])
         return _for_new_stage(name, progress, objects, stored, states)
     _require_count(name, objects, states)
     if "extras" in stored:
         progress.changes.add_groups(stored["extras"])
-    return [(progress, stored), *zip(objects, states)]
+        names = zip(json.loads(stored["extras"]["groups"]), json.loads(progress.changes.groups()))
+        optimizers = [at for at, one in enumerate(objects) if isinstance(one, torch.optim.Optimizer)]
+        for at, (old, new) in zip(optimizers, names):
+            states[at] = own_state.by_name(objects[at], states[at], old, new)
+    return [(progress, stored), *((one, state) for one, state in zip(objects, states) if state is not NEW)]
 
 
 def _for_new_stage(
@@ -64,9 +71,12 @@ def _for_new_stage(
     _require_count(name, objects, states)
     now = progress.changes.groups()
     names = zip(json.loads(stored.get("extras", {}).get("groups", now)), json.loads(now))
-    is_same = settings.has_same_optimizer(stored.get("settings", progress.at.settings), progress.at.settings)
+    both = (stored.get("settings", progress.at.settings), progress.at.settings)
+    is_same = len({json.loads(settings)["the local optimizer"] for settings in both}) == 1
     pairs = []
     for one, state in zip(objects, states):
+        if state is NEW:
+            continue
         if isinstance(one, torch.optim.Optimizer):
             state = _with_slots(own_state.save(one), state, *next(names))
         if is_same or one is not progress.changes.optimizers[0]:

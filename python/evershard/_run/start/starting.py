@@ -27,6 +27,8 @@ from evershard._run.start.parts import Parts
 from evershard._run.start.recovery import RecoveryPoints
 from evershard._run.stored import description, ownership
 from evershard._run.stored.saved import is_live
+from evershard._run.values.counts import Counts
+from evershard._run.values.keeping import Values
 from evershard._torch.ranks import pace
 from evershard.errors import LocalStateLost, StateWarning
 
@@ -39,13 +41,16 @@ class Start:
 
     def __init__(self, parts: Parts, run: object):
         self._parts = parts
-        self._run_id = id(run)
+        self.counts = Counts(parts.differences, id(run))
         self._thread = threading.get_ident()
         self.replays = Replays(parts.watchdog.beat, parts.say)
         self.kept: list[Any] = []
         self.after_step: list[tuple[Callable[[], Any], int]] = []
         #: Whether this start continues a stored position.
         self.is_resumed = False
+        #: Whether the stored state is of another number of ranks.
+        self.is_resized = False
+        self.values: Values | None = None
         self._observers: list[Observer] = []
         self._waits: CheckpointWaits | None = None
         self._loss = ""
@@ -69,8 +74,9 @@ class Start:
             parts.peers.note_joined()
 
         # 2. List what the run keeps. The load pairs the stored states with these objects, also in a new stage.
-        contents = Contents(parts, self.kept, values, self.after_step, self._thread)
+        contents = Contents(parts, self.kept, values, self.after_step, self._thread, self.counts)
         progress = contents.progress
+        self.values = contents.values
         kept = contents.local_state
 
         # 3. Return the tables to the last commit, if a load_state_dict() has changed them since.
@@ -94,16 +100,35 @@ class Start:
         # 6. Copy it. The script repeats some code on its way to the position, and a second load undoes that.
         progress.hold()
 
-        # 7. Prepare the commits, record this start, and compare the script's settings with the stored ones.
-        started = self._assemble(progress, kept, contents.objects, values)
+        # 7. Compare the script's settings with the stored ones, prepare the commits, and record this start.
+        self.is_resized = progress.at.carried.get("ranks", member.size) != member.size
+        progress.at.settings = settings.compare(parts, progress.at.settings, contents.settings, self.is_resized)
+        started = self._assemble(contents)
         self._announce(progress, has_loaded)
         if tracker is not None and tracker.keeper.mirror is not None:
             # It needs the record of this start. The loops and the committer share this list.
             self._observers.append(RecoveryPoints(parts, tracker.keeper.mirror, started.checkpoint_waits))
-        settings.compare(member.name, progress.at.settings, contents.settings)
         return started
 
+    def begin(self) -> None:
+        """The script enters the run's ``with`` block."""
+        if self._parts.member.has_trained and self._parts.given.driver is None:
+            self.counts.install(threading.get_ident())
+
+    def is_still_finished(self, progress: Progress | None) -> bool:
+        """A start that is refused before it arrives leaves a finished run as it was."""
+        member = self._parts.member
+        is_waiting = progress is None or progress.target is not None
+        return member.has_trained and member.had_finished and is_waiting and not self._parts.weights.loads
+
+    def get_values(self) -> Values:
+        assert self.values is not None
+        return self.values
+
     def close(self) -> None:
+        self.counts.close()
+        if self.values is not None:
+            self.values.close()
         for observer in self._observers:
             observer.close()
         if self._waits is not None:
@@ -140,7 +165,10 @@ class Start:
             )
         return started
 
-    def _assemble(self, progress: Progress, kept: Objects, objects: list[Any], values: dict[Any, Any]) -> Started:
+    def _assemble(self, contents: Contents) -> Started:
+        progress = contents.progress
+        kept = contents.local_state
+        objects = contents.objects
         parts = self._parts
         member = parts.member
         agreement = parts.agreement
@@ -149,14 +177,15 @@ class Start:
             agreement.start(progress.token, kept, progress.at.own_layers, member.join().clock > 0)
             if (measured := pace.of(member.worker)) is not None:
                 agreement.inform(measured)
-        loaders = Loaders(progress.generators, progress.at.carried, member, self.replays)
-        others = OtherOptimizers(member.name, parts.optimizer, objects, values)
-        unkept = watching.unkept_values(parts, self._run_id, progress, objects, loaders)
-        observers = self._observers = [watching.ScriptChecks(parts, others), unkept]
-        observers += Start.make_observers(watching.LoadedRun(parts, progress, objects, others, unkept.report))
+        loaders = Loaders(progress.generators, progress.at.carried, member, self.replays, parts.differences)
+        others = OtherOptimizers(member.name, parts.optimizer, objects)
+        observers = self._observers = [watching.ScriptChecks(parts, others)]
+        observers += Start.make_observers(watching.LoadedRun(parts, progress, objects, others, contents.values.lost))
         tables = description.describe(member.name, parts.module)["tables"]
         writes = ownership.Writes(member.cluster, member.name, tables)
-        committer = Committer(member, progress, parts.steps, agreement, parts.weights, marks, writes, others, observers)
+        committer = Committer(
+            member, progress, parts.steps, agreement, parts.weights, marks, writes, others, observers, parts.differences
+        )
         self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, agreement)
         return Started(progress, committer, observers, marks, loaders, EpochData(progress, loaders), self._waits)
 

@@ -5,15 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from evershard._run.loaders.kept_iterator import ItemCount
-from evershard._run.loaders.loaders import Loaders
 from evershard._run.loop.loop import Loop
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.other_optimizers import OtherOptimizers
 from evershard._run.loop.progress import Progress
 from evershard._run.start.parts import Parts
-from evershard._run.values.unkept import Subject, Unkept
-from evershard._run.values.unkept_report import Report
 
 
 class LoadedRun(NamedTuple):
@@ -24,11 +20,12 @@ class LoadedRun(NamedTuple):
     #: The objects whose states it keeps.
     objects: Sequence[object]
     others: OtherOptimizers
-    unkept: Report
+    #: The names of the values that a restart would lose. The list grows.
+    lost: Sequence[str]
 
 
 class ScriptChecks(Observer):
-    """Raises or warns if the loops use an optimizer or scheduler whose state a restart would lose."""
+    """Warns of another optimizer in place of the run's, and refuses a scheduler that a restart would lose."""
 
     def __init__(self, parts: Parts, others: OtherOptimizers):
         self._parts = parts
@@ -58,18 +55,3 @@ class ScriptChecks(Observer):
                 "a scheduler was created after the run's first loop began, so a restart would lose its state: create "
                 "it before, and join phases with SequentialLR"
             )
-
-
-def unkept_values(parts: Parts, run_id: int, progress: Progress, objects: Sequence[object], loaders: Loaders) -> Unkept:
-    """`run_id` is the ``id()`` of the `Run`, and `objects` are those whose states it keeps."""
-
-    def kept() -> list[object]:
-        generators = progress.generators.all
-        iterators = (one.iterator() for one in generators if isinstance(one, ItemCount))
-        sources = [one.source for one in iterators if one is not None]
-        return [*objects, parts.local, *generators, *sources, *loaders.carried(), *progress.changes.kept()]
-
-    driver = parts.given.driver
-    is_silent = parts.given.is_distributed and parts.member.rank > 0
-    report = Report(None if is_silent else parts.say, parts.given.harmless, has_trainer=driver is not None)
-    return Unkept(Subject(run_id, parts.module, kept, None if driver is None else driver.watched), report)

@@ -25,6 +25,9 @@ class LoopStart(TypedDict, total=False):
     #: Whether an earlier loop had started its persistent workers.
     has_workers: bool
     ranks: int
+    #: See resizing.py: the order that the ranks share, and the batches and samples before a resize inside a batch.
+    order: list[Any] | None
+    resized: tuple[int, int]
     #: A restart updates these two.
     length: int | None
     batch_size: int | None

@@ -1,1 +1,8 @@
-"""Searches a script for values that change while it trains, and that its run does not keep."""
+"""Finds the values that a script changes while it trains, stores them with each commit, and writes them back.
+
+When the first loop begins, `search` lists the *holders* that the script can reach: frames, modules, classes, closures
+and objects. Each name of a holder is a *slot*. Each commit compares the slots with their `stamps`, and stores those
+that have changed since that search, as `encoding` describes. `keeping` follows the loops, and `writing` is the restart.
+
+Two analyses of the script say what not to store: `liveness` finds the temporaries, and `syntax` the timers and flags.
+"""

@@ -1,4 +1,4 @@
-"""Reads a script's variables and the attributes of its objects, without running any of its code.
+"""Reads and writes a script's variables and the attributes of its objects, without running any of its code.
 
 So nothing here uses ``getattr`` or ``isinstance`` on the script's objects: both can reach a property or a proxy.
 """
@@ -6,17 +6,32 @@ So nothing here uses ``getattr`` or ``isinstance`` on the script's objects: both
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import dis
+import functools
+import gc
 import inspect
 import os
+import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping
-from types import FrameType, FunctionType, GeneratorType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import (
+    CellType,
+    FrameType,
+    FunctionType,
+    GeneratorType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from evershard._torch.compat import memory, private
+from evershard._torch.compat import private
 
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
@@ -24,13 +39,18 @@ _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
 _LIBRARIES = frozenset({"torch", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning"})
 #: What every module has.
 MODULE_ATTRIBUTES = frozenset({*vars(nn.Module()), *private.NOT_COMPILED})
-#: At most about this many elements of a tensor are read.
-_ELEMENTS_MAX = 256
+#: The dicts in which a module has its parameters, buffers and children.
+MODULE_PARTS = ("_parameters", "_buffers", "_modules")
+#: The calls by which a signal handler may change a container.
+_MUTATORS = frozenset({"append", "add", "update", "setattr"})
 
 bases_of = vars(type)["__mro__"].__get__
 members_of = vars(type)["__dict__"].__get__
 _is_base_of: Callable[[object, type], bool] = vars(type)["__subclasscheck__"]
-_module_name_of = vars(type)["__module__"].__get__
+module_name_of = vars(type)["__module__"].__get__
+qualified_name_of = vars(type)["__qualname__"].__get__
+version_of: Callable[[torch.Tensor], int] = torch.Tensor._version.__get__
+without_overrides = torch._C.DisableTorchFunction
 
 
 class Variable(NamedTuple):
@@ -40,6 +60,19 @@ class Variable(NamedTuple):
     value: object
 
 
+class Call(NamedTuple):
+    """A running function of the script, or the code of one of its modules. Nothing may keep it."""
+
+    frame: FrameType
+    function: str
+    file: str
+    line: int
+    #: Tells apart the places where any function of the script can be.
+    site: tuple[int, int]
+    globals: dict[str, Any]
+    has_locals: bool
+
+
 class Script:
     """Tells the script's code from that of libraries. With `is_caller`, the script has called this package itself."""
 
@@ -47,13 +80,15 @@ class Script:
         main = getattr(sys.modules.get("__main__"), "__spec__", None)
         #: These count as the script's even if they are installed.
         self._packages = {"__main__", *([main.name.partition(".")[0]] if main else [])}
+        #: By the id of a code object: that object, and whether it is the script's.
+        self._codes: dict[int, tuple[object, bool]] = {}
         for frame in _frames(sys._getframe()) if is_caller else ():
             if not frame.f_code.co_filename.startswith((_PACKAGE, _STANDARD_LIBRARY + "contextlib")):
                 self._packages.add(str(frame.f_globals.get("__name__")).partition(".")[0])
                 break
 
     def has_class(self, kind: type) -> bool:
-        name = _module_name_of(kind)
+        name = module_name_of(kind)
         module = sys.modules.get(name) if type(name) is str else None
         return self.has_module(vars(module)) if type(module) is ModuleType else module is None
 
@@ -62,22 +97,37 @@ class Script:
         path = variables.get("__file__")
         return self._has_code(name, path) if type(path) is str else name == "__main__"
 
+    def has_file(self, path: str) -> bool:
+        """For a file that defines a class or function, and is not installed."""
+        return self._has_code("", path)
+
+    def calls(self, thread: int) -> list[Call]:
+        """Those that this thread is running, innermost first."""
+        found = []
+        frame: FrameType | None = sys._getframe()
+        if thread != threading.get_ident():
+            frame = sys._current_frames().get(thread)
+        while frame is not None:
+            code = frame.f_code
+            if (known := self._codes.get(id(code))) is None:
+                known = (code, self._has_code(str(frame.f_globals.get("__name__")), code.co_filename))
+                self._codes[id(code)] = known
+            if known[1]:
+                site = (id(code), frame.f_lasti)
+                is_function = bool(code.co_flags & inspect.CO_OPTIMIZED)
+                line = frame.f_lineno
+                found.append(Call(frame, code.co_name, code.co_filename, line, site, frame.f_globals, is_function))
+            frame = frame.f_back
+        return found
+
     def variables(self, thread: int) -> list[Variable]:
         """Those of the script's functions that this thread is running, innermost first, and then their globals."""
-        found: list[Variable] = []
-        modules: dict[int, dict[str, Any]] = {}
-        for frame in _frames(sys._current_frames().get(thread)):
-            code = frame.f_code
-            if not self._has_code(str(frame.f_globals.get("__name__")), code.co_filename):
-                continue
-            modules[id(frame.f_globals)] = frame.f_globals
-            # A generator on the stack is a wrapper of the run's batches, such as a prefetcher.
-            if code.co_flags & inspect.CO_OPTIMIZED and not code.co_flags & inspect.CO_GENERATOR:
-                scope = f"{code.co_filename}:{code.co_firstlineno}"
-                found += [Variable(scope, name, value) for name, value in _locals_of(frame).items()]
-        for one in modules.values():
-            scope = str(one.get("__name__"))
-            found += [Variable(scope, name, value) for name, value in without_dunders(one).items()]
+        calls = self.calls(thread)
+        # A generator on the stack is a wrapper of the run's batches, such as a prefetcher.
+        plain = [call for call in calls if call.has_locals and not call.frame.f_code.co_flags & inspect.CO_GENERATOR]
+        found = [Variable(call.function, *pair) for call in plain for pair in locals_of(call.frame).items()]
+        for names in {id(call.globals): call.globals for call in calls}.values():
+            found += [Variable(str(names.get("__name__")), *pair) for pair in without_dunders(names).items()]
         return found
 
     def _has_code(self, module: str, path: str) -> bool:
@@ -97,7 +147,7 @@ def derives(kind: type, classes: type | tuple[type, ...]) -> bool:
 
 
 def package_of(kind: type) -> str:
-    return str(_module_name_of(kind)).partition(".")[0]
+    return str(module_name_of(kind)).partition(".")[0]
 
 
 def definer_of(kind: type, name: str) -> type | None:
@@ -118,6 +168,7 @@ class Attributes:
         self._dict: Any = found if type(found) in (GetSetDescriptorType, MemberDescriptorType) else None
         slotted = [members_of(base) for base in bases_of(kind) if "__slots__" in members_of(base)]
         self._slots = [pair for members in slotted for pair in members.items() if type(pair[1]) is MemberDescriptorType]
+        self.exist = self._dict is not None or bool(self._slots)
 
     def of(self, value: object) -> dict[str, Any]:
         found = {} if self._dict is None else dict.copy(self._dict.__get__(value))
@@ -126,76 +177,117 @@ class Attributes:
                 found[name] = slot.__get__(value)
         return found
 
+    def set(self, owner: object, name: str, value: object) -> None:
+        if (slot := dict(self._slots).get(name)) is not None:
+            slot.__set__(owner, value)
+        elif self._dict is not None:
+            self._dict.__get__(owner)[name] = value
 
-class ModuleParts(NamedTuple):
-    children: dict[str, nn.Module | None]
-    #: Its parameters, and the buffers that its ``state_dict()`` has.
-    saved: list[torch.Tensor | None]
-    unsaved_buffers: dict[str, torch.Tensor | None]
-
-
-def parts_of_module(attributes: dict[str, Any]) -> ModuleParts:
-    """The wrappers of TorchScript are no dicts, and count as empty."""
-    children, parameters, buffers = (_plain(attributes.get(name)) for name in ("_modules", "_parameters", "_buffers"))
-    unsaved = {name: buffers.pop(name, None) for name in attributes.get("_non_persistent_buffers_set", ())}
-    return ModuleParts(children, [*parameters.values(), *buffers.values()], unsaved)
+    def delete(self, owner: object, name: str) -> None:
+        if (slot := dict(self._slots).get(name)) is not None:
+            slot.__delete__(owner)
+        else:
+            del self._dict.__get__(owner)[name]
 
 
-def position_of(generator: GeneratorType[Any, Any, Any]) -> tuple[int, dict[str, object]] | None:
-    """Where a suspended generator is, and its variables. None while it runs."""
+def unsaved_buffers(attributes: Mapping[str, Any]) -> Any:
+    """The names of a module's buffers that its ``state_dict()`` leaves out."""
+    return attributes.get("_non_persistent_buffers_set", ())
+
+
+def caller_site() -> tuple[int, tuple[int, int]]:
+    """The id of the frame that has called the caller, and its `Call.site`."""
+    frame = sys._getframe(2)
+    return id(frame), (id(frame.f_code), frame.f_lasti)
+
+
+def caller_line() -> tuple[str, int]:
+    """The file and line that have called the caller."""
+    frame = sys._getframe(2)
+    return frame.f_code.co_filename, frame.f_lineno
+
+
+def position_of(generator: GeneratorType[Any, Any, Any]) -> dict[str, object] | None:
+    """The variables of a suspended generator. None if it runs, has ended, or belongs to this package."""
     frame = generator.gi_frame
-    if generator.gi_running:
+    if generator.gi_running or frame is None or frame.f_code.co_filename.startswith(_PACKAGE):
         return None
-    return (-2, {}) if frame is None else (frame.f_lasti, _locals_of(frame))
+    return {"": inspect.getgeneratorstate(generator), **locals_of(frame)}
 
 
-def closure_of(function: FunctionType) -> dict[str, object]:
+def parts_of_iterator(iterator: object) -> list[object]:
+    """What one of Python's own iterators, such as ``cycle``, refers to."""
+    return gc.get_referents(iterator)
+
+
+def cells_of(function: FunctionType) -> dict[str, CellType]:
     """The variables that it shares with the functions around it."""
-    found = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
-        with contextlib.suppress(ValueError):
-            found[name] = cell.cell_contents
-    return without_dunders(found)
+    return dict(zip(function.__code__.co_freevars, function.__closure__ or ()))
 
 
-def describe_tensor(tensor: torch.Tensor) -> tuple[object, bool]:
-    """Something that differs if the tensor has changed, and whether autograd has computed it.
-
-    Only a tensor in host memory is read. Its contents also show a change through ``.data``, which has no version.
-    """
-    if type(tensor) is not torch.Tensor and type(tensor) is not nn.Parameter:
-        return id(tensor), False
-    with torch._C.DisableTorchFunction(), private.no_dispatch():
-        version = 0 if tensor.is_inference() else private.version_of(tensor)
-        is_result = tensor.requires_grad and not tensor.is_leaf
-        is_plain = tensor.is_cpu and tensor.layout == torch.strided
-        if not is_plain or tensor.is_nested or tensor.is_quantized or not tensor.is_contiguous():
-            return (id(tensor), version), is_result
-        size = tensor.numel()
-        item_size = tensor.element_size()
-        data = memory.sample(tensor.data_ptr(), [size], [item_size], item_size, _ELEMENTS_MAX)
-        return (size, hash(data), version if size >= _ELEMENTS_MAX else 0), is_result
+def file_of(function: FunctionType) -> str:
+    return function.__code__.co_filename
 
 
-def _plain(entries: Any) -> dict[str, Any]:
-    return dict(dict.items(entries)) if issubclass(type(entries), dict) else {}
+def names_used_by(kind: type) -> set[str]:
+    """The attributes and globals that the methods of this very class mention."""
+    methods = (member for member in members_of(kind).values() if type(member) is FunctionType)
+    return {name for method in methods for name in method.__code__.co_names}
+
+
+def set_by_signal_handlers() -> tuple[set[str], set[str]]:
+    """The names that the installed handlers assign, and those of the containers that they may change."""
+    assigned: set[str] = set()
+    containers: set[str] = set()
+    for number in signal.valid_signals():
+        handler: Any = signal.getsignal(number)
+        handler = handler.func if type(handler) is functools.partial else handler
+        handler = handler.__func__ if type(handler) is MethodType else handler
+        if (definer := definer_of(type(handler), "__call__")) is not None and type(handler) is not FunctionType:
+            handler = members_of(definer)["__call__"]
+        if type(handler) is not FunctionType or file_of(handler).startswith(_PACKAGE):
+            continue
+        code = handler.__code__
+        steps = list(dis.get_instructions(code))
+        assigned.update(step.argval for step in steps if step.opname in ("STORE_ATTR", "STORE_DEREF", "STORE_GLOBAL"))
+        if not _MUTATORS.isdisjoint(code.co_names) or any(step.opname == "STORE_SUBSCR" for step in steps):
+            assigned.update(constant for constant in code.co_consts if type(constant) is str)
+            containers.update(code.co_names, code.co_freevars)
+    return assigned, containers
+
+
+def locals_of(frame: FrameType) -> dict[str, object]:
+    if sys.version_info >= (3, 13):
+        return dict(frame.f_locals.items())
+    # Here ``f_locals`` fills the dict that ``locals()`` returns. So it would change one that the function has saved.
+    if "locals" in frame.f_code.co_names:
+        return {}
+    shared = frame.f_locals
+    found = dict(shared)
+    _release(frame, shared)
+    return found
+
+
+def set_local(frame: FrameType, name: str, value: object) -> bool:
+    """Returns whether the function has such a variable."""
+    code = frame.f_code
+    if name not in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
+        return False
+    shared = frame.f_locals
+    shared[name] = value
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        _release(frame, shared)
+    return True
+
+
+def _release(frame: FrameType, shared: dict[str, object]) -> None:
+    """The dict of ``f_locals`` would keep the values alive, and the end of a loop's iterator commits a ``break``."""
+    for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
+        shared.pop(name, None)
 
 
 def _frames(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
-
-
-def _locals_of(frame: FrameType) -> dict[str, object]:
-    if sys.version_info >= (3, 13):
-        return dict(frame.f_locals)
-    # Here ``f_locals`` fills the dict that ``locals()`` returns. So it would change one that the function has saved.
-    if "locals" in frame.f_code.co_names:
-        return {}
-    shared = frame.f_locals
-    found = dict(shared)
-    # That dict would also keep the values alive, and the end of a loop's iterator commits a ``break``.
-    for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
-        shared.pop(name, None)
-    return found

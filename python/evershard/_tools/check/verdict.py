@@ -12,13 +12,13 @@ from evershard._tools.check.starts import Start, Step
 PARTS = {
     "counts": (
         "the counts of steps and batches differ",
-        "Loop over run.epochs(), and end a loop by run.batches(limit=) or run.step, not by islice() or a counter. Do "
-        "not pass fresh=True without launch_id=, and give the run the same name in each start.",
+        "Loop over run.epochs(), and end a loop by run.batches(limit=) or run.step. Do not pass fresh=True without "
+        "launch_id=, and give the run the same name in each start.",
     ),
     "batch": (
         "the batch differs",
-        "Pass the data's own random generator, or an iterator that outlives an epoch, to run.keep(). Put a list that "
-        "changes in place in run.state. If something takes batches from run.batches() early, use commit='manual'.",
+        "Pass the data's own random generator, or an iterator that outlives an epoch, to run.keep(). If "
+        "something takes batches from run.batches() early, use commit='manual'.",
     ),
     "rates": (
         "the optimizer's learning rates differ",
@@ -61,9 +61,9 @@ PARTS = {
 }
 _OF_STEP = tuple(part for part in PARTS if part not in ("length", "model"))
 RESTART_FIX = (
-    "A restart runs the script from its first line, and a finished loop then yields no batch. So code after a loop "
-    "must not rely on plain variables that the loop sets, such as a list of losses: put them in run.state, or under "
-    "Lightning save them in on_save_checkpoint(). The script must also accept the files of its earlier start."
+    "A restart runs the script from its first line, and a finished loop then yields no batch. If it stops with "
+    "InexactRestart, follow that message. Put what the run cannot find, or what harmless= excludes, in run.state. "
+    "The script must also accept the files of its earlier start."
 )
 SERVER_FIX = (
     "If a timeout has expired, raise timeout= of connect(), or lease= or step_timeout= of Run. If the script depends "
@@ -144,7 +144,7 @@ def repetitions(killed: Start, restarted: Start, index: int) -> Iterator[Differe
 def suspects(run: Start) -> str:
     """The line that ends the verdict on a restart. It is empty if the run has named no value."""
     names = ", ".join(run.unkept[:_SUSPECTS_MAX]) + ", ..." * (len(run.unkept) > _SUSPECTS_MAX)
-    return f"\nThese values change, and are not kept: {names}" if names else ""
+    return f"\nThese values change, and the run cannot keep them: {names}" if names else ""
 
 
 def gaps(run: Start) -> Iterator[str]:

@@ -55,14 +55,6 @@ def is_raising(frames: list[FrameType]) -> bool:
     )
 
 
-def is_advancing(frames: list[FrameType]) -> bool:
-    """Whether an outer iterator such as ``islice`` closes the generator, and not a ``break``. Needs `IS_KNOWN`.
-
-    It only decides a warning: such an iterator counts from 0 again after a restart.
-    """
-    return dis.opname[frames[-1].f_code.co_code[frames[-1].f_lasti]] == "FOR_ITER"
-
-
 def may_reset(iterator: Any) -> bool | None:
     """Whether its ``__iter__`` does more than return it; None if unknown. If not, a pipeline keeps its early batch."""
     code = getattr(getattr(type(iterator), "__iter__", None), "__code__", None)

@@ -62,6 +62,32 @@ def is_standard(optimizer: Any, state: Any) -> bool:
     return len(numbers) == len(_parameters(optimizer)) and all(type(one) is int for one in numbers)
 
 
+def by_name(optimizer: Any, state: Any, old: list[list[str]], new: list[list[str]]) -> Any:
+    """The state for today's order of the parameters. `old` and `new` have their names, for each group.
+
+    A model that builds its layers from a set has another order in each process.
+    """
+    before = [name for names in old for name in names]
+    now = [name for names in new for name in names]
+    if before == now or sorted(before) != sorted(now) or libraries.is_keyed(optimizer):
+        return state
+    if not is_standard(optimizer, state) or ("local" in state and not libraries.is_keyed(optimizer.local_optimizer)):
+        raise ValueError(
+            f"the parameters of this {type(optimizer).__name__} have another order than before, and its state has a "
+            "layout of its own: build the model's layers in a fixed order, and not from a set"
+        )
+    numbers = [number for group in state["param_groups"] for number in group["params"]]
+    renamed = dict(zip(now, numbers))
+    moved = {number: renamed[name] for name, number in zip(before, numbers)}
+    options = {frozenset(names): group for names, group in zip(old, state["param_groups"])}
+    groups = []
+    for names, group, present in zip(new, state["param_groups"], optimizer.param_groups):
+        groups.append({**options.get(frozenset(names), group), "params": [renamed[name] for name in names]})
+        if "param_names" in groups[-1] and "param_names" in present:
+            groups[-1]["param_names"] = list(present["param_names"])
+    return {**state, "state": {moved.get(key, key): one for key, one in state["state"].items()}, "param_groups": groups}
+
+
 def renumbered(state: dict[str, Any], offset: int) -> dict[str, Any]:
     """The entries and groups of a state in PyTorch's layout, with `offset` added to the parameters' numbers."""
     groups = [{**group, "params": [one + offset for one in group["params"]]} for group in state["param_groups"]]

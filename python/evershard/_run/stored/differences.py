@@ -1,0 +1,65 @@
+"""Stops a start that cannot continue its run exactly, unless the script accepts that kind of difference."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from evershard.errors import InexactRestart, InvalidArgument
+
+KINDS = ("data", "ids", "order", "position", "settings", "values")
+#: A script that keeps inventing values gets no more messages than this.
+_FORESEEN_MAX = 8
+NEW_DATA = "give it the same data, or pass a new stage= or another name to train all of this"
+
+
+def check_option(accept: object) -> None:
+    if not isinstance(accept, (list, tuple, set)):
+        raise TypeError(f"accept= takes a list, such as ['data'], not {accept!r}")
+    if unknown := [kind for kind in accept if kind not in KINDS]:
+        raise InvalidArgument(f"accept= has no kind {unknown[0]!r}: it takes {', '.join(KINDS)}")
+
+
+class Differences:
+    """Those of one start. A cause is a predicate whose subject is the run. `say` prints such a predicate."""
+
+    def __init__(self, name: str, accepted: Collection[str], say: Callable[[str], None]):
+        self._name = name
+        self._accepted = set(accepted)
+        self._say = say
+        self._said: set[str] = set()
+        self._foreseen = 0
+        self._error: InexactRestart | None = None
+
+    def accepts(self, kind: str) -> bool:
+        return kind in self._accepted
+
+    def accept(self, kinds: Iterable[str]) -> None:
+        self._accepted.update(kinds)
+
+    def stop(self, kind: str, cause: str, remedy: str) -> None:
+        """Returns only if the script accepts this kind."""
+        if kind not in self._accepted:
+            text = f"run {self._name!r} {cause}: {remedy}. To continue with this difference, pass accept=[{kind!r}]"
+            self._error = InexactRestart(text, kind)
+            raise self._error
+        if cause not in self._said:
+            self._said.add(cause)
+            self._say(f"{cause}, and accepts that")
+
+    def foresee(self, cause: str, remedy: str, kind: str = "values") -> None:
+        """Says that a restart would stop. This start is not affected."""
+        if cause not in self._said and kind not in self._accepted and self._foreseen < _FORESEEN_MAX:
+            self._said.add(cause)
+            self._foreseen += 1
+            self._say(f"{cause}, so a restart would stop: {remedy}")
+
+    def compare_data(self, facts: Sequence[tuple[str, object, object]], remedy: str = NEW_DATA) -> bool:
+        """A fact is a description, its stored value and its present one. Returns whether any differs."""
+        if changes := [f"{what} was {old} and is now {new}" for what, old, new in facts if old != new]:
+            self.stop("data", f"has other data than in its last start ({'; '.join(changes)})", remedy)
+        return bool(changes)
+
+    def raise_if_stopped(self) -> None:
+        """A script that catches the error must not commit afterwards."""
+        if self._error is not None:
+            raise self._error

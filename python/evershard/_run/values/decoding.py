@@ -1,0 +1,295 @@
+"""Makes a value from a record of encoding.py. It fills the script's own objects where it may, and imports nothing."""
+
+from __future__ import annotations
+
+import array
+import collections
+import copy
+import enum
+import itertools
+import json
+import pathlib
+import random
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from evershard._local_state import devices, placement
+from evershard._local_state.codec import dtype_of
+from evershard._local_state.snapshot import unpack
+from evershard._run.loaders.generators import set_state
+from evershard._run.values import stamps, variables
+from evershard._run.values.encoding import (
+    FACTORIES,
+    MAPPINGS,
+    SEQUENCES,
+    Context,
+    Record,
+    parameter_labels,
+    template_of,
+)
+from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, Kind
+from evershard._torch.compat import private
+from evershard._torch.layers import find_members, only_local
+from evershard._torch.model import materialize
+from evershard._torch.optim import own_state
+
+#: Stands for a value that the script does not have.
+ABSENT: Any = object()
+
+
+class Lost(Exception):
+    """The value cannot return. The argument says why."""
+
+
+class Decoder:
+    """Decodes one record. The methods take the fields of a tree, and the script's present value to fill or `ABSENT`."""
+
+    def __init__(self, context: Context, record: Record):
+        self._context = context
+        self._known = context.known
+        self._record = record
+        #: Two places may have shared an object at first.
+        self._filled: set[int] = set()
+        self._fills_tensors = False
+        self._methods: dict[str, Callable[..., Any]] = {
+            **dict.fromkeys(SEQUENCES, self._sequence),
+            "replaced": self._replaced,
+            "filled": self._fill_parts,
+            "text": self._text,
+            "path": lambda *fields: pathlib.Path(self._text(*fields)),
+            "number": lambda _, __, dtype, span: np.frombuffer(self.bytes_at(span), dtype)[0],
+            "range": lambda _, __, *bounds: range(*bounds),
+            "dtype": lambda _, __, name: dtype_of(name),
+            "device": lambda _, __, name: self._device(torch.device(name).type),
+            "enum": self._enum,
+            "known": self._find,
+            "view": lambda *fields: self._find(*fields).detach(),
+            "tensor": self._tensor,
+            "array": self._array,
+            "deque": self._deque,
+            "named": self._named,
+            "dict": self._mapping,
+            "names": lambda _, __, trees: {key: self.decode(tree) for key, tree in trees.items()},
+            "random": self._generator,
+            "object": self._object,
+            "state": self._state,
+            "counted": self._counted,
+            "iterator": self._iterator,
+            "other": self._other,
+        }
+
+    def value(self, current: object = ABSENT) -> Any:
+        return self.decode(json.loads(self._record.tree), current)
+
+    def decode(self, tree: Any, current: object = ABSENT) -> Any:
+        if not isinstance(tree, list):
+            return tree
+        if tree[0] not in self._methods:
+            raise Lost("a later version of Evershard has stored it")
+        return self._methods[tree[0]](tree[0], current, *tree[1:])
+
+    def bytes_at(self, span: list[int]) -> bytes:
+        return self._record.data[span[0] : span[1]]
+
+    def items(self, trees: Any, current: list[object]) -> list[Any]:
+        if isinstance(trees, dict):
+            ((code, span),) = trees.items()
+            return array.array(code, self.bytes_at(span)).tolist()
+        present = itertools.chain(current, itertools.repeat(ABSENT))
+        return [self._part(tree, part) for tree, part in zip(trees, present)]
+
+    def _part(self, tree: Any, current: object) -> Any:
+        """A part that has a label of its own is not filled."""
+        if not isinstance(tree, list):
+            return tree
+        is_shared = id(current) in self._filled or self._known.label_of(current) is not None
+        kind = self._known.traits_of(current).kind
+        is_shared |= kind in (Kind.TENSOR, Kind.ARRAY) and not self._fills_tensors
+        if kind not in (Kind.SCALAR, Kind.TEXT, Kind.RESOURCE):
+            self._filled.add(id(current))
+        return self.decode(tree, ABSENT if is_shared else current)
+
+    def _device(self, kind: str) -> torch.device:
+        home = next((one.device for one in self._context.model.parameters() if one.device.type == kind), None)
+        return devices.device_of(kind, home) or torch.device("cpu")
+
+    def _text(self, _: str, __: object, pieces: list[Any]) -> str:
+        if (text := self._context.texts.decode(pieces)) is None:
+            raise Lost("the script no longer has its text")
+        return text
+
+    def _class(self, name: str, current: object, base: type = object) -> Any:
+        kind = type(current) if self._known.traits_of(current).name == name else self._known.find_class(name)
+        if (
+            kind is None
+            or not issubclass(kind, base)
+            or (base is object and not self._known.traits_of_class(kind).is_own)
+        ):
+            raise Lost(f"the script has no class {name.rpartition(':')[2]}")
+        return kind
+
+    def _enum(self, _: str, current: object, name: str, member: str) -> object:
+        if (found := self._class(name, current, enum.Enum).__members__.get(member)) is None:
+            raise Lost(f"its class has no member {member}")
+        return found
+
+    def _find(self, _: str, __: object, label: str) -> Any:
+        if (found := self._known.find(label)) is None:
+            raise Lost(f"it refers to {label.rpartition(':')[2]}, which the script no longer has")
+        return found
+
+    def _tensor(self, _: str, current: Any, dtype: str, shape: list[int], device: str, role: int, at: Any) -> Any:
+        if isinstance(at, list):
+            source = torch.from_numpy(np.frombuffer(self.bytes_at(at), np.uint8).copy())
+        else:
+            source = self._record.parts[at]
+        if not source.numel():
+            source = torch.empty(shape, dtype=dtype_of(dtype), device="cpu")
+        elif not source.is_sparse:
+            source = source.reshape(-1).view(dtype_of(dtype)).view(shape)
+        if self._can_fill(current, source):
+            with torch.inference_mode(current.is_inference()), torch.no_grad():
+                current.data.copy_(source)
+            return current
+        made = source.to(self._device(device), copy=True)
+        return nn.Parameter(made, bool(role & 1)) if role & 2 else made.requires_grad_(bool(role))
+
+    def _can_fill(self, current: Any, source: torch.Tensor) -> bool:
+        if type(current) not in PLAIN_TENSORS or source.is_sparse or current.layout != torch.strided:
+            return False
+        is_own = current.is_leaf and current.data_ptr() not in self._known.memory and 0 not in current.stride()
+        return bool(is_own and (current.shape, current.dtype) == (source.shape, source.dtype))
+
+    def _array(self, _: str, current: Any, dtype: str, shape: list[int], at: Any) -> np.ndarray:
+        source = (
+            np.frombuffer(self.bytes_at(at), dtype).reshape(shape) if isinstance(at, list) else self._record.parts[at]
+        )
+        is_alike = type(current) is np.ndarray and (current.shape, current.dtype) == (source.shape, source.dtype)
+        if not is_alike or current.__array_interface__["data"][1]:
+            return np.array(source)
+        current[...] = source
+        return np.asarray(current)
+
+    def _sequence(self, kind: str, current: Any, trees: Any) -> Any:
+        base = SEQUENCES[kind]
+        is_alike = variables.derives(type(current), base)
+        items = self.items(trees, list(base.__iter__(current)) if is_alike and base in (list, tuple) else [])
+        if is_alike and base is list:
+            list.__setitem__(current, slice(None), items)
+        elif is_alike and base is set:
+            set.clear(current)
+            set.update(current, items)
+        else:
+            return base(items)
+        return current
+
+    def _fill_parts(self, _: str, current: Any, tree: Any) -> Any:
+        """A container whose tensors and arrays are its first ones."""
+        self._fills_tensors = True
+        return self.decode(tree, current)
+
+    def _replaced(self, _: str, current: Any, tree: Any) -> Any:
+        """A list whose items are made anew."""
+        if type(current) is not list:
+            return self.decode(tree)
+        current[:] = self.decode(tree)
+        return current
+
+    def _deque(self, _: str, current: Any, trees: Any, length: int | None) -> Any:
+        items = self.items(trees, [])
+        if not variables.derives(type(current), collections.deque):
+            return collections.deque(items, length)
+        current.clear()
+        current.extend(items)
+        return current
+
+    def _named(self, _: str, current: Any, trees: Any, name: str) -> Any:
+        kind = self._class(name, current, tuple)
+        items = self.items(trees, list(current) if type(current) is kind else [])
+        return tuple.__new__(kind, items) if hasattr(kind, "_fields") else kind(items)
+
+    def _mapping(self, _: str, current: Any, key_trees: Any, trees: Any, name: str) -> Any:
+        keys = self.items(key_trees, [])
+        if not variables.derives(type(current), dict):
+            kind, _, factory = name.partition(" ")
+            current = collections.defaultdict(FACTORIES[factory]) if factory else MAPPINGS[kind]()
+        items = self.items(trees, [dict.get(current, key, ABSENT) for key in keys])
+        current.clear()
+        for key, item in zip(keys, items):
+            current[key] = item
+        return current
+
+    def _generator(self, _: str, current: Any, base: int, device: str, span: list[int]) -> Any:
+        state = unpack(self.bytes_at(span))
+        if not variables.derives(type(current), GENERATORS[base]):
+            current = _new_generator(GENERATORS[base], state, self._device(device))
+        set_state(current, state)
+        return current
+
+    def _object(self, _: str, current: object, name: str, trees: dict[str, Any]) -> object:
+        kind = self._class(name, current)
+        if type(current) is not kind:
+            native = next(base for base in variables.bases_of(kind) if not self._known.script.has_class(base))
+            current = native.__new__(kind)
+        attributes = self._known.traits_of(current).attributes
+        present = attributes.of(current)
+        for key, tree in trees.items():
+            attributes.set(current, key, self._part(tree, present.get(key, ABSENT)))
+        return current
+
+    def _state(self, _: str, current: Any, name: str, tree: Any, more: Any) -> object:
+        state = self.decode(tree)
+        is_alike = self._known.traits_of(current).name == name
+        if isinstance(more, bool) and not (is_alike and self._can_load(current, state)):
+            if (template := template_of(self._context, name, list(state))) is None:
+                raise Lost(f"the script has not created its {name.rpartition(':')[2]} at this point")
+            current = materialize(template) if find_members(template) else copy.deepcopy(template)
+        elif not is_alike:
+            raise Lost(f"the script has not created its {name.rpartition(':')[2]} at this point")
+        if isinstance(more, list):
+            state = own_state.by_name(current, state, more, parameter_labels(current, self._known))
+        try:
+            with only_local():
+                placement.load(current, state)
+        except Exception as error:
+            raise Lost(f"its load_state_dict() raises {error!r}") from error
+        if isinstance(more, bool):
+            current.train(more)
+        elif isinstance(more, list):
+            private.mark_stepped(current)
+        return current
+
+    def _can_load(self, module: nn.Module, state: dict[str, Any]) -> bool:
+        """A variable for the best model may begin as the model itself."""
+        is_kept = any(one.data_ptr() in self._known.memory for one in module.parameters() if type(one) is nn.Parameter)
+        return not is_kept and not find_members(module)
+
+    def _counted(self, _: str, current: Any, count: int) -> object:
+        now = stamps.count_of(current) if type(current) in stamps.COUNTED else None
+        if now is None or now > count:
+            raise Lost("it is an iterator")
+        collections.deque(itertools.islice(current, count - now), 0)
+        return current
+
+    def _iterator(self, _: str, current: object, position: int | None) -> object:
+        is_iterator = self._known.traits_of(current).kind is Kind.ITERATOR
+        if not is_iterator or stamps.position_of(current, self._known) != position:
+            raise Lost("it is an iterator")
+        return current
+
+    def _other(self, _: str, current: object, name: str) -> object:
+        if current is ABSENT or self._known.traits_of(current).name != name:
+            raise Lost(f"the script has not created its {name.rpartition(':')[2]} again")
+        return current
+
+
+def _new_generator(kind: type, state: Any, device: torch.device) -> object:
+    if kind is torch.Generator:
+        return torch.Generator(device)
+    if kind is random.Random:
+        return random.Random(0)
+    return kind(getattr(np.random, state["bit_generator"])(0))

@@ -1,0 +1,306 @@
+"""Turns a script's value into a *record*: a tree of JSON, with the bytes and the large tensors that it refers to.
+
+The trees are a stored format. A number, a bool and None stand for themselves. Anything else is a list that begins with
+its kind, as decoding.py lists them. What cannot be stored is a *gap*: a restart must make it again by itself.
+"""
+
+from __future__ import annotations
+
+import array
+import collections
+import contextlib
+import ctypes
+import enum
+import json
+import pathlib
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from evershard._local_state.snapshot import pack, unpack
+from evershard._run.loaders.generators import state_of
+from evershard._run.values import stamps, variables
+from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, SCALARS, Kind, Known, Traits
+from evershard._run.values.texts import Texts
+from evershard._torch.layers import find_members, only_local
+from evershard._torch.optim import own_state
+
+#: What a tensor, container or object adds to a record's weight besides its bytes, for the time that it takes.
+OBJECT_WEIGHT = 4096
+#: A larger tensor is not copied until the commit copies the whole state.
+_COPIED_BYTES_MAX = 4096
+_DEPTH_MAX = 12
+#: From this length, a list of numbers is stored as bytes.
+_PACKED_MIN = 4
+MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
+FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, list, dict, set)}
+SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
+SECRET = "its text could be a secret"
+dumps: Callable[[object], str] = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+
+
+class TooLarge(Exception):
+    """The value's weight exceeds the encoder's limit."""
+
+
+class Record(NamedTuple):
+    tree: str
+    data: bytes = b""
+    parts: Sequence[Any] = ()
+    #: About its bytes.
+    weight: int = 0
+    #: Why each gap is one.
+    gaps: Sequence[str] = ()
+    #: The classes of the objects that a restart can fill, but cannot create.
+    needs: Sequence[str] = ()
+    has_tensors: bool = False
+
+    def packed(self) -> bytes:
+        return pack((self.tree, self.data, list(self.parts)))
+
+    @classmethod
+    def unpacked(cls, data: bytes) -> Record:
+        return cls(*unpack(data))
+
+
+class Context(NamedTuple):
+    """What encoding and decoding need of the script."""
+
+    known: Known
+    texts: Texts
+    model: nn.Module
+    #: Whether ``harmless=`` covers this name.
+    is_harmless: Callable[[str], bool]
+
+
+class Encoder:
+    """Makes one record, of a value that the script calls `name`. It raises `TooLarge` beyond the weight `limit`."""
+
+    def __init__(self, context: Context, name: str, limit: int):
+        self._context = context
+        self._known = context.known
+        self._name = name
+        self._limit = limit
+        self._data = bytearray()
+        self._parts: list[Any] = []
+        self._weight = 0
+        self._gaps: list[str] = []
+        self._needs: list[str] = []
+        self._has_tensors = False
+        self._open: list[int] = []
+        #: Inside a ``state_dict()``, whose keys are names.
+        self._is_state = False
+        self._kept_parts: dict[int, str] | None = None
+
+    def record(self, tree: object) -> Record:
+        weight = self._weight + len(self._data)
+        return Record(dumps(tree), bytes(self._data), self._parts, weight, self._gaps, self._needs, self._has_tensors)
+
+    def add_bytes(self, data: bytes) -> list[int]:
+        self._data += data
+        return [len(self._data) - len(data), len(self._data)]
+
+    def encode(self, value: Any, is_owner: bool = False) -> Any:
+        """The owner of an object that existed at the first loop stores its contents, and any other slot its label."""
+        if type(value) in SCALARS:
+            return value
+        traits = self._known.traits_of(value)
+        if traits.kind is Kind.TEXT:
+            return self._text(value)
+        if traits.kind is Kind.SCALAR:
+            return self._scalar(value, traits)
+        if not is_owner and (label := self._known.label_of(value) or self._kept_part(value, traits)) is not None:
+            return ["known", label]
+        self._count(OBJECT_WEIGHT)
+        if traits.kind is Kind.TENSOR:
+            return self._tensor(value)
+        if id(value) in self._open or len(self._open) > _DEPTH_MAX:
+            return self._gap(traits, "it contains itself")
+        self._open.append(id(value))
+        try:
+            return self._composite(value, traits)
+        finally:
+            self._open.pop()
+
+    def _composite(self, value: Any, traits: Traits) -> Any:
+        kind = traits.kind
+        if kind is Kind.CONTAINER:
+            return self._mapping(value, traits) if traits.container is dict else self._sequence(value, traits)
+        if kind is Kind.ARRAY and type(value) is np.ndarray and value.dtype.kind in "biufcMm":
+            self._count(value.nbytes)
+            self._has_tensors = True
+            is_small = value.nbytes <= _COPIED_BYTES_MAX
+            return [
+                "array",
+                value.dtype.str,
+                value.shape,
+                self.add_bytes(value.tobytes()) if is_small else self._part(value),
+            ]
+        if kind is Kind.GENERATOR:
+            base = next(at for at, base in enumerate(GENERATORS) if variables.derives(traits.of, base))
+            device = value.device.type if isinstance(value, torch.Generator) else "cpu"
+            return ["random", base, device, self.add_bytes(pack(state_of(value)))]
+        if kind is Kind.STATEFUL or (kind is Kind.MODULE and not find_members(value)):
+            return self._state(value, traits)
+        if kind is Kind.OBJECT and traits.is_own and traits.attributes.exist:
+            return self._object(value, traits)
+        if kind is Kind.ITERATOR:
+            if (count := stamps.count_of(value)) is not None:
+                self._needs.append("iterator")
+                return ["counted", count]
+            self._gaps.append("it is an iterator")
+            return ["iterator", stamps.position_of(value, self._known)]
+        return self._gap(traits)
+
+    def _count(self, weight: int) -> None:
+        self._weight += weight
+        if self._weight > self._limit:
+            raise TooLarge
+
+    def _gap(self, traits: Traits, reason: str = "") -> list[str]:
+        self._gaps.append(reason or f"a {traits.name.rpartition(':')[2]} cannot be stored")
+        return ["other", traits.name]
+
+    def _part(self, part: object) -> int:
+        self._parts.append(part)
+        return len(self._parts) - 1
+
+    def _kept_part(self, value: object, traits: Traits) -> str | None:
+        if traits.kind not in (Kind.CONTAINER, Kind.TENSOR, Kind.ARRAY) or self._is_state:
+            return None
+        if self._kept_parts is None:
+            self._kept_parts = {id(part): label for label, part in self._known.parts().items()}
+        return self._kept_parts.get(id(value))
+
+    def _scalar(self, value: Any, traits: Traits) -> list[object]:
+        if isinstance(value, enum.Enum):
+            return ["enum", traits.name, value.name]
+        if isinstance(value, np.generic):
+            return ["number", value.dtype.str, self.add_bytes(value.tobytes())]
+        if isinstance(value, range):
+            return ["range", value.start, value.stop, value.step]
+        return ["dtype" if isinstance(value, torch.dtype) else "device", str(value)]
+
+    def _text(self, value: object) -> Any:
+        is_path = isinstance(value, pathlib.PurePath)
+        pieces = self._context.texts.encode(str(value)) if is_path or type(value) is str else None
+        if pieces is None:
+            return self._gap(self._known.traits_of(value), SECRET)
+        self._count(64)
+        return ["path" if is_path else "text", pieces]
+
+    def _tensor(self, tensor: torch.Tensor) -> Any:
+        is_plain = type(tensor) in PLAIN_TENSORS and not (tensor.is_nested or tensor.is_quantized or tensor.is_meta)
+        if not is_plain or tensor.layout not in (torch.strided, torch.sparse_coo):
+            return self._gap(self._known.traits_of(tensor))
+        self._has_tensors = True
+        role = 2 if type(tensor) is nn.Parameter else 0
+        head = ["tensor", str(tensor.dtype), tuple(tensor.shape), tensor.device.type]
+        head.append(role + (tensor.requires_grad and tensor.is_leaf))
+        if tensor.is_sparse:
+            return [*head, self._part(tensor.detach().clone())]
+        label = self._known.memory.get(tensor.data_ptr())
+        base: Any = None if label is None else self._known.find(label)
+        if base is not None and (base.data_ptr(), base.shape) == (tensor.data_ptr(), tensor.shape):
+            return ["view", label]
+        size = tensor.nbytes
+        self._count(size)
+        if size and not tensor.untyped_storage().nbytes():
+            return self._gap(self._known.traits_of(tensor), "its memory was freed")
+        if not tensor.is_cpu:
+            return [*head, self._part(tensor.detach())]
+        if not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
+            tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
+        if size <= _COPIED_BYTES_MAX:
+            return [*head, self.add_bytes(ctypes.string_at(tensor.data_ptr(), size))]
+        # The commit views it through NumPy, after which the script could not resize its own storage.
+        alias = torch.from_dlpack(tensor.detach().reshape(-1).view(torch.uint8))
+        return [*head, self._part(alias)]
+
+    def _sequence(self, value: Any, traits: Traits) -> Any:
+        items = self.items(list(traits.container.__iter__(value)))
+        if traits.container is collections.deque:
+            return ["deque", items, value.maxlen]
+        if traits.of in SEQUENCES.values():
+            return [traits.of.__name__, items]
+        if traits.container is tuple:
+            return ["named", items, traits.name]
+        self._needs.append(traits.name)
+        return [traits.container.__name__, items]
+
+    def items(self, items: list[Any]) -> Any:
+        """A list of trees, or a dict with the bytes of numbers."""
+        kinds = set(map(type, items))
+        self._count(8 * len(items))
+        if len(items) >= _PACKED_MIN and kinds in ({float}, {int}):
+            code = "d" if float in kinds else "q"
+            with contextlib.suppress(OverflowError):
+                return {code: self.add_bytes(array.array(code, items).tobytes())}
+        return items if kinds <= SCALARS else [self.encode(item) for item in items]
+
+    def _mapping(self, value: Any, traits: Traits) -> Any:
+        pairs = list((traits.of if traits.of is collections.OrderedDict else dict).items(value))
+        name = traits.of.__name__ if traits.of in MAPPINGS.values() else None
+        if traits.of is collections.defaultdict and value.default_factory in FACTORIES.values():
+            name = f"defaultdict {value.default_factory.__name__}"
+        elif name is None and not self._is_state:
+            self._needs.append(traits.name)
+        if self._is_state:
+            # A scheduler may list its methods, which the loading object has already.
+            pairs = [pair for pair in pairs if self._known.traits_of(pair[1]).kind is not Kind.CODE]
+            if all(type(key) is str for key, _ in pairs):
+                return ["names", {key: self.encode(item) for key, item in pairs}]
+        keys = self.items([key for key, _ in pairs])
+        return ["dict", keys, self.items([item for _, item in pairs]), name or "dict"]
+
+    def _object(self, value: object, traits: Traits) -> Any:
+        name = self._name
+        attributes = {}
+        self._needs += [traits.name] * traits.is_closable
+        for key, part in variables.without_dunders(traits.attributes.of(value)).items():
+            self._name = f"{name}.{key}"
+            is_resource = self._known.traits_of(part).kind in (Kind.RESOURCE, Kind.IGNORED)
+            if self._context.is_harmless(self._name) or (is_resource and self._known.label_of(part) is None):
+                self._needs.append(traits.name)
+            else:
+                attributes[key] = self.encode(part)
+        self._name = name
+        return ["object", traits.name, attributes]
+
+    def _state(self, value: Any, traits: Traits) -> Any:
+        self._context.texts.add_files(traits.files)
+        is_optimizer = isinstance(value, torch.optim.Optimizer)
+        try:
+            with only_local():
+                state = own_state.save(value) if is_optimizer else value.state_dict()
+        except Exception as error:
+            return self._gap(traits, f"its state_dict() raises {type(error).__name__}")
+        if traits.kind is not Kind.MODULE or template_of(self._context, traits.name, list(state)) is None:
+            self._needs.append(traits.name)
+        self._has_tensors = True
+        was_state = self._is_state
+        self._is_state = True
+        tree = self.encode(state, is_owner=True)
+        self._is_state = was_state
+        if is_optimizer:
+            return ["state", traits.name, tree, parameter_labels(value, self._known)]
+        return ["state", traits.name, tree, value.training if traits.kind is Kind.MODULE else None]
+
+
+def parameter_labels(optimizer: torch.optim.Optimizer, known: Known) -> list[list[str]]:
+    groups = enumerate(optimizer.param_groups)
+    return [[known.label_of(one) or f"#{n}.{at}" for at, one in enumerate(group["params"])] for n, group in groups]
+
+
+def template_of(context: Context, name: str, keys: list[str]) -> nn.Module | None:
+    """A part of the model of which a stored module, with this class and these entries, can be a copy."""
+    for module in context.model.modules():
+        plain = next(base for base in variables.bases_of(type(module)) if variables.package_of(base) != "evershard")
+        if context.known.traits_of_class(plain).name == name:
+            own = [*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False)]
+            if {key for key, _ in module.named_parameters()} <= set(keys) <= {key for key, _ in own}:
+                return module
+    return None

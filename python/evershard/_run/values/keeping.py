@@ -1,0 +1,483 @@
+"""Follows a script's loops: stores its changed values with each commit, and writes them back in a restart.
+
+A restart repeats code, so it writes several times::
+
+    for epoch in run.epochs(3):    the values of the epoch's start, before its code
+        for b in run.batches(x):   those of the loop's start, before its data is read again; then those of the commit
+
+The dict of `Values.state_dict` is a stored format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from evershard._local_state.snapshot import pack, unpack
+from evershard._local_state.table import Stored
+from evershard._local_state.team import Team
+from evershard._run.loaders import samples
+from evershard._run.loaders.generators import state_of
+from evershard._run.loaders.loader_traits import generators_in
+from evershard._run.loop.loop import Loop
+from evershard._run.loop.progress import Progress
+from evershard._run.loop.script_values import ScriptValues
+from evershard._run.stored.differences import Differences
+from evershard._run.stored.membership import Membership
+from evershard._run.stored.position import BEFORE, BROKEN, INSIDE, Place
+from evershard._run.values import constants, marks, records, variables
+from evershard._run.values.blobs import Blobs, Log
+from evershard._run.values.counts import Counts
+from evershard._run.values.encoding import Context, Record
+from evershard._run.values.kinds import Kind, Known
+from evershard._run.values.records import Entry, Flag, Records
+from evershard._run.values.search import Scope
+from evershard._run.values.slots import Epoch, Look, Phase, Slot
+from evershard._run.values.survivors import Survivors
+from evershard._run.values.texts import Texts
+from evershard._run.values.watching import Watcher, matcher_of
+from evershard._run.values.writing import Failure, Outcome, Writer
+
+_LISTED_MAX = 12
+_UNSET = '["unset"]'
+
+
+class Subject(NamedTuple):
+    """What the run knows of its script."""
+
+    member: Membership
+    team: Team
+    model: nn.Module
+    #: These return, by label, the objects that the run keeps, and the containers that it keeps at the moment.
+    kept: Callable[[], Mapping[str, object]]
+    parts: Callable[[], Mapping[str, object]]
+    #: Those of `Run.after_step`.
+    functions: Sequence[object]
+    scope: Callable[[], Scope]
+    is_driven: bool
+    harmless: Collection[str]
+    differences: Differences
+    counts: Counts
+    say: Callable[[str], None]
+
+
+class Values(ScriptValues):
+    """Those of one start."""
+
+    _watcher: Watcher
+    _records: Records
+    _writer: Writer
+
+    def __init__(self, subject: Subject, progress: Progress):
+        self._subject = subject
+        self._progress = progress
+        self._differences = subject.differences
+        member = subject.member
+        self._blobs = Blobs(member, subject.team, lambda: progress.token)
+        self._survivors = Survivors(f"{member.cluster.namespace}/{member.name}/{member.rank}")
+        self._marks = marks.Marks()
+        self._has_searched = False
+        #: Until a restart has arrived: the entries of its commit, and the titles that it has written so far.
+        self._committed: list[Entry] = []
+        self._written: set[str] = set()
+        #: What changes rarely. `_loaded` has that of the stored state, or is None if that has no values.
+        self._facts: dict[str, Any] = {"rank": member.rank, "ranks": member.size, "generators": {}}
+        self._loaded: dict[str, Any] | None = None
+        self._facts_text = ""
+        self._did_read_ahead = False
+        #: The present length and checksum of the data that `_facts` names.
+        self._data_now: Sequence[Any] | None = None
+        #: Values that the code before the next loop must make again.
+        self._awaited: list[Failure] = []
+        self._state: dict[str, Any] | None = None
+        self._is_frozen = False
+        self._loop: Loop | None = None
+        self._epoch: Epoch = None
+        self._sites: set[object] = set()
+        self._commits = 0
+        self._users: list[Stored | Log] = []
+        self._may_have_unused = False
+        #: What may outlive this start: the slots with their first stamps, and the generators with their first states.
+        self._lasting: dict[Slot, object] = {}
+        self._left: dict[int, tuple[object, object]] = {}
+        #: The titles of the values that a restart would lose.
+        self.lost: list[str] = []
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._state or {}
+
+    def load_state_dict(self, state: dict[str, Any], is_same_stage: bool = True) -> None:
+        facts = json.loads(state["facts"]) if state else {}
+        if state and self._owns_blobs(facts):
+            self._blobs.adopt(json.loads(state["blobs"]))
+            self._may_have_unused = True
+        if state and is_same_stage:
+            text, data, parts = state["entries"]
+            self._committed = records.parse(text, data, [p.cpu() if torch.is_tensor(p) else p for p in parts])
+            self._marks.load(state["marks"])
+            self._did_read_ahead = state["reads_ahead"]
+            self._loaded = facts
+
+    def enter(self, thread: int) -> None:
+        if not self._has_searched:
+            self._has_searched = True
+            self._search(thread)
+        self._watcher.thread = thread
+        self._loop = None
+        calls = self._context.known.script.calls
+        self._subject.counts.enter(lambda: [call for one in {thread, threading.get_ident()} for call in calls(one)])
+
+    def check_data(self, has_epochs_left: bool) -> None:
+        now = self._data_now
+        self._data_now = None
+        if now is not None and (source := self._facts.get("data")):
+            facts = samples.compare(source[2:], now, may_grow=has_epochs_left)
+            self._differences.compare_data(facts)
+            self._set_fact("data", [*source[:2], *now])
+
+    def skip(self, place: Place, is_outer: bool) -> None:
+        kind = marks.AFTER_OUTER if is_outer else marks.AFTER_LOOP
+        marked = self._marks.place_of(kind)
+        if marked is None or marked < place or (not is_outer and marked[:2] != place[:2]) or not self._committed_later:
+            return
+        with self._looking(Phase.REPEATED):
+            entries = self._marks.entries(kind, self._committed)
+            # After an earlier loop, the code at least finds what such a loop leaves, and no empty list of losses.
+            self._write([entry for entry in entries if marked == place or entry.flags & Flag.CHANGED_IN_LOOP])
+
+    def begin_outer(self) -> None:
+        self._epoch = None
+        if self._progress.target is None:
+            self._marks.advance()
+            for slot in self._watcher.slots():
+                slot.is_setting = False
+        with self._looking(Phase.REPEATED, may_see_settings=True):
+            pass
+
+    def end_outer(self, outer: int) -> None:
+        self._mark(marks.AFTER_OUTER, (outer, 0, 0), Phase.OTHER)
+        self._epoch = None
+
+    def begin_epoch(self, place: Place, skipped: int) -> None:
+        self._subject.counts.skip(skipped, None)
+        self._epoch = place[:2]
+        self._loop = None
+        if self._progress.target is None:
+            self._subject.counts.close()
+            self._mark(marks.EPOCH, place, Phase.OTHER)
+        elif self._marks.place_of(marks.EPOCH) == place and self._committed_later:
+            with self._looking(Phase.OTHER):
+                self._write(self._marks.entries(marks.EPOCH, self._committed))
+
+    def begin_loop(self, loop: Loop) -> None:
+        if loop.is_stateful:
+            self._watcher.drop(loop.data)
+        for generator in () if loop.is_leased else generators_in(loop.data):
+            if self._facts["generators"].get(label := self._context.known.label_of(generator)) is False:
+                self._set_fact("generators", {**self._facts["generators"], label: True})
+        with self._looking(Phase.REPEATED, may_see_settings=not loop.place[2], begins_loop=True) as look:
+            if "data" not in self._facts and loop.is_in_epoch and not loop.is_leased and self._progress.target is None:
+                parts = set(map(id, self._subject.parts().values()))
+                is_kept = not parts.isdisjoint((id(loop.data), id(samples.dataset_of(loop.data))))
+                is_untouched = not is_kept and not any(slot.owner.holder.is_in_data for slot, _ in look.changed)
+                self._set_fact("data", constants.source_of(loop.data, self._watcher.slots()) if is_untouched else None)
+            self._require_awaited()
+            for slot, _ in look.changed:
+                slot.begin_loop(self._epoch)
+        if self._progress.target is None:
+            self._marks.advance()
+        self._loop = loop
+
+    def start_loop(self, loop: Loop, is_resumed: bool) -> None:
+        if not is_resumed:
+            self._mark(marks.LOOP, loop.place, Phase.REPEATED)
+        elif self._marks.place_of(marks.LOOP) == loop.place and self._committed_later:
+            with self._looking(Phase.REPEATED):
+                outcome = self._write(self._marks.entries(marks.LOOP, self._committed))
+            self._stop_for([one for one in outcome.lost if one.entry.record.tree.startswith('["iterator"')])
+
+    def continue_counts(self, loop: Loop, skipped: int) -> None:
+        self._subject.counts.skip(skipped, loop)
+        self._subject.counts.close()
+
+    def after_first_read(self) -> None:
+        with self._looking(Phase.READING):
+            pass
+
+    def end_loop(self, loop: Loop) -> None:
+        self._mark(marks.AFTER_LOOP if loop.is_in_epoch else marks.AFTER_OUTER, loop.place, Phase.BODY)
+
+    def put_back(self) -> None:
+        at = self._progress.at
+        is_inside = self._loop is not None and at.moment == INSIDE
+        has_finished = self._subject.member.had_finished and not self._subject.is_driven
+        entries = [entry for entry in self._committed if not (entry.flags & Flag.STOP and has_finished)]
+        if at.moment != BEFORE:
+            # The batches' checksums show whether the data has returned to its place.
+            entries = [one for one in entries if not (one.flags & Flag.READ and one.record.tree.startswith('["iter'))]
+        with self._looking(Phase.READING if is_inside else Phase.REPEATED, begins_loop=at.moment != BEFORE) as look:
+            read = look.touched if is_inside else []
+            outcome = self._write(
+                entries, {one for one in read if self._did_read_ahead or one.traits.kind is Kind.ITERATOR}
+            )
+        self._blobs.release(self._owns_blobs(self._loaded or {}))
+        self._committed = []
+        self._writer.set_again.clear()
+        is_awaited = [at.moment == BEFORE and bool(one.entry.flags & Flag.REBUILT) for one in outcome.lost]
+        self._awaited = [one for one, waits in zip(outcome.lost, is_awaited) if waits]
+        self._stop_for([one for one, waits in zip(outcome.lost, is_awaited) if not waits])
+        restored = [title for one in outcome.written if (title := one.entry.names[2]) in self._written]
+        parts = [f"has restored {_listed(restored)}"] if restored else []
+        parts += [f"has no place for the stored {_listed(outcome.placeless)}"] if outcome.placeless else []
+        if parts:
+            self._subject.say(", and ".join(parts))
+        if at.moment == BROKEN:
+            self._state = self._capture(Phase.BODY)
+
+    def before_commit(self) -> None:
+        if self._is_frozen:
+            return
+        is_in_loop = self._loop is not None and self._progress.at.moment != BEFORE
+        self._commits += is_in_loop
+        self._state = self._capture(Phase.BODY if is_in_loop else Phase.OTHER)
+
+    def after_commit(self) -> None:
+        if self._progress.at.moment != BROKEN and not self._is_frozen:
+            self._state = None
+        if self._blobs.after_commit(self._used, self._may_have_unused):
+            self._may_have_unused = False
+
+    def freeze(self, has_changed: bool) -> None:
+        if not self._is_frozen and self._has_searched and (has_changed or self._state is None):
+            self._state = self._capture(None)
+        self._is_frozen = True
+
+    def close(self) -> None:
+        self._subject.counts.close()
+        self._loop = self._state = None
+        for value, stamp in self._left.values():
+            self._survivors.add(value, stamp)
+        self._left = {}
+
+    def before_hook(self) -> list[Entry]:
+        """The values before a callback's hook, for `changes_since`."""
+        with self._looking(Phase.BODY, is_thorough=False) as look:
+            return self._records.entries(look, None, is_commit=False)
+
+    def changes_since(self, before: Sequence[Entry]) -> bytes:
+        """The earlier entries of the small values that have changed."""
+        old = {entry.place: entry for entry in before}
+        changed = [
+            new for new in self.before_hook() if new.place not in old or old[new.place].record[:2] != new.record[:2]
+        ]
+        earlier = [old.get(new.place, new._replace(record=Record(_UNSET))) for new in changed]
+        return pack(
+            records.serialize([one for one in earlier if not one.record.parts and '"blob"' not in one.record.tree])
+        )
+
+    def preview(self, changes: bytes) -> None:
+        """Shows a restart that has not arrived the values of its commit, as they were before those `changes`."""
+        earlier = {entry.place: entry for entry in (records.parse(*unpack(changes)) if changes else ())}
+        entries = [earlier.get(entry.place, entry) for entry in self._committed]
+        with self._looking(Phase.REPEATED):
+            self._write([entry for entry in entries if entry.record.tree != _UNSET])
+
+    def start_again(self, owner: object) -> None:
+        """A restart that has not arrived leaves the attributes of this object as the script sets them."""
+        label = self._context.known.label_of(owner)
+        self._committed = [entry for entry in self._committed if entry.names[0] != label]
+        self._writer.excluded = label
+
+    @property
+    def _committed_later(self) -> bool:
+        """False once a restart from an older state has passed the place of that state."""
+        return not self._progress.has_put_back
+
+    def _search(self, thread: int) -> None:
+        subject = self._subject
+        known = Known(variables.Script(is_caller=not subject.is_driven), subject.parts)
+        texts = Texts(lambda: [name for name, _ in (*subject.model.named_parameters(), *subject.model.named_buffers())])
+        context = self._context = Context(known, texts, subject.model, matcher_of(subject.harmless))
+        watcher = self._watcher = Watcher(context, thread)
+        self._records = Records(context, watcher.judge, self._blobs, self._foresee, subject.say)
+        self._writer = Writer(context, self._blobs, watcher.by_label)
+        try:
+            if "*" not in subject.harmless:
+                search = watcher.search(subject.scope(), subject.kept(), subject.functions, self._adopt)
+                for slot, value in search.owners:
+                    if slot.traits.kind in (Kind.CONTAINER, Kind.GENERATOR, Kind.ITERATOR):
+                        is_outside = not (slot.owner.holder.is_in_data or slot.owner.holder.is_in_model)
+                        slot.is_survivor = is_outside and self._survivors.has(value, slot.stamp)
+                        self._lasting[slot] = slot.stamp
+                self._compare_start()
+        finally:
+            watcher.detach()
+        self._set_fact("rank", subject.member.rank)
+
+    def _adopt(self, label: str, generator: object, is_in_data: bool) -> bool:
+        """The run treats these as it does the global generators. A state must have had each from its first loop."""
+        generators = self._progress.generators
+        if generators.has(generator):
+            return True
+        state = state_of(generator)
+        stored = {} if self._loaded is None else self._loaded["generators"]
+        is_in_data = stored.get(label, is_in_data)
+        if self._progress.target is not None and label not in stored:
+            return False
+        if not is_in_data and self._progress.target is not None and self._survivors.has(generator, state):
+            return False
+        generators.add(label, generator)
+        self._facts["generators"][label] = is_in_data
+        self._left[id(generator)] = (generator, state)
+        return True
+
+    def _compare_start(self) -> None:
+        """With another number of ranks, a script may derive other constants, and read other data."""
+        now = self._facts["constants"] = constants.of_model(self._watcher.others, self._watcher.judge)
+        loaded = self._loaded
+        if loaded is None or loaded["ranks"] != self._subject.member.size:
+            return
+        changing = {"{}.{}".format(*entry.names) for entry in self._committed}
+        if labels := [
+            label for label in constants.differing(loaded.get("constants", {}), now) if label not in changing
+        ]:
+            cause = f"has a model with other values of {_listed([now[label][0] for label in labels])} than before"
+            remedy = "build the same model, with a seed and without sets, or list in harmless= what may differ"
+            self._differences.stop("settings", cause, remedy)
+        if "data" in loaded:
+            source = self._facts["data"] = loaded["data"]
+            source = None if source and "{}.{}".format(*source) in changing else source
+            entries = self._watcher.by_label.get(source[0]) if source else None
+            if entries is not None and (data := (entries.holder.read() or {}).get(source[1])) is not None:
+                self._data_now = samples.describe(samples.dataset_of(data))
+
+    @contextlib.contextmanager
+    def _looking(
+        self, phase: Phase, is_thorough: bool | None = None, may_see_settings: bool = False, begins_loop: bool = False
+    ) -> Iterator[Look]:
+        watcher = self._watcher
+        watcher.attach(phase, begins_loop)
+        try:
+            sees_settings = may_see_settings and (watcher.sites, begins_loop) not in self._sites
+            if sees_settings:
+                self._sites.add((watcher.sites, begins_loop))
+            is_thorough = watcher.is_thorough_due(None) if is_thorough is None else is_thorough
+            look = self._look(phase, is_thorough, sees_settings)
+            if phase is Phase.REPEATED and self._progress.target is not None:
+                self._writer.set_again.update(look.touched)
+            yield look
+        finally:
+            watcher.detach()
+
+    def _look(self, phase: Phase, is_thorough: bool, sees_settings: bool = False) -> Look:
+        look = self._watcher.look(phase, self._epoch, is_thorough, sees_settings)
+        self._records.after_look(look)
+        return look
+
+    def _capture(self, phase: Phase | None) -> dict[str, Any]:
+        """Without a `phase`, the script has left its loops, and the state must still serve the last of them."""
+        watcher = self._watcher
+        loop = self._loop if phase is not Phase.OTHER else None
+        watcher.attach(phase)
+        try:
+            look = self._look(phase or Phase.OTHER, watcher.is_thorough_due(self._commits if loop else None))
+            entries = self._records.entries(look, None if loop is None else loop.data, is_commit=True)
+            entries += self._records.last_entries(watcher.returned()) if phase is None else []
+        finally:
+            watcher.detach()
+        if self._lasting:
+            self._note_lasting(look)
+        if self._records.blob_users != self._users:
+            self._users = self._records.blob_users
+            self._may_have_unused = True
+        heads = [user if isinstance(user, Stored) else user.blobs[-1] for user in self._users if _has_blobs(user)]
+        unused = self._blobs.unused(self._used) if self._may_have_unused else ()
+        listed = [*heads, *unused, *self._marks.blobs()]
+        return {
+            "entries": records.serialize(entries),
+            "marks": self._marks.packed,
+            "facts": self._facts_text,
+            "blobs": json.dumps(listed) if listed else "[]",
+            "reads_ahead": loop is not None and loop.reads_ahead,
+        }
+
+    def _note_lasting(self, look: Look) -> None:
+        for slot, value in look.changed:
+            if slot in self._lasting and slot.record is not None:
+                stamp = self._lasting.pop(slot)
+                if not (slot.is_rebound or slot.record.has_tensors):
+                    self._left[id(value)] = (value, stamp)
+
+    def _mark(self, kind: str, place: Place, phase: Phase) -> None:
+        if self._progress.target is not None or self._is_frozen:
+            return
+        data = None if self._loop is None or kind != marks.LOOP else self._loop.data
+        with self._looking(phase, is_thorough=False if kind == marks.LOOP else None) as look:
+            entries = self._records.entries(look, data, is_commit=False, is_loop_start=kind == marks.LOOP)
+        earlier = self._marks.blobs()
+        self._marks.set(kind, place, entries, [user for user in self._records.blob_users if isinstance(user, Stored)])
+        self._may_have_unused |= bool(earlier)
+
+    def _write(self, entries: Sequence[Entry], spared: Collection[Slot] = ()) -> Outcome:
+        """Inside `_looking`. The written values stay changed, even those that equal their initial ones."""
+        outcome = self._writer.write(entries, spared)
+        self._written.update(one.entry.names[2] for one in outcome.written if one.is_new)
+        self._look(Phase.OTHER, is_thorough=False)
+        for one in outcome.written:
+            if (slot := one.entries.slots.get(one.name)) is not None and slot.identity:
+                records.note_written(slot, one.entry.flags)
+        return outcome
+
+    def _require_awaited(self) -> None:
+        missing = []
+        for failure in self._awaited:
+            entries, name, _ = self._writer.place_of(failure.entry) or (None, "", None)
+            if entries is not None and name not in entries.temporaries:
+                slot = entries.slots.get(name)
+                missing += [] if slot is not None and slot.is_rebound else [failure]
+        self._awaited = []
+        self._stop_for(missing)
+
+    def _stop_for(self, lost: Sequence[Failure]) -> None:
+        if lost:
+            titles = list(dict.fromkeys(one.entry.names[2] for one in lost))
+            cause = f"could not keep {_listed(titles)} ({'; '.join(dict.fromkeys(one.reason for one in lost))})"
+            self._differences.stop("values", cause, self._remedy(titles))
+
+    def _foresee(self, title: str, reason: str) -> None:
+        if title not in self.lost:
+            self.lost.append(title)
+            self._differences.foresee(f"cannot keep {title}, because {reason}", self._remedy([title]))
+
+    def _remedy(self, titles: Sequence[str]) -> str:
+        keep = "keep= of run_trainer()" if self._subject.is_driven else "run.keep() or run.state"
+        harmless = json.dumps(titles[:_LISTED_MAX])
+        return f"create it before the first loop and use {keep}, or pass harmless={harmless} if it may start again"
+
+    def _set_fact(self, name: str, value: object) -> None:
+        self._facts[name] = value
+        self._facts_text = json.dumps(self._facts, separators=(",", ":"))
+
+    def _owns_blobs(self, facts: Mapping[str, Any]) -> bool:
+        """An independent worker that a resize has added starts with the state of the first."""
+        return self._subject.team.size > 1 or facts.get("rank") == self._subject.member.rank
+
+    def _used(self) -> set[Stored]:
+        chains = ([user] if isinstance(user, Stored) else user.blobs for user in self._users)
+        return {blob for chain in chains for blob in chain} | self._marks.blobs()
+
+
+def _has_blobs(user: Stored | Log) -> bool:
+    return isinstance(user, Stored) or bool(user.blobs)
+
+
+def _listed(titles: Iterable[str]) -> str:
+    names = list(dict.fromkeys(titles))
+    rest = len(names) - _LISTED_MAX
+    return ", ".join(names[:_LISTED_MAX]) + f" and {rest} more" * (rest > 0)

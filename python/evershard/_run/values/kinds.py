@@ -1,0 +1,192 @@
+"""Sorts a script's values by their classes, and knows the objects that a restart finds again by a label."""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import contextlib
+import datetime
+import enum
+import functools
+import pathlib
+import random
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from types import FunctionType, GeneratorType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from evershard._run.values import variables
+
+SCALARS = frozenset({type(None), bool, int, float})
+PLAIN_TENSORS = (torch.Tensor, nn.Parameter)
+CONTAINERS = (list, tuple, dict, collections.deque, set, frozenset)
+GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+#: An object with one of these methods holds something of its process, as a file, a lock or a progress bar does.
+_CLOSING = ("close", "shutdown", "finish", "terminate", "acquire", "is_alive", "add_done_callback", "is_set")
+_TRAITS_MAX = 2000
+#: The search opens no plain object of these packages.
+_CLOSED = frozenset({*sys.stdlib_module_names, "torch", "numpy", "pandas", "scipy", "matplotlib", "_pytest"})
+
+
+class Kind(enum.Enum):
+    SCALAR = enum.auto()
+    TEXT = enum.auto()
+    TENSOR = enum.auto()
+    ARRAY = enum.auto()
+    CONTAINER = enum.auto()
+    GENERATOR = enum.auto()
+    MODULE = enum.auto()
+    LOADER = enum.auto()
+    #: An optimizer, or a library's object with ``state_dict()``.
+    STATEFUL = enum.auto()
+    #: One of Python or a library.
+    ITERATOR = enum.auto()
+    CODE = enum.auto()
+    OBJECT = enum.auto()
+    #: What belongs to one process.
+    RESOURCE = enum.auto()
+    #: This package's own objects.
+    IGNORED = enum.auto()
+
+
+_KINDS: tuple[tuple[Any, Kind], ...] = (
+    ((random.SystemRandom, datetime.date, datetime.timedelta, torch.Event, torch.Stream), Kind.RESOURCE),
+    ((enum.Enum, torch.dtype, torch.device, range), Kind.SCALAR),
+    ((str, bytes, pathlib.PurePath), Kind.TEXT),
+    ((np.number, np.bool_), Kind.SCALAR),
+    (GENERATORS, Kind.GENERATOR),
+    (torch.Tensor, Kind.TENSOR),
+    (np.ndarray, Kind.ARRAY),
+    (CONTAINERS, Kind.CONTAINER),
+    (nn.Module, Kind.MODULE),
+    (DataLoader, Kind.LOADER),
+    (torch.optim.Optimizer, Kind.STATEFUL),
+    (GeneratorType, Kind.ITERATOR),
+    ((FunctionType, MethodType, ModuleType, functools.partial, type), Kind.CODE),
+)
+
+
+class Traits:
+    """What follows from a class."""
+
+    def __init__(self, kind: type, script: variables.Script):
+        #: This keeps its id from being reused.
+        self.of = kind
+        self.name = f"{variables.module_name_of(kind)}:{variables.qualified_name_of(kind)}"
+        self.bases = variables.bases_of(kind)
+        self.ours = [base for base in self.bases if variables.package_of(base) == "evershard"]
+        has_own_base = any(map(script.has_class, self.bases))
+        self.is_own = has_own_base or variables.derives(kind, (SimpleNamespace, argparse.Namespace))
+        self.attributes = variables.Attributes(kind)
+        self.is_data = variables.derives(kind, (Dataset, Sampler))
+        self.has_state = self.has("state_dict") and self.has("load_state_dict")
+        self.is_closable = any(map(self.has, _CLOSING))
+        self.container: Any = next((base for base in CONTAINERS if variables.derives(kind, base)), None)
+        self.kind = self._sort(has_own_base)
+        is_closed = variables.package_of(kind) in _CLOSED and not self.is_data
+        self.can_open = self.attributes.exist and (self.is_own or not (is_closed or self.has_state))
+
+    def has(self, member: str) -> bool:
+        return variables.definer_of(self.of, member) is not None
+
+    @functools.cached_property
+    def files(self) -> list[str]:
+        """Those that define it and its bases."""
+        modules = (sys.modules.get(variables.module_name_of(base)) for base in self.bases)
+        paths = (vars(module).get("__file__") for module in modules if type(module) is ModuleType)
+        return list(dict.fromkeys(path for path in paths if type(path) is str))
+
+    def _sort(self, has_own_base: bool) -> Kind:
+        if self.of in SCALARS:
+            return Kind.SCALAR
+        found = next((sort for classes, sort in _KINDS if variables.derives(self.of, classes)), Kind.OBJECT)
+        if self.ours and not (found is Kind.MODULE and has_own_base):
+            return Kind.IGNORED
+        if found is Kind.GENERATOR and self.of not in GENERATORS:
+            overrides = (variables.definer_of(self.of, name) for name in ("getstate", "get_state", "bit_generator"))
+            return found if all(base is None or base in GENERATORS for base in overrides) else Kind.RESOURCE
+        if found is not Kind.OBJECT or self.is_own or self.is_data:
+            return found
+        if self.has_state:
+            return Kind.STATEFUL
+        if self.is_closable:
+            return Kind.RESOURCE
+        return Kind.ITERATOR if self.has("__next__") else found
+
+
+class Known:
+    """The objects that existed when the first loop began. A stored value refers to one by its label.
+
+    `parts` returns, by label, the containers and tensors that the run keeps at the moment, as in ``run.state``.
+    """
+
+    def __init__(self, script: variables.Script, parts: Callable[[], Mapping[str, object]]):
+        self.script = script
+        self.parts = parts
+        self._traits: dict[int, Traits] = {}
+        self._by_label: dict[str, Callable[[], object]] = {}
+        self._labels: dict[int, str] = {}
+        #: The ids of those that are watched or kept in another way, so that a stamp need not enter them.
+        self._settled: set[int] = set()
+        #: By address: the labels of the kept parameters and buffers.
+        self.memory: dict[int, str] = {}
+        #: The address and size of storages that PyTorch has allocated.
+        self.allocated: set[tuple[int, int]] = set()
+        self.is_searching = True
+        #: The script's classes that the search has met, by `Traits.name`.
+        self.classes: dict[str, type] = {}
+
+    def traits_of(self, value: object) -> Traits:
+        return self._traits.get(id(type(value))) or self.traits_of_class(type(value))
+
+    def traits_of_class(self, kind: type) -> Traits:
+        if id(kind) not in self._traits:
+            if len(self._traits) > _TRAITS_MAX:
+                self._traits.clear()
+            traits = self._traits[id(kind)] = Traits(kind, self.script)
+            self.classes.setdefault(traits.name, kind)
+        return self._traits[id(kind)]
+
+    def add(self, label: str, value: object, is_settled: bool, may_hold: bool = False) -> None:
+        """Unless it `may_hold` the value, it leaves out one that has no weak references."""
+        try:
+            self.add_getter(label, id(value), weakref.ref(value))
+        except TypeError:
+            if not may_hold:
+                return
+            self.add_getter(label, id(value), lambda: value)
+        if is_settled:
+            self._settled.add(id(value))
+
+    def add_getter(self, label: str, identity: int, get: Callable[[], object]) -> None:
+        """`get` returns None once the object is no longer watched."""
+        self._by_label.setdefault(label, get)
+        self._labels.setdefault(identity, label)
+
+    def label_of(self, value: object) -> str | None:
+        label = self._labels.get(id(value))
+        return label if label is not None and self._by_label[label]() is value else None
+
+    def is_settled(self, value: object) -> bool:
+        return id(value) in self._settled and self.label_of(value) is not None
+
+    def find(self, label: str) -> object:
+        """None if this start has no such object."""
+        get = self._by_label.get(label)
+        return self.parts().get(label) if get is None else get()
+
+    def find_class(self, name: str) -> type | None:
+        """It imports nothing."""
+        module, _, path = name.partition(":")
+        found: Any = sys.modules.get(module)
+        with contextlib.suppress(KeyError, TypeError):
+            for part in path.split("."):
+                found = vars(found)[part]
+            return found if isinstance(found, type) else None
+        return self.classes.get(name)

@@ -1,0 +1,350 @@
+"""Notices which names of a holder have changed. This runs at each commit, so it does little for those that have not."""
+
+from __future__ import annotations
+
+import enum
+import weakref
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from evershard._local_state.table import Stored
+from evershard._run.values.blobs import Log
+from evershard._run.values.decoding import ABSENT
+from evershard._run.values.encoding import Context, Record
+from evershard._run.values.holders import Holder, entries_of
+from evershard._run.values.kinds import SCALARS, Kind, Traits
+from evershard._run.values.stamps import Stamper
+
+#: A dict with more entries is one value.
+ENTRIES_MAX = 256
+#: A list that grows beyond this length becomes a `Log`.
+_LOG_MIN = 32
+#: These can change in place.
+_MUTABLE = (Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER, Kind.GENERATOR, Kind.STATEFUL, Kind.ITERATOR, Kind.MODULE)
+#: The outermost loop and the epoch, or None between two outermost loops.
+Epoch = tuple[int, int] | None
+
+
+class Phase(enum.Enum):
+    """What the script has done since the last look."""
+
+    #: Code before a loop, which a restart inside that loop runs again.
+    REPEATED = enum.auto()
+    #: A read of the loop's data.
+    READING = enum.auto()
+    #: The loop's body.
+    BODY = enum.auto()
+    #: Anything else, such as the end of an epoch.
+    OTHER = enum.auto()
+
+
+class Look:
+    """One pass over all slots."""
+
+    def __init__(self, context: Context, quick: Stamper, thorough: Stamper, phase: Phase, epoch: Epoch):
+        self.context = context
+        self.quick = quick
+        self.thorough = thorough
+        self.phase = phase
+        self.epoch = epoch
+        self.is_thorough = False
+        #: Whether the preceding code has run for the first time, and a restart would run it with the same values.
+        self.sees_settings = False
+        #: The slots that differ from the first loop's start, with their values, and those changed since the last look.
+        self.changed: list[tuple[Slot, Any]] = []
+        self.touched: list[Slot] = []
+
+
+class Slot:
+    """One name of a holder. It keeps no value alive, except a number or a text."""
+
+    is_changed = False
+    #: Whether it no longer has its first object, and whether it no longer has that of the loop's start.
+    is_rebound = False
+    is_new_in_loop = False
+    #: Whether it follows the changes inside its object. Another slot or holder may do that.
+    is_watched = False
+    #: Whether it is a number or text that repeated code has set once, as in ``limit = args.limit``.
+    is_setting = False
+    #: Whether reading the data changes it, and whether the latest loop's body has.
+    is_read = False
+    is_changed_in_loop = False
+    #: Whether the body of any loop has made its latest change.
+    has_changed_in_body = False
+    #: Whether it changes in a way that a quick stamp misses.
+    is_elusive = False
+    #: Whether repeated code has made its object, when, and with how many gaps.
+    is_rebuilt = False
+    was_rebuilt = False
+    rebuilt_in: Epoch = None
+    rebuilt_gaps: int | None = None
+    #: Whether its object has changed in place since then.
+    is_modified = False
+    #: Whether an earlier start in this process has left its object, so that it has lost nothing.
+    is_survivor = False
+    #: The name in a stored state, if `name` could be a secret.
+    alias: str | None = None
+    entries: Entries | None = None
+    stamp: object = None
+    #: The thorough stamp, while no commit encodes the value.
+    deep_stamp: object = None
+    length = 0
+    log: Log | None = None
+    #: Whether it grows, unless it has once changed in another way.
+    may_log = True
+    #: For a list: the ids of its first items, and stamps of some of them by position.
+    first_order: Any = None
+    #: Its tensor or array, whose id a view of other memory may reuse. For a container: its first ones, if they are few.
+    reference: weakref.ref[Any] | None = None
+    first_tensors: list[weakref.ref[Any]] | None = None
+    #: The rest belongs to records.py.
+    record: Record | None = None
+    is_record_valid = False
+    blob: Stored | None = None
+    quiet_commits = 0
+    inline_commits = 0
+    patience = 8
+    rules: Any = None
+    prefix = ""
+    is_of_process = False
+    is_clock_reading = False
+
+    def __init__(self, owner: Entries, name: str, value: object, traits: Traits):
+        self.owner = owner
+        self.name = name
+        self.identity = id(value)
+        self.traits = traits
+        #: That of its first value. None if it did not exist.
+        self.first_traits: Traits | None = None if value is ABSENT else traits
+        #: Holding a number keeps its id from being reused.
+        self.held = value if traits.kind in (Kind.SCALAR, Kind.TEXT) else ABSENT
+
+    @property
+    def path(self) -> str:
+        holder = self.owner.holder
+        return holder.path + holder.step_to(self.alias or self.name)
+
+    @property
+    def title(self) -> str:
+        return self.owner.holder.title or self.path
+
+    def first_value(self) -> Any:
+        """None if it has another one by now."""
+        found = None if self.is_rebound else self.owner.holder.read()
+        value = None if found is None else found.get(self.name)
+        return value if id(value) == self.identity else None
+
+    def watch(self, value: object, look: Look) -> None:
+        self.is_watched = True
+        if self.traits.kind is Kind.TENSOR or self.traits.kind is Kind.ARRAY:
+            self.reference = weakref.ref(value)
+        self.stamp = look.quick.stamp(value)
+        self.deep_stamp = None if self.is_changed else look.thorough.stamp(value)
+        self.length = len(value) if type(value) is list else 0
+
+    def check(self, value: Any, look: Look) -> None:
+        is_other = self.reference is not None and self.reference() is not value
+        if is_other or id(value) != self.identity or type(value) is not self.traits.of:
+            self._rebind(value, look)
+        elif self.entries is not None:
+            if not self.entries.refresh_dict(value, look):
+                self.entries = None
+                self._note_change(look)
+                self.watch(value, look)
+        elif self.is_watched:
+            self._check_contents(value, look)
+        if self.is_changed:
+            look.changed.append((self, value))
+
+    def begin_loop(self, epoch: Epoch) -> None:
+        self.is_new_in_loop = self.is_changed_in_loop = False
+        if self.traits.kind is Kind.ITERATOR and (self.is_rebuilt or not self.is_rebound):
+            self.is_read = False
+        if self.is_rebuilt and self.rebuilt_in not in (None, epoch):
+            # A restart does not repeat the code of an earlier epoch.
+            self.is_rebuilt = self.is_record_valid = False
+
+    def forget(self) -> None:
+        """Its variable is a temporary at this point."""
+        self.identity = 0
+        self.is_rebound = True
+        self.entries = self.record = self.log = self.blob = self.reference = None
+        self.is_record_valid = False
+
+    def _check_contents(self, value: Any, look: Look) -> None:
+        if self.log is not None:
+            self._check_log(value, look)
+            return
+        stamp = look.quick.stamp(value)
+        if stamp != self.stamp:
+            self.stamp = stamp
+            self._note_growth(value)
+        elif self.deep_stamp is None or not look.is_thorough or look.thorough.stamp(value) == self.deep_stamp:
+            return
+        else:
+            self.is_elusive |= look.phase in (Phase.BODY, Phase.READING)
+        self.is_modified |= look.phase is not Phase.REPEATED
+        self._note_change(look)
+
+    def _check_log(self, value: list[object], look: Look) -> None:
+        assert self.log is not None
+        if not self.log.continues(value, look.quick):
+            # A list may be cleared for each epoch.
+            self.may_log = len(value) < self.length
+            self.log = None
+        elif look.is_thorough and not self.log.is_intact(value, look.thorough):
+            self.may_log = False
+            self.is_elusive = True
+            self.log = None
+        elif len(value) == self.length:
+            return
+        self.length = len(value)
+        self.is_modified = True
+        self._note_change(look)
+
+    def _note_growth(self, value: Any) -> None:
+        if type(value) is list:
+            if self.may_log and len(value) > max(self.length, _LOG_MIN):
+                self.log = Log()
+            self.length = len(value)
+
+    def _rebind(self, value: Any, look: Look) -> None:
+        traits = self.traits if type(value) is self.traits.of else look.context.known.traits_of(value)
+        held = self.held
+        is_flat = traits.kind is Kind.SCALAR or traits.kind is Kind.TEXT
+        is_equal = is_flat and traits is self.traits and held is not ABSENT and _are_equal(held, value)
+        self.identity = id(value)
+        self.traits = traits
+        self.held = value if is_flat else ABSENT
+        if is_equal:
+            return
+        was_changed = self.is_changed
+        self.is_rebound = self.is_new_in_loop = True
+        self.is_watched = self.is_modified = False
+        self.is_rebuilt = look.phase is Phase.REPEATED
+        self.was_rebuilt |= self.is_rebuilt
+        self.rebuilt_in = look.epoch
+        self.entries = self.first_order = self.first_tensors = self.reference = self.rebuilt_gaps = None
+        # A metric may replace its list by a longer one in each step.
+        if self.log is not None and not (type(value) is list and self.log.continues(value, look.quick)):
+            self.log = None
+        self._note_change(look)
+        if is_flat:
+            self.is_setting = look.sees_settings and not was_changed and _looks_chosen(value)
+        elif (traits.kind in _MUTABLE or traits.is_own) and look.context.known.label_of(value) is None:
+            if look.phase is Phase.BODY and self.log is None:
+                self._note_growth(value)
+            self.watch(value, look)
+
+    def _note_change(self, look: Look) -> None:
+        self.is_changed = True
+        self.is_setting = self.is_record_valid = False
+        self.deep_stamp = None
+        self.has_changed_in_body = look.phase is Phase.BODY
+        if self.has_changed_in_body:
+            self.is_changed_in_loop = True
+        elif look.phase is Phase.READING:
+            self.is_read = True
+        look.touched.append(self)
+
+
+class Entries:
+    """The slots of one holder. A name that is not followed has None."""
+
+    def __init__(self, holder: Holder):
+        self.holder = holder
+        self.slots: dict[str, Slot | None] = {}
+        #: The variables that are temporaries at the script's present place, and those at the start of its loop.
+        self.temporaries: Collection[str] = ()
+        self.temporaries_in_loop: frozenset[str] | None = None
+        #: Whether the list of the slots that need a check, although no name has another object, is outdated.
+        self.is_stale = True
+        self._ids: list[int] = []
+        self._names: list[str] = []
+        self._active: list[Slot] = []
+        self._known_temporaries: Collection[str] = ()
+
+    def follows(self, name: object, context: Context) -> bool:
+        holder = self.holder
+        if type(name) is not str or name.startswith(("__", "@", ".")) or name in holder.skipped:
+            return False
+        return not context.is_harmless(holder.path + holder.step_to(name))
+
+    def refresh(self, values: Mapping[str, Any], look: Look) -> None:
+        ids = list(map(id, values.values()))
+        names = list(values)
+        if ids == self._ids and names == self._names and self.temporaries is self._known_temporaries:
+            if self.is_stale:
+                self._list_active(values)
+            for active in self._active:
+                active.check(values[active.name], look)
+            return
+        slots = self.slots
+        temporaries = self.temporaries
+        for name, value in values.items():
+            slot = slots.get(name, ABSENT)
+            if slot is None:
+                continue
+            if name in temporaries and (slot is ABSENT or not _lasts(slot, value)):
+                if slot is not ABSENT and slot.identity:
+                    slot.forget()
+                continue
+            if slot is ABSENT and (slot := self._add(name, look)) is None:
+                continue
+            is_same = id(value) == slot.identity and type(value) is slot.traits.of
+            if slot.is_changed or slot.is_watched or slot.entries or not is_same:
+                slot.check(value, look)
+        if names != self._names:
+            self._note_absent(values, look)
+        self._ids = ids
+        self._names = names
+        self.is_stale = True
+        self._known_temporaries = temporaries
+
+    def refresh_dict(self, mapping: object, look: Look) -> bool:
+        """Returns False once the dict must count as one value: it has lost a key, or has got an unusual one."""
+        values = entries_of(mapping)
+        names = list(values)
+        if names != self._names:
+            known = list(self.slots)
+            texts = look.context.texts
+            if len(names) > ENTRIES_MAX or not all(type(name) is str for name in names) or names[: len(known)] != known:
+                return False
+            if not all(texts.encode(name) == [name] for name in names[len(known) :]):
+                return False
+        self.refresh(values, look)
+        return True
+
+    def _add(self, name: str, look: Look) -> Slot | None:
+        is_followed = self.follows(name, look.context)
+        slot = Slot(self, name, ABSENT, look.context.known.traits_of(ABSENT)) if is_followed else None
+        self.slots[name] = slot
+        return slot
+
+    def _note_absent(self, values: Mapping[str, Any], look: Look) -> None:
+        for name, slot in self.slots.items():
+            if slot is not None and name not in values and slot.identity:
+                if self.holder.has_variables or slot.first_traits is None:
+                    slot.forget()
+                else:
+                    slot.check(ABSENT, look)
+
+    def _list_active(self, values: Mapping[str, Any]) -> None:
+        self.is_stale = False
+        followed = (slot for name, slot in self.slots.items() if slot is not None and slot.identity and name in values)
+        self._active = [slot for slot in followed if slot.is_changed or slot.is_watched or slot.entries]
+
+
+def _lasts(slot: Slot, value: object) -> bool:
+    """A library may still use the first object of a variable that the script does not read again."""
+    is_first = not slot.is_rebound and id(value) == slot.identity and type(value) is slot.traits.of
+    return is_first and slot.traits.kind is not Kind.ITERATOR
+
+
+def _are_equal(old: Any, new: Any) -> bool:
+    return old is new or ((type(new) in SCALARS or type(new) is str) and old == new)
+
+
+def _looks_chosen(value: object) -> bool:
+    """A number with many digits is a measurement, which a restart may not repeat."""
+    return type(value) is not float or float(f"{value:.8g}") == value

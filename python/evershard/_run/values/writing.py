@@ -1,0 +1,149 @@
+"""Writes stored values back into a restarted script."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from evershard._run.loaders.checksums import checksum
+from evershard._run.values import records, stamps
+from evershard._run.values.blobs import Blobs, items_of_log
+from evershard._run.values.decoding import ABSENT, Decoder, Lost
+from evershard._run.values.encoding import Context, Record
+from evershard._run.values.kinds import SCALARS, Kind
+from evershard._run.values.records import Entry, Flag
+from evershard._run.values.slots import Entries, Slot
+
+#: What a restart only verifies.
+_VERIFIED = ("other", "checked", "iterator")
+
+
+class Written(NamedTuple):
+    entries: Entries
+    name: str
+    entry: Entry
+    #: False if the script had the value already.
+    is_new: bool
+
+
+class Failure(NamedTuple):
+    entry: Entry
+    reason: str
+
+
+class Outcome(NamedTuple):
+    written: list[Written]
+    lost: list[Failure]
+    #: The titles of those for which the script has no place.
+    placeless: list[str]
+
+
+class Writer:
+    """`by_label` has the holders of this start."""
+
+    def __init__(self, context: Context, blobs: Blobs, by_label: Mapping[str, Entries]):
+        self._context = context
+        self._blobs = blobs
+        self._by_label = by_label
+        #: The slots that the code before a loop has changed in this start.
+        self.set_again: set[Slot] = set()
+        #: The label of a holder that gets nothing.
+        self.excluded: str | None = None
+
+    def write(self, stored: Sequence[Entry], spared: Collection[Slot] = ()) -> Outcome:
+        """It binds no name before it has made all values, because one may refer to another's first object."""
+        outcome = Outcome([], [], [])
+        bindings: list[tuple[Written, object]] = []
+        for entry in stored:
+            label, _, title = entry.names
+            if self._context.is_harmless(title) or label == self.excluded:
+                continue
+            if (place := self.place_of(entry)) is None:
+                outcome.placeless.append(title)
+                continue
+            entries, name, current = place
+            slot = entries.slots.get(name)
+            if not entries.follows(name, self._context) or (slot is not None and (slot.is_survivor or slot in spared)):
+                continue
+            if entry.flags & Flag.SETTING and slot in self.set_again:
+                outcome.written.append(Written(entries, name, entry, is_new=False))
+                continue
+            try:
+                value = self._value_of(entry.record, slot, self._fillable(entry, slot, current))
+            except (Lost, *stamps.OF_READING) as error:
+                reason = str(error) if isinstance(error, Lost) else f"writing it raises {error!r}"
+                outcome.lost.extend([] if entry.flags & Flag.OPTIONAL else [Failure(entry, reason)])
+                continue
+            is_equal = (
+                type(value) is type(current) and (type(value) in SCALARS or type(value) is str) and value == current
+            )
+            is_verified = any(entry.record.tree.startswith(f'["{kind}"') for kind in _VERIFIED)
+            written = Written(entries, name, entry, is_new=not (is_equal or is_verified))
+            if value is current or is_equal:
+                outcome.written.append(written)
+            else:
+                bindings.append((written, value))
+        for written, value in bindings:
+            holder = written.entries.holder
+            if value is ABSENT:
+                holder.delete(written.name)
+            elif not holder.write(written.name, value, bool(written.entry.flags & Flag.BUFFER)):
+                outcome.placeless.append(written.entry.names[2])
+                continue
+            outcome.written.append(written)
+        return outcome
+
+    def place_of(self, entry: Entry) -> tuple[Entries, str, Any] | None:
+        """Its holder, its name, and the present value or `ABSENT`."""
+        label, name, _ = entry.names
+        entries = self._by_label.get(label)
+        if entries is None or (values := entries.holder.read()) is None:
+            return None
+        if name.startswith("#"):
+            name = next((slot.name for slot in entries.slots.values() if slot is not None and slot.alias == name), name)
+        is_removed = entry.flags & Flag.INITIAL and name not in entries.slots and name not in values
+        return None if is_removed else (entries, name, values.get(name, ABSENT))
+
+    def _fillable(self, entry: Entry, slot: Slot | None, current: object) -> object:
+        """The present object, if it stands for the stored one. Other names may refer to it then."""
+        if slot is None or current is ABSENT:
+            return ABSENT
+        known = self._context.known
+        if not slot.is_rebound:
+            has_state = known.traits_of(current).kind in (Kind.STATEFUL, Kind.MODULE)
+            return current if entry.flags & Flag.FIRST_OBJECT or has_state else ABSENT
+        is_own = known.label_of(current) is None and not any(part is current for part in known.parts().values())
+        is_state = entry.record.tree.startswith(('["state"', '["blob"')) and known.traits_of(current).has_state
+        return current if is_own and (entry.flags & Flag.SAME_IN_LOOP or is_state) else ABSENT
+
+    def _value_of(self, record: Record, slot: Slot | None, current: Any) -> object:
+        tree = json.loads(record.tree)
+        kind = tree[0] if isinstance(tree, list) else None
+        if kind == "blob":
+            return self._value_of(Record.unpacked(self._blobs.get(tree[1])), slot, current)
+        if kind == "lost":
+            raise Lost(tree[1])
+        if kind == "absent":
+            return ABSENT
+        if kind == "checked":
+            if current is ABSENT or checksum(current, reads_device=True) != tree[1]:
+                raise Lost("it is too large to store, and the script has not made the same value again")
+            return current
+        if kind == "log":
+            items = items_of_log(self._context, record, self._blobs)
+        elif kind == "order":
+            stored = np.frombuffer(record.data, "<i4")
+            has_order = slot is not None and slot.first_order is not None and type(current) is list
+            present = records.order_of(slot, current) if slot is not None and has_order else None
+            if present is None or len(present) != len(stored):
+                raise Lost("the list has other items than before")
+            items = [current[at] for at in np.argsort(present)[stored].tolist()]
+        else:
+            return Decoder(self._context, record).decode(tree, current)
+        if type(current) is not list:
+            return items
+        current[:] = items
+        return current

@@ -1,0 +1,369 @@
+"""What a run must not write back or store, and the starts that it stops because they could not be exact."""
+
+import contextlib
+import itertools
+import os
+import random
+import secrets
+import signal
+import time
+import types
+
+import pytest
+import torch
+from test_run import IDS, RULE, Crash, new_model, sgd, team, train  # noqa: F401
+from test_run_values import BATCHES, Meter, learn
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+import evershard as es
+import evershard.torch as est
+from evershard._run.loaders import resizing
+
+# ruff: noqa: F811
+
+
+def clock_of(team, name="run"):
+    return next(job for job in team.jobs() if job["name"] == name)["workers"][0]["clock"]
+
+
+def budget_of_time(run, is_first):
+    spent, timer = 0.0, types.SimpleNamespace(is_late=False)
+    began = time.monotonic() - 100 * is_first
+    for _ in run.epochs(3):
+        if spent > 50 or timer.is_late:
+            break
+        for ids in run.batches(BATCHES):
+            learn(run, ids)
+        now = time.monotonic()
+        spent += now - began
+        timer.is_late = now > began + 50
+
+
+def flag_of_a_signal(run, is_first):
+    flags = {"stop": False, "steps": 0}
+    before = signal.signal(signal.SIGUSR2, lambda *_: flags.update({"stop": True}))
+    for _ in run.epochs(3):
+        if flags["stop"]:
+            break
+        for ids in run.batches(BATCHES):
+            learn(run, ids)
+        if is_first:
+            os.kill(os.getpid(), signal.SIGUSR2)
+    signal.signal(signal.SIGUSR2, before)
+
+
+def flag_of_an_early_step(run, is_first):
+    should_stop = False
+    for _ in run.epochs(3):
+        if should_stop:
+            break
+        for ids in run.batches(BATCHES):
+            learn(run, ids)
+            should_stop |= is_first and run.step == 2
+
+
+def flag_of_an_exit(run, is_first):
+    must_requeue = False
+    for _ in run.epochs(3):
+        for ids in run.batches(BATCHES):
+            if must_requeue:
+                raise SystemExit(3)
+            learn(run, ids)
+            must_requeue = is_first and run.step == 4
+
+
+def file_and_its_flag(run, is_first):
+    log, is_open = None, False
+    with contextlib.ExitStack() as stack:
+        for _ in run.epochs(3):
+            for ids in run.batches(BATCHES):
+                if not is_open:
+                    log, is_open = stack.enter_context(open(os.devnull, "w")), True
+                learn(run, ids), log.write("a step")
+                if is_first and run.step == 4:
+                    raise Crash
+
+
+def cache_of_an_object(run, is_first):
+    holder = types.SimpleNamespace(rounding=None)
+    for _ in run.epochs(3):
+        for ids in run.batches(BATCHES):
+            if holder.rounding is None:
+                holder.rounding = lambda ids: ids // 2
+            learn(run, holder.rounding(ids))
+            if is_first and run.step == 4:
+                raise Crash
+
+
+def until(run, most):
+    for ids in run.batches(BATCHES):
+        if run.step >= most:
+            return True
+        learn(run, ids)
+
+
+def limit_that_is_raised(run, is_first):
+    for _ in run.epochs(3):
+        limit = 4 if is_first else 9
+        if until(run, limit) and limit:
+            break
+
+
+def limit_of_a_later_phase(run, is_first):
+    limit = 2
+    until(run, limit)
+    limit = 4 if is_first else 9
+    for ids in run.batches(BATCHES * 3):
+        learn(run, ids)
+        if run.step == limit:
+            break
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        budget_of_time,
+        flag_of_an_early_step,
+        flag_of_an_exit,
+        file_and_its_flag,
+        cache_of_an_object,
+        limit_that_is_raised,
+        limit_of_a_later_phase,
+        flag_of_a_signal,
+    ],
+)
+def test_a_value_of_one_process_starts_again(team, tmp_path, script):
+    def start(is_first):
+        with est.Run(team, "run", new_model(), RULE, local=sgd, directory=tmp_path) as run:
+            script(run, is_first)
+        return run.step
+
+    with contextlib.suppress(Crash, SystemExit):
+        assert start(True) < 9
+    assert start(False) == 9
+
+
+def test_early_stopping_stays_final(team, tmp_path):
+    def script(run, point):
+        bad, is_stopped = 0, False
+        for _ in run.epochs(9):
+            if is_stopped:
+                break
+            for ids in run.batches(BATCHES):
+                learn(run, ids)
+            bad = 1 + bad
+            is_stopped = bad == 2
+        return run.step
+
+    assert [train(team, tmp_path, "run", script) for _ in range(3)] == [6, 6, 6]
+
+
+def test_a_retry_in_the_same_process_keeps_its_own_log(team, tmp_path):
+    def script(run, point):
+        for ids in run.batches(BATCHES):
+            attempts.append(run.step), point(), learn(run, ids)
+
+    attempts = []
+    train(team, tmp_path, "run", script, 1), train(team, tmp_path, "run", script)
+    assert attempts == [0, 1, 1, 2]
+
+
+def test_text_is_stored_only_if_it_cannot_be_a_secret(team, tmp_path, capsys):
+    def script(run, point):
+        session = types.SimpleNamespace(token="", header="", phase="", path=None, uses={key: 0})
+        for ids in run.batches(BATCHES):
+            assert session.header in ("", f"Bearer {key}") and len(session.token) in (0, 32)
+            learn(run, ids), point()
+            if run.step == 1:
+                session.token, session.header = secrets.token_hex(16), f"Bearer {key}"
+                session.phase, session.path = f"warm-up {run.step}", tmp_path
+                tokens.append(session.token)
+            session.uses[key] += 1
+            stored.extend(path.read_bytes() for path in tmp_path.glob("*/*"))
+        return session
+
+    key, tokens, stored = secrets.token_urlsafe(16), [], []
+    harmless = ["tokens", "stored"]
+    train(team, tmp_path, "run", script, 2, harmless=harmless)
+    assert any(b"warm-up 1" in data for data in stored)
+    assert not any(secret.encode() in data for data in stored for secret in (key, *tokens))
+    assert "cannot keep session.token, because its text could be a secret" in capsys.readouterr().err
+    with pytest.raises(es.InexactRestart, match=r'could not keep session.token .*harmless=\["session.token"\]'):
+        train(team, tmp_path, "run", script, harmless=harmless)
+    found = train(team, tmp_path, "run", script, harmless=[*harmless, "session.token"])
+    assert list(vars(found).values()) == ["", f"Bearer {key}", "warm-up 1", tmp_path, {key: 3}]
+
+
+def second_iterator(run, point):
+    others = itertools.cycle(IDS.split(5))
+    for _ in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            point(), learn(run, torch.cat([ids, next(others)]))
+
+
+def stream_of_several_epochs(run, point):
+    stream = (IDS[:4] + 0 * at for at in itertools.count())
+    for _ in run.epochs(2):
+        for ids in run.batches(stream, limit=3):
+            point(), learn(run, ids)
+
+
+def object_of_an_earlier_epoch(run, point):
+    augment = None
+    for epoch in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            point(), learn(run, ids if augment is None else augment(ids))
+        augment = lambda ids, shift=epoch: ids + shift  # noqa: E731
+
+
+def optimizer_of_an_earlier_epoch(run, point):
+    bias, optimizer = nn.Parameter(torch.ones(1)), None
+    for _ in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            point(), learn(run, ids, bias), optimizer and optimizer.step()
+        optimizer = optimizer or torch.optim.Adam([bias])
+
+
+def zipped_loader(run, point):
+    for ids, others in zip(run.batches(BATCHES * 2), DataLoader(IDS, 4)):
+        point(), learn(run, torch.cat([ids, others]))
+
+
+@pytest.mark.parametrize(
+    "script, name",
+    [
+        (second_iterator, "others"),
+        (stream_of_several_epochs, "stream"),
+        (object_of_an_earlier_epoch, "augment"),
+        (optimizer_of_an_earlier_epoch, "optimizer"),
+        (zipped_loader, "zip"),
+    ],
+)
+def test_a_value_that_could_not_be_kept_stops_each_restart_until_it_is_accepted(team, tmp_path, capsys, script, name):
+    train(team, tmp_path, "run", script, 4)
+    assert name == "zip" or f"cannot keep {name}, " in capsys.readouterr().err
+    clock = clock_of(team)
+    for _ in range(2):
+        with pytest.raises(es.InexactRestart, match=rf" {name}\b.*accept=\['values'\]") as raised:
+            train(team, tmp_path, "run", script)
+    assert raised.value.kind == "values" and clock_of(team) == clock
+    train(team, tmp_path, "run", script, accept=["values"])
+    assert clock_of(team) > clock
+
+
+def test_a_script_that_catches_the_error_commits_nothing(team, tmp_path):
+    def catching(run, point):
+        with contextlib.suppress(es.InexactRestart):
+            list(run.epochs(1))
+        second_iterator(run, point)
+
+    train(team, tmp_path, "run", second_iterator, 4)
+    clock = clock_of(team)
+    with pytest.raises(es.InexactRestart, match="beyond the script's 1 epochs"):
+        train(team, tmp_path, "run", catching, accept=["values"])
+    assert clock_of(team) == clock
+
+
+@pytest.mark.parametrize("options, error", [({"accept": "data"}, TypeError), ({"accept": ["all"]}, es.InvalidArgument)])
+def test_accept_takes_a_list_of_kinds(team, tmp_path, options, error):
+    with pytest.raises(error, match="accept="):
+        train(team, tmp_path, "run", None, **options)
+
+
+def test_a_finished_run_recognizes_other_data_and_lets_it_grow(team, tmp_path):
+    def epochs(data, count):
+        def script(run, point):
+            for _ in run.epochs(count):
+                for ids in run.batches(data):
+                    learn(run, ids)
+            return run.step
+
+        return train(team, tmp_path, "run", script)
+
+    assert epochs(DataLoader(IDS, 12), 1) == epochs(DataLoader(IDS, 12), 1) == 2
+    for data, count in ((IDS.flip(0), 1), (IDS.flip(0), 2), (IDS.repeat(2), 1), (IDS[:12], 2)):
+        with pytest.raises(es.InexactRestart, match="has other data"):
+            epochs(DataLoader(data, 12), count)
+        assert team.jobs()[0]["workers"][0]["state"] == "done"
+    assert epochs(DataLoader(IDS.repeat(2), 12), 2) == epochs(DataLoader(IDS.repeat(2), 12), 2) == 6
+
+
+class Hashed(nn.Module):
+    def __init__(self, seed, features, verbosity):
+        super().__init__()
+        self.table, self.verbosity, self.started = nn.Embedding(len(IDS), 3), verbosity, time.time()
+        self.heads = nn.ModuleDict({name: nn.Linear(3, 1) for name in features})
+        self.multiplier = random.Random(seed).randrange(1 << 20, 1 << 21)
+
+    def forward(self, ids):
+        rows = self.table(ids * self.multiplier % len(IDS))
+        return self.heads["user"](rows) + 3 * self.heads["item"](rows).square()
+
+
+def train_hashed(team, name, seed=0, features=("user", "item"), crash_at=None):
+    torch.manual_seed(0)
+    model = Hashed(seed, features, verbosity=crash_at or 0)
+    with contextlib.suppress(Crash), est.Run(team, name, model, RULE, local=torch.optim.Adam) as run:
+        for ids in run.batches(BATCHES * 2):
+            if run.step == crash_at:
+                raise Crash
+            learn(run, ids, 0.01)
+        return run.materialize()(IDS)
+
+
+def test_another_hash_function_stops_and_another_order_of_layers_continues(team):
+    train_hashed(team, "run", crash_at=3)
+    with pytest.raises(es.InexactRestart, match=r"other values of model\.multiplier than"):
+        train_hashed(team, "run", seed=1)
+    assert torch.equal(train_hashed(team, "run", features=("item", "user")), train_hashed(team, "calm"))
+
+
+class Saving(Meter):
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+
+def test_a_restart_may_add_and_drop_kept_objects(team, tmp_path, capsys):
+    def keeping(*names):
+        def script(run, point):
+            kept = {name: run.keep(Saving()) for name in names}
+            for ids in run.batches(BATCHES * 2):
+                point(), learn(run, ids)
+                for one in kept.values():
+                    one.count += 1
+            return {name: one.count for name, one in kept.items()}
+
+        return script
+
+    train(team, tmp_path, "run", keeping("first"), 2), train(team, tmp_path, "run", keeping("second", "first"), 2)
+    assert train(team, tmp_path, "run", keeping("second")) == {"second": 4}
+    assert "has no place for the stored kept['first']" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_resizes_inside_a_loop_train_each_sample_once(seed):
+    dice = random.Random(seed)
+    start, count, trained, ranks = None, 0, [], 0
+    for is_last in (False, False, True):
+        ranks = dice.choice([one for one in (1, 2, 3, 4) if one != ranks])
+        size = dice.randrange(1, 6)
+        loaders = [
+            DataLoader(range(120), size, sampler=DistributedSampler(range(120), ranks, at)) for at in range(ranks)
+        ]
+        if start is None:
+            start = {"ranks": ranks, "order": resizing.order_of(loaders[0], ranks)}
+        else:
+            count, is_exact = resizing.continue_on(loaders[0], start, count, ranks)
+            assert is_exact
+        start.update(length=len(loaders[0]), batch_size=size)
+        passes = [list(resizing.view_of(loader, start)) for loader in loaders]
+        assert len(set(map(len, passes))) == 1
+        end = None if is_last else count + dice.randrange(1, 3)
+        trained += [int(sample) for batches in passes for batch in batches[count:end] for sample in batch]
+        count = end
+    # A rank whose last batch would be empty repeats a sample, as the sampler's own padding does.
+    assert set(trained) == set(range(120)) and len(trained) < 120 + ranks

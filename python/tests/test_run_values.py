@@ -1,0 +1,393 @@
+"""A run keeps the values that its script changes, so a restart anywhere has the result of an undisturbed run."""
+
+import argparse
+import collections
+import copy
+import dataclasses
+import enum
+import functools
+import itertools
+import math
+import random
+import sys
+import types
+from itertools import islice
+
+import numpy as np
+import pytest
+import torch
+from test_run import IDS, step, team, train, weights  # noqa: F401
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from evershard._local_state.table import MARKS, StateTable
+
+# ruff: noqa: F811
+BATCHES = IDS.split(8)
+
+
+def learn(run, ids, scale=1.0):
+    (scale * run.model(torch.as_tensor(ids) % len(IDS)).square().mean()).backward()
+    step(run)
+
+
+def counters(run, point):
+    """Numbers and flags, in variables, a closure, a configuration and a layer."""
+
+    def advance():
+        nonlocal seen
+        seen += 1
+
+    seen, has_decayed, options = 0, False, {"rate": 1.0, "step": 0, "name": "ranker"}
+    run.module[2].scale = 1.0
+    for _ in run.epochs(3):
+        for ids in run.batches(BATCHES):
+            if options["step"] >= 2 and not has_decayed:
+                has_decayed = True
+                options["rate"] /= 2
+            learn(run, ids, options["rate"] * run.module[2].scale / (1 + seen)), point()
+            options["step"] += 1
+            run.module[2].scale *= 0.9
+            advance()
+    return seen, options
+
+
+class Phase(enum.Enum):
+    WARM = 1
+    MAIN = 2
+
+
+@dataclasses.dataclass
+class Meter:
+    total: float = 0.0
+    count: int = 0
+
+
+Line = collections.namedtuple("Line", "epoch mean")
+
+
+def one_epoch(run, point, meter, first):
+    losses, window = [], collections.deque(maxlen=2)
+    for ids in run.batches(BATCHES):
+        loss = run.model(ids).square().mean()
+        loss.backward(), step(run), point()
+        meter.total += loss.item()
+        meter.count += 1
+        losses.append(loss.detach()), window.append(first + meter.count)
+    point()
+    return sum(losses).item() / len(losses), list(window), loss.item()
+
+
+def reports(run, point):
+    """What an epoch collects, also in a function of its own."""
+    history, phase, by_name = [], Phase.WARM, collections.defaultdict(list)
+    for epoch in run.epochs(3):
+        meter = Meter()
+        found = one_epoch(run, point, meter, len(history))
+        history.append(Line(epoch, meter.total / meter.count))
+        by_name[f"train/{phase.name}"].append(found)
+        phase = Phase.MAIN
+    return history, dict(by_name)
+
+
+def best_model(run, point):
+    best, best_model, best_head = math.inf, None, run.module[2]
+    for epoch in run.epochs(3):
+        for ids in run.batches(BATCHES):
+            learn(run, ids), point()
+        if (score := abs(epoch - 1)) < best:
+            best, best_model, best_head = score, run.materialize(), copy.deepcopy(run.module[2])
+            best_state = copy.deepcopy(run.module[2].state_dict())
+    return weights(best_model, best_head).tolist(), best_state["bias"].tolist()
+
+
+def further_optimizer(run, point):
+    critic, temperature = nn.Linear(1, 1), nn.Parameter(torch.ones(()))
+    optimizer = torch.optim.Adam([*critic.parameters(), temperature], lr=0.1)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0, growth_interval=2)
+    shadow = [one.detach().clone() for one in run.module[2].parameters()]
+    for _ in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            scaler.scale(temperature * critic(run.model(ids)).square().mean()).backward()
+            scaler.step(run.optimizer), scaler.step(optimizer), scaler.update(), scheduler.step(), point()
+            run.optimizer.zero_grad(), optimizer.zero_grad()
+            for average, weight in zip(shadow, run.module[2].parameters()):
+                average.data.lerp_(weight.data, 0.5)
+    return weights(critic).tolist(), temperature.item(), scaler.get_scale(), [one.tolist() for one in shadow]
+
+
+class Stateful(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.hidden = None
+        self.register_buffer("seen", torch.zeros(()), persistent=False)
+
+    def forward(self, value):
+        if not hasattr(self, "first"):
+            self.first = value.detach().abs().mean()
+        self.hidden = value.mean() + (0 if self.hidden is None else self.hidden.detach() / 2)
+        self.seen += 1
+        return self.hidden / self.first / self.seen
+
+
+def attributes_of_the_first_step(run, point):
+    layer = Stateful()
+    for _ in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            layer(run.model(ids)).backward(), step(run), point()
+
+
+class Noisy(Dataset):
+    def __init__(self, dice):
+        self.dice, self.reads = dice, 0
+
+    def __len__(self):
+        return len(IDS)
+
+    def __getitem__(self, index):
+        self.reads += 1
+        return index + int(self.dice.integers(3)) + self.reads // 5
+
+
+class Turning(Sampler):
+    def __init__(self):
+        self.order = IDS.tolist()
+
+    def __iter__(self):
+        self.order.append(self.order.pop(0))
+        return iter(self.order)
+
+
+def data_with_a_state(run, point):
+    """The dataset and the loop share a generator."""
+    dice = np.random.default_rng(1)
+    loader, others = DataLoader(Noisy(dice), 8, sampler=Turning()), itertools.count(3)
+    for _ in run.epochs(3):
+        for ids in run.batches(loader):
+            learn(run, ids + int(dice.integers(9)) + next(others)), point()
+        point()
+
+
+def data_of_each_epoch(run, point):
+    """The views share their memory with `IDS`, which no restart may change."""
+    batches, holder, view = list(BATCHES), types.SimpleNamespace(loader=None), IDS[:4]
+    for epoch in run.epochs(3):
+        random.shuffle(batches)
+        dice = random.Random(epoch)
+        extra = view.sum()
+        view = IDS[epoch + 1 : epoch + 5]
+        holder.loader = DataLoader(batches, None)
+        for ids in run.batches(holder.loader):
+            learn(run, ids + dice.randrange(9) + view[0] + extra), point()
+        point()
+    return IDS.tolist()
+
+
+def views_that_are_replaced(run, point):
+    """The third tensor of a place may have the id of the first."""
+    source = IDS.clone()
+    window, pair = source[:8], [source[8:16], source[16:]]
+    for _ in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            learn(run, ids + window + pair[0]), point()
+            for _ in range(2):
+                window, pair[0] = window.roll(1), pair[0].roll(1)
+    return source.tolist()
+
+
+def another_object(run, point):
+    first, second = functools.partial(torch.roll, shifts=1), functools.partial(torch.add, other=5)
+    transform = first
+    for epoch in run.epochs(3):
+        for ids in run.batches(BATCHES):
+            learn(run, transform(ids)), point()
+        if epoch == 0:
+            transform = second
+
+
+def plain_epochs(run, point):
+    """A restart repeats the code after each finished loop."""
+    offset, means = 0, []
+    for day in range(3):
+        losses = []
+        for ids in run.batches([ids + offset for ids in BATCHES]):
+            learn(run, ids), point()
+            offset += 1
+            losses.append(offset + day)
+        means.append(sum(losses) / len(losses))
+        point()
+    return means
+
+
+def two_loops_in_an_epoch(run, point):
+    totals = []
+    for _ in run.epochs(2):
+        count = 0
+        for ids in run.batches(BATCHES):
+            learn(run, ids), point()
+            count += int(ids[0]) + 1
+        for ids in run.batches([ids + 54 // count for ids in BATCHES[:2]]):
+            learn(run, ids), point()
+            count += 1
+        totals.append(count)
+    return totals
+
+
+def bar(batches):
+    yield from batches
+
+
+def counts_of_wrappers(run, point):
+    seen = []
+    for number, epoch in enumerate(run.epochs(3), 1):
+        for index, ids in enumerate(islice(bar(run.batches(IDS.split(4))), 4), start=10):
+            learn(run, ids), point(), seen.append((number, epoch, index))
+        for count, (ids, weight) in enumerate(zip(run.batches(BATCHES), [1, 2, 3]), run.step):
+            learn(run, ids, weight), point(), seen.append(count if run.step - count != 1 else weight)
+    return seen
+
+
+def slices_of_one_loop(run, point):
+    batches, sizes = iter(run.batches(IDS.split(3))), []
+    while some := list(itertools.islice(batches, 1)):
+        learn(run, some[0]), point(), sizes.append(len(some))
+    return sizes
+
+
+def flag_of_the_last_step(run, point):
+    count, is_done = 0, False
+    for _ in run.epochs(9):
+        for ids in run.batches(BATCHES):
+            learn(run, ids), point()
+            count += 1
+            if count == 4:
+                is_done = True
+                break
+        point()
+        if is_done:
+            break
+    return count
+
+
+SCRIPTS = [counters, reports, best_model, further_optimizer, attributes_of_the_first_step, data_with_a_state]
+SCRIPTS += [data_of_each_epoch, another_object, plain_epochs, two_loops_in_an_epoch, counts_of_wrappers]
+SCRIPTS += [slices_of_one_loop, flag_of_the_last_step, views_that_are_replaced]
+
+
+def with_weights(script):
+    return lambda run, point: (script(run, point), weights(run.materialize()).tolist())
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_restart_at_each_point_is_exact(team, tmp_path, capsys, script):
+    expected, crashed = train(team, tmp_path, "calm", with_weights(script)), set()
+    results = (train(team, tmp_path, "run", with_weights(script), crashed, harmless=["crashed"]) for _ in range(60))
+    assert next(filter(None, results)) == expected and len(crashed) > 3
+    assert "cannot keep" not in (said := capsys.readouterr().err) and "no place" not in said
+    assert "enumerate" not in globals() and itertools is sys.modules["itertools"] and islice is itertools.islice
+
+
+def test_without_the_values_a_restart_differs(team, tmp_path):
+    script = with_weights(counters)
+    train(team, tmp_path, "run", script, 4, harmless=["*"])
+    assert train(team, tmp_path, "run", script, harmless=["*"]) != train(team, tmp_path, "calm", script)
+
+
+def test_a_restart_names_what_it_has_restored_in_one_line(team, tmp_path, capsys):
+    train(team, tmp_path, "run", counters, 4), train(team, tmp_path, "run", counters)
+    (line,) = [line for line in capsys.readouterr().err.splitlines() if "restored" in line]
+    names = {"seen", "has_decayed", "options['rate']", "options['step']", "model[2].scale"}
+    assert set(line.removeprefix("run 'run' has restored ").split(", ")) == names
+
+
+def test_an_edited_script_keeps_its_settings_and_hears_of_values_without_a_place(team, tmp_path, capsys):
+    def script(run, point):
+        count, dropped, options = 0, 0, argparse.Namespace(limit=2, count=0, old=0)
+        for _ in run.epochs(3):
+            for ids in run.batches(BATCHES):
+                count, dropped = count + 1, dropped + 1
+                options.count, options.old = count, count
+                learn(run, ids), point()
+
+    train(team, tmp_path, "run", script, 4)
+
+    def script(run, point):
+        count, added, options = 0, 0, argparse.Namespace(limit=5, count=0)
+        for _ in run.epochs(3):
+            for ids in run.batches(BATCHES):
+                count, added = count + 1, added + 1
+                options.count += 1
+                learn(run, ids)
+        return count, added, vars(options)
+
+    assert train(team, tmp_path, "run", script) == (9, 5, {"limit": 5, "count": 9})
+    assert "has no place for the stored dropped, options.old" in capsys.readouterr().err
+
+
+def test_a_metric_that_collects_samples_is_kept(team, tmp_path):
+    def script(run, point):
+        auroc = run.module[2].auroc = pytest.importorskip("torchmetrics").AUROC("binary")
+        for ids in run.batches([ids for _ in range(7) for ids in IDS.split(4)]):
+            learn(run, ids), point(), auroc((ids + run.step) % 7 / 7, ids % 2)
+        return auroc.compute().item(), len(auroc.preds)
+
+    assert [train(team, tmp_path, "run", script, at) for at in (3, 35)] == [None, None]
+    assert train(team, tmp_path, "run", script) == train(team, tmp_path, "calm", script)
+
+
+def large_values(run, point):
+    losses, best, counts = [at / 7 for at in range(20_000)], None, np.zeros(50_000)
+    for epoch in run.epochs(3):
+        for ids in run.batches(IDS.split(1)):
+            learn(run, ids), point()
+            losses.extend([run.step / 3] * 40)
+        best = {"weight": torch.full((40_000,), float(epoch))} if epoch < 2 else best
+        counts[1000 + epoch] += 1
+    return losses, best["weight"].sum().item(), counts.nonzero()[0].tolist()
+
+
+def test_large_values_are_stored_once_and_removed_when_they_change(team, tmp_path, monkeypatch):
+    put, remove, live = StateTable.put, StateTable.remove, set()
+
+    def putting(table, rank, *rest):
+        stored = put(table, rank, *rest)
+        live.update([stored] * (rank == MARKS))
+        return stored
+
+    def removing(table, rank, *stored):
+        live.difference_update(stored), remove(table, rank, *stored)
+
+    expected = train(team, tmp_path, "calm", large_values)
+    monkeypatch.setattr(StateTable, "put", putting), monkeypatch.setattr(StateTable, "remove", removing)
+    options = {"harmless": ["live"]}
+    assert [train(team, tmp_path, "run", large_values, at, **options) for at in (46, 20)] == [None, None]
+    assert 800_000 > sum(one.size for one in live) > 720_000, "each of the three values is stored once"
+    assert train(team, tmp_path, "run", large_values, **options) == expected
+
+
+def test_a_new_stage_starts_the_values_again(team, tmp_path):
+    assert train(team, tmp_path, "run", counters)[0] == train(team, tmp_path, "run", counters, stage="more")[0] == 9
+
+
+def test_a_look_runs_none_of_the_scripts_code_and_keeps_nothing_alive(team, tmp_path):
+    def script(run, point):
+        def fail(*_):
+            calls.append(True)
+
+        traps = {f"__{name}__": fail for name in ("getattr", "eq", "len", "iter", "reversed", "getitem", "bool")}
+        traps.update(dict.fromkeys(("items", "keys", "values", "getstate", "state_dict", "load_state_dict"), fail))
+        bases = (object, list, dict, tuple, set, collections.deque, random.Random, Dataset)
+        held = [base.__new__(type("Trap", (base,), traps)) for base in bases]
+        buffer, growing = torch.ones(3), torch.zeros(2000)
+        storage = torch.multiprocessing.reductions.StorageWeakRef(buffer.untyped_storage())
+        for ids in run.batches(BATCHES):
+            learn(run, ids)
+            growing.resize_(2000 + 100 * run.step).zero_()
+            if run.step == 2:
+                del buffer
+                assert storage.expired()
+        return len(held)
+
+    calls = []
+    assert train(team, tmp_path, "run", script) == 8 and not calls
