@@ -55,7 +55,7 @@ def resume(
     for a server that has been silent for 3.5 s. By default it then raises, and a later start finds the state if that
     server has returned with its memory.
 
-    On SIGTERM or SIGUSR1 one rank uploads the state. The others do so only if no upload arrives for a second, or it
+    On SIGTERM, SIGHUP or SIGUSR1 one rank uploads the state. The others do so only if none arrives for a second, or it
     takes longer than 1 s plus 1 s per 20 MB. If the program has its own handler, the upload happens when the worker
     leaves, or when the job's clock stands still for a second within five minutes of the signal. SIGUSR1 is left to
     Lightning, if that is imported. An event loop that later calls ``signal.set_wakeup_fd``, as asyncio's

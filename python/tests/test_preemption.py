@@ -110,6 +110,7 @@ def test_sigterm_that_also_ends_the_loaders_workers(start, team, tmp_path, has_h
 
 
 def wait_in_a_collective(job, rank, home, waiting, has_handler):
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
     if has_handler:
         signal.signal(signal.SIGTERM, lambda *_: None)
     with job.worker(rank) as worker:
@@ -124,7 +125,8 @@ def wait_in_a_collective(job, rank, home, waiting, has_handler):
 
 
 @pytest.mark.parametrize(
-    "waiting, has_handler, number", [(1, False, signal.SIGTERM), (0, True, signal.SIGTERM), (0, False, signal.SIGUSR1)]
+    "waiting, has_handler, number",
+    [(1, False, signal.SIGTERM), (0, True, signal.SIGTERM), (0, False, signal.SIGUSR1), (0, False, signal.SIGHUP)],
 )
 def test_a_signal_inside_a_collective(start, team, tmp_path, waiting, has_handler, number):
     process = start(wait_in_a_collective, 2, waiting, has_handler)[waiting]
@@ -147,6 +149,7 @@ def fork_and_signal(job, rank, home):
     reader.settimeout(30)
     signal.set_wakeup_fd(writer.fileno())
     signal.signal(signal.SIGUSR1, lambda *_: None)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     with job.worker(rank) as worker:
         est.resume(worker, nn.Linear(1, 1), directory=home)
         for _ in range(5):
@@ -155,6 +158,7 @@ def fork_and_signal(job, rank, home):
             child.terminate()
             assert exit_codes([child]) == [-signal.SIGTERM]
             worker.tick()
+        signal.raise_signal(signal.SIGHUP)
         signal.raise_signal(signal.SIGUSR1)
         assert reader.recv(9) == bytes([signal.SIGUSR1])
     assert signal.set_wakeup_fd(-1) == writer.fileno()

@@ -1,4 +1,4 @@
-"""Uploads the local state on SIGTERM, and on SIGUSR1, by which Slurm can warn of a preemption.
+"""Uploads the local state on SIGTERM, on SIGHUP, and on SIGUSR1, by which Slurm can warn of a preemption.
 
 Python runs a signal handler only between the main thread's bytecodes, so not inside a collective, and the handler for
 a dead DataLoader worker raises inside it. A thread therefore does the upload. ``signal.set_wakeup_fd`` wakes it, and
@@ -22,7 +22,7 @@ from typing import Any, NoReturn, Protocol
 
 from evershard._step.threads import Thread
 
-_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP)
 #: The handler sends its signal plus this, in case other code has taken the wakeup descriptor.
 _TERMINATE = 128
 #: Unlike ``signal.getsignal``, this sees the handlers of native code, such as that of ``faulthandler.register``.
@@ -119,7 +119,8 @@ def register(saver: Saver, owns_loop: bool) -> None:
         # Lightning requeues a job on SIGUSR1, but only if it finds no other handler.
         is_reserved = not owns_loop and ("lightning" in sys.modules or "pytorch_lightning" in sys.modules)
         for number in _SIGNALS:
-            is_free = number == signal.SIGTERM or not (is_reserved or _native_handler(number))
+            is_taken = _native_handler(number) or (is_reserved and number == signal.SIGUSR1)
+            is_free = number == signal.SIGTERM or not is_taken
             if is_free and signal.getsignal(number) == signal.SIG_DFL:
                 signal.signal(number, _handle)
                 _installed[number] = _native_handler(number)
@@ -142,7 +143,7 @@ def _uninstall(is_forked: bool = False) -> None:
 
 
 def _handle(number: int, frame: Any) -> None:
-    if number == signal.SIGUSR1 and signal.getsignal(number) is not _handle:
+    if number != signal.SIGTERM and signal.getsignal(number) is not _handle:
         # The program's own handler calls the one that it has replaced.
         return
     listener, is_waiting = _listener, True
