@@ -59,6 +59,36 @@ def test_a_variable_replaces_the_default():
     assert {"name": "EVERSHARD_ENDPOINTS", "value": "https://evershard-client.ml.svc.cluster.local:7400"} in variables
 
 
+def test_torchrun_leaves_its_ranks_the_grace_period():
+    variables = container(terminationGracePeriodSeconds=120)["env"]
+    assert {"name": "TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "value": "120"} in variables
+
+
+def test_with_spares_only_a_pod_that_has_run_uses_a_replacement():
+    spec = job(spares=1)
+    assert spec["backoffLimitPerIndex"] > 1000 and spec["podReplacementPolicy"] == "Failed"
+    assert [rule["action"] for rule in spec["podFailurePolicy"]["rules"]] == ["FailIndex"] * 2
+    assert "podFailurePolicy" not in job() and job()["podReplacementPolicy"] == "TerminatingOrFailed"
+
+
+def test_a_pod_takes_what_gpu_clusters_need_and_keeps_the_rest():
+    sidecar = {"name": "network", "image": "network:1", "restartPolicy": "Always"}
+    capable = {"name": "torchrun", "securityContext": {"capabilities": {"add": ["IPC_LOCK"]}}}
+    plain = {"hostNetwork": True, "schedulerName": "volcano", "shareProcessNamespace": False}
+    plain["initContainers"] = [sidecar]
+    volume = {"name": "devices", "hostPath": {"path": "/dev/infiniband"}}
+    ids = {"runAsUser": 1000660000}
+    changed = job(podSpec={**plain, "containers": [capable], "volumes": [volume], "securityContext": ids})
+    expected = job()["template"]["spec"]
+    (torchrun,) = expected["containers"]
+    assert torchrun["securityContext"] == {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+    assert expected["securityContext"]["runAsNonRoot"] and not {"hostNetwork", "dnsPolicy"} & expected.keys()
+    torchrun["securityContext"]["capabilities"]["add"] = ["IPC_LOCK"]
+    expected["volumes"].append(volume)
+    expected["securityContext"] |= ids
+    assert changed["template"]["spec"] == {**expected, **plain, "dnsPolicy": "ClusterFirstWithHostNet"}
+
+
 @pytest.mark.parametrize(
     ("setting", "named"),
     [
@@ -70,6 +100,7 @@ def test_a_variable_replaces_the_default():
         ("spare=1", "spare"),
         ("hosts=1000,maxReplacements=99", "Kubernetes allows 98"),
         ("torchrunArgs={--rdzv_conf=launch=1}", "--rdzv_conf"),
+        ("torchrunArgs={--node-rank=0}", "--node-rank"),
         ("env[0].name=JOB_UID", "JOB_UID"),
         ("env[0].name=EVERSHARD_ENDPOINTS", "`endpoints`"),
     ],

@@ -18,10 +18,11 @@ resources: {}
 # How often a pod restarts its failed ranks before the pod itself fails.
 maxRestarts: 3
 # How often each pod may be replaced, on average, before the Job fails. Evictions and lost machines count too.
+# With spares, a pod that its machine has rejected does not.
 maxReplacements: 20
 # The time for which Kubernetes keeps a pod on a machine that it has found unreachable or not ready.
 lostMachineSeconds: 15
-# The time in which an evicted pod must upload its local state.
+# The time in which an evicted pod must upload its local state. Before PyTorch 2.12, torchrun may allow only 30 s.
 terminationGracePeriodSeconds: 60
 # More options of torchrun, such as [--tee=3].
 torchrunArgs: []
@@ -50,3 +51,7 @@ extraVolumes: []
 extraVolumeMounts: []
 podAnnotations: {}
 podLabels: {}
+
+# Merged into the spec of each pod, such as {hostNetwork: true}. An object in a list merges into the one with its name, or
+# is appended. The chart's container is named torchrun.
+podSpec: {}

@@ -39,6 +39,8 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- /* PyTorch names its cache after the user, who is not in /etc/passwd. */}}
 {{- $defaults := dict "USER" "evershard" "HOME" "/tmp" "PYTHONUNBUFFERED" "1"
   "EVERSHARD_TLS_CA" "/etc/evershard/client/ca.crt" "EVERSHARD_TOKEN_FILE" "/etc/evershard/client/token" }}
+{{- /* Without this, torchrun kills its ranks 30 s after SIGTERM. */}}
+{{- $_ := set $defaults "TORCH_ELASTIC_SHUTDOWN_TIMEOUT" (toString (int .Values.terminationGracePeriodSeconds)) }}
 {{- range .Values.env }}
 {{- if eq .name "EVERSHARD_ENDPOINTS" }}{{ fail "env: set the value `endpoints` instead of EVERSHARD_ENDPOINTS" }}{{ end }}
 {{- if eq .name "JOB_UID" }}{{ fail "env: JOB_UID is set by the chart: remove it" }}{{ end }}
