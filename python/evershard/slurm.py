@@ -143,11 +143,17 @@ class _Start:
         path = home / "jobs" / f"{job.start.cluster}-{job.id}.json"
         self._tally = TallyFile(path, not job.start.restarts, home / LOCK if options.dir else None)
         if options.spares and self._tally.tally.finished_in == job.start.restarts:
+            # The servers would take the same command for a late spare, and run nothing.
             raise InvalidArgument(f"job {job.id} has finished a command with --spares: give the next one its own job")
         self._stop = Stop(job, options.stop_seconds, self._tally)
         self._servers: Servers | None = None
 
     def run(self) -> int:
+        start = self._job.start.restarts
+        words = shlex.join(self._command.words)
+        if self._tally.take_success(start, words):
+            say("runs nothing, because Slurm has requeued the job after its command had succeeded")
+            return 0
         is_busy = False
         try:
             status = self._train_on_own_servers() if self._options.dir else self._train_on_running_cluster()
@@ -164,12 +170,8 @@ class _Start:
         is_cancelled = self._servers is not None and self._servers.have_got_sigterm
         if self._stop.conclude(status, is_busy, is_cancelled):
             return status
-        if self._options.spares and not status:
-            # The servers remember that the job's launch has finished, and would not start another command.
-            self._tally.tally.finished_in = self._job.start.restarts
-            self._tally.save()
-        else:
-            self._tally.remove()
+        has_succeeded = not status and not self._stop.has_given_up
+        self._tally.note_end(start, words if has_succeeded else None, bool(self._options.spares))
         return status or int(self._stop.has_given_up)
 
     def _train_on_running_cluster(self) -> int:

@@ -89,6 +89,31 @@ def test_what_requeues_a_job(submit, small, old, new, requeued):
     assert done.returncode and done.requeued == requeued, done.stdout
 
 
+@pytest.mark.parametrize(
+    ("name", "state", "requeued"),
+    [("TERM", "RUNNING", ["7"]), ("USR2", "RUNNING", ["7"]), ("TERM", "COMPLETING", []), ("INT", "RUNNING", [])],
+)
+def test_a_warning_for_the_batch_script_requeues_the_job(submit, small, name, state, requeued):
+    """A cancelled job is no longer running, and Slurm itself ends its command."""
+    then = f"import signal, time; os.kill(os.getppid(), signal.SIG{name}); time.sleep({200 * (state == 'RUNNING')})"
+    done = submit(f"--endpoints={small.endpoints[0]}", then=then, job=JOB.replace("RUNNING", state))
+    assert done.requeued == requeued and done.returncode == 143 * (state == "RUNNING"), done.stdout
+
+
+def test_the_extra_start_after_a_preempted_jobs_success_runs_nothing(submit, small, tmp_path):
+    def runs(restarts, job=JOB, then=""):
+        variables = {"SLURM_RESTART_COUNT": str(restarts), "HOME": str(tmp_path)}
+        done = submit(f"--endpoints={small.endpoints[0]}", then=then, job=job, **variables)
+        assert done.returncode == 0, done.stdout
+        return "of rank 0" in done.stdout
+
+    assert runs(0, JOB.replace("PreemptTime=None", "PreemptTime=2030-01-01T00:00:00"))
+    assert runs(1) and runs(1, then="print('a second command')")
+    assert not runs(2) and not runs(2, then="print('a second command')")
+    # The batch script has requeued the job itself.
+    assert runs(3) and not list(tmp_path.rglob("jobs/*"))
+
+
 def test_three_servers_continue_on_one_node_and_notice_lost_data(submit, tmp_path):
     assert "count 1.0" in submit("--dir=data", nodes="a,b,c").stdout
     shutil.rmtree(tmp_path / "data/server-1")

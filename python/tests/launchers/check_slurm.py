@@ -86,6 +86,38 @@ def test_a_job_stops_ahead_of_its_time_limit(slurm, tmp_path):
     assert job.end() == "COMPLETED" and "DUE TO TIME LIMIT" not in job.output()
 
 
+@pytest.mark.parametrize("name", ["TERM", "USR2"])
+def test_the_batch_scripts_warning_signal_requeues_the_job(slurm, tmp_path, name):
+    """Slurm sends the signal of ``--signal=B:NAME`` in the same way, but checks the time only twice a minute."""
+    job = submit(tmp_path, "--nodes=1", command=WAIT_ONCE)
+    job.expect("waiting")
+    call("scancel", "--batch", f"--signal={name}", job.id)
+    assert job.end() == "COMPLETED" and job["Restarts"] == "1", job.output()
+
+
+@pytest.mark.parametrize(
+    ("request_", "expected"),
+    [
+        ("--gpus-per-task=1", ["0", "1"]),
+        ("--gpus-per-task=2", ["0,1", "2,3"]),
+        ("--gpus-per-task=1 --gpu-bind=none", ["0,1"] * 2),
+        ("--gpus=8", ["0,1,2,3"] * 2),
+        ("--gpus-per-node=2", ["0,1"] * 2),
+        ("--gres=gpu:2", ["0,1"] * 2),
+    ],
+)
+def test_with_spares_each_rank_has_the_gpus_of_its_task(slurm, tmp_path, request_, expected):
+    command = ["sh", "-c", 'echo "rank $RANK sees $CUDA_VISIBLE_DEVICES."']
+    job = submit(tmp_path, f"--nodes=2 --ntasks-per-node=2 {request_}", "--spares=1", command=command)
+    assert job.end() == "COMPLETED", job.output()
+    assert dict(re.findall(r"rank (\d) sees (.*)\.", job.output())) == dict(zip("01", expected)), job.output()
+
+
+def test_spares_refuse_nodes_with_different_numbers_of_gpus(slurm, tmp_path):
+    job = submit(tmp_path, "--nodes=2 --gpus=3", "--spares=1", command=["true"])
+    assert job.end() == "FAILED" and "needs as many GPUs on each node" in job.output(), job.output()
+
+
 def test_a_running_job_keeps_out_others_and_stays_cancelled(slurm, tmp_path):
     job = submit(tmp_path, "--nodes=1", command=WAIT_ONCE)
     job.expect("waiting")

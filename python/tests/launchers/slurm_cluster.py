@@ -42,7 +42,8 @@ ReturnToService=2
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 SlurmdParameters=config_overrides
-NodeName=node[1-{nodes}] CPUs=4
+GresTypes=gpu
+NodeName=node[1-{nodes}] CPUs=4 Gres=gpu:4
 PartitionName=usual Nodes=ALL PriorityTier=1 GraceTime=120 Default=YES
 PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF
 """
@@ -71,6 +72,9 @@ class Cluster:
         (home / "slurm.conf").write_text(CONFIGURATION.format(home=home, nodes=nodes))
         # With cgroup v2, slurmd would ask systemd for a scope.
         (home / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
+        # Any device files can stand for GPUs.
+        devices = "/dev/zero,/dev/full,/dev/random,/dev/urandom"
+        (home / "gres.conf").write_text(f"Name=gpu File={devices} Flags=nvidia_gpu_env\n")
         os.environ["SLURM_CONF"] = str(home / "slurm.conf")
         (home / "munge.key").write_bytes(os.urandom(128))
         (home / "munge.key").chmod(0o600)

@@ -127,6 +127,21 @@ class SlurmJob:
         counts = set(re.findall(r"(?:^|,)(\d+)", os.environ.get("SLURM_TASKS_PER_NODE", "1")))
         return int(counts.pop()) if len(counts) == 1 else None
 
+    def gpus_per_node(self) -> set[int]:
+        """The counts that occur. Empty if the job's request also fits the step of a single node."""
+        if per_task := _gpus_per_task():
+            return {per_task * (self.tasks_per_node or 1)}
+        if "SLURM_GPUS" not in os.environ and "SLURM_NTASKS_PER_GPU" not in os.environ:
+            return set()
+        nodes = re.findall(r"\n +Nodes=\S+ CPU_IDs=.* GRES=(.*)", _ask("scontrol", "--details", "show", "job", self.id))
+        return {sum(map(int, re.findall(r"\bgpu:(?:[^:,(]+:)?(\d+)\(", one))) for one in nodes}
+
+    def binds_gpus(self, srun_options: Sequence[str]) -> bool:
+        """Whether srun would show each task only its own GPUs."""
+        given = re.findall(r"--gpu-bind[= ](\S+)", " ".join(srun_options))
+        binding = given[-1] if given else os.environ.get("SLURM_GPU_BIND") or os.environ.get("SLURM_TRES_BIND")
+        return "none" not in binding if binding else bool(_gpus_per_task()) or "SLURM_NTASKS_PER_GPU" in os.environ
+
     def describe(self) -> str:
         return f"start {self.start.restarts} of job {self.id} on {self._node_list}"
 
@@ -207,6 +222,14 @@ class SlurmJob:
             except subprocess.TimeoutExpired:
                 probe.kill()
                 return False
+
+
+def _gpus_per_task() -> int:
+    """The request may name types, as in ``a100:2,v100:1``."""
+    requests = os.environ.get("SLURM_GPUS_PER_TASK", "").split(",")
+    if not any(requests):
+        requests = [one for one in os.environ.get("SLURM_TRES_PER_TASK", "").split(",") if "gpu" in one]
+    return sum(int(found[1]) for one in requests if (found := re.search(r"(?:^|[:=])(\d+)$", one)))
 
 
 def state_of(job: str) -> str:

@@ -26,7 +26,7 @@ class Cause(enum.Enum):
 
     #: The command or the servers have failed.
     FAILURE = enum.auto()
-    #: The time limit, SIGUSR1 or a lost node.
+    #: The time limit, a warning signal or a lost node.
     STOP = enum.auto()
     #: A preemption, or another job in the directory.
     TURN = enum.auto()
@@ -48,8 +48,12 @@ class Tally:
     fruitless: int = 0
     #: The clocks at which the last start with commits has ended.
     reached: list[int] = dataclasses.field(default_factory=list)
-    #: The number of the start in which a command has succeeded.
+    #: The number of the start in which a command with spares has succeeded.
     finished_in: int | None = None
+    #: Whether the job has requeued itself during a preemption. Slurm 24.11 then requeues it once more when it ends.
+    is_marked: bool = False
+    #: The commands that have succeeded since, each with the number of that start.
+    succeeded: dict[str, int] = dataclasses.field(default_factory=dict)
 
     def count(self, ending: Ending) -> bool:
         """Returns whether the job is requeued."""
@@ -80,13 +84,34 @@ class TallyFile:
             # Slurm uses the ids of its jobs again.
             if is_first_start:
                 self.tally = Tally(finished_in=found.finished_in)
-            elif isinstance(found.fruitless, int) and isinstance(found.has_committed, bool):
+            elif all(map(isinstance, (found.fruitless, found.has_committed, found.succeeded), (int, bool, dict))):
                 self.tally = found
 
     def note_commit(self) -> None:
         """Slurm may end the start, which is then never counted."""
         self.tally.has_committed = True
         self._write(dataclasses.replace(self.tally, fruitless=0))
+
+    def note_end(self, start: int, succeeded: str | None, has_spares: bool) -> None:
+        """Follows a command after which no start is due. It keeps only what a later command or start must know."""
+        earlier = self.tally
+        self.tally = Tally()
+        if succeeded is not None:
+            self.tally.finished_in = start if has_spares else None
+            if earlier.is_marked:
+                self.tally.is_marked = True
+                self.tally.succeeded = {**earlier.succeeded, succeeded: start}
+        self._save_or_remove()
+
+    def take_success(self, start: int, command: str) -> bool:
+        """Whether this is the extra start after the command's success. There is only one, so it is then forgotten."""
+        if self.tally.succeeded.get(command, start) == start:
+            return False
+        del self.tally.succeeded[command]
+        self.tally.is_marked = False
+        self.tally.finished_in = None
+        self._save_or_remove()
+        return True
 
     def save(self) -> None:
         self._write(self.tally)
@@ -100,6 +125,9 @@ class TallyFile:
             files.write(draft, json.dumps(dataclasses.asdict(tally)))
             os.replace(draft, self._path)
 
-    def remove(self) -> None:
+    def _save_or_remove(self) -> None:
+        if self.tally != Tally():
+            self.save()
+            return
         with contextlib.suppress(OSError):
             self._path.unlink()

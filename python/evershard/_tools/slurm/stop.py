@@ -3,7 +3,8 @@
 =============================== ======================= ==============================
 Event                           Who signals the command Who requeues the job
 =============================== ======================= ==============================
-The time limit nears; SIGUSR1   This process            This process, once all is saved
+The time limit nears            This process            This process, once all is saved
+SIGUSR1, SIGUSR2; SIGTERM alone This process            This process, once all is saved
 The time limit has passed       Slurm                   This process, at once
 Preemption with a ``GraceTime`` Slurm                   This process, once all is saved
 Other preemption; a node down   Slurm                   Slurm
@@ -11,6 +12,8 @@ A node is silent                None: its ranks fail    Slurm, or this if srun e
 The command fails               None                    This process
 ``scancel``                     Slurm                   None
 =============================== ======================= ==============================
+
+SIGTERM comes alone, without one for the steps, from ``sbatch --signal=B:TERM``. The job is then still running.
 """
 
 from __future__ import annotations
@@ -27,7 +30,8 @@ from evershard._tools.slurm.job import SlurmJob, State
 from evershard._tools.slurm.requeues import FRUITLESS_MAX, Cause, Ending, TallyFile
 from evershard.errors import Unavailable
 
-_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT, signal.SIGHUP)
+_WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
+_SIGNALS = (*_WARNINGS, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class Interrupted(BaseException):
@@ -49,6 +53,7 @@ class Stop:
         #: Why this process wants the command to stop and continue later.
         self._reason: str | None = None
         self._has_signal = False
+        self._has_sigterm = False
         self._is_interrupting = False
         self._is_decided = False
         self._is_requeued = False
@@ -106,8 +111,8 @@ class Stop:
                 self._decide(Cause.STOP, "it has reached its time limit", state)
             elif state.is_preempted:
                 self._decide(Cause.TURN, "it is preempted", state)
-            elif self._reason is not None:
-                self._decide(Cause.TURN if is_busy else Cause.STOP, self._reason, state)
+            elif self._reason is not None or (self._has_sigterm and not is_cancelled):
+                self._decide(Cause.TURN if is_busy else Cause.STOP, self._reason or "it has got SIGTERM", state)
             elif state.is_running and status and not self._has_signal and not is_cancelled:
                 self._conclude_failure(status, is_busy)
             return self._is_requeued or not state.is_running
@@ -140,6 +145,7 @@ class Stop:
         commits = self.commits
         ending = Ending(cause, commits.reached, commits.may_lack_steps) if commits else Ending(cause, [])
         is_due = self._tally.tally.count(ending)
+        self._tally.tally.is_marked |= state.is_preempted and state.may_requeue
         self._tally.save()
         job = self._job.id
         if is_due and state.may_requeue:
@@ -153,10 +159,11 @@ class Stop:
             say(f"job {job} ends, because {reason}, and {FRUITLESS_MAX} starts in a row have committed no new step")
 
     def _handle(self, number: int, _: object) -> None:
-        if number == signal.SIGUSR1:
-            self._reason = self._reason or "it has got SIGUSR1"
+        if number in _WARNINGS:
+            self._reason = self._reason or f"it has got {signal.Signals(number).name}"
         else:
             self._has_signal = True
+            self._has_sigterm |= number == signal.SIGTERM
         if number == signal.SIGTERM and not self._is_decided:
             # SIGKILL may come before the servers have stopped.
             with contextlib.suppress(Unavailable):

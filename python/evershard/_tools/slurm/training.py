@@ -45,11 +45,21 @@ _END_WHEN_SUPERSEDED = """( (
 """
 _EXECUTE = 'exec "$@"\n'
 #: For a rank under the added torchrun. If it is a script that calls torchrun itself, that gets its usual options.
-_RANK = """export PET_NODE_RANK=$RANK PET_NNODES=$WORLD_SIZE PET_MASTER_ADDR=$MASTER_ADDR PET_MASTER_PORT=$0
-exec "$@"
+_RANK = """export PET_NODE_RANK=$RANK PET_NNODES=$WORLD_SIZE PET_MASTER_ADDR=$MASTER_ADDR PET_MASTER_PORT=$_EST_PORT
 """
-#: With these, the step of one node would ask for what the whole job has.
-_TOTALS = ("SLURM_GPUS", "SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE", "SLURM_GPUS_PER_TASK")
+#: The step has the GPUs of all its ranks. This leaves each rank its share, as srun does for a task.
+_BIND_GPUS = """for name in CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK; do
+    all=$(printenv $name) && [ -n "$all" ] || continue
+    count=$(echo "$all" | tr , '\\n' | wc -l)
+    first=$((LOCAL_RANK * count / LOCAL_WORLD_SIZE + 1))
+    last=$((((LOCAL_RANK + 1) * count - 1) / LOCAL_WORLD_SIZE + 1))
+    export "$name=$(echo "$all" | cut -d , -f "$first-$last")"
+    break
+done
+"""
+#: With these, the step of one node would ask for what the whole job has, or for what one task has.
+_REQUESTS = {"SLURM_GPUS", "SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE", "SLURM_NTASKS_PER_GPU"}
+_REQUESTS |= {"SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND", "SLURM_TRES_PER_TASK", "SLURM_TRES_BIND"}
 
 
 class Command(NamedTuple):
@@ -65,6 +75,8 @@ class Command(NamedTuple):
             )
         if self.spares and job.tasks_per_node is None:
             raise InvalidArgument("--spares needs as many tasks on each node: use sbatch --ntasks-per-node")
+        if self.spares and len(job.gpus_per_node()) > 1:
+            raise InvalidArgument("--spares needs as many GPUs on each node: use sbatch --gpus-per-node")
         if self.spares and self.is_torchrun and job.tasks_per_node != 1:
             raise InvalidArgument("--spares needs one torchrun on each node: use sbatch --ntasks-per-node=1")
 
@@ -94,7 +106,9 @@ def train(
     cpus = int(os.environ.get("SLURM_CPUS_PER_TASK") or 0)
     if command.spares:
         words, variables = _under_rendezvous(job, command, variables)
-        layouts = [["--nodes=1", "--ntasks=1", f"--nodelist={node}"] for node in job.nodes]
+        gpus = [f"--gpus-per-node={count}" for count in job.gpus_per_node() if count]
+        gpus += ["--gpu-bind=none"] if job.binds_gpus(command.srun_options) else []
+        layouts = [["--nodes=1", "--ntasks=1", *gpus, f"--nodelist={node}"] for node in job.nodes]
         tasks = job.tasks_per_node or 1
         cpus = (cpus or int(tasks > 1)) * tasks
     else:
@@ -134,13 +148,16 @@ def _under_rendezvous(job: SlurmJob, command: Command, given: Mapping[str, str])
         "nnodes": str(len(job.nodes) - command.spares),
         "max-restarts": "3",
     }
-    variables = {key: value for key, value in given.items() if key not in _TOTALS}
+    variables = {key: value for key, value in given.items() if key not in _REQUESTS}
     if command.is_torchrun:
         defaults = {f"PET_{name.upper().replace('-', '_')}": value for name, value in options.items()}
         return list(command.words), {**defaults, **variables}
     flags = [f"--{name}={value}" for name, value in options.items()]
     torchrun = [sys.executable, "-m", "torch.distributed.run", *flags, f"--nproc-per-node={job.tasks_per_node}"]
-    return [*torchrun, "--no-python", "sh", "-c", _RANK, str(free_ports(1)), *command.words], variables
+    script = _RANK + _BIND_GPUS * job.binds_gpus(command.srun_options) + _EXECUTE
+    # In an argument, the port would make each start another command.
+    variables["_EST_PORT"] = str(free_ports(1))
+    return [*torchrun, "--no-python", "sh", "-c", script, "sh", *command.words], variables
 
 
 def _await(
