@@ -26,6 +26,10 @@ class Seat(NamedTuple):
     launch_id: str
     #: Whether an earlier launch of this name had finished, and nothing tells its late hosts from those of a new job.
     is_reused: bool
+    #: Whether an earlier launch of this name was unfinished, and had another command.
+    is_changed: bool = False
+    #: Tells apart the commands of one submission, which share a `launch_id`.
+    command: str = ""
 
     def is_known_to(self, connection: Connection, namespace: str) -> bool:
         """A script may also use other clusters and namespaces than its launcher."""
@@ -41,8 +45,8 @@ def current() -> Seat | None:
     if _VARIABLE not in os.environ:
         return None
     fields = json.loads(os.environ[_VARIABLE])
-    # The launcher may be of a later release.
-    return Seat(*(fields[name] for name in Seat._fields))
+    # The launcher may be of another release.
+    return Seat(**{name: fields[name] for name in Seat._fields if name in fields})
 
 
 def forget() -> None:

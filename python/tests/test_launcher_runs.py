@@ -41,7 +41,7 @@ def local(parameters):
 
 def main(*flags):
     hosts.drop_launchers_handlers()
-    options = {"fresh": "fresh" in flags, "directory": Path.cwd()}
+    options = {"fresh": "fresh" in flags, "directory": Path.cwd(), "launch_id": os.environ.get("LAUNCH_ID")}
     if "warm" in flags:
         options["start_from"] = new_model(1).state_dict()
     model = new_model()
@@ -160,6 +160,40 @@ def test_fresh_discards_a_run_only_for_a_launch_that_is_known_to_be_new(launch):
     assert first_steps(complete(launch(seats=1))) == 0
     assert first_steps(complete(launch("fresh", seats=1, name="another"))) == 1
     assert [first_steps(complete(launch("fresh", seats=1, conf=f"launch={key}"))) for key in "aba"] == [1, 1, 0]
+
+
+def assert_refused(job):
+    job.assert_exit(1, job.add())
+    assert "fresh=True has left run 'run' unchanged" in job.logs and "remove fresh=True" in job.logs
+
+
+@pytest.mark.parametrize("conf", ["lease=1", "lease=1,launch=7"])
+def test_fresh_refuses_another_command_after_an_unfinished_launch(launch, conf):
+    first = launch("fresh", seats=1, conf=conf)
+    first.stop_at("step-3", 0)
+    first.add()
+    terminate(first.reached("step-3", 0))
+    first.assert_exit(1)
+    for _ in range(2):
+        assert_refused(launch("fresh", "edited", seats=1, restarts=0, conf=conf))
+    assert complete(launch("edited", seats=1, conf=conf)).notes("step")[0]["step"] == 3
+
+
+def test_fresh_discards_once_for_each_command_of_a_submission_but_never_at_a_requeue(launch):
+    def start(*flags, requeues=0):
+        variables = {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": str(requeues)}
+        return launch("fresh", *flags, seats=1, restarts=0, conf="lease=1,launch=7", **variables)
+
+    assert [first_steps(complete(start(fold))) for fold in "ab"] == [1, 1]
+    requeued = complete(start("b", requeues=1))
+    assert requeued.notes("end") and not requeued.notes("step")
+    assert_refused(start("edited", requeues=2))
+
+
+def test_fresh_spares_a_run_with_the_id_that_0_9_0_gave_its_submission(launch):
+    assert first_steps(complete(launch("fresh", seats=1, name="earlier", LAUNCH_ID='["launch", "7"]'))) == 1
+    later = complete(launch("fresh", seats=1, conf="launch=7"))
+    assert later.notes("end") and not later.notes("step")
 
 
 @pytest.mark.parametrize(

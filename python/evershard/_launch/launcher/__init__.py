@@ -7,6 +7,7 @@ seat is a *spare*. A *round* is one start of all ranks::
         ^                                              |
         +---- a holder's ranks fail, or it is lost ----+        out of restarts, without a spare:  failed
 
-`options` reads torchrun's flags. `attendance` renews this host's lease, and has the servers' latest answer. `master`
-provides ``MASTER_ADDR``. `handler` turns the answers into torchrun's starts, stops and exit status.
+`options` reads torchrun's flags, and `command` says what this host runs. `attendance` renews its lease, and has the
+servers' latest answer. `master` provides ``MASTER_ADDR``. `handler` turns the answers into torchrun's starts, stops and
+exit status. `survivors` ends a host whose rank cannot die.
 """

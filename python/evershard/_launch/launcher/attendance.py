@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from evershard import _seat
+from evershard._launch.launcher.command import Command
 from evershard._launch.launcher.options import Options
 from evershard._step.threads import Thread
 from evershard.cluster import Cluster
@@ -22,6 +23,8 @@ _RETRY_SECONDS = 0.2
 _CALL_SECONDS_MIN = 4.0
 #: What an election may add to the lease of a lost host.
 ELECTION_SECONDS = 2.0
+#: From this cluster version, the servers compare layouts, and the commands of one submission.
+_STRICT_VERSION = 15
 #: Any other error may pass, as when the servers learn of a new token after its holder.
 _FINAL_ERRORS = (Conflict, InvalidArgument, WrongCluster)
 
@@ -42,7 +45,12 @@ class Standing(NamedTuple):
     #: 0 while this host waits for those of an ended launch to leave.
     number: int = 0
     id: str = ""
+    #: The launch has no key, and follows a finished one.
     reused: bool = False
+    #: It follows an unfinished one with the same key, but another command.
+    is_changed: bool = False
+    #: It has begun again after a failure, and no round has run since.
+    follows_failure: bool = False
     state: Literal["gathering", "running", "finished", "failed", "replaced"] = "gathering"
     #: While gathering, the round that will start.
     round: int = 0
@@ -70,7 +78,8 @@ class Attendance:
         self._options = options
         self.cluster = Cluster(options.endpoints, timeout=max(options.lease, _CALL_SECONDS_MIN))
         self._host = secrets.randbits(63) + 1
-        self._command = ""
+        self._command = Command()
+        self.is_strict = True
         self._request = Request("stay", 0)
         self.standing = Standing()
         #: An error that has ended the membership.
@@ -81,14 +90,17 @@ class Attendance:
         self._stopped = threading.Event()
         self._thread = Thread("evershard-seat", self._renew, self._stopped.set)
 
-    def connect(self, command: str) -> str:
+    def connect(self, command: Command) -> str:
         """Returns the cluster's id. The servers may still be starting."""
-        self._command = command
         while True:
             try:
-                return str(self.cluster.routing()["cluster_id"])
+                routing = self.cluster.routing()
             except Unavailable as error:
                 self._wait_out(error)
+                continue
+            self.is_strict = routing["cluster_version"] >= _STRICT_VERSION
+            self._command = command if self.is_strict else command.merged()
+            return str(routing["cluster_id"])
 
     def ask(self, request: Request) -> None:
         """The first request joins the launch."""
@@ -139,10 +151,23 @@ class Attendance:
             except Unavailable as error:
                 self._wait_out(error)
             except Conflict:
+                if deadline is None and self.is_strict and self._join_merged():
+                    return
                 deadline = deadline or time.monotonic() + self._options.lease + ELECTION_SECONDS
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(_RETRY_SECONDS)
+
+    def _join_merged(self) -> bool:
+        """The cluster's version may have been raised since the launch began."""
+        own = self._command
+        self._command = own.merged()
+        try:
+            self.standing = self._call(self._request)
+        except (Conflict, Unavailable):
+            self._command = own
+            return False
+        return True
 
     def _renew(self) -> None:
         while not self._stopped.is_set() and self.refusal is None:
@@ -184,9 +209,9 @@ class Attendance:
             seats=options.seats,
             lease_ms=round(1000 * options.lease),
             key=options.key,
-            command=self._command,
-            layout="",
-            requeues=0,
+            command=self._command.digest,
+            layout=self._command.layout,
+            requeues=options.requeues,
             number=known.number,
             action=request.action,
             round=request.round,

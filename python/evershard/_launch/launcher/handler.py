@@ -22,9 +22,10 @@ from torch.distributed.elastic import rendezvous
 from torch.distributed.elastic.agent.server.api import ElasticAgent, RunResult, WorkerGroup, WorkerState
 from torch.distributed.elastic.multiprocessing import SignalException
 
-from evershard._launch.launcher import options
+from evershard._launch.launcher import command, options
 from evershard._launch.launcher.attendance import ELECTION_SECONDS, Attendance, Request, Standing
 from evershard._launch.launcher.master import Master
+from evershard._launch.launcher.survivors import Survivors
 from evershard._run.ranks import processes
 from evershard._seat import Seat
 from evershard._torch.compat import patches
@@ -33,6 +34,10 @@ from evershard._torch.compat import patches
 _REMINDER_SECONDS = 60.0
 #: Under a test, only the command itself can start more hosts.
 _TESTED_JOIN_SECONDS = 30.0
+#: A host that cannot reach seat 0 says so after the first. If it has never run ranks, it gives up after the second.
+_UNREACHED_SECONDS = 5.0
+_FIRST_REACH_SECONDS = 30.0
+_REACH_PAUSE_SECONDS = 0.01
 
 
 class Handler(rendezvous.RendezvousHandler):
@@ -40,20 +45,26 @@ class Handler(rendezvous.RendezvousHandler):
         self._options = options.read(parameters)
         self._attendance = Attendance(self._options)
         self._cluster_id = ""
+        self._command: command.Command
         self._master: Master
+        self._survivors: Survivors
         self._workers: WorkerGroup
         #: The standing with which this host has last started its ranks.
         self._started = Standing()
-        # torchrun then numbers the ranks by the seat alone. The servers check that all hosts have as many.
+        self._has_run = False
+        # torchrun then numbers the ranks by the seat alone. The servers check that all hosts have as many, in one role.
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
         patches.wrap("run agent", _run_agent)
 
     def supervise(self, workers: WorkerGroup, run_ranks: Callable[[], RunResult]) -> RunResult:
         """`run_ranks` returns when this host's ranks have finished or used up their restarts, and stops them."""
+        command.refuse_node_rank(workers.spec)
+        self._command = command.describe(workers.spec)
         self._workers = workers
         if threading.current_thread() is threading.main_thread():
             # torchrun does the same, but only with its first ranks.
             signal.signal(signal.SIGTERM, _raise_signal)
+        self._survivors = Survivors(workers, self._give_up_for)
         try:
             self._connect()
             while True:
@@ -68,10 +79,13 @@ class Handler(rendezvous.RendezvousHandler):
         except _Finished:
             return RunResult(WorkerState.SUCCEEDED)
         finally:
+            self._survivors.close()
             self._attendance.leave()
 
     def next_rendezvous(self) -> rendezvous.RendezvousInfo:
+        self._survivors.await_end()
         standing = self._start_round()
+        self._has_run = True
         seat, seats = standing.seat, self._options.seats
         assert seat is not None
         self._attendance.say(f"has seat {seat} of {seats} in round {standing.round}")
@@ -86,6 +100,8 @@ class Handler(rendezvous.RendezvousHandler):
             # Unlike the stored id, a key also holds in a cluster that was rebuilt from a checkpoint.
             launch_id=json.dumps([name, key]) if key else standing.id,
             is_reused=standing.reused,
+            is_changed=standing.is_changed,
+            command=self._command.digest if key and self._attendance.is_strict else "",
         ).export()
         host, _, port = standing.master.rpartition(":")
         master = rendezvous.RendezvousStoreInfo(host, int(port))
@@ -127,7 +143,7 @@ class Handler(rendezvous.RendezvousHandler):
 
     def _connect(self) -> None:
         cluster = self._attendance.cluster
-        self._cluster_id = self._attendance.connect(self._options.describe_command(self._workers.spec))
+        self._cluster_id = self._attendance.connect(self._command)
         advertised = [node["address"] for node in cluster.routing()["nodes"]]
         self._master = Master(self._options.local_address, [*cluster.endpoints, *advertised])
 
@@ -138,11 +154,41 @@ class Handler(rendezvous.RendezvousHandler):
             standing = self._started = self._await_round()
             self._attendance.ask(Request("stay", standing.round))
             if standing.seat:
-                return standing
+                if master := self._reach_master(standing):
+                    return standing._replace(master=master)
             # Otherwise a delayed request has started this round, with a port that is no longer reserved.
-            if standing.master == offer:
+            elif standing.master == offer:
                 self._master.serve()
                 return standing
+
+    def _reach_master(self, standing: Standing) -> str | None:
+        """None if the round ends first. The ranks would wait for an unreachable address without a word."""
+        # If the hosts have met before, the network may heal.
+        limit = self._options.timeout if self._has_run else min(self._options.timeout, _FIRST_REACH_SECONDS)
+        problem = f"cannot reach the host of seat 0 at {standing.master}"
+        remedy = "open all TCP ports between the hosts, or give each an address that the others reach with --local-addr"
+        began = time.monotonic()
+        reminder = _UNREACHED_SECONDS
+        while self._attendance.standing.runs(standing.round) and self._attendance.refusal is None:
+            if master := self._master.reach(standing.master):
+                return master
+            waited = time.monotonic() - began
+            if waited > limit:
+                error = f"host {socket.gethostname()} {problem}, and has tried for {limit:g} s: {remedy}"
+                self._attendance.leave(error)
+                raise rendezvous.RendezvousConnectionError(error)
+            if waited > reminder:
+                self._attendance.say(f"{problem}, and keeps trying: {remedy}")
+                reminder += _REMINDER_SECONDS
+            time.sleep(min(_REACH_PAUSE_SECONDS + waited / 10, 1.0))
+        return None
+
+    def _give_up_for(self, survivor: int) -> None:
+        self._attendance.say(
+            f"gives up its seat, because process {survivor} was ended but does not exit: check the host's GPUs and "
+            "file systems, and restart it"
+        )
+        self._attendance.leave()
 
     def _await_round(self) -> Standing:
         said, said_at = "", 0.0
@@ -185,6 +231,9 @@ class Handler(rendezvous.RendezvousHandler):
         elif standing.reused and standing.round == 1 and limit == float("inf"):
             limit = self._options.timeout
             remedy = "if this host is a late spare of the finished job, --rdzv-conf launch=ID lets it exit with 0"
+        elif standing.follows_failure and limit == float("inf"):
+            limit = self._options.timeout
+            remedy = f"this host may be a late spare of the job that has failed. Otherwise {remedy}"
         if waited > limit:
             raise rendezvous.RendezvousTimeoutError(
                 f"launch {self._options.name!r} has lacked {standing.vacant} of its {self._options.seats} hosts for "
@@ -251,6 +300,8 @@ def _describe_wait(standing: Standing) -> str:
     hosts = "1 more host" if standing.vacant == 1 else f"{standing.vacant} more hosts"
     if standing.reused and standing.round == 1:
         return f"begins again, because it had finished, and waits for {hosts}"
+    if standing.follows_failure:
+        return f"begins again, because it had failed, and waits for {hosts}"
     return f"waits for {hosts}, and has no spare: start the same command on another host"
 
 

@@ -12,6 +12,8 @@ import torch.distributed as dist
 
 from evershard.errors import Unavailable
 
+_CONNECT_SECONDS = 1.0
+
 #: A server's address family and IP address.
 _Target = tuple[socket.AddressFamily, str]
 
@@ -43,6 +45,24 @@ class Master:
         port = self._reservation.getsockname()[1]
         self._store = dist.TCPStore("127.0.0.1", port, 1, is_master=True, wait_for_workers=False)
 
+    def reach(self, offered: str) -> str | None:
+        """Tries once to connect to another host's store, and returns ``host:port`` as this host reaches it."""
+        host, _, port = offered.rpartition(":")
+        candidates = [host]
+        if self._target is not None and _is_loopback(host) and not _is_loopback(self._target[1]):
+            # A host offers loopback if the servers are on it. The others then know it by a server's address.
+            candidates.insert(0, self._target[1])
+        for candidate in candidates:
+            with contextlib.suppress(OSError), socket.create_connection((candidate, int(port)), _CONNECT_SECONDS):
+                return f"{candidate}:{port}"
+        return None
+
+
+def _is_loopback(host: str) -> bool:
+    with contextlib.suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return False
+
 
 def _reserve_port() -> socket.socket:
     """The socket never listens, so the store can bind its port, but the kernel gives that to nobody else."""
@@ -61,7 +81,7 @@ def _choose_target(urls: Iterable[str]) -> _Target:
         for target in _resolve(url):
             if (source := _source_address(target)) is None:
                 continue
-            if not ipaddress.ip_address(source).is_loopback:
+            if not _is_loopback(source):
                 return target
             over_loopback = over_loopback or target
     if over_loopback is None:

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import math
 import os
-import sys
 from typing import NamedTuple
 
-from torch.distributed.elastic.agent.server.api import WorkerSpec
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from evershard._sandbox import sandbox
@@ -31,21 +27,14 @@ class Options(NamedTuple):
     lease: float
     #: The scheduler's id of this submission, or "".
     key: str
+    #: How often the scheduler has started this submission again.
+    requeues: int
     #: How long a host with a seat waits for missing hosts.
     join_timeout: float
-    #: How long a host without ranks waits for the servers.
+    #: How long a host without ranks waits for the servers, or for the host of seat 0.
     timeout: float
     #: Whether ``check_resume`` or ``evershard-chaos`` runs the command.
     is_tested: bool
-
-    def describe_command(self, spec: WorkerSpec) -> str:
-        """What all hosts must agree on. Without a key, only the script's arguments tell two jobs apart."""
-        ranks = f"--nproc-per-node {spec.local_world_size}"
-        if self.key:
-            return ranks
-        program = "python" if spec.entrypoint == sys.executable else spec.get_entrypoint_name()
-        words = [program, *(word for word in spec.args if isinstance(word, str))]
-        return f"{ranks}, script {hashlib.blake2b(json.dumps(words).encode(), digest_size=8).hexdigest()}"
 
 
 def read(given: RendezvousParameters) -> Options:
@@ -77,6 +66,7 @@ def read(given: RendezvousParameters) -> Options:
         local_address=given.local_addr,
         lease=lease,
         key=str(given.get("launch", "")),
+        requeues=int(os.environ.get("SLURM_RESTART_COUNT") or 0),
         join_timeout=_seconds(given, "join_timeout", math.inf),
         timeout=_seconds(given, "timeout", _TIMEOUT_SECONDS),
         is_tested=bool(os.environ.get(sandbox.VARIABLE)),

@@ -49,6 +49,13 @@ def starts_afresh(member: Membership, has_own_launch_id: bool, device: torch.dev
             f"a launch with --rdzv-id {seat.name} has finished before, and this host may be one of its spares. To "
             "discard the run, pass another --rdzv-id, or --rdzv-conf launch=ID with a new ID for each submission",
         )
+    if seat is not None and (seat.is_changed or member.is_requeued) and member.has_trained and not is_restart:
+        raise _unchanged(
+            member,
+            f"the launch with --rdzv-id {seat.name} was interrupted, and its script or arguments may have changed. To "
+            "continue the run, remove fresh=True. To discard it, pass another --rdzv-id or --rdzv-conf launch=ID in a "
+            "new submission",
+        )
     member.is_repetition = is_repetition and member.has_trained
     return True
 

@@ -20,6 +20,10 @@ from evershard.launch import from_environment
 _LAUNCH_IDS_MAX = 400
 
 
+def _digest(launch_id: str) -> str:
+    return hashlib.blake2b(launch_id.encode(), digest_size=10).hexdigest()
+
+
 class Membership:
     """Joining fences the rank's current worker, so it waits until the script trains, unless the rank is unused."""
 
@@ -35,7 +39,7 @@ class Membership:
         #: The job's workers before this start.
         self.found = saved.workers_of(self.cluster, self.name)
         self._launch = os.environ.get("SLURM_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID")
-        self.launch_id = launch_id and hashlib.blake2b(launch_id.encode(), digest_size=10).hexdigest()
+        self.launch_id = launch_id and _digest(launch_id)
         routing = self.cluster.routing()
         self.cluster_id: str = routing["cluster_id"]
         #: The tables that this start has not made.
@@ -46,6 +50,12 @@ class Membership:
         # Read here, because ``fresh=True`` sets the note aside.
         identity = self.table.read(Note.IDENTITY) if self.found else {}
         self._launch_ids: list[str] = identity.get("launch_ids", [])
+        seat = _seat.current()
+        # A run from before cluster version 15 has one id for all commands of a submission, and keeps it.
+        if seat is not None and launch_id == seat.launch_id and self.launch_id not in self._launch_ids:
+            self.launch_id = _digest(seat.launch_id + seat.command)
+        #: Whether Slurm has requeued the job that started the run last.
+        self.is_requeued = os.environ.get("SLURM_RESTART_COUNT", "0") != "0" and identity.get("launch") == self._launch
         #: Whether the run has replaced one that its script had opened before, as in a cross-validation.
         self.is_repetition: bool = identity.get("is_repetition", False)
         #: On the first rank: whether this start has discarded a run that had trained.
