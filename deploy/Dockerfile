@@ -17,7 +17,8 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates libstdc++6 \
     && rm -rf /var/lib/apt/lists/*
 COPY --from=unpacked /dist/evershard /dist/evershardctl /dist/evershard-doctor /usr/local/bin/
-RUN evershard --version && install -d -o 10001 -g 10001 /var/lib/evershard
+# A new volume gets the owner of its mount point. compose.yaml keeps recovery points in the second one.
+RUN evershard --version && install -d -o 10001 -g 10001 /var/lib/evershard /var/lib/evershard-recovery
 COPY --from=unpacked /dist/THIRD-PARTY-NOTICES /usr/share/doc/evershard/
 COPY LICENSE /usr/share/doc/evershard/
 USER 10001:10001

@@ -21,6 +21,7 @@ x-node: &node
     EVERSHARD_DATA: /var/lib/evershard
     EVERSHARD_PEERS: https://127.0.0.1:7400,https://127.0.0.1:7410,https://127.0.0.1:7420
     EVERSHARD_BOOTSTRAP_SHARDS: "8"
+    EVERSHARD_CHECKPOINT_TARGET: file:///var/lib/evershard-recovery
     EVERSHARD_TLS_CERT: /etc/evershard/certs/127.0.0.1/tls.crt
     EVERSHARD_TLS_KEY: /etc/evershard/certs/127.0.0.1/tls.key
     EVERSHARD_TLS_CA: /etc/evershard/certs/ca.crt
@@ -43,18 +44,19 @@ services:
   node1:
     <<: *node
     command: server --node-id 1 --listen 127.0.0.1:7400 --http 127.0.0.1:7401
-    volumes: ["node1:/var/lib/evershard", "certs:/etc/evershard:ro"]
+    volumes: ["node1:/var/lib/evershard", "recovery:/var/lib/evershard-recovery", "certs:/etc/evershard:ro"]
   node2:
     <<: *node
     command: server --node-id 2 --listen 127.0.0.1:7410 --http 127.0.0.1:7411
-    volumes: ["node2:/var/lib/evershard", "certs:/etc/evershard:ro"]
+    volumes: ["node2:/var/lib/evershard", "recovery:/var/lib/evershard-recovery", "certs:/etc/evershard:ro"]
   node3:
     <<: *node
     command: server --node-id 3 --listen 127.0.0.1:7420 --http 127.0.0.1:7421
-    volumes: ["node3:/var/lib/evershard", "certs:/etc/evershard:ro"]
+    volumes: ["node3:/var/lib/evershard", "recovery:/var/lib/evershard-recovery", "certs:/etc/evershard:ro"]
 
 volumes:
   certs:
   node1:
   node2:
   node3:
+  recovery:

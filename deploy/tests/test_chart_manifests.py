@@ -179,6 +179,9 @@ def test_the_notes_and_the_example_use_a_writable_target(values: str, target: st
     flag = f"--set=image=server:1,example.image=worker:1,{values}"
     notes = run("helm", "install", "es", CHART, "--dry-run=client", flag).stdout.split("NOTES:")[1]
     assert (f"written under {target}." if target else "checkpoints will fail") in notes
+    assert ("no recovery points" in notes) == (target is None)
+    found = re.findall(r'checkpoint_target = \\"(\S+)/recovery-points', json.dumps(render(flag)))
+    assert found == ([target] if target else [])
     command = render(flag)["Job/es-example"]["spec"]["template"]["spec"]["containers"][0]["command"]
     assert re.findall(r"--checkpoints=(\S+)/example", " ".join(command)) == ([target] if target else [])
 

@@ -19,6 +19,7 @@ secrets:
   access: evershard-access  # access.toml
 
 # Checkpoints are read and written only under these URLs. The default needs checkpointClaim.
+# Runs keep their recovery points in recovery-points/ of the first writable one, unless config has a checkpoint_target.
 checkpointPrefixes:
   - file:///checkpoints
 # An existing ReadWriteMany claim, which every pod mounts at /checkpoints.

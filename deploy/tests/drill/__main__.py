@@ -59,10 +59,9 @@ def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[s
     missed = []
     with contextlib.ExitStack() as cleanup:
         site = Deployment(cleanup, home / "disturbed", "--pause=0.1", "--overlap", *job_flags)
-        print("waiting for the first steps and a checkpoint", flush=True)
+        print("waiting for the first steps", flush=True)
         wait_for("the first step", site.has_started, HANG_SECONDS)
         wait_for("the first steps", lambda: len(site.steps()) >= 60, HANG_SECONDS)
-        wait_for("a checkpoint", lambda: site.ask("checkpoint", "list", "--from", TARGET).get("checkpoints"))
         print(f"{'fault':22}{'stalled (s)':>14}{'recovery (s)':>14}{'steps lost':>14}", flush=True)
         for fault in faults:
             cost = measure(site, fault)
@@ -70,7 +69,7 @@ def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[s
             if cost.recovery > LIMIT_SECONDS:
                 missed.append(f"{fault}: training did not continue within {LIMIT_SECONDS} s")
             if cost.steps and fault != LOSES_STATE:
-                missed.append(f"{fault}: the job returned to a checkpoint")
+                missed.append(f"{fault}: the job went back")
         (site.mailbox / "finish").touch()
         found = site.result(LIMIT_SECONDS)
         wait_for("all launchers to exit with status 0", site.have_trainers_succeeded, LIMIT_SECONDS)
@@ -89,6 +88,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/drill.sh", description=__doc__)
     parser.add_argument("faults", nargs="*", default=list(FAULTS), help=f"by default all: {', '.join(FAULTS)}")
     parser.add_argument("--restart-here", action="store_true", help="the disturbed job calls est.restart_here()")
+    parser.add_argument("--scheduled", action="store_true", help="it has checkpoints= instead of recovery points")
     options = parser.parse_args()
     faults = options.faults
     if unknown := [fault for fault in faults if fault not in FAULTS]:
@@ -99,8 +99,9 @@ def main() -> None:
     home = pathlib.Path(tempfile.mkdtemp(prefix="evershard-drill-"))
     print(f"building the images and starting the containers; their logs go to {home}", flush=True)
     images.build()
+    job_flags = ["--restart-here"] * options.restart_here + [f"--checkpoints={TARGET}"] * options.scheduled
     try:
-        missed = drill(home, faults, ["--restart-here"] * options.restart_here)
+        missed = drill(home, faults, job_flags)
     except CannotStart as error:
         sys.exit(str(error))
     sys.exit("\n".join(missed) or 0)

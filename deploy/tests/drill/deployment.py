@@ -138,6 +138,7 @@ class Deployment:
             AWS_ACCESS_KEY_ID="drill",
             AWS_SECRET_ACCESS_KEY=secret,
             EVERSHARD_CHECKPOINT_PREFIXES=TARGET,
+            EVERSHARD_CHECKPOINT_TARGET=f"{TARGET}/recovery-points",
         )
         flags += ["--memory=2g", *self._mounts("certs")]
         command = ["server", f"--node-id={SERVERS.index(name) + 1}", "--data=/var/lib/evershard"]
@@ -158,5 +159,5 @@ class Deployment:
         flags += self._mounts("job", "certs/ca.crt", "certs/train.token")
         flags += [f"--volume={os.environ['DRILL_PYTORCH']}:/opt/python:ro", f"--volume={self.mailbox}:/mailbox"]
         command = ["/opt/python/bin/python", "-m", "torch.distributed.run", *TORCHRUN]
-        command += ["/job/job.py", f"--endpoints={ENDPOINTS}", f"--checkpoints={TARGET}", *job_flags]
+        command += ["/job/job.py", f"--endpoints={ENDPOINTS}", *job_flags]
         return Host(self._network, f"trainer-{number}", [*flags, images.BASE, *command])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import random
 import time
 from collections.abc import Callable
 
@@ -13,6 +14,7 @@ from .engine import Host
 
 #: Twice a worker's lease.
 OUTAGE_SECONDS = 20
+RECOVERY_POINT_SECONDS = 180
 
 
 def together(action: Callable[[Host], None], hosts: tuple[Host, ...]) -> None:
@@ -52,6 +54,14 @@ def evict(*hosts: Host) -> None:
         together(action, hosts)
 
 
+def lose_power(site: Deployment) -> None:
+    """At any time between two recovery points, or during one."""
+    delay = random.uniform(0, RECOVERY_POINT_SECONDS)
+    print(f"the power fails in {delay:.1f} s", flush=True)
+    time.sleep(delay)
+    replace(*site.trainers, *site.servers)
+
+
 def hang(site: Deployment) -> None:
     request = site.mailbox / "hang"
     request.touch()
@@ -76,7 +86,7 @@ FAULTS: dict[str, Callable[[Deployment], None]] = {
     "hang-rank": hang,
     "evict-both-trainers": lambda site: evict(*site.seated()),
     "lose-both-trainers": lambda site: replace(*site.seated()),
-    "lose-power": lambda site: replace(*site.trainers, *site.servers),
+    "lose-power": lose_power,
 }
-#: The only fault that may return the job to a checkpoint, because it also takes the mirror.
+#: The only fault that may take the job back, because it also takes the mirror.
 LOSES_STATE = "lose-power"

@@ -62,7 +62,7 @@ def train(run: est.Run, steps: int, pause: float) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--endpoints", required=True)
-    parser.add_argument("--checkpoints", required=True)
+    parser.add_argument("--checkpoints")
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--pause", type=float, default=0)
     parser.add_argument("--overlap", action="store_true")
@@ -72,8 +72,8 @@ def main() -> None:
     torch.manual_seed(0)
     head = nn.Linear(2 * DIM, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1)
     model = nn.Sequential(nn.Embedding(IDS, DIM), nn.Flatten(), *head)
-    every = es.CheckpointEvery(options.checkpoints, steps=50, keep_last=3)
-    settings = {"checkpoints": every, "if_lost": "restore", "step_timeout": 30, "overlap": options.overlap}
+    every = options.checkpoints and es.CheckpointEvery(options.checkpoints, steps=50, keep_last=3)
+    settings = {"checkpoints": every, "step_timeout": 30, "overlap": options.overlap}
     with es.connect(options.endpoints) as cluster:
         if options.restart_here:
             est.restart_here(cluster, "drill")

@@ -8,6 +8,7 @@ import signal
 import ssl
 import subprocess
 import sys
+import time
 
 import isolation
 import pytest
@@ -91,6 +92,22 @@ def test_the_last_node_leaves_the_state(undisturbed, slurm, tmp_path):
     next_start(job, lose_two_nodes)
     assert first not in job.nodes()
     finish(job, tmp_path, undisturbed)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("EVERSHARD_TEST_SEEDS", 1))))
+def test_a_job_goes_back_after_a_power_failure_of_all_its_nodes(undisturbed, slurm, tmp_path, seed):
+    job = submit(tmp_path, "--nodes=3")
+    job.expect(r"committed 2\.")
+    time.sleep(random.Random(seed).uniform(0, 5))
+    nodes = job.nodes()
+    for action in (slurm.freeze, slurm.switch_off):
+        for node in nodes:
+            action(node)
+    slurm.mark(nodes, "DOWN")
+    job.expect(r"has lost its local state.*so it repeats \d+ step")
+    (tmp_path / "hurry").touch()
+    assert job.expect(WEIGHTS)[0] == undisturbed
+    assert job.end() == "COMPLETED", job.output()
 
 
 def test_three_servers_on_two_nodes_are_named_and_no_step_is_lost(undisturbed, slurm, tmp_path):

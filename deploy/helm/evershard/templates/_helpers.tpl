@@ -55,6 +55,9 @@ app.kubernetes.io/component: server
 {{- $_ := set $settings "compaction_bytes_per_s" (printf "%dMiB" (mul $pool 128)) }}
 {{- $_ := set $settings "snapshot_busy_bytes_per_second" (lt . 4 | ternary "8MiB" "16MiB") }}
 {{- end }}
+{{- with include "evershard.checkpointTarget" . }}
+{{- $_ := set $settings "checkpoint_target" (printf "%s/recovery-points" .) }}
+{{- end }}
 {{- range list $fixed .Values.config }}
 {{- range $key, $value := . }}{{ $_ := set $settings $key $value }}{{ end }}
 {{- end }}
