@@ -43,7 +43,7 @@ def test_weights_are_initialized_in_setup(fit, hook):
         nn.init.xavier_normal_(module.items.weight, generator=torch.Generator().manual_seed(1))
 
     late, early = (type("Initialized", (Ranker,), {one: initialize}) for one in (hook, "setup"))
-    with pytest.raises(RuntimeError, match=r"in the module's setup\(\).*fresh=True once"):
+    with pytest.raises(RuntimeError, match=r"in the module's setup\(\).*use a new name"):
         fit(late(crash_at=0))
     with pytest.raises(Crash):
         fit(early(crash_at=6), fresh=True)

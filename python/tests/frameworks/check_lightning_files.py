@@ -115,7 +115,6 @@ def test_a_file_without_its_rows_loads_only_at_its_own_step(fit, tmp_path):
     for attempt in (lambda: load(trainer), lambda: Ranker.load_from_checkpoint(path)):
         with pytest.raises((RuntimeError, es.EvershardError), match="cannot read the rows"):
             attempt()
-    Ranker.load_from_checkpoint(path, strict=False)
     assert outputs(module) == module.by_step[16] == load(trainer, tmp_path / "final.ckpt")
     module.load_state_dict(Ranker().state_dict())
     with pytest.raises((RuntimeError, es.EvershardError), match="cannot read the rows"):

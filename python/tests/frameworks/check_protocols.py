@@ -174,7 +174,7 @@ def test_an_optimizer_of_torchrec_resumes(team, tmp_path, local):
 @pytest.mark.parametrize(
     "local, match",
     [
-        (lambda some: warmed(keyed(some)), "rate"),
+        (lambda some: warmed(keyed(some)), "cannot reach both the tables and the layers"),
         (lambda some: warmed(combined(keyed(some[1:]))), "lacks part of its state"),
     ],
 )

@@ -287,7 +287,7 @@ class Optimizer(torch.optim.Optimizer):
             self._local.step()
             self.is_half_stepped = False
             # Some change their own rate, as TorchRec's ``WarmupOptimizer`` does.
-            self._groups().follow_local(lambda: not schedulers.of(self))
+            self._groups().follow_local(lambda: True)
         return loss
 
     @eager
