@@ -163,7 +163,8 @@ class Attributes:
     """Reads what the instances of one class have in their ``__dict__`` and their slots."""
 
     def __init__(self, kind: type):
-        definer = definer_of(kind, "__dict__")
+        # A lazy module loses its first base class when it gets its weights.
+        definer = definer_of(nn.Module if _is_base_of(nn.Module, kind) else kind, "__dict__")
         found = None if definer is None else members_of(definer)["__dict__"]
         self._dict: Any = found if type(found) in (GetSetDescriptorType, MemberDescriptorType) else None
         slotted = [members_of(base) for base in bases_of(kind) if "__slots__" in members_of(base)]

@@ -190,8 +190,16 @@ def _parts_of(groups: Sequence[dict[str, Any]], local: Any) -> list[list[int]]:
     tables = {id(handle): at for at, group in enumerate(groups[:first]) for handle in group["params"]}
     return [
         [first + index, *{tables[id(one)] for one in given if id(one) in tables}]
-        for index, given in enumerate(local_optimizers.plain_groups(local))
+        for index, given in enumerate(_given_to(local))
     ]
+
+
+def _given_to(local: Any) -> list[list[Any]]:
+    """The parameters of each group, with the tables. A wrapper shares its groups with the optimizer that got those."""
+    owners = [local, *filter(local_optimizers.had_handles, local_optimizers.existing())]
+    pairs = (pair for one in owners for pair in zip(one.param_groups, local_optimizers.plain_groups(one)))
+    given = {id(group): parameters for group, parameters in pairs}
+    return [given.get(id(group), group["params"]) for group in local.param_groups]
 
 
 def _is_trained(group: dict[str, Any]) -> bool:
