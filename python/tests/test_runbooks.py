@@ -48,7 +48,7 @@ def train(endpoints, host, steps, kill_at=None, name="ml", **options):
     model, trained = nn.Sequential(nn.Embedding(16, 4), nn.Linear(4, 1)), []
     with es.connect(endpoints) as cluster:
         options["harmless"] = ["trained"]
-    with est.Run(cluster, name, model, es.SGD(lr=0.1), local=torch.optim.Adam, directory=host, **options) as run:
+        with est.Run(cluster, name, model, es.SGD(lr=0.1), local=torch.optim.Adam, directory=host, **options) as run:
             for step in run.batches(range(steps)):
                 if step == kill_at:
                     os.kill(os.getpid(), signal.SIGKILL)

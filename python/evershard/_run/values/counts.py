@@ -24,7 +24,7 @@ from evershard._run.stored.differences import Differences
 from evershard._run.values import syntax, variables
 
 #: None of these can be a run's loop, or read from one.
-_PLAIN = (*INDEXED, dict, set, str, bytes, type({}.items()), type({}.keys()), type({}.values()))
+_PLAIN: tuple[type, ...] = (*INDEXED, dict, set, str, bytes, type({}.items()), type({}.keys()), type({}.values()))
 _SWAP = operator.itemgetter(1, 0)
 
 

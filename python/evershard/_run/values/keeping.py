@@ -354,7 +354,7 @@ class Values(ScriptValues):
             source = self._facts["data"] = loaded["data"]
             source = None if source and "{}.{}".format(*source) in changing else source
             entries = self._watcher.by_label.get(source[0]) if source else None
-            if entries is not None and (data := (entries.holder.read() or {}).get(source[1])) is not None:
+            if source and entries is not None and (data := (entries.holder.read() or {}).get(source[1])) is not None:
                 self._data_now = samples.describe(samples.dataset_of(data))
 
     @contextlib.contextmanager
@@ -421,7 +421,7 @@ class Values(ScriptValues):
         with self._looking(phase, is_thorough=False if kind == marks.LOOP else None) as look:
             entries = self._records.entries(look, data, is_commit=False, is_loop_start=kind == marks.LOOP)
         earlier = self._marks.blobs()
-        self._marks.set(kind, place, entries, [user for user in self._records.blob_users if isinstance(user, Stored)])
+        self._marks.put(kind, place, entries, [user for user in self._records.blob_users if isinstance(user, Stored)])
         self._may_have_unused |= bool(earlier)
 
     def _write(self, entries: Sequence[Entry], spared: Collection[Slot] = ()) -> Outcome:

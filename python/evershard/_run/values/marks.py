@@ -32,7 +32,7 @@ class Marks:
         self.packed = packed
         self._marks = unpack(packed) if packed else {}
 
-    def set(self, kind: str, place: Sequence[int], entries: Sequence[Entry], blobs: Sequence[Stored]) -> None:
+    def put(self, kind: str, place: Sequence[int], entries: Sequence[Entry], blobs: Sequence[Stored]) -> None:
         """The end of a loop counts only from `advance` on, because a restart at that end needs the earlier one."""
         if kind == EPOCH:
             self._marks = {key: mark for key, mark in self._marks.items() if key == AFTER_OUTER}

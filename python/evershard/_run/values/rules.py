@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -54,7 +54,7 @@ class Judge:
         self._readings = [clock() for clock in _CLOCKS]
         opened = {slot.owner for slot in look.touched if self._has_opened(slot)}
         for slot in look.touched:
-            value = slot.held
+            value: Any = slot.held
             is_fraction = type(value) is float and not value.is_integer()
             slot.is_clock_reading = is_fraction and any(a <= value <= b for a, b in zip(earlier, self._readings))
             # A flag that is set together with a new file or connection may say that it is open.

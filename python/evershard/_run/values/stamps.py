@@ -84,8 +84,7 @@ class Stamper:
             parts = [part for some in found if type(some) is dict for part in some.values()]
             return id(value), self._of_items(parts, depth, breadth)
         if (kind is Kind.STATEFUL and depth < 2) or (kind is Kind.OBJECT and traits.is_own):
-            parts = traits.attributes.of(value).values()
-            return id(value), [self._stamp(part, depth + 1, breadth) for part in parts]
+            return id(value), [self._stamp(part, depth + 1, breadth) for part in traits.attributes.of(value).values()]
         return id(value)
 
     def _of_container(self, value: Any, base: Any, depth: int, breadth: int) -> object:
@@ -194,6 +193,7 @@ def position_of(iterator: Any, known: Known, depth: int = 0) -> int | None:
     if (count := count_of(iterator)) is not None:
         return count
     traits = known.traits_of(iterator)
+    parts: list[Any]
     if type(iterator) is GeneratorType:
         if (own := variables.position_of(iterator)) is None:
             return None
