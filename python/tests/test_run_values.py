@@ -13,6 +13,8 @@ import sys
 import types
 from itertools import islice
 
+import forks
+import hosts
 import numpy as np
 import pytest
 import torch
@@ -391,3 +393,33 @@ def test_a_look_runs_none_of_the_scripts_code_and_keeps_nothing_alive(team, tmp_
 
     calls = []
     assert train(team, tmp_path, "run", script) == 8 and not calls
+
+
+RANKS = """
+import sys, torch
+import evershard as es, evershard.torch as est
+
+endpoints, namespace, directory, epochs = sys.argv[1:]
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Embedding(4, 1), torch.nn.Linear(1, 1))
+losses, best = [0.5] * 2000, None
+cluster = es.connect(endpoints, namespace=namespace)
+with est.Run(cluster, "run", model, es.SGD(lr=0.1), local=torch.optim.SGD, directory=directory) as run:
+    for epoch in run.epochs(int(epochs)):
+        for ids in run.batches([torch.arange(4)] * 22):
+            run.model(ids).sum().backward()
+            run.optimizer.step()
+            losses.append(run.rank + run.step)
+        if epoch < 2:
+            best = torch.full((20_000,), float(epoch))
+assert losses == [0.5] * 2000 + [run.rank + step for step in range(1, run.step + 1)] and best.sum() == 20_000
+"""
+
+
+def test_each_rank_gets_its_values_back_after_the_ranks_have_removed_unused_ones(team, tmp_path):
+    (tmp_path / "train.py").write_text(RANKS)
+    for _ in range(2):
+        place = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(hosts.free_port())}
+        arguments = [tmp_path / "train.py", ",".join(team.endpoints), team.namespace, tmp_path, 3]
+        done = forks.run_together(arguments, [{**place, "RANK": str(rank)} for rank in range(2)])
+        assert [one.returncode for one in done] == [0, 0], done[0].stderr + done[1].stderr
