@@ -382,15 +382,13 @@ def main(endpoints, namespace, home, name, kill_at, overlap):
     cluster = es.connect(endpoints, namespace=namespace)
     model = Model(base=7 * any(job["name"] == name for job in cluster.jobs()), large=5 * 1024)
     dist.barrier()
-    options = {"overlap": overlap == "True", "directory": home / str(rank), "mirror": kill_at == "22" or None}
+    options = {"overlap": overlap == "True", "directory": home / str(rank)}
     train(cluster, 26, model, in_step, name, lease=60, **options)
     print([float(one.double().sum()) for one in layers(model).values()], flush=True)
 
 
 @pytest.mark.parametrize("overlap", [False, True])
 def test_ranks_survive_all_hosts_with_the_layers_of_each(team, tmp_path, overlap):
-    """Their 20 MiB exceed the default mirror, which takes the state only without them."""
-
     def start(name, kill_at=-1):
         environments = [{"GLOO_SOCKET_IFNAME": "lo", "RANK": str(at), "WORLD_SIZE": "2"} for at in range(2)]
         arguments = [__file__, *team.endpoints, team.namespace, tmp_path, name, kill_at, overlap]
