@@ -52,7 +52,7 @@ def team(servers, name):
 def train(cluster, host, dies_at=None, **options):
     """Returns the steps that it has trained, and the weights."""
     steps = []
-    options = {"local": torch.optim.Adam, "directory": host, **options}
+    options = {"local": torch.optim.Adam, "directory": host, "harmless": ["steps"], **options}
     with contextlib.suppress(Crash), open_run(cluster, **options) as run:
         for step in run.batches(range(STEPS)):
             if run.step == 3 and dies_at and "checkpoints" in options:
@@ -136,7 +136,7 @@ def test_a_rewind_needs_no_schedule_and_the_points_go_with_the_run(team, servers
 
 def test_a_discarded_run_keeps_its_points(team, tmp_path):
     expected = train(team, tmp_path / "calm", name="calm")[1]
-    train(team, tmp_path / "a", 4), train(team, tmp_path / "a", fresh=True)
+    train(team, tmp_path / "a", 4, lease=1), train(team, tmp_path / "a", fresh=True)
     team.bring_back("run")
     assert train(team, tmp_path / "a") == ([1, 2, 3, 4, 5], expected)
 
