@@ -33,7 +33,9 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
     let schema = schema.ordered(metadata.is_ordered(number));
     if let Some(known) = metadata.schemas.get(&number) {
         let same = known.same_definition(&schema);
-        if !same && (known.version() == schema.version() || !keeps_rows(known, table)) {
+        if !same
+            && (known.version() == schema.version() || !keeps_rows(known, table, metadata.is_ordered(number)))
+        {
             return CommandOutcome::Conflict { table: number };
         }
         // Also when it says the same: one that lies between the two may still come.
@@ -50,10 +52,11 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
 }
 
 /// Whether the definitions differ at most in hyper-parameters and in the name, which changes when a run is set aside.
-fn keeps_rows(known: &TableSchema, new: &v1::TableDescription) -> bool {
+fn keeps_rows(known: &TableSchema, new: &v1::TableDescription, is_ordered: bool) -> bool {
     let mut new = new.clone();
     known.name().clone_into(&mut new.definition.get_or_insert_default().name);
-    TableSchema::from_description(&new).is_ok_and(|new| known.differs_in_hyper_parameters_only(&new))
+    TableSchema::from_description(&new)
+        .is_ok_and(|new| known.differs_in_hyper_parameters_only(&new.ordered(is_ordered)))
 }
 
 fn drop_table(target: &Target<'_>, number: u32) -> CommandOutcome {
