@@ -37,7 +37,8 @@ fn rows() -> Vec<Vec<String>> {
         .expect("docs/internals/formats.md");
     let cells = |line: &str| line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect();
     let is_row = |line: &&str| line.starts_with("| ") && !line.starts_with("| format ");
-    text.lines().filter(is_row).map(cells).collect()
+    let of_formats = text.lines().take_while(|line| *line != "## Cluster versions");
+    of_formats.filter(is_row).map(cells).collect()
 }
 
 /// What stands in backquotes in the tables.

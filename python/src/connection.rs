@@ -10,58 +10,30 @@ use std::path::PathBuf;
 
 use evershard::launch::{Seating, check_seating, set_seating};
 use evershard::{
-    Absent, CheckpointOptions, Client, ClientOptions, Credentials, Error, PullOptions, PushOptions,
-    RestoreOptions, ScanOptions,
+    Absent, CheckpointOptions, Credentials, PullOptions, PushOptions, RestoreOptions, ScanOptions,
 };
 use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
+pub(crate) use crate::connecting::Connection;
 use crate::definitions::{self, Kind, Tensor};
-use crate::errors::{InvalidArgument, Unavailable, exception};
+use crate::errors::InvalidArgument;
 use crate::parts::{
     Floats, Ids, OwnedPull, OwnedPush, Rows, Span, Weights, consistency_of, new_rows, push_parts,
 };
 use crate::pending::PendingPush;
 use crate::process_bound::ProcessBound;
-use crate::runtime::{transfer, wait};
+use crate::runtime::wait;
 use crate::scan::ScanHandle;
 use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
-use crate::timeouts::{seconds, tokio_timeout};
+use crate::timeouts::seconds;
 use crate::worker::{self, WorkerHandle};
-use crate::{checkpoints, counters, launch, optimizers, routing};
+use crate::{checkpoints, connecting, counters, launch, optimizers, routing, runs};
 
 type Dict<'py> = Bound<'py, PyDict>;
 type Exists<'py> = Bound<'py, PyArray1<bool>>;
-
-/// The client of one Python `Cluster` in one process.
-#[pyclass(frozen, module = "evershard._evershard")]
-#[derive(Debug)]
-pub(crate) struct Connection {
-    pub(crate) client: ProcessBound<Client>,
-}
-
-impl Connection {
-    /// Runs an operation of the client with the GIL released.
-    fn run<F, T>(&self, py: Python<'_>, operation: F) -> PyResult<T>
-    where
-        F: Future<Output = Result<T, Error>> + Send,
-        T: Send,
-    {
-        wait(py, operation)?.map_err(|error| exception(py, error))
-    }
-
-    /// The same for a pull or push of this many floats.
-    fn transfer<T: Send>(
-        &self,
-        py: Python<'_>,
-        floats: usize,
-        operation: impl Future<Output = Result<T, Error>> + Send,
-    ) -> PyResult<T> {
-        transfer(py, floats, operation)?.map_err(|error| exception(py, error))
-    }
-}
 
 #[pymethods]
 impl Connection {
@@ -79,18 +51,14 @@ impl Connection {
         namespace: &str,
     ) -> PyResult<Self> {
         let credentials = Credentials { ca_file: tls_ca, token, token_file }.or_env();
-        let options = ClientOptions { deadline: seconds("timeout", timeout)?, ..ClientOptions::default() };
-        let limit = seconds("connect_timeout", connect_timeout)?;
-        let addresses = endpoints.join(",");
-        let connected =
-            wait(py, tokio_timeout(limit, Client::connect_in(&addresses, namespace, options, credentials)))?;
-        match connected {
-            Some(Ok(client)) => Ok(Connection { client: ProcessBound::new(client) }),
-            Some(Err(error)) => Err(exception(py, error)),
-            None => {
-                Err(Unavailable::new_err(format!("no node answered within {limit:.1?}; tried {addresses}")))
-            }
-        }
+        let client = connecting::connect(
+            py,
+            &endpoints.join(","),
+            namespace,
+            credentials,
+            (timeout, connect_timeout),
+        )?;
+        Ok(Connection { client: ProcessBound::new(client) })
     }
 
     #[pyo3(signature = (name, dim, kinds, rules, non_finite, dtype = "float32"))]
@@ -468,23 +436,19 @@ impl Connection {
         self.run(py, check_seating(self.client.get()?))
     }
 
-    /// Sets the run with this job aside, with `tables` and its local state. It drops one that has not trained.
     fn discard_run(
         &self,
         py: Python<'_>,
         name: String,
         job: u64,
         tables: Vec<String>,
-        stopped_epoch: u64,
+        stopped: u64,
     ) -> PyResult<()> {
-        let request = evershard::runs::SwapRunRequest { name, job, tables, stopped_epoch, returning_job: 0 };
-        self.run(py, evershard::runs::swap(self.client.get()?, &request))
+        self.run(py, runs::discard(self.client.get()?, name, job, tables, stopped))
     }
 
-    /// The name, step and bytes of each discarded run.
     fn discarded_runs(&self, py: Python<'_>) -> PyResult<Vec<(String, u64, u64)>> {
-        let kept = self.run(py, evershard::runs::list_kept(self.client.get()?))?;
-        Ok(kept.discarded.into_iter().map(|run| (run.name, run.step, run.bytes)).collect())
+        self.run(py, runs::discarded(self.client.get()?))
     }
 
     /// The number of a job, which a restore changes. 0 if there is none of that name.

@@ -8,6 +8,7 @@
 //! Not here: retries, routing, sessions (tools/client).
 
 mod checkpoints;
+mod connecting;
 mod connection;
 mod counters;
 mod definitions;

@@ -95,7 +95,8 @@ def test_a_huge_column_costs_no_memory(ctl):
 def test_a_safetensors_header_of_many_small_lists(ctl):
     for mebibytes, cause in [(7, "header is invalid"), (90, "8 MiB")]:
         header = b'{"a":[' + b"[0]," * (mebibytes << 18) + b"0]}"
-        assert cause in dry_run(ctl, write("a.safetensors", len(header).to_bytes(8, "little") + header), code=1, seconds=10)
+        path = write("a.safetensors", len(header).to_bytes(8, "little") + header)
+        assert cause in dry_run(ctl, path, code=1, seconds=10)
 
 
 ONE_PAGE = {"data_page_size": 1 << 30, "max_rows_per_page": 1 << 30, "row_group_size": 1 << 30, "use_dictionary": False}

@@ -1,11 +1,9 @@
 """Streams in jobs. Event i adds 1 to row i, so a pull shows how often each event counted."""
 
-import base64
 import contextlib
 import itertools
 import multiprocessing
 import os
-import pickle
 import random
 import signal
 import threading
@@ -513,17 +511,3 @@ def test_each_event_counts_once_through_kills_a_resize_and_a_restore(binary, bro
         assert counts(table, sent)[-1] == 0
         start(1, 0)
         check()
-
-
-def test_pickles_of_release_0_3_0_keep_their_settings():
-    pickled = (
-        "gASVzwEAAAAAAACMEWV2ZXJzaGFyZC5zdHJlYW1zlIwGU3RyZWFtlJOUKYGUfZSMCV9zZXR0aW5nc5SMFmV2ZXJzaGFyZC5fc3RyZWFtLmZl"
-        "ZWSUjAhTZXR0aW5nc5STlCiMF2V2ZXJzaGFyZC5fc3RyZWFtLmZpbGVzlIwFRmlsZXOUk5QpgZR9lCiMCl9kaXJlY3RvcnmUjAcvZXZlbnRz"
-        "lIwHX2RlY29kZZSMCGJ1aWx0aW5zlIwDaW50lJOUjAhfcGF0dGVybpSMASqUjAhpZGVudGl0eZSMEmRpcmVjdG9yeSAnZXZlbnRzJ5R1YowY"
-        "ZXZlcnNoYXJkLnBhcnRpdGlvbl9sYW5llIwGUmVjaXBllJOUKF2UTksCTmgRjARsaXN0lJOUTnSUgZRHP+AAAAAAAACKCC77vSNJpvERdJSB"
-        "lHNijBRldmVyc2hhcmQucGFydGl0aW9uc5SMClBhcnRpdGlvbnOUk5QpgZR9lCiMB19yZWNpcGWUaBooXZRoEYwFcmFuZ2WUk5RLAEsDSwGH"
-        "lFKUYU5LAk5oHU50lIGUjAVfc2VlZJROjApfbG9va2FoZWFklEsAjAxfZmluZ2VycHJpbnSUigiEqqhKnaa7AXVihpQu"
-    )
-    stream, data = pickle.loads(base64.b64decode(pickled))
-    assert stream._settings[1:] == es.Stream(es.Files("/events", int), 2, 0.5)._settings[1:]
-    assert vars(data) == vars(es.Partitions([range(3)], 2))

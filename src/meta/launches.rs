@@ -111,7 +111,7 @@ fn is_replaced(launch: &Launch, request: &AttendRequest) -> bool {
 
 /// Whether the host was started for a launch that has already finished.
 fn is_late(state: &MetaState, launch: &Launch, request: &AttendRequest) -> bool {
-    let is_same = difference(launch, request).is_none() && request.requeues == launch.requeues;
+    let is_same = difference(launch, request).is_none() && request.requeues <= launch.requeues;
     launch.state() == LaunchState::Finished
         && !request.key.is_empty()
         && request.key == launch.key
@@ -183,7 +183,9 @@ pub(super) fn apply_attend(state: &mut MetaState, attend: AttendLaunch) -> MetaO
             Change::Admit => {
                 if is_strict && launch.hosts.is_empty() {
                     launch.lease_ms = request.lease_ms;
+                    launch.layout.clone_from(&request.layout);
                 }
+                launch.requeues = launch.requeues.max(request.requeues);
                 seats::admit(launch, &request);
             }
             Change::Ready { ends_round } => seats::ready(launch, &request, ends_round),
@@ -209,16 +211,20 @@ fn check_room(state: &MetaState, request: &AttendRequest, change: Change) -> Opt
     }
 }
 
-/// The launch to forget if there are too many: the oldest finished one, or else the oldest whose jobs are gone.
+/// The launch to forget if there are too many: one that has finished or has no job. Finished ones go first, but not
+/// those of the newer half, whose late spares may still come.
 fn disposable(state: &MetaState) -> Option<usize> {
     let idle = || state.launches.iter().enumerate().filter(|(_, launch)| launch.hosts.is_empty());
     if !has_strict_rules(state) {
         return idle().next().map(|(at, _)| at);
     }
-    let finished = idle().find(|(_, launch)| launch.state() == LaunchState::Finished);
+    let has_finished = |launch: &Launch| launch.state() == LaunchState::Finished;
+    let finished = idle().find(|(at, launch)| has_finished(launch) && *at < LAUNCHES_MAX / 2);
     let found = finished.or_else(|| {
         let existing = BTreeSet::from_iter(state.jobs.iter().map(jobs::name_of));
-        idle().find(|(_, launch)| launch.jobs.iter().all(|job| !existing.contains(job.as_str())))
+        idle().find(|(_, launch)| {
+            has_finished(launch) || launch.jobs.iter().all(|job| !existing.contains(job.as_str()))
+        })
     });
     found.map(|(at, _)| at)
 }

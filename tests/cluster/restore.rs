@@ -188,7 +188,7 @@ async fn a_roll_back_leaves_nothing_of_what_came_after() {
     assert_eq!((done.shards, done.replicas, done.rows), (3, 3, 500));
 
     assert_eq!(table.pull(&ids).await.unwrap(), vec![3.0; 500 * DIM], "broken promise");
-    assert_eq!(table.pull(&[899]).await.unwrap(), vec![0.0; DIM], "broken promise");
+    assert_eq!(plain.pull(&[899]).await.unwrap(), vec![0.0; DIM], "broken promise");
     // Its session did not live through it. Nothing was outstanding: it goes on in a new one by itself.
     push(&plain, &ids, 1.0).await.unwrap();
     assert!(push(&table, &ids, 1.0).await.is_err(), "the process of a fenced worker has written");

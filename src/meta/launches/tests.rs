@@ -207,6 +207,10 @@ fn an_unfinished_launch_outlasts_all_others_while_its_job_exists() {
         (find(&state, "ml").map(|it| &it.id), state.launches.len()),
         (Some(&first.standing.id), LAUNCHES_MAX)
     );
+    assert!(
+        (3 * LAUNCHES_MAX / 2..2 * LAUNCHES_MAX).all(|name| find(&state, &name.to_string()).is_some()),
+        "a recent launch was forgotten"
+    );
 }
 
 #[test]
@@ -258,6 +262,10 @@ impl Submission {
             })
     }
 
+    fn is_like(&self, other: &Submission) -> bool {
+        Submission { requeues: other.requeues, ..self.clone() } == *other
+    }
+
     fn host(&self, id: u64) -> Host {
         let mut host = Host::new(id, self.seats).with_key(self.key);
         host.request.command = self.command.into();
@@ -284,7 +292,7 @@ proptest! {
                 }
             }
             let standing = hosts[0].standing.clone();
-            let is_late = last.as_ref().is_some_and(|(then, ended, _)| *then == own && *ended == Finished && !own.key.is_empty());
+            let is_late = last.as_ref().is_some_and(|(then, ended, _)| then.is_like(&own) && own.requeues <= then.requeues && *ended == Finished && !own.key.is_empty());
             prop_assert_eq!(standing.state(), if is_late { LaunchState::Finished } else { Running });
             if is_late {
                 continue;
@@ -295,15 +303,17 @@ proptest! {
                 let is_doubtful = then.key == own.key && *ended != Finished && then.command != own.command;
                 prop_assert!(standing.is_changed || !is_doubtful, "fresh=True would discard an unfinished run");
             }
-            let is_spare = Submission { requeues: own.requeues, ..other.clone() } == own;
-            let mut visitor = other.host(first_id + 9);
+            let is_spare = other.is_like(&own);
+            let mut visitor = Submission { requeues: 0, ..other }.host(first_id + 9);
             prop_assert_eq!(visitor.try_to(&mut state, Ready).is_empty(), is_spare);
             visitor.act(&mut state, Leave);
             for host in &mut hosts {
                 host.act(&mut state, ending);
             }
             expire(&mut state, &Vec::from_iter(first_id..first_id + 10));
-            last = Some((own, ending, standing.id));
+            let continued = last.filter(|(then, ended, _)| then.is_like(&own) && matches!(ended, Leave | Stay));
+            let requeues = continued.map_or(0, |(then, ..)| then.requeues).max(own.requeues);
+            last = Some((Submission { requeues, ..own }, ending, standing.id));
         }
     }
 

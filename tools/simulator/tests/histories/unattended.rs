@@ -10,16 +10,16 @@ fn jobs_recover_during_a_split_and_a_failover() {
         step(spans, json!({"unattended": {"recovery": recovery, "expires": expires}}))
     };
     let steps = [
-        recover(0, "fenced-upload", false),
+        recover(1, "fenced-upload", false),
+        step(0, json!({"split": {"shard": 0}})),
         recover(2, "cluster-schedule", true),
         recover(1, "restore-job", false),
-        step(0, json!({"split": {"shard": 0}})),
         recover(1, "fenced-upload", false),
         step(0, json!({"fault": {"fault": "kill", "target": "meta-leader", "shard": 0, "millis": 500}})),
     ];
     let history = history(1, 3, 1, &steps);
     let mut run = Run::of(&history);
-    let operations = json!({"unattended": 4,   "split": 1, "fault": 1});
+    let operations = json!({"unattended": 4, "split": 1, "fault": 1});
     assert_eq!(run.expect_valid()["operations"], operations);
     let events = run.events(1);
     for event in ["returned to model-000001", "returned to cluster-"] {
