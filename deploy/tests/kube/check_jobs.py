@@ -119,6 +119,15 @@ def test_without_a_spare_the_pod_of_a_lost_machine_is_replaced(cluster, new_trai
     training.wait("the Job to complete", lambda: training.has("Complete"))
 
 
+def test_pods_that_their_machine_rejects_use_no_replacement(cluster, new_training):
+    """These bypass the scheduler, and the kubelet then finds that its machine lacks their label."""
+    training = new_training("rejected")
+    rejected = {"nodeName": next(iter(cluster.machines)), "nodeSelector": {"gpus": "working"}}
+    training.install(hosts=1, maxReplacements=0, podSpec=rejected)
+    training.wait("a third attempt of each pod", lambda: len(training.pods("Failed")) >= 6)
+    assert not cluster.items("jobs")["ranking"]["status"].get("failedIndexes")
+
+
 def test_a_script_that_always_fails_fails_the_job(cluster, new_training):
     training = new_training("failing")
     training.install(command=["python", "-c", "import missing_module"], maxRestarts=1, maxReplacements=1)
