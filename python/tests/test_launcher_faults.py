@@ -11,7 +11,9 @@ from launches import Launch
 from teams import eventually
 from test_run import team  # noqa: F401
 
+from evershard import _seat
 from evershard._launch.launcher import master
+from evershard._run.ranks import links
 
 # ruff: noqa: F811
 
@@ -80,3 +82,12 @@ def test_a_host_beside_the_servers_is_reached_at_their_address(monkeypatch):
         port = store.getsockname()[1]
         assert own.reach(f"127.0.0.1:{port}") == f"127.0.0.2:{port}"
     assert own.reach(f"127.0.0.1:{port}") is None
+
+
+@pytest.mark.parametrize("seats", [1, 2])
+def test_rank_0_listens_beyond_loopback_only_for_other_seats(monkeypatch, seats):
+    monkeypatch.setattr(_seat, "current", object)
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("GROUP_WORLD_SIZE", str(seats))
+    with links._listen(2) as listener, socket.socket() as other:
+        assert (other.connect_ex(("127.0.0.2", listener.getsockname()[1])) == 0) == (seats > 1)

@@ -14,7 +14,7 @@ import socket
 import time
 from typing import NamedTuple
 
-from evershard import _evershard
+from evershard import _evershard, _seat
 from evershard._run.ranks import processes
 from evershard._run.stored.channel import Channel
 
@@ -184,7 +184,9 @@ def _listen(size: int) -> socket.socket:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < 16 * size:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + 2 * size, hard), hard))
-    if os.environ["MASTER_ADDR"] in ("127.0.0.1", "localhost"):
+    # Seat 0 has loopback if it is beside the servers, and the other seats then reach it under their address.
+    has_other_hosts = _seat.current() is not None and os.environ.get("GROUP_WORLD_SIZE") != "1"
+    if os.environ["MASTER_ADDR"] in ("127.0.0.1", "localhost") and not has_other_hosts:
         listener = socket.create_server(("127.0.0.1", 0), backlog=2 * size)
     elif socket.has_dualstack_ipv6():
         listener = socket.create_server(("", 0), family=socket.AF_INET6, backlog=2 * size, dualstack_ipv6=True)
