@@ -217,7 +217,7 @@ def run(ratings: np.ndarray, rate: float, directory: Path) -> list[Period]:
         (directory / "ratings").mkdir()
         append(directory, ratings[:0])
         on_cluster(training, trains=True)
-        training.create_table("counts", 1, es.SGD(lr=1.0))
+        training.create_table("counts", 1, es.SGD(lr=1.0), es.Zeros())
         training.checkpoint((directory / "checkpoints").as_uri(), "first")
         with (
             following(serving, directory) as check_follower,

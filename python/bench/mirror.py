@@ -50,7 +50,6 @@ def run(args: cli.Args) -> None:
         raise cli.UsageError(f"--state-mib takes sizes of at least 0, not {min(args.state_mib)}")
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", "Adam with these options updates only the rows of each batch")
-    warnings.filterwarnings("ignore", "the tables .* keep their optimizer state")
     loader, rows = training.batches(training.WARM_UP + args.steps), []
     with system.local(3) as cluster:
         model = est.convert(training.UsualModel(), cluster, es.Adam())

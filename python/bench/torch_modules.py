@@ -68,7 +68,7 @@ def collection_step(cluster: es.Cluster) -> Step:
 
 
 def converted_step(cluster: es.Cluster, computes_ids: bool) -> Step:
-    model = est.convert(Model(computes_ids), cluster, RULE, name=f"converted-{computes_ids}")
+    model = est.convert(Model(computes_ids), cluster, RULE, name=f"converted-{computes_ids}", if_exists="resume")
     return optimizer_step(model, model)
 
 

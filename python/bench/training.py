@@ -262,8 +262,7 @@ def speed(args: cli.Args) -> None:
 
 def resume(args: cli.Args) -> None:
     loader, rows = batches(WARM_UP + -(-args.steps // TURNS)), []
-    with system.local(3) as cluster, warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "the tables .* keep their optimizer state")
+    with system.local(3) as cluster:
         model = converted(cluster, args)
         for case, loop in LOOPS.items():
             if loop.is_bsp:
