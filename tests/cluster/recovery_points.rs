@@ -41,7 +41,7 @@ async fn a_point_costs_only_the_runs_tables_and_goes_with_the_run() {
     let cluster = start_cluster(&target).await;
     let other = Trainer::connect(&cluster.endpoints()).await;
     let ids = Vec::from_iter(0..40_000);
-    let values = Vec::from_iter((0..40_000 * 16).map(|at| (at as f32).sin()));
+    let values = Vec::from_iter((0..40_000 * 16).map(|at| (at as f32).sqrt()));
     other.integers("large", 16).await.set(&ids, &values).await.unwrap();
     // A checkpoint of the namespace would wait for this worker's tick.
     let stuck =

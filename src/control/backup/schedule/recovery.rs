@@ -66,7 +66,7 @@ fn scope_of(recovery: &Recovery, job: &MetaJob) -> Scope {
 }
 
 fn stage_of(job: &MetaJob) -> u64 {
-    progress::position(job).map_or(0, |position| position.stage.into())
+    progress::position(job).map_or(0, |position| position.stage)
 }
 
 /// Whether the last point has the run's present stage and tables, and follows its latest restore.
@@ -339,7 +339,7 @@ fn point_of(owner: &Owner, content: &Content) -> Result<RecoveryPoint, RequestEr
     Ok(RecoveryPoint {
         clock: then.step,
         step: position.step,
-        stage: position.stage.into(),
+        stage: position.stage,
         created_ms: content.created_ms,
         tables: content.tables.iter().map(|table| table.number).collect(),
         restore: then.restore,

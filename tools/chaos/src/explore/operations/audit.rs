@@ -39,21 +39,26 @@ pub(crate) async fn health(turn: &Turn<'_>) -> Outcome<bool> {
         }
         let reply = world.ctl(&["health", "--output=json"]).await?;
         let had_copy = world.watch.borrow().last_copy.is_some_and(|at| world.now() < at + COPY_REPORTED_FOR);
-        if reply.is_success() || (had_copy && reports_only_refusals(&reply.stdout)) {
+        if reply.is_success() || reports_only_expected(&reply.stdout, had_copy) {
             return Ok(true);
         }
         turn.wait_for(format_args!("health: {}", reply.text())).await;
     }
 }
 
-fn reports_only_refusals(health: &str) -> bool {
+/// A job that was restored from another cluster has a paused schedule, also after a rollback has ended its operation.
+fn reports_only_expected(health: &str, had_copy: bool) -> bool {
     let health: serde_json::Value = serde_json::from_str(health).unwrap_or_default();
-    let is_refusal = |reason: &serde_json::Value| {
-        reason
-            .as_str()
-            .is_some_and(|it| it.starts_with("a copy of node") || it.contains("the node is refused"))
+    let is_refusal =
+        |reason: &str| reason.starts_with("a copy of node") || reason.contains("the node is refused");
+    let is_expected = |reason: &str| {
+        (had_copy && is_refusal(reason))
+            || reason.contains("paused: the job was restored from another cluster")
     };
-    health["reasons"].as_array().is_some_and(|reasons| !reasons.is_empty() && reasons.iter().all(is_refusal))
+    let reasons = health["reasons"].as_array();
+    reasons.is_some_and(|reasons| {
+        !reasons.is_empty() && reasons.iter().all(|it| it.as_str().is_some_and(is_expected))
+    })
 }
 
 /// A cluster that reports healthy serves every table that it lists. Returns the namespaces other than the default one.
