@@ -24,10 +24,10 @@ instead of --dir, and --srun passes options to the command's srun.
 rebuilt. Submit the job with `sbatch --no-kill`. The command then gets torchrun's rendezvous options in place of the
 addresses, and any other command than torchrun runs under one, as a rank for each task.
 
-The command gets SIGTERM --stop-seconds before the time limit, and on `scancel --batch --signal=USR1`. A start that ends
-without success is requeued, until three in a row have committed no new step. Preemptions and waits for the directory do
-not count. `scancel` is final, and so is a failure before the job's first commit. Start this with `exec`, because Slurm
-signals only the batch script's own process.
+The command gets SIGTERM --stop-seconds before the time limit, and when the batch script gets USR1, USR2 or TERM, as
+with `--signal=B:TERM`. A start that ends without success is requeued, until three in a row have committed no new
+step. Preemptions and waits for the directory do not count. `scancel` is final, and so is a failure before the job's
+first commit. Start this with `exec`, because Slurm signals only the batch script's own process.
 
 Exit status: the highest of the command's tasks, or 2 if the servers cannot start, or --local-disk cannot save them.
 """

@@ -328,7 +328,7 @@ pub(crate) async fn run(global: &Global, args: &ImportArgs) -> Result<ExitCode, 
         Output::Table if dry_run => eprintln!("dry run: nothing was written"),
         Output::Table => {
             let created = if view.created { ", which is new" } else { "" };
-            eprintln!("{rows} rows are in table {}{created}", view.name);
+            eprintln!("{rows} rows of the input were written to table {}{created}", view.name);
         }
     }
     Ok(ExitCode::SUCCESS)
