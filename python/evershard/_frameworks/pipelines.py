@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import nn
 
+from evershard._frameworks.lightning.private import train_iterators
 from evershard._torch.compat.preview import NoPreview, is_inert, preview
 from evershard._torch.compat.private import tree_unflatten
 from evershard._torch.data import Settings, Steps, warn_of_refusal
@@ -68,11 +69,8 @@ def _attach_to_lightning(hooks: _Hooks, trainer: Any, lightning: Any) -> None:
         # Lightning fetches one batch early if the loader has no length.
         if fetcher.length is None or fetcher.done:
             return [batch for batch, *_ in getattr(fetcher, "batches", [])[:1]]
-        previews = zip(*map(hooks.preview, iterators(trainer)))
+        previews = zip(*map(hooks.preview, train_iterators(trainer)))
         return [tree_unflatten(list(parts), fetcher.combined_loader._spec) for parts in previews]
-
-    def iterators(trainer: Any) -> list[Iterator[Any]]:
-        return trainer.fit_loop._data_fetcher.combined_loader._iterator.iterators
 
     class EvershardPipeline(lightning.Callback):
         def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
@@ -80,7 +78,7 @@ def _attach_to_lightning(hooks: _Hooks, trainer: Any, lightning: Any) -> None:
             hooks.steps.begin([], lambda: upcoming(trainer))
 
         def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-            hooks.before_fetch(iterators(trainer))
+            hooks.before_fetch(train_iterators(trainer))
 
         def finish(self, *_: Any) -> None:
             hooks.steps.finish()

@@ -123,6 +123,10 @@ def start_fetching(trainer: Any, fetcher: Any) -> None:
     fetcher.fetched += trainer.fit_loop.epoch_loop.batch_progress.current.ready
 
 
+def train_iterators(trainer: Any) -> list[Iterator[Any]]:
+    return list(trainer.fit_loop._data_fetcher.combined_loader._iterator.iterators)
+
+
 def batch_index(trainer: Any) -> int:
     return int(trainer.fit_loop.epoch_loop.batch_idx)
 
