@@ -79,6 +79,8 @@ def main() -> None:
         parser.error("--kill-server-at needs a server's process id in --server-pid")
 
     restarts = {"fresh": options.fresh, "launch_id": options.launch_id, "step_timeout": options.step_timeout}
+    # A restart restores the script's variables, except for those that are named here.
+    restarts.update(harmless=["is_first_step"])
     if options.checkpoints:
         every = es.CheckpointEvery(options.checkpoints, steps=options.checkpoint_steps, keep_last=3)
         restarts.update(checkpoints=every)
@@ -91,9 +93,11 @@ def main() -> None:
             cluster, options.name, Model(), rule, local=dense, distributed="sharded", overlap=True, **restarts
         ) as run:
             scheduler = StepLR(run.optimizer, 10, 0.9)
-            for count, (user, item) in enumerate(run.batches(batches)):
+            is_first_step = True
+            for user, item in run.batches(batches):
                 step = run.step
-                if count == 0:
+                if is_first_step:
+                    is_first_step = False
                     print(f"rank {run.rank} starts at step {step}", flush=True)
                 loss_of(run.model, user, item).backward()
                 run.optimizer.step()

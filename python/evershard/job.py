@@ -29,14 +29,10 @@ from evershard._step.rates import Rate, Rates
 from evershard._step.step import Step
 from evershard.definitions import CheckpointEvery
 from evershard.errors import (
-    DeadlineExceeded,
     EvershardError,
     Fenced,
     InvalidArgument,
     NonFiniteGradient,
-    PartialPush,
-    SessionExpired,
-    Unavailable,
     UnknownJob,
 )
 from evershard.tensor import Tensor
@@ -338,8 +334,8 @@ def fenced_writes(worker: Optional[Worker]) -> Iterator[None]:
     try:
         with _fence.behind(worker.job.cluster, worker._step.fence):
             yield
-    except (DeadlineExceeded, PartialPush, SessionExpired, Unavailable) as error:
-        if _has_lost_rank(worker):
+    except EvershardError as error:
+        if not isinstance(error, Fenced) and _has_lost_rank(worker):
             raise Fenced(f"a write has stopped, because {worker!r} was fenced: start this process again") from error
         raise
 

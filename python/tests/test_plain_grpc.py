@@ -152,7 +152,8 @@ def test_exactly_once_through_a_leader_kill(v1, binary, tmp_path):
             for node in nodes:
                 while error := node.start_push("t", session=session, sequence=sequence).exception():
                     assert error.code() == grpc.StatusCode.UNAVAILABLE and time.monotonic() < deadline, error
-        assert {push.code().name for push in in_flight} <= {"OK", "UNAVAILABLE"}
+        # A copy that arrives after the next push can no longer be compared with its original.
+        assert {push.code().name for push in in_flight} <= {"OK", "UNAVAILABLE", "ALREADY_EXISTS"}
         assert (table.pull(IDS) == -3).all()
         assert (nodes[0].pull("t", IDS) == -3).all()
 

@@ -330,7 +330,7 @@ def train_ranks(cluster, home, runs):
         torch.manual_seed(0)
         model = Net()
         options = {**options, "local": lambda _, model=model: adagrad(model), "directory": home, "lease": 30}
-        with est.Run(cluster, label, model, ADAGRAD, **options) as run:
+        with est.Run(cluster, label, model, ADAGRAD, harmless=["steps"], **options) as run:
             steps = 0
             for at, ids in run.batches([(at, batch(2 * at + run.rank)) for at in range(len(ends))]):
                 with run.model.no_sync() if at % 3 and not ends[at] else contextlib.nullcontext():

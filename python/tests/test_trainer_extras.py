@@ -74,9 +74,10 @@ TRAINERS = {"transformers": train_with_transformers, "pytorch_lightning": train_
 def compare_starts(library, endpoints):
     def start(name, crash_at=0):
         model = Regression(crash_at)
-        TRAINERS[library](model, lambda trainer: name and est.run_trainer(cluster, name, trainer, RULE, directory="."))
+        TRAINERS[library](model, lambda trainer: name and est.run_trainer(cluster, name, trainer, RULE, **options))
         return est.materialize(model).state_dict(), -model.calls_left
 
+    options = {"directory": ".", "harmless": ["*.calls_left"]}
     cluster = es.connect(endpoints.split(","), namespace=library)
     with pytest.raises(MemoryError):
         start("failed", crash_at=6)

@@ -211,7 +211,7 @@ def position_of(iterator: Any, known: Known, depth: int = 0) -> int | None:
             marks.append(part)
         elif type(part) is list:
             marks.append(len(part))
-        elif type(part) is torch.Tensor and part.untyped_storage().resizable():
+        elif isinstance(part, torch.Tensor) and type(part) is torch.Tensor and part.untyped_storage().resizable():
             marks.append(checksum(part[:8].clone() if part.dim() and part.is_cpu else 0, reads_device=False))
     return zlib.crc32(repr(marks).encode())
 
