@@ -49,7 +49,10 @@ def _scope(
         ready = [base for base in bases if variables.package_of(base) in (variables.package_of(root), "evershard")]
         # A ``LambdaCallback`` has the script's functions as attributes.
         has_hooks = any(name.startswith("on_") for name in _attributes_of(callback))
-        trusted += [callback] if ready and ready == bases and not has_hooks else []
+        if ready and ready == bases and not has_hooks:
+            attributes[id(callback)].update(_attributes_of(callback))
+            # One with a state is opened for its label. Otherwise a list of callbacks would seem to change with it.
+            trusted += [] if any(one is callback for one in saving) else [callback]
         attributes[id(callback)].update(*map(variables.names_used_by, ready))
     values = [_attributes_of(owner).get(name) for owner, name in kept.values.values()]
     named = [("trainer", trainer), *((f"<{type(one).__name__}>", one) for one in opened)]
