@@ -37,6 +37,11 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     from the dataset's lists, arrays or Arrow table. For other data, such as a stream, pass a name or a list of files,
     as in ``data="fold-2"``, or a dataset to compare in its place.
 
+    If a callback stops the training, the next start calls that hook once more, with the values from before its last
+    call. Unless that stops it again, it trains on from the next batch. So it continues after a time limit, and early
+    stopping stays final. With ``if_stopped="continue"``, that callback's attributes also start again, as a budget of
+    steps needs. With ``"finish"``, every stop is final. Each trainer's section lists the hooks that this covers.
+
     **Lightning.** ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
     ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers.
 
@@ -49,6 +54,21 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     A restart repeats the hooks that start the fit and the epoch, and the checkpoints and validation since the last
     commit. So ``ModelCheckpoint`` may write a file again, as ``-v1``. With ``dirpath=None`` it keeps the directory of
     the first start. With a new ``dirpath`` it writes there, and remembers its best files if the best one still exists.
+
+    A start can continue after ``trainer.should_stop`` was set in ``on_train_batch_start``, ``on_train_batch_end`` or
+    ``on_train_epoch_end`` of a callback or the module. A stop in another hook is final, as is one by ``EarlyStopping``
+    or a callback with a ``state_dict()``. As in Lightning, ``max_time`` and a ``Timer`` count the time of all starts,
+    and a higher limit continues the fit.
+
+    - The repeated hook follows its owner's hook for the start of that batch or epoch. It gets the tensors and numbers
+      of its batch and outputs, which the run stores for that, and None for the rest. If it raises, the start raises
+      `InexactRestart`, unless you pass ``if_stopped=``. The later callbacks' ``on_train_epoch_end`` is repeated too.
+    - After a stop inside an epoch, Lightning validates and ends that epoch. The run keeps nothing of that, and
+      ``ModelCheckpoint`` removes no file then, so it may leave one more.
+    - After a stop inside an accumulation, the next start repeats the batches since the last step, which decide again.
+      With ``"continue"``, the stop waits for the next step.
+    - ``ckpt_path="best"`` after such a stop replaces the run's weights, so a start that would continue raises
+      `InexactRestart`, except after a stop inside an accumulation. Test a model from ``load_from_checkpoint`` instead.
 
     Lightning's files have the rows of tables up to ``max_pull_bytes``. For larger or dynamic tables, each file names a
     server-side checkpoint at the URL of ``checkpoints=``, which is deleted when Lightning removes or overwrites the
@@ -94,12 +114,9 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     since that commit, so an external logger may get a line twice. ``train_runtime`` and ``train_loss`` cover all
     starts. A run that has trained loads no file for ``resume_from_checkpoint=``, and a new one refuses it.
 
-    If a callback stops the training, the next start calls that hook once more, with the values from before its last
-    call. Unless that stops it again, it trains on from the next batch. So it continues after a time limit, and early
-    stopping stays final. This covers stops in ``on_step_end``, ``on_epoch_end`` and ``on_save``, except by an
-    ``ExportableState``. With ``if_stopped="continue"``, that callback's attributes also start again, as a budget of
-    steps needs. With ``"finish"``, every stop is final. After ``load_best_model_at_end``, the run needs the trainer's
-    checkpoint of its last step. Without that, it warns and continues from the best weights.
+    A start can continue after a stop in ``on_step_end``, ``on_epoch_end`` or ``on_save``, except by an
+    ``ExportableState``. After ``load_best_model_at_end``, it needs the trainer's checkpoint of its last step. Without
+    that, it warns and continues from the best weights.
 
     - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it. After
       ``load_best_model_at_end``, it continues from the best weights.
@@ -140,8 +157,6 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         raise ValueError("this trainer has a pipeline already: call only run_trainer(), and once")
     packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
     if (lightning := next((one for one in packages if isinstance(trainer, one.Trainer)), None)) is not None:
-        if "if_stopped" in options:
-            raise TypeError("if_stopped= is for the Trainer of transformers: under Lightning, a stop is final")
         lightning_fit.attach(trainer, lightning, cluster, name, rule, options)
     elif isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ())):
         transformers_train.attach(trainer, cluster, name, rule, options)

@@ -75,7 +75,7 @@ class Kept:
 
     def save(self) -> dict[str, object]:
         """Copies of the plain values."""
-        saved = {label: _copied(attribute.get()) for label, attribute in self.values.items()}
+        saved = {label: copied(attribute.get()) for label, attribute in self.values.items()}
         for label, value in saved.items():
             if self._checked.get(label) is not type(value):
                 _require_plain(self.values[label], value)
@@ -86,7 +86,7 @@ class Kept:
         for label, attribute in self.values.items():
             if label in saved:
                 current = attribute.get()
-                loaded = _refilled(current, _copied(saved[label]))
+                loaded = _refilled(current, copied(saved[label]))
                 if loaded is not current:
                     setattr(attribute.owner, attribute.name, loaded)
 
@@ -124,17 +124,17 @@ def _require_plain(attribute: Attribute, value: object) -> None:
         ) from None
 
 
-def _copied(value: object) -> object:
+def copied(value: object) -> object:
     """Unlike ``deepcopy``, this accepts a tensor of an autograd graph, such as a loss."""
     if isinstance(value, torch.Tensor):
         return value.detach().clone()
     if isinstance(value, dict):
-        copied = copy.copy(value)
+        result = copy.copy(value)
         for key, one in value.items():
-            copied[key] = _copied(one)
-        return copied
+            result[key] = copied(one)
+        return result
     if type(value) is list or type(value) is tuple:
-        return type(value)(map(_copied, value))
+        return type(value)(map(copied, value))
     return copy.copy(value) if hasattr(value, "__setitem__") or isinstance(value, set) else value
 
 

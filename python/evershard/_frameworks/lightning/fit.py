@@ -12,6 +12,7 @@ import functools
 import inspect
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -24,6 +25,7 @@ from evershard._frameworks.lightning import private as lightning
 from evershard._frameworks.lightning import tuning as lightning_tuning
 from evershard._frameworks.lightning.files import Files
 from evershard._frameworks.lightning.state import TrainerState
+from evershard._frameworks.lightning.stops import BATCH_END, Stops
 from evershard._frameworks.sources import Sources
 from evershard._run.loop.progress import Progress
 from evershard._run.ranks import launch, links, meeting
@@ -58,6 +60,11 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
         def on_train_start(self, *_: Any) -> None:
             self.fit.load()
             self.fit.state.prepare()
+
+        def on_train_batch_start(self, trainer: Any, module: Any, *arguments: Any) -> None:
+            self.fit.stops.arguments = arguments
+
+        on_train_batch_end = on_train_batch_start
 
         def on_train_end(self, *_: Any) -> None:
             self.fit.end()
@@ -99,6 +106,7 @@ class _Fit:
         self._reading = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self._to_keep: list[object] = self._options.pop("keep", [])
         self._sources = Sources(self._options.pop("data", None))
+        self.stops = Stops(trainer, package, self._options.pop("if_stopped", None))
         self.cleanup = contextlib.ExitStack()
         self._loaders: list[Any] = []
         #: What Lightning gets when it iterates over the training loader. Other code gets the loader's own batches.
@@ -113,9 +121,11 @@ class _Fit:
         trainer = self._trainer
         if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
             raise ValueError("run_trainer() needs a training_step() that takes a batch, not dataloader_iter")
-        self.state = TrainerState(trainer, self._package, self._options.get("stage"), self._sources)
+        self.state = TrainerState(trainer, self._package, self._options.get("stage"), self._sources, self.stops)
         for wrapped in (
             lightning.wrapping(trainer.strategy, "setup", self._open),
+            lightning.wrapping(trainer.profiler, "profile", self.stops.profile),
+            lightning.starting(trainer, self._begin_training),
             lightning.noting_sigterm(trainer),
             lightning_tuning.adapting(trainer, self._package),
             lightning.driving(trainer, self._set_up_data, self._begin_epoch, self._begin_batches, self._train_batch),
@@ -130,10 +140,11 @@ class _Fit:
             generators.add(label, generator)
 
     def end(self) -> None:
-        """An epoch that ``max_steps`` has cut short stays open, so that a higher limit continues it."""
+        """An epoch that ``max_steps`` or a pause has cut short stays open, so that a later start continues it."""
         trainer = self._trainer
         self._sources.finish(self.controls)
-        if self.state.before_epoch is None or trainer.should_stop or lightning.has_seen_all_batches(trainer):
+        is_over = self.state.before_epoch is None or trainer.should_stop or lightning.has_seen_all_batches(trainer)
+        if is_over and not self.stops.has_cut_epoch:
             self._pass_epoch_boundary()
         self.cleanup.close()
 
@@ -157,6 +168,7 @@ class _Fit:
 
     def connect(self, controls: Controls) -> None:
         self.controls = controls
+        self.stops.controls = controls
         self.state.differences = controls.differences
 
     def watched(self) -> Scope:
@@ -198,6 +210,22 @@ class _Fit:
         if len(loaders) > 1:
             raise ValueError(f"run_trainer() needs one training loader, not {len(loaders)}: combine their datasets")
 
+    def _begin_training(self, begin: Callable[[], None]) -> None:
+        begin()
+        self.stops.find_hooks()
+        if self.stops.may_continue():
+            self.controls.values().enter(threading.get_ident())
+            self.stops.start_again()
+            if (self.state.pending or {}).get("before_epoch") is None and self.stops.ask():
+                self._trainer.should_stop = False
+
+    def _end_pause(self) -> None:
+        """Follows the arrival of a restart."""
+        if self.stops.if_stopped == "finish":
+            self.stops.pause = None
+        elif self.stops.end(self._trainer.global_step):
+            self._trainer.should_stop = False
+
     def _begin_epoch(self, begin: Callable[[], None]) -> None:
         self._pass_epoch_boundary()
         self.state.before_epoch = lightning.save_counters(self._trainer)
@@ -206,16 +234,21 @@ class _Fit:
     def _pass_epoch_boundary(self) -> None:
         """Commits the end of the last epoch, or after a restart goes to the stored epoch."""
         self.state.before_epoch = None
+        if self.state.pending is None:
+            self.stops.settle()
         self.run.commit(0, last=True)
         # A restart may find that commit, and not yet the one that ends the epoch.
         while next(self._epochs) < self._trainer.current_epoch:
             pass
         if self.state.pending is not None and self.state.pending["before_epoch"] is None:
             self.state.apply()
+            self._end_pause()
 
     def _begin_batches(self, begin: Callable[[Any], None], fetcher: Any) -> None:
         with self.serving(()):
             begin(fetcher)
+        if self.state.pending is not None:
+            self.stops.ask()
         batches: Any = self.run.batches(self._loaders[0], **self._reading)
         position = self._progress.at
         trained = position.batches
@@ -229,7 +262,11 @@ class _Fit:
         with self.serving(batches):
             lightning.start_fetching(self._trainer, fetcher)
         if is_continued:
-            self._checkpoint()
+            has_checkpointed = self.stops.pause is not None and self.stops.pause["has_checkpointed"]
+            self._end_pause()
+            if not has_checkpointed:
+                self._checkpoint()
+            self.stops.note_cut(self.cleanup)
             lightning.finish_batch(self._trainer, fetcher)
 
     def _train_batch(self, train: Callable[[Any], None], fetcher: Any) -> None:
@@ -241,14 +278,23 @@ class _Fit:
                 stack.enter_context(lightning.wrapping(callback, "on_train_batch_end", postpone))
             train(fetcher)
         self._sources.note_step(self.controls)
+        has_stepped = self._progress.open_steps > 0
+        self.stops.await_step(has_stepped)
+        self.stops.settle()
         self.run.commit()
         self._checkpoint()
+        self.stops.await_step(has_stepped)
+        if self.stops.settle():
+            self.run.commit(0)
+        self.stops.note_cut(self.cleanup)
 
     def _checkpoint(self) -> None:
         """The rows have a step only after its commit."""
         trainer, last, self._last_batch = self._trainer, self._last_batch, (None, None)
+        arguments = self.stops.arguments = (*last, lightning.batch_index(trainer))
         for callback in trainer.checkpoint_callbacks:
-            callback.on_train_batch_end(trainer, trainer.lightning_module, *last, lightning.batch_index(trainer))
+            with self.stops.watching(callback, BATCH_END):
+                callback.on_train_batch_end(trainer, trainer.lightning_module, *arguments)
 
     @contextlib.contextmanager
     def serving(self, batches: Iterable[Any]) -> Iterator[None]:

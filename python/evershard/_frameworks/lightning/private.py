@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 
+from evershard._torch.compat import libraries
 from evershard.errors import ModelWarning
 
 #: The oldest and the newest version that the tests have passed with.
@@ -79,6 +80,11 @@ def driving(trainer: Any, data: Any, epoch: Any, first_batch: Any, batch: Any) -
         yield
 
 
+def starting(trainer: Any, wrapper: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
+    """Wraps what calls all hooks ``on_train_start``, after which Lightning decides whether an epoch is left."""
+    return wrapping(trainer.fit_loop, "on_run_start", wrapper)
+
+
 def disable_own_restarts(trainer: Any) -> None:
     """Keeps Lightning from writing a file at a Slurm requeue, and from loading such a file unasked.
 
@@ -138,6 +144,36 @@ def finish_batch(trainer: Any, fetcher: Any) -> None:
 
 def has_seen_all_batches(trainer: Any) -> bool:
     return bool(trainer.fit_loop.epoch_loop._num_ready_batches_reached())
+
+
+def is_at_limit(trainer: Any) -> bool:
+    """Whether ``max_steps`` or ``max_epochs`` leaves no batch to train."""
+    epochs = trainer.fit_loop.epoch_progress.current.started
+    is_last = 0 <= trainer.max_epochs <= epochs and trainer.is_last_batch
+    return bool(is_last or 0 <= trainer.max_steps <= trainer.global_step)
+
+
+def stops_now(trainer: Any) -> bool:
+    """False for a stop that waits for ``min_epochs`` or ``min_steps``."""
+    return bool(trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
+def action_of(trainer: Any, owner: Any, hook: str) -> str:
+    """The name under which Lightning profiles a hook of a callback or the module."""
+    if owner is trainer.lightning_module:
+        return f"[LightningModule]{type(owner).__name__}.{hook}"
+    return f"[Callback]{owner.state_key}.{hook}"
+
+
+def call_hook(trainer: Any, owner: Any, hook: str, *args: Any) -> None:
+    """Calls that of one callback or the module, which may use ``self.log()``."""
+    module = trainer.lightning_module
+    earlier = module._current_fx_name
+    module._current_fx_name = hook
+    try:
+        getattr(owner, hook)(*(() if owner is module else (trainer, module)), *args)
+    finally:
+        module._current_fx_name = earlier
 
 
 def save_counters(trainer: Any) -> dict[str, Any]:
@@ -206,6 +242,19 @@ def load_logged(trainer: Any, state: dict[str, Any]) -> None:
             values["value"] = trainer.lightning_module.get_submodule(meta["metric_attribute"])
         vars(results[key]).update(values)
     vars(trainer._logger_connector).update(state["last"])
+
+
+def save_metrics(trainer: Any) -> dict[str, Any]:
+    """What the module's metrics of torchmetrics have accumulated."""
+    metrics = {name: one for name, one in trainer.lightning_module.named_modules() if libraries.is_metric(one)}
+    return {name: (one.metric_state, libraries.metric_updates(one)) for name, one in metrics.items()}
+
+
+def load_metrics(trainer: Any, state: dict[str, Any]) -> None:
+    for name, one in trainer.lightning_module.named_modules():
+        if name in state:
+            one.reset()
+            libraries.set_metric(one, *state[name])
 
 
 def _attributes(owner: Any, names: tuple[str, ...]) -> dict[str, Any]:

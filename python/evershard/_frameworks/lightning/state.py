@@ -8,6 +8,7 @@ from typing import Any
 from evershard._frameworks.kept import Kept
 from evershard._frameworks.lightning import hooks
 from evershard._frameworks.lightning import private as lightning
+from evershard._frameworks.lightning.stops import Stops
 from evershard._frameworks.sources import Sources
 from evershard._run.stored.differences import Differences
 from evershard._torch.layers import only_local
@@ -18,9 +19,10 @@ class TrainerState:
 
     differences: Differences
 
-    def __init__(self, trainer: Any, package: Any, stage: str | None, sources: Sources):
+    def __init__(self, trainer: Any, package: Any, stage: str | None, sources: Sources, stops: Stops):
         self._trainer, self._stage = trainer, stage
         self._sources = sources
+        self._stops = stops
         #: Replaced when the run opens, because the module may create its attributes in ``setup()``.
         self.kept = Kept(trainer, [])
         self._package = package
@@ -50,11 +52,14 @@ class TrainerState:
             "files": self.files,
             "kept": self.kept.save(),
             "sources": self._sources.trained,
+            "pause": self._stops.pause,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """A new stage has loops of its own."""
         self.pending = state if state["stage"] == self._stage else None
+        # Releases up to 0.9.0 stored none, and their stops are final.
+        self._stops.pause = (self.pending or {}).get("pause")
 
     def prepare(self) -> None:
         """Takes the trainer to the start of the stored epoch, whose first hooks a restart repeats."""

@@ -90,12 +90,9 @@ class _Training:
         self._reading: dict[str, Any] = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self._to_keep: list[object] = self._options.pop("keep", [])
         self._sources = Sources(self._options.pop("data", None))
-        self._if_stopped = self._options.pop("if_stopped", None)
-        #: Whether the callback that has stopped the last start lets this one continue. None before it is asked.
-        self._continues: bool | None = None
         #: The generators of the collator that the run keeps only once a restart has arrived.
         self._late_generators: dict[str, object] = {}
-        self._stops = Stops(trainer, lambda: self._controls.values())
+        self._stops = Stops(trainer, self._options.pop("if_stopped", None))
         self._cleanup = contextlib.ExitStack()
         self._has_begun = False
         #: The checkpoint from which the script has asked to resume.
@@ -151,6 +148,7 @@ class _Training:
 
     def connect(self, controls: Controls) -> None:
         self._controls = controls
+        self._stops.controls = controls
 
     def watched(self) -> Scope:
         return watched.of_transformers(self._trainer, sys.modules["transformers.trainer_callback"], self._kept)
@@ -226,12 +224,8 @@ class _Training:
         trainer = self._trainer
         state = self._state
         arguments["start_time"] -= state.earlier_seconds
-        values = self._controls.values()
-        values.enter(threading.get_ident())
-        if self._if_stopped == "continue" and self._stops.pause is not None:
-            # Such a callback may count the steps of one start.
-            for callback in self._stops.callbacks_of(self._stops.pause):
-                values.start_again(callback)
+        self._controls.values().enter(threading.get_ident())
+        self._stops.start_again()
         if not state.place.is_in_epoch:
             self._ask_again()
         epochs: Any = self._run.epochs(sys.maxsize)
@@ -262,7 +256,7 @@ class _Training:
         loader = arguments["train_dataloader"]
         was_cut = state.place.is_in_epoch and not state.place.owes_step_end and trainer.control.should_training_stop
         state.place.is_in_epoch = True
-        if not was_cut or self._may_continue():
+        if not was_cut or self._stops.may_continue():
             trainer.control = self._begin_epoch(trainer.args, trainer.state, trainer.control)
         if was_cut and self._stops.pause is not None and not self._ask_again():
             # The stop is final, so this start may lack the data, and must not read it again.
@@ -285,19 +279,8 @@ class _Training:
         is_cut = is_paused or trainer.state.global_step >= trainer.state.max_steps
         return not is_cut or self._progress.at.batches == length_of(loader)
 
-    def _may_continue(self) -> bool:
-        """Release 0.9.0 did not keep a callback's counters, so asking it again would end an early stopping."""
-        pause = self._stops.pause
-        if pause is None or self._trainer.state.global_step >= self._trainer.state.max_steps:
-            return False
-        return self._if_stopped == "continue" or (self._if_stopped is None and "before" in pause)
-
     def _ask_again(self) -> bool:
-        """Precedes the arrival of a restart, which undoes whatever the question changes."""
-        pause = self._stops.pause
-        if self._continues is None and pause is not None and self._may_continue():
-            self._continues = not self._committer.on_any_rank(self._stops.still_stops(pause))
-        return bool(self._continues)
+        return self._stops.ask_again(self._stops.still_stops)
 
     def _end_pause(self) -> bool:
         """Follows the arrival of a restart. Returns whether the training continues after a callback's stop."""
@@ -305,21 +288,16 @@ class _Training:
         pause = self._stops.pause
         if pause is None or trainer.state.global_step >= trainer.state.max_steps:
             return False
-        where = f"at step {trainer.state.global_step} by {pause['callback'].rpartition('.')[0]}"
-        if self._continues is None:
-            self._say(f"was stopped {where}: if that was a time limit, pass if_stopped='continue' to run_trainer()")
+        if not self._stops.end(trainer.state.global_step):
             return False
-        if self._continues:
-            if pause["has_other_weights"]:
-                # The load must not change what the training continues with.
-                draws = self._progress.generators.get()
-                self._load_last_weights()
-                self._progress.generators.set(draws)
-            self._stops.pause = None
-            trainer.control.should_training_stop = False
-            trainer.control.should_epoch_stop = False
-        self._say(f"was stopped {where}, which {'now lets it continue' if self._continues else 'still stops it'}")
-        return self._continues
+        if pause["has_other_weights"]:
+            # The load must not change what the training continues with.
+            draws = self._progress.generators.get()
+            self._load_last_weights()
+            self._progress.generators.set(draws)
+        trainer.control.should_training_stop = False
+        trainer.control.should_epoch_stop = False
+        return True
 
     def _load_last_weights(self) -> None:
         trainer = self._trainer
