@@ -43,8 +43,7 @@ use crate::backup::target::{create_target, target_error};
 /// Begins the names of the points.
 pub(super) const SLUG: &str = "recovery";
 const EVERY_MS: u64 = 180_000;
-/// A point that took a time t is followed by the next after at least this many t, which bounds the cost for large tables.
-const REST: u64 = 40;
+const HOUR_MS: u64 = 3_600_000;
 const KEEP_LAST: usize = 2;
 const KEEP_HOURLY: usize = 2;
 /// Fewer than the checkpoints that may run at a time, so that those of users need not wait.
@@ -79,12 +78,16 @@ fn is_current(state: &MetaState, recovery: &Recovery, job: &MetaJob) -> bool {
     })
 }
 
+/// Points take 1 % of the time. Where that would leave over an hour of training unsaved, they take up to 5 %.
+fn interval_ms(took_ms: u64) -> u64 {
+    took_ms.saturating_mul(100).clamp(EVERY_MS, HOUR_MS).max(took_ms.saturating_mul(20))
+}
+
 fn is_due(state: &MetaState, recovery: &Recovery, job: &MetaJob) -> bool {
     let clock = steps_of(job);
     let is_late = |last: &RecoveryPoint| {
         // The clock may have been set back.
-        clock != last.clock
-            && now_ms().abs_diff(last.created_ms) >= EVERY_MS.max(last.took_ms.saturating_mul(REST))
+        clock != last.clock && now_ms().abs_diff(last.created_ms) >= interval_ms(last.took_ms)
     };
     // Without a worker, the cluster has the local state of the last step, or nobody has.
     clock > 0
@@ -345,4 +348,15 @@ fn point_of(owner: &Owner, content: &Content) -> Result<RecoveryPoint, RequestEr
         restore: then.restore,
         ..RecoveryPoint::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::interval_ms;
+
+    #[test]
+    fn slower_points_are_taken_less_often() {
+        let minutes = [1, 6, 60, 600].map(|seconds| interval_ms(seconds * 1000) / 60_000);
+        assert_eq!(minutes, [3, 10, 60, 200]);
+    }
 }
