@@ -88,7 +88,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     - To unfreeze an embedding with ``BaseFinetuning``, set its rate in ``optimizer.table_groups`` in
       ``configure_optimizers()``. Tables with one rate share a group. Or keep it local, with
-      ``convert={"exclude": [...]}``, which ``BackboneFinetuning`` needs.
+      ``convert={"exclude": [...]}``, which ``BackboneFinetuning`` needs. Otherwise the unfreezing raises.
     - For ``EMAWeightAveraging`` or ``StochasticWeightAveraging``, use `include_tables` instead of this function, and
       convert in the module's ``setup()``. Each update of the average reads whole tables, so they must fit
       ``max_pull_bytes``.
@@ -116,14 +116,14 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     A start can continue after a stop in ``on_step_end``, ``on_epoch_end`` or ``on_save``, except by an
     ``ExportableState``. After ``load_best_model_at_end``, it needs the trainer's checkpoint of its last step. Without
-    that, it warns and continues from the best weights.
+    that, it raises `InexactRestart`.
 
     - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it. After
       ``load_best_model_at_end``, it continues from the best weights.
     - A restart may change the batch size and the accumulation if their product stays the same.
     - The rule trains every table that requires a gradient. If the trainer's optimizer lacks such a table and also some
       layers, ``train()`` raises ``ValueError``.
-    - A subclass with a training loop of its own gets no run, and a `LoopWarning`.
+    - A subclass with a training loop of its own raises ``RuntimeError`` at its first step.
     - The trainer's files cannot hold tables that are dynamic, or are too large and were never in its memory. These
       need ``save_strategy="no"``, and cannot use ``load_best_model_at_end``.
     - The trainer cannot move a model from the meta device. Before building it, call `convert` with the run's name and

@@ -107,6 +107,19 @@ def test_an_unfrozen_embedding_gets_its_rate(fit, advice):
     assert ours == fit(Ranker(), Unfreezing(), rule=None)
 
 
+def test_an_embedding_is_not_unfrozen_with_another_rate(fit):
+    class Setting(Unfreezing):
+        def finetune_function(self, module, epoch, optimizer):
+            if epoch == 1:
+                optimizer.table_groups[0]["lr"] = 0.01
+            super().finetune_function(module, epoch, optimizer)
+
+    warnings.filterwarnings("ignore", "if a fine-tuning callback")
+    with pytest.raises(RuntimeError, match=r"has unfrozen.*table_groups"):
+        fit(Ranker(), Unfreezing())
+    assert fit(Ranker(), Setting()) == fit(Ranker(), Unfreezing(), rule=None)
+
+
 def test_an_unfrozen_layer_gets_its_rate_from_the_scripts_group(fit):
     module = Ranker()
     module.unused = nn.Embedding(100, 4)

@@ -61,35 +61,6 @@ def test_a_later_trainer_raises_and_both_remedies_train_the_tables(small, name, 
     trainer_in(tmp_path, model, **SGD).train()
 
 
-class Stepping(transformers.Trainer):
-    def _inner_training_loop(self, **_):
-        self.create_optimizer()
-        for batch in self.get_train_dataloader():
-            self.training_step(self.model, batch)
-            self.optimizer.step()
-
-
-class Delegating(transformers.Trainer):
-    def train(self, *_, **__):
-        return self.evaluate()
-
-
-class Extending(transformers.Trainer):
-    def _inner_training_loop(self, **arguments):
-        self.step = 0
-        return super()._inner_training_loop(**arguments)
-
-
-def test_a_loop_that_gets_no_run_is_reported(small, name, tmp_path):
-    with pytest.raises(es.LoopWarning, match="Stepping has a training loop of its own"):
-        finish(small, name, trainer := trainer_in(tmp_path, kind=Stepping))
-    assert trainer.optimizer is None
-    with pytest.warns(es.LoopWarning, match="gets no tables and no steps"):
-        finish(small, name, trainer_in(tmp_path, kind=Delegating))
-    finish(small, name, trainer_in(tmp_path, kind=Extending))
-    assert f"{name}.model.embed_tokens" in small.tables()
-
-
 def tied_llama():
     config = llama().config
     config.tie_word_embeddings = True

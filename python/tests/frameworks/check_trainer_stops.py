@@ -176,11 +176,18 @@ def test_resuming_from_a_checkpoint_does_not_end_a_stop_after_an_epoch(small, na
         assert trainer.train(resume).global_step == 5
 
 
-def test_missing_last_weights_are_reported(small, name, tmp_path):
-    finish(small, name, job(tmp_path, Budget(4), **BEST), if_stopped="continue")
+def test_missing_last_weights_stop_the_start(small, name, tmp_path):
+    def go(**options):
+        trainer = job(tmp_path, Budget(4), **BEST)
+        weights = finish(small, name, trainer, **{"if_stopped": "continue", **options})
+        return weights, trainer.state.global_step
+
+    best = go()
     shutil.rmtree(tmp_path / "output" / "checkpoint-4")
-    with pytest.warns(es.StateWarning, match="continues from the weights that load_best_model_at_end has loaded"):
-        finish(small, name, job(tmp_path, Budget(4), **BEST), if_stopped="continue")
+    with pytest.raises(es.InexactRestart, match=r"checkpoint-4.*put it back"):
+        go()
+    torch.testing.assert_close(go(if_stopped="finish"), best, rtol=0, atol=0)
+    assert go(accept=["position"])[1] == 8
 
 
 def test_two_ranks_continue_after_a_time_limit_and_a_kill(small, name, tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 from evershard._frameworks.lightning import private as lightning
@@ -68,16 +69,28 @@ def check_rates(trainer: Any, package: Any, optimizer: Optimizer) -> None:
             OptimizerWarning,
             stacklevel=1,
         )
-    others = [one for one in optimizer.table_weights if id(one.handle) not in asked]
-    frozen = [one.table.name for one in others if not one.handle.is_trained]
-    if frozen and any(isinstance(one, package.callbacks.BaseFinetuning) for one in trainer.callbacks):
+    frozen = [one for one in optimizer.table_weights if id(one.handle) not in asked and not one.handle.is_trained]
+    tuners = [one for one in trainer.callbacks if isinstance(one, package.callbacks.BaseFinetuning)]
+    if frozen and tuners:
         warnings.warn(
-            f"if a fine-tuning callback unfreezes the tables {frozen}, they keep the rate of their rule: set their "
-            "rate in optimizer.table_groups in configure_optimizers(), or keep them local with "
-            "convert={'exclude': [...]}",
+            f"if a fine-tuning callback unfreezes the tables {[one.table.name for one in frozen]}, the fit will fail, "
+            "because its rate cannot reach them: set their rate in optimizer.table_groups in configure_optimizers(), "
+            "or keep them local with convert={'exclude': [...]}",
             OptimizerWarning,
             stacklevel=1,
         )
+
+        def finetune(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            before = [one for one in frozen if not one.handle.is_trained]
+            original(*args, **kwargs)
+            if not groups.is_layout_known and (names := [one.table.name for one in before if one.handle.is_trained]):
+                raise RuntimeError(
+                    f"a fine-tuning callback has unfrozen the tables {names}, which its rate cannot reach: write "
+                    "optimizer.table_groups[0]['lr'] = ... beside that call in finetune_function(), and start again"
+                )
+
+        for tuner in tuners:
+            lightning.wrap(tuner, "finetune_function", finetune)
 
 
 def _options(group: dict[str, Any], defaults: dict[str, Any]) -> dict[str, float]:

@@ -6,6 +6,10 @@ import warnings
 from collections.abc import Callable
 from typing import Any
 
+import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
 from evershard._frameworks.transformers import private as transformers
 from evershard._run.loaders import seeking
 from evershard._torch.compat import libraries
@@ -14,6 +18,7 @@ from evershard._torch.layers import Rows, state
 from evershard.errors import InvalidArgument, LoopWarning
 
 _USE_DDP = "start one process for each device with torchrun, which uses DDP"
+_OWN_LOOP = "override only training_step() or compute_loss(), or write that loop with Run"
 #: Words in the names of optimizers that step during the backward pass, or swap the weights for an evaluation.
 _OTHER_OPTIMIZERS = ("layerwise", "lomo", "schedule_free")
 
@@ -70,11 +75,24 @@ def check_optimizer(trainer: Any, say: Callable[[str], None]) -> None:
         say(f"trains {tables} by the rule, although the trainer's optimizer lacks them: {remedy}")
 
 
-def warn_of_own_loop(trainer: Any, name: str) -> None:
+def refuse_own_loop(trainer: Any, name: str) -> RemovableHandle:
+    """Raises before a step of the training, until the run opens. A subclass may first step an optimizer of its own."""
+
+    def before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        is_trainers = optimizer is trainer.optimizer or optimizer is getattr(trainer.optimizer, "optimizer", None)
+        if is_trainers or transformers.seems_to_replace_loop(trainer):
+            raise RuntimeError(
+                f"{type(trainer).__name__} has a training loop of its own, which run_trainer() cannot drive, so run "
+                f"{name!r} would keep none of its steps: {_OWN_LOOP}"
+            )
+
+    return register_optimizer_step_pre_hook(before_step)
+
+
+def warn_of_unused_run(trainer: Any, name: str) -> None:
     warnings.warn(
-        f"{type(trainer).__name__} has a training loop of its own, which run_trainer() cannot drive, so run {name!r} "
-        "gets no tables and no steps, and a failure loses the training: override training_step() or compute_loss() "
-        "instead, or write that loop with Run",
+        f"train() of {type(trainer).__name__} has returned without the loop of transformers, so run {name!r} has no "
+        f"tables and no steps: to train in the run, {_OWN_LOOP}",
         LoopWarning,
         stacklevel=3,
     )

@@ -14,7 +14,6 @@ import functools
 import os
 import sys
 import threading
-import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -22,6 +21,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.hooks import RemovableHandle
 
 from evershard._frameworks import watched
 from evershard._frameworks.kept import Kept
@@ -44,7 +44,6 @@ from evershard._torch.layers import exports
 from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer
 from evershard.cluster import Cluster
-from evershard.errors import StateWarning
 
 
 def attach(trainer: Any, cluster: Cluster, name: str, rule: Any, options: dict[str, Any]) -> None:
@@ -75,6 +74,7 @@ class _Training:
     _committer: Committer
     _state: TrainerState
     _kept: Kept
+    _own_loop_check: RemovableHandle
     #: The trainer's own preparation, with its arguments.
     _prepare_model: Callable[[], tuple[nn.Module, Any]]
     _prepared: tuple[nn.Module, Any]
@@ -90,6 +90,8 @@ class _Training:
         self._reading: dict[str, Any] = {key: self._options.pop(key) for key in ("inputs", "seek") if key in options}
         self._to_keep: list[object] = self._options.pop("keep", [])
         self._sources = Sources(self._options.pop("data", None))
+        #: The checkpoint that this start continues from, if ``load_best_model_at_end`` has replaced the weights.
+        self._last_weights: str | None = None
         #: The generators of the collator that the run keeps only once a restart has arrived.
         self._late_generators: dict[str, object] = {}
         self._stops = Stops(trainer, self._options.pop("if_stopped", None))
@@ -111,9 +113,6 @@ class _Training:
             )
         self._has_begun = True
         self._checkpoint = resume_from_checkpoint
-        has_own_loop = transformers.seems_to_replace_loop(trainer)
-        if has_own_loop:
-            transformers_checks.warn_of_own_loop(trainer, self._name)
         wrappers = transformers.Wrappers(
             prepare=self._open,
             run_epoch=self._run_epochs,
@@ -124,14 +123,16 @@ class _Training:
             finalize=self._finalize,
         )
         with self._cleanup as cleanup:
+            self._own_loop_check = transformers_checks.refuse_own_loop(trainer, self._name)
+            cleanup.callback(self._own_loop_check.remove)
             cleanup.enter_context(transformers.driving(trainer, wrappers))
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_train_begin", self._begin_training))
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_substep_end", self._end_batch))
             cleanup.enter_context(wrapping(trainer.callback_handler, "on_step_end", self._end_step))
             cleanup.enter_context(wrapping(trainer.callback_handler, "call_event", self._stops.call_event))
             output = original(None, *args, **kwargs) if args else original(**kwargs)
-        if self._optimizer is None and not has_own_loop:
-            transformers_checks.warn_of_own_loop(trainer, self._name)
+        if self._optimizer is None:
+            transformers_checks.warn_of_unused_run(trainer, self._name)
         return output
 
     def assemble(self) -> tuple[nn.Module, Optimizer]:
@@ -155,6 +156,7 @@ class _Training:
 
     def _open(self, prepare: Callable[..., Any], max_steps: int, loader: Any, checkpoint: object) -> Any:
         trainer = self._trainer
+        self._own_loop_check.remove()
         if checkpoint is not None:
             raise ValueError(f"run {self._name!r} continues by itself, so the trainer must not load {checkpoint}")
         if self._reading.get("seek"):
@@ -280,7 +282,11 @@ class _Training:
         return not is_cut or self._progress.at.batches == length_of(loader)
 
     def _ask_again(self) -> bool:
-        return self._stops.ask_again(self._stops.still_stops)
+        pause = self._stops.pause
+        continues = self._stops.ask_again(self._stops.still_stops)
+        if continues and pause is not None and pause["has_other_weights"]:
+            self._last_weights = self._find_last_weights()
+        return continues
 
     def _end_pause(self) -> bool:
         """Follows the arrival of a restart. Returns whether the training continues after a callback's stop."""
@@ -290,27 +296,26 @@ class _Training:
             return False
         if not self._stops.end(trainer.state.global_step):
             return False
-        if pause["has_other_weights"]:
+        if self._last_weights is not None:
             # The load must not change what the training continues with.
             draws = self._progress.generators.get()
-            self._load_last_weights()
+            transformers.load_weights(trainer, self._last_weights)
             self._progress.generators.set(draws)
         trainer.control.should_training_stop = False
         trainer.control.should_epoch_stop = False
         return True
 
-    def _load_last_weights(self) -> None:
-        trainer = self._trainer
-        path = transformers.checkpoint_of_step(trainer)
+    def _find_last_weights(self) -> str | None:
+        path = transformers.checkpoint_of_step(self._trainer)
         if not self._committer.on_any_rank(not os.path.isdir(path)):
-            transformers.load_weights(trainer, path)
-        elif trainer.is_world_process_zero():
-            warnings.warn(
-                f"run {self._name!r} continues from the weights that load_best_model_at_end has loaded, because {path} "
-                "does not exist: set control.should_save together with the stop, and no save_total_limit below 2",
-                StateWarning,
-                stacklevel=1,
-            )
+            return path
+        self._controls.differences.stop(
+            "position",
+            f"has the weights that load_best_model_at_end has loaded, and {path} with its last ones does not exist",
+            "put it back, or pass if_stopped='finish'. To get that checkpoint, set control.should_save together with "
+            "the stop, and no save_total_limit below 2",
+        )
+        return None
 
     def _open_batches(self, loader: Any) -> Iterable[Any]:
         reading = self._reading
