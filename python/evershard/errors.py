@@ -241,7 +241,8 @@ class EvershardWarning(UserWarning):
         warnings.simplefilter("error", es.LoopWarning)  # stop at a mistake in the loop
         warnings.simplefilter("ignore", es.PerformanceWarning)
 
-    Brief faults of a stream's source or of `follow` go to Python's ``logging`` instead.
+    The classes are `LoopWarning`, `StateWarning`, `ModelWarning`, `OptimizerWarning`, `DataWarning` and
+    `PerformanceWarning`. Brief faults of a stream's source or of `follow` go to Python's ``logging`` instead.
     """
 
 

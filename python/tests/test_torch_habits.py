@@ -173,6 +173,7 @@ class Towers(Net):
 
 
 USES = {
+    "weight": lambda model: model.first.weight.clone(),
     "call": lambda model: model(batch(9)),
     "layer": lambda model: model.first(torch.ones(3)),
     "deepcopy": lambda model: copy.deepcopy(model).first.weight,
@@ -207,6 +208,42 @@ def test_an_unfinished_run_raises_unless_a_loop_follows_the_use(team):
         with pytest.raises(RuntimeError, match="trained rows and untrained layers"):
             run.module.user.load_state_dict({key[5:]: one for key, one in early.items() if key.startswith("user.")})
     assert_same(run.module, undisturbed(4))
+
+
+def test_a_finished_run_replaces_layers_that_the_script_initializes_again(team):
+    with open_run(team) as run:
+        train(run, 3)
+    with open_run(team) as again:
+        nn.init.zeros_(again.module.head.weight)
+        assert_same(again.materialize(), undisturbed(3))
+
+
+def with_early_copy(team, make, steps, crash_at=None, **options):
+    """Each start builds other initial weights."""
+    with contextlib.suppress(Crash), est.Run(team, "run", seeded(steps), ADAGRAD, local=local, **options) as run:
+        early = make(run.module)
+        train(run, steps, crash_at)
+        if isinstance(early, dict):
+            run.module.load_state_dict(early)
+            return run.materialize()
+        return early
+
+
+EARLY = {"model": copy.deepcopy, "state": lambda model: copy.deepcopy(model.state_dict())}
+
+
+@pytest.mark.parametrize("how", EARLY)
+def test_a_copy_from_before_the_first_loop_keeps_the_initial_model(team, how):
+    with_early_copy(team, EARLY[how], 4, crash_at=2, accept=["data"])
+    with_early_copy(team, EARLY[how], 5, crash_at=3, accept=["data"])
+    assert_same(with_early_copy(team, EARLY[how], 6, accept=["data"]), seeded(4))
+
+
+def test_a_new_copy_of_trained_rows_and_untrained_layers_stops_the_restart(team):
+    with_early_copy(team, lambda model: None, 4, crash_at=2)
+    with pytest.raises(es.InexactRestart, match=r"early.*untrained layers.*before Run"):
+        with_early_copy(team, copy.deepcopy, 4)
+    with_early_copy(team, copy.deepcopy, 4, harmless=["early"])
 
 
 def by_position(index):

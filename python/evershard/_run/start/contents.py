@@ -73,6 +73,8 @@ class Contents:
             functions=[function for function, _ in after_step],
             scope=self._scope,
             is_driven=is_driven,
+            has_copied=parts.weights.has_copied_early and not is_driven,
+            has_copied_unloaded=parts.weights.has_copied_unloaded,
             harmless=parts.given.harmless,
             differences=parts.differences,
             counts=counts,

@@ -74,6 +74,8 @@ class Parts:
                 member.describe(description.describe(name, module))
         self.weights = Weights(member, module, self.optimizer, given.is_distributed)
         self.weights.plain_files = given.plain_files
+        if given.driver is None:
+            self.weights.preload()
         self.peers: Peers | None = None
         self.agreement: Agreement | None = None
         if has_ranks:

@@ -31,7 +31,7 @@ from evershard._run.loop.script_values import ScriptValues
 from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import BEFORE, BROKEN, INSIDE, Place
-from evershard._run.values import constants, marks, records, variables
+from evershard._run.values import constants, copies, marks, records, variables
 from evershard._run.values.blobs import Blobs, Log
 from evershard._run.values.counts import Counts
 from evershard._run.values.encoding import Context, Record
@@ -61,6 +61,9 @@ class Subject(NamedTuple):
     functions: Sequence[object]
     scope: Callable[[], Scope]
     is_driven: bool
+    #: Whether the script has copied the model since it opened the run, and whether that lacked its trained layers.
+    has_copied: bool
+    has_copied_unloaded: bool
     harmless: Collection[str]
     differences: Differences
     counts: Counts
@@ -316,9 +319,18 @@ class Values(ScriptValues):
                         slot.is_survivor = is_outside and self._survivors.has(value, slot.stamp)
                         self._lasting[slot] = slot.stamp
                 self._compare_start()
+                if subject.has_copied:
+                    self._keep_copies(copies.keep(subject.model, search.owners))
         finally:
             watcher.detach()
         self._set_fact("rank", subject.member.rank)
+
+    def _keep_copies(self, found: copies.Copies) -> None:
+        """A restart from a state of 0.9.0 cannot tell which copies that start had."""
+        earlier = (self._loaded or {}).get("copies", [])
+        if self._subject.has_copied_unloaded and (self._loaded is not None or self._progress.target is None):
+            found.refuse_new({*earlier, *(entry.names[2] for entry in self._committed)}, self._differences)
+        self._facts["copies"] = sorted({*earlier, *found.kept})
 
     def _adopt(self, label: str, generator: object, is_in_data: bool) -> bool:
         """The run treats these as it does the global generators. A state must have had each from its first loop."""

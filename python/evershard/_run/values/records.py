@@ -28,7 +28,7 @@ _INLINE_MAX = 64 << 10
 _CACHE_MAX = 1 << 20
 #: A restart must load a heavier value again by itself, if the code before a loop has made it.
 _REBUILT_MAX = 16 << 20
-_WEIGHT_MAX = 1 << 30
+WEIGHT_MAX = 1 << 30
 _PATIENCE_MIN = 8
 _PATIENCE_MAX = 1024
 _DATA = (Kind.SCALAR, Kind.TEXT, Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER)
@@ -208,7 +208,7 @@ class Records:
         if (order := self._order(slot, value, look)) is not None:
             return order
         is_cache = holder.is_in_data and slot.traits.container is dict
-        limit = _CACHE_MAX if is_cache else _REBUILT_MAX if is_fresh else _WEIGHT_MAX
+        limit = _CACHE_MAX if is_cache else _REBUILT_MAX if is_fresh else WEIGHT_MAX
         slot.is_record_valid = not slot.is_watched
         try:
             if slot.log is not None:

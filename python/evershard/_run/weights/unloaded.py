@@ -2,7 +2,8 @@
 
 That loop loads them. A script may also skip its loops, to score or export the model:
 
-* If the run has finished, the first use of the model fetches its layers from the cluster.
+* If the run has finished, opening it fetches the layers from the cluster. The first use of the model sets them again,
+  because the script may have initialized them since.
 * Otherwise they may be only on its hosts, and a restart must not wait for them to make a copy that it will overwrite.
   So a use is allowed, and the end of the ``with`` block raises if no loop has followed.
 """
@@ -21,7 +22,7 @@ from evershard._run.stored import layers, saved
 from evershard._run.stored.membership import Membership
 from evershard._torch.compat.private import eager
 from evershard._torch.grad import Remote
-from evershard.errors import LocalStateLost
+from evershard.errors import EvershardError, LocalStateLost
 
 _FETCH_SECONDS = 120.0
 
@@ -35,6 +36,8 @@ class Unloaded:
         self.is_lacking = is_lacking
         self._has_finished = all(worker["state"] == "done" for worker in job.found)
         self._was_used = False
+        #: The result of `preload`, until the first use or loop.
+        self._fetched: dict[str, Any] | None = None
         self._stop_watching: Any = None
         if is_lacking and self._has_finished:
             # Layers may run before the first lookup. A hook of their own would become part of their copies.
@@ -47,6 +50,12 @@ class Unloaded:
 
             self._stop_watching = weakref.finalize(self, register_module_forward_pre_hook(eager(before_call)).remove)
 
+    def preload(self) -> None:
+        """No hook precedes a script's read of a parameter. A use or the first loop repeats what fails here."""
+        if self.is_lacking and self._has_finished:
+            with contextlib.suppress(EvershardError, RuntimeError, ValueError):
+                self._fetched = self._load()
+
     def use(self, is_over: bool, copies: dict[int, Any] | None = None) -> None:
         """Precedes a call, a copy or a save. `copies` is the memo of a ``deepcopy`` that has begun."""
         if self.is_lacking and (is_over or self._has_finished):
@@ -56,27 +65,33 @@ class Unloaded:
         self._was_used |= self.is_lacking
 
     def end(self) -> bool:
-        """The script leaves its block without a loop. Returns whether this call has fetched the layers."""
+        """The script leaves its block without a loop. Returns whether the layers were untrained until now."""
         if self.is_lacking and self._was_used:
             raise RuntimeError(
                 f"run {self._job.name!r} has ended without a loop, so the script has used its trained rows with "
                 "untrained layers: read an unfinished run with evershard.torch.load(cluster, name, model)"
             )
-        is_due = self.is_lacking and self._has_finished
+        is_due = self.is_lacking and self._has_finished and self._fetched is None
         self.use(is_over=False)
         return is_due and not self.is_lacking
 
     def note_loaded(self) -> None:
         self.is_lacking = False
+        self._fetched = None
         if self._stop_watching is not None:
             self._stop_watching()
 
-    def _fetch(self, copies: dict[int, Any]) -> None:
+    def _load(self) -> dict[str, Any]:
         job = self._job
-        own = [one for one in (*self._model.parameters(), *self._model.buffers()) if not isinstance(one, Remote)]
-        state = saved.fetch_layers(job.cluster, job.name, _FETCH_SECONDS, job.rank, list(self._model.parameters()))
+        own = list(self._model.parameters())
+        state = self._fetched or saved.fetch_layers(job.cluster, job.name, _FETCH_SECONDS, job.rank, own)
         layers.require_fit(layers.shapes_of(layers.state_of(self._model)), layers.shapes_of(state), f"run {job.name!r}")
         layers.put(self._model, state)
+        return state
+
+    def _fetch(self, copies: dict[int, Any]) -> None:
+        own = [one for one in (*self._model.parameters(), *self._model.buffers()) if not isinstance(one, Remote)]
+        self._load()
         self.note_loaded()
         with torch.no_grad():
             for tensor in (one for one in own if id(one) in copies):

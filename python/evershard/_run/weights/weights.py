@@ -63,6 +63,9 @@ class Weights(local_layers.Listener):
         self._rewritten_at: dict[str, int] = {}
         #: Whether a restart has ignored a load before its first loop, and one of other rows after it.
         self.has_loaded_early = self.has_discarded = False
+        #: Whether the script has copied or saved the model before its first loop, and also while it lacked its layers.
+        self.has_copied_early = False
+        self.has_copied_unloaded = False
         self.is_over = self._is_discarding = self._is_mixed = False
         optimizer.table_run = self
         local_layers.listeners.add(self)
@@ -97,6 +100,9 @@ class Weights(local_layers.Listener):
 
     def _steps_by_table(self) -> dict[str, int]:
         return {weight.table.name: weight.handle.steps for weight in self._optimizer.table_weights}
+
+    def preload(self) -> None:
+        self._unloaded.preload()
 
     def join(self) -> None:
         if self._job.worker is None and not self.is_over:
@@ -145,6 +151,9 @@ class Weights(local_layers.Listener):
 
     def before_whole_read(self, copies: dict[int, Any] | None) -> None:
         self._unloaded.use(self.is_over, copies)
+        if copies is not None and self._progress is None:
+            self.has_copied_early = True
+            self.has_copied_unloaded |= self.lacks_layers
         if self._is_mixed:
             raise RuntimeError(
                 f"run {self._job.name!r} has failed, and its layers could not return to the commit that its rows "

@@ -171,7 +171,7 @@ class Member:
         return optimizer and optimizer.push_stamp, clock
 
     def before_whole_read(self, copies: dict[int, Any] | None = None) -> None:
-        """Raises unless the rows and the layers are of one step. `copies` is the memo of a running ``deepcopy``."""
+        """Raises unless the rows and the layers are of one step. A copy or save passes `copies`, its memo so far."""
         if self.table_optimizer is not None:
             self.table_optimizer.before_whole_read(copies)
         elif self.read_check is not None:

@@ -140,7 +140,7 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     has_rows = module.saves_rows or (holds_rows(module) and (is_export or not is_named))
     if checkpoints is not None:
         checkpoints.refuse_jobs()
-    module.before_whole_read()
+    module.before_whole_read(copies={})
     record: dict[str, Any] = {}
     if has_rows:
         state[prefix + "weight"] = exports.read_rows(module.weight_handle)
