@@ -298,7 +298,7 @@ def test_a_restart_that_seeks_is_exact_and_skips_the_trained_batches(small, name
             return torch.tensor(ids) + torch.randint(4, ())
 
         loaded, module, trainer = [], Ranker(crash_at), trainer_in(tmp_path, max_epochs=2)
-        est.run_trainer(small, name, trainer, RULE, seek=True, directory=tmp_path)
+        est.run_trainer(small, name, trainer, RULE, seek=True, directory=tmp_path, harmless=["loaded"])
         trainer.fit(module, DataLoader(range(32), 2, shuffle=True, collate_fn=augment))
         return outputs(module), len(loaded)
 

@@ -142,7 +142,7 @@ def test_options_that_miss_the_tables_are_reported(fit):
     assert fit(Ranker(), rule=es.SGD(lr=0.5), fresh=True) != plain
 
 
-def test_a_list_that_a_restart_would_empty_is_named_before_the_fault(fit, capsys):
+def test_a_list_of_an_epochs_losses_survives_restarts(fit):
     class Listing(Ranker):
         def __init__(self, dies_at=None):
             super().__init__()
@@ -158,24 +158,8 @@ def test_a_list_that_a_restart_would_empty_is_named_before_the_fault(fit, capsys
         def on_train_epoch_end(self):
             self.means[self.current_epoch], self.losses = sum(self.losses) / len(self.losses), []
 
-    class Keeping(Listing):
-        def on_train_epoch_end(self):
-            if self.losses:
-                super().on_train_epoch_end()
-
-        def on_save_checkpoint(self, checkpoint):
-            checkpoint["losses"] = self.losses
-
-        def on_load_checkpoint(self, checkpoint):
-            self.losses = checkpoint["losses"]
-
-    def has_advice(module, kind):
-        with pytest.raises(kind):
-            fit(module)
-        return 'keep=[(module, "losses")' in capsys.readouterr().err
-
-    assert has_advice(Listing(8), Crash)
-    has_advice(Listing(), ZeroDivisionError)
-    assert not has_advice(Keeping(12), Crash)
-    assert fit(ours := Keeping()) == fit(plain := Listing(), rule=None)
-    assert ours.means[2] == pytest.approx(plain.means[2], abs=1e-5)
+    for dies_at in (8, 12):
+        with pytest.raises(Crash):
+            fit(Listing(dies_at))
+    assert fit(ours := Listing()) == fit(plain := Listing(), rule=None)
+    assert ours.means == pytest.approx(plain.means, abs=1e-4) and len(ours.means) == 4

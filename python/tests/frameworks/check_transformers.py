@@ -245,7 +245,7 @@ def test_a_restart_that_seeks_is_exact_and_skips_the_trained_batches(small, name
         loaded = []
         trainer = trainer_in(tmp_path, data=samples(40), given={"callbacks": [Crash(crash_at)]}, max_steps=20)
         trainer.data_collator = lambda features: loaded.append(features) or mask(features)
-        est.run_trainer(small, name, trainer, RULE, seek=True, directory=tmp_path)
+        est.run_trainer(small, name, trainer, RULE, seek=True, directory=tmp_path, harmless=["loaded"])
         trainer.train()
         return est.materialize(trainer.model).state_dict(), len(loaded)
 
@@ -401,7 +401,7 @@ def test_what_cannot_continue_exactly_is_refused_and_leaves_nothing(small, name,
     with pytest.raises(es.InvalidArgument, match="remove dispatch_batches=True"):
         attempt(trainer_in(tmp_path, accelerator_config={"dispatch_batches": True}), seek=True)
     dynamic = {"admission": es.Admission(filter_freq=2), "initializer": es.Zeros()}
-    with pytest.raises(ValueError, match=r"load_best_model_at_end.*cannot hold the rows"):
+    with pytest.raises(ValueError, match=r"cannot hold the rows.*no load_best_model_at_end"):
         attempt(trainer_in(tmp_path, **EVERY_TWO, load_best_model_at_end=True), convert=dynamic)
     assert not [table for table in small.tables() if table.startswith(f"{name}.")]
     trainer = attempt(trainer_in(tmp_path))
