@@ -261,16 +261,17 @@ def test_checkpoints_followers_forks_rewinds_and_warm_starts_have_their_layers(t
     url, saved, committed = tmp_path.as_uri(), {}, {}
     with es.connect(team.endpoints, namespace=f"{team.namespace}-copy") as follower:
         train(team, 16, in_step=in_step)
+    final = committed.copy()  # the restarts below write earlier values back into `committed`
     assert frozen_rows(team) < 2 * LARGE_ROWS
-    assert_same(layers(train(team, 0, Model(base=7), name="warm", start_from="run").module), committed)
+    assert_same(layers(train(team, 0, Model(base=7), name="warm", start_from="run").module), final)
     plain = est.load(url, "run", Model(base=7), checkpoint="at-3", namespace=team.namespace)
     assert_same(layers(plain), saved["at-3"])
     with es.connect(team.endpoints, namespace=f"{team.namespace}-fork") as fork:
         fork.restore(url, "at-15", from_namespace=team.namespace)
-        assert_same(layers(train(fork, 16, Model(base=7)).module), committed)
+        assert_same(layers(train(fork, 16, Model(base=7)).module), final)
     team.rewind("run", before_step=4, url=url)
     assert_same(loaded(team), saved["at-3"])
-    assert_same(layers(train(team, 16, Model(base=7), write).module), committed)
+    assert_same(layers(train(team, 16, Model(base=7), write).module), final)
 
 
 @pytest.mark.parametrize("overlap", [False, True])
