@@ -213,7 +213,7 @@ def schedules_late(run, ids):
         (lambda run, ids: (forgets_all(run, ids), run.commit(0)), RuntimeError, "must count the batches"),
         (lambda run, ids: run.commit(-1), ValueError, "at least 0"),
         (leaves, es.LoopWarning, "last=True"),
-        (schedules_late, es.LoopWarning, r"call run.commit\(\) last"),
+        (schedules_late, es.InexactRestart, r"call run.commit\(\) last"),
     ],
 )
 def test_a_wrong_commit_is_reported(team, tmp_path, body, error, match):

@@ -166,8 +166,8 @@ def test_a_new_optimizer_is_refused(team, tmp_path, rebuild):
         train(team, tmp_path, "run", rebuilding(rebuild))
 
 
-def test_a_new_optimizer_of_only_the_layers_is_reported(team, tmp_path):
-    with pytest.raises(es.LoopWarning, match="tables have stopped training"):
+def test_a_new_optimizer_of_only_the_layers_is_refused(team, tmp_path):
+    with pytest.raises(RuntimeError, match="tables have stopped training"):
         train(team, tmp_path, "run", rebuilding(lambda run: sgd(run.model[2].parameters())))
 
 

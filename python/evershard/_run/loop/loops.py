@@ -273,7 +273,9 @@ class Loops:
         measured = None if self._agreement is None else pace.of(self._member.worker)
         loop = Loop(progress, started.loaders, measured, self._watchdog, source, place, is_in_epoch, self._is_manual)
         self._loop = loop
-        self._manual = ManualChecks(loop, self._member.name) if self._is_manual else None
+        if self._is_manual:
+            differences = started.committer.differences
+            self._manual = ManualChecks(loop, self._member.name, differences, is_first=self._manual is None)
         self._is_cut = False
         return loop
 

@@ -1,4 +1,4 @@
-"""Warns of a PyTorch optimizer in the run's loops that takes the place of the run's own."""
+"""Refuses a PyTorch optimizer in the run's loops that takes the place of the run's own."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ class OtherOptimizers:
     def after_batch(self, has_stepped: bool) -> None:
         """`has_stepped` tells whether the run's own optimizer has."""
         for optimizer in list(self._stepped):
-            if not has_stepped and self._warn_of_replacement(optimizer):
-                self._hooks.pop(optimizer).remove()
+            if not has_stepped:
+                self._refuse_replacement(optimizer)
             self._earlier.add(optimizer)
         self.between_batches()
 
@@ -84,23 +84,19 @@ class OtherOptimizers:
         kept = [one for one in kept if one is not self._main]
         return any(one is optimizer for one in kept) or any(_ids_in(optimizer) <= _ids_in(one) for one in kept)
 
-    def _warn_of_replacement(self, optimizer: Any) -> bool:
+    def _refuse_replacement(self, optimizer: Any) -> None:
         """It has stepped in a batch in which the run's optimizer has not."""
         if not _ids_in(optimizer) & _ids_in(self._main):
-            return False
+            return
         kind = type(optimizer).__name__
         is_new = optimizer not in self._at_start and optimizer in self._earlier and not self._keeps(optimizer)
         if not is_new:
             self._uncommitted = kind
-            return False
-        self._uncommitted = ""
-        warnings.warn(
+            return
+        raise RuntimeError(
             f"another {kind} trains the model of run {self._name!r} in place of run.optimizer, so the tables have "
-            f"stopped training and nothing is committed: {_REMEDY}",
-            LoopWarning,
-            stacklevel=1,
+            f"stopped training and nothing is committed: {_REMEDY}"
         )
-        return True
 
 
 def _note_step(main: weakref.ref[Optimizer], stepped: weakref.WeakSet[Any], optimizer: Any, *_: Any) -> None:
