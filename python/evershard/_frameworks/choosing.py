@@ -67,8 +67,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
       ``ModelCheckpoint`` removes no file then, so it may leave one more.
     - After a stop inside an accumulation, the next start repeats the batches since the last step, which decide again.
       With ``"continue"``, the stop waits for the next step.
-    - ``ckpt_path="best"`` after such a stop replaces the run's weights, so a start that would continue raises
-      `InexactRestart`, except after a stop inside an accumulation. Test a model from ``load_from_checkpoint`` instead.
+    - The next start undoes a load that has followed such a stop, as by ``ckpt_path="best"``. A new stage keeps it.
 
     Lightning's files have the rows of tables up to ``max_pull_bytes``. For larger or dynamic tables, each file names a
     server-side checkpoint at the URL of ``checkpoints=``, which is deleted when Lightning removes or overwrites the

@@ -1,5 +1,6 @@
 """Which stops a later start of Lightning's trainer continues, and with which result."""
 
+import contextlib
 import time
 from pathlib import Path
 
@@ -249,16 +250,20 @@ def test_the_best_file_outlives_the_validation_of_a_stop(fit):
 
 
 @pytest.mark.parametrize("hook", ["on_train_batch_end", "on_train_epoch_end"])
-def test_a_job_does_not_continue_from_the_best_file_unasked(fit, hook):
-    def job(end, **options):
-        trainer = fit(Deadline(end, hook), ModelCheckpoint(monitor="val"), options=options)
+def test_a_test_of_the_best_file_does_not_change_how_a_job_continues(team, fit, hook):
+    def job(name, end):
+        trainer = fit(Deadline(end, hook), ModelCheckpoint(monitor="val"), name=name)
+        last = result_of(trainer)
         trainer.validate(trainer.lightning_module, LOADER, ckpt_path="best", verbose=False)
-        return trainer.global_step
+        assert outputs(est.load(team, name, Ranker())) == outputs(trainer.lightning_module) != last[-1]
+        return last, outputs(trainer.lightning_module)
 
-    assert job(12) == job(12) == 12
-    with pytest.raises(es.InexactRestart, match="has then replaced its weights"):
-        job(99)
-    assert job(99, accept=["values"]) == 16
+    assert job("jobs", 11) == job("jobs", 11)
+    assert job("jobs", 99) == job("whole", 99)
+    best = job("staged", 11)[1]
+    with contextlib.suppress(Crash):
+        fit(module=(module := Ranker(crash_at=0)), name="staged", options={"stage": "next"})
+    assert outputs(module) == best
 
 
 def test_two_ranks_continue_after_a_time_limit_and_a_kill(fit, tmp_path):

@@ -147,6 +147,7 @@ class _Fit:
         if is_over and not self.stops.has_cut_epoch:
             self._pass_epoch_boundary()
         self.cleanup.close()
+        self.controls.weights.is_paused = self.stops.pause is not None
 
     def fail(self, error: BaseException) -> None:
         if isinstance(error, self._package.utilities.exceptions.SIGTERMException) and not error.code:

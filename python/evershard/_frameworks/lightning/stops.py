@@ -18,7 +18,6 @@ from evershard._frameworks import pauses
 from evershard._frameworks.kept import copied
 from evershard._frameworks.lightning import private as lightning
 from evershard._run.values.records import Entry
-from evershard._torch.layers import Rows
 
 _BATCH_START = "on_train_batch_start"
 BATCH_END = "on_train_batch_end"
@@ -147,13 +146,7 @@ class Stops(pauses.Pauses[Pause]):
 
     def ask(self) -> bool:
         """Returns whether the fit continues after a pause. The trainer's counters stay as they are."""
-        if self.continues is None and self.ask_again(self._still_stops):
-            tables = [one for one in self._trainer.lightning_module.modules() if isinstance(one, Rows)]
-            if any(self.controls.weights.version_of(one) is None for one in tables):
-                cause = "was stopped before its end, and the script has then replaced its weights, as ckpt_path= does"
-                remedy = "rewind the run, and test the best file with a model from load_from_checkpoint()"
-                self.controls.differences.stop("values", cause, remedy)
-        return bool(self.continues)
+        return self.ask_again(self._still_stops)
 
     def _still_stops(self, pause: Pause) -> bool:
         trainer = self._trainer

@@ -36,6 +36,8 @@ class Journal:
         self._entries = {key: [Stored(*one) for one in note.get(key, ())] for key in ("undo", "pending", "final")}
         #: That of the ending.
         self.stage: str | None = note.get("stage")
+        #: Whether the pending load has followed a trainer's pause. Only a new stage makes it permanent.
+        self.is_paused = bool(note.get("is_paused"))
 
     @property
     def attached(self) -> list[Stored]:
@@ -107,7 +109,10 @@ class Journal:
     def _replace(self, **changes: list[Stored]) -> None:
         old, new = self._entries, {**self._entries, **changes}
         if new != old:
-            self._table.write(Note.LOADS, {"clock": self.clock, "stage": self.stage, **new})
+            self.is_paused &= bool(new["pending"])
+            self._table.write(
+                Note.LOADS, {"clock": self.clock, "stage": self.stage, "is_paused": self.is_paused, **new}
+            )
             self._entries = new
             for unused in set().union(*old.values()).difference(*new.values()):
                 self._table.remove(ATTACHED, unused)

@@ -67,6 +67,8 @@ class Weights(local_layers.Listener):
         self.has_copied_early = False
         self.has_copied_unloaded = False
         self.is_over = self._is_discarding = self._is_mixed = False
+        #: Whether a trainer has ended with a pause. The start that follows undoes the loads since then.
+        self.is_paused = False
         optimizer.table_run = self
         local_layers.listeners.add(self)
 
@@ -113,7 +115,7 @@ class Weights(local_layers.Listener):
         journal = self._journal = Journal(self._job.cluster, self._job.name, clock)
         self._stage = stage
         # A new stage does not repeat the code that has led to the ending.
-        if journal.has_ending and journal.stage != stage:
+        if (journal.has_ending or journal.is_paused) and journal.stage != stage:
             journal.adopt_ending(writes=not self._job.rank)
         if not self._job.rank:
             with self._job.writing():
@@ -275,8 +277,11 @@ class Weights(local_layers.Listener):
             return layers.put(self._model, self._progress.held_model)
         state = layers.gather(self._model) if self._is_sharded else None
         if self._journal is not None and not self._job.rank and self.is_exclusive:
+            if self.is_paused:
+                self._journal.is_paused = True
+                self._journal.stage = self._stage
             self._journal.save_layers(state or layers.state_of(self._model))
-            if self.is_over:
+            if self.is_over and not self.is_paused:
                 self.confirm()
 
     def confirm(self) -> None:
