@@ -29,7 +29,7 @@ async fn set_users(turn: &Turn<'_>, change: fn(u32) -> u32) -> Outcome {
     let _command = world.lock("/cluster-schedule").await;
     let users = change(world.schedule_users.get().unwrap_or(0));
     world.schedule_users.set(Some(users));
-    let on = ["cluster", "schedule", "--to", &world.url, "--every-minutes=0.02", "--keep-last=1"];
+    let on = ["cluster", "schedule", "--to", &world.url, "--every-minutes=0.02", "--keep-last=1", "--yes"];
     let words: &[&str] = if users > 0 { &on } else { &["cluster", "schedule", "--off"] };
     loop {
         let (from, reply) = (world.now(), world.ctl(words).await?);
