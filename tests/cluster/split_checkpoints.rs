@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use evershard::{Client, ClientOptions, Credentials};
 use evershard_checkpoint::archive::{GroupArchive, trim};
 use evershard_proto::v1::change_placement_request::Change;
 use evershard_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -161,4 +162,39 @@ async fn checkpoints_and_replays_are_exact_across_splits() {
     expect(&cluster, to("first", "undone", end), &[0, 2, 3, 1], &twice).await;
     restored(&mut cluster, 1, request(&place, "undone")).await;
     assert_eq!(tables_now(&cluster, &place, "redone").await, twice);
+}
+
+/// The checkpoint hides that table's name, and the entry that completes the split has it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replay_crosses_a_split_beside_a_table_of_another_namespace() {
+    let place = Place::new();
+    let options = Options { shards: 1, ..Options::default() };
+    let cluster =
+        Cluster::start(options.arg("--archive", &place.url).arg("--archive-interval-ms", 500)).await;
+    let cluster_id = cluster.routing(1).await.unwrap().cluster_id;
+    let meta = GroupArchive::new(&place.target, &cluster_id, 0);
+    eventually("the archive has begun", || async {
+        meta.list(0, None).await.unwrap().first().map(drop).ok_or_else(String::new)
+    })
+    .await;
+    let endpoints = cluster.endpoints();
+    let other = Client::connect_in(&endpoints, "ads", ClientOptions::default(), Credentials::default());
+    Trainer { client: other.await.unwrap() }.integers("private", 1).await;
+
+    train(&cluster, 2).await;
+    place.create(&cluster, 1, "first").await.unwrap();
+    split(&cluster, 0).await;
+    train(&cluster, 4).await;
+    let expected = tables_now(&cluster, &place, "last").await;
+
+    let request = ReplayCheckpointRequest {
+        url: place.url.clone(),
+        name: "first".into(),
+        as_name: "replayed".into(),
+        to: Some(step(4)),
+        ..Default::default()
+    };
+    replay(&cluster, 1, request).await.unwrap();
+    let tables = place.content("replayed").await.tables.into_iter();
+    assert_eq!(Tables::from_iter(tables.map(|table| (table.name, (table.rows, table.digest)))), expected);
 }

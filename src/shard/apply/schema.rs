@@ -51,6 +51,15 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
     CommandOutcome::Done
 }
 
+/// Whether the shard has this version of the table under any name. A checkpoint hides the names outside its scope.
+pub(super) fn is_known(target: &Target<'_>, table: &v1::TableDescription) -> bool {
+    let metadata = &target.state.lock().metadata;
+    metadata.schemas.get(&table.number).is_some_and(|known| {
+        known.version() == table.definition_version
+            && keeps_rows(known, table, metadata.is_ordered(table.number))
+    })
+}
+
 /// Whether the definitions differ at most in hyper-parameters and in the name, which changes when a run is set aside.
 fn keeps_rows(known: &TableSchema, new: &v1::TableDescription, is_ordered: bool) -> bool {
     let mut new = new.clone();

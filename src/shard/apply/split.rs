@@ -61,6 +61,9 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
     for (table, is_dropped) in
         dropped.chain(parent.schemas.values().map(|schema| (schema.description(), false)))
     {
+        if !is_dropped && schema::is_known(target, &table) {
+            continue;
+        }
         let outcome = schema::apply(target, &table, is_dropped);
         // After an unsafe recovery, a half is filled from a copy that may be older than what it has.
         if !matches!(outcome, CommandOutcome::Done | CommandOutcome::Dropped { .. }) {

@@ -59,7 +59,7 @@ impl Client {
     /// for checkpoints and restores of all namespaces.
     ///
     /// # Errors
-    /// As [`Client::connect_with`]. Any namespace but `default` needs cluster version 7.
+    /// As [`Client::connect_with`].
     pub async fn connect_in(
         addresses: &str,
         namespace: &str,
