@@ -271,7 +271,7 @@ mod tests {
         let mut held = Held::new(160_000);
         let head = MirrorHead { slots: 2, size: 10_000, ..Default::default() };
         let mut jobs = 0..;
-        let taken = ["ads/job", "search/job", "feed/job"].map(|name| {
+        let taken = [" ads/job", " search/job", " feed/job"].map(|name| {
             let fits = |job: &u64| held.reserve(*job, &head, Scope::of(name), true).is_ok();
             jobs.by_ref().take_while(fits).count()
         });

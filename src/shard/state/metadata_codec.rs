@@ -552,7 +552,7 @@ mod tests {
         longer.push(0);
         assert!(ShardMetadata::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = VERSION_LONG_RUN + 1;
+        newer[0] = VERSION_SATURATING + 1;
         assert!(
             ShardMetadata::decode(&newer).expect_err("another version").to_string().contains("another build")
         );

@@ -317,7 +317,7 @@ fn a_version_changes_numbers_of_the_optimizer_and_nothing_else() {
     let before = fingerprint(machine);
     let changes: [fn(&mut v1::TableDefinition); 6] = [
         |d| d.dim = 2,
-        |d| d.name = "other".into(),
+        |d| (d.name, d.dim) = ("other".into(), 2),
         |d| d.optimizer = None,
         |d| d.optimizer = super::script::definition(3).optimizer,
         |d| d.non_finite = 0,

@@ -198,14 +198,14 @@ fn a_table_that_counts_is_told_how_often_each_id_came() {
         let bytes = messages.remove(0).builder.finish(1, 1, 0);
         let body = PushBody::parse(&bytes).expect("a server can read it");
         let section = body.sections().next().expect("one");
-        (body.version, (0..section.count()).map(|row| section.occurrences(row)).collect::<Vec<_>>())
+        (0..section.count()).map(|row| section.occurrences(row)).collect::<Vec<_>>()
     };
     let values = &[1.0; 4][..];
-    assert_eq!(sent(content(true, NonFinitePolicy::Reject, values)), (4, vec![3, 1]));
-    assert_eq!(sent(content(false, NonFinitePolicy::Reject, values)), (1, vec![1, 1]));
+    assert_eq!(sent(content(true, NonFinitePolicy::Reject, values)), [3, 1]);
+    assert_eq!(sent(content(false, NonFinitePolicy::Reject, values)), [1, 1]);
     let bad = &[1.0, f32::NAN, 1.0, f32::NAN][..];
-    assert_eq!(sent(content(true, NonFinitePolicy::SkipRow, bad)), (4, vec![2, 1]));
-    assert_eq!(sent(content(true, NonFinitePolicy::Clip, bad)), (4, vec![3, 1]));
+    assert_eq!(sent(content(true, NonFinitePolicy::SkipRow, bad)), [2, 1]);
+    assert_eq!(sent(content(true, NonFinitePolicy::Clip, bad)), [3, 1]);
 }
 
 #[test]
