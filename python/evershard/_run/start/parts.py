@@ -104,7 +104,9 @@ class Parts:
             stages.require_open(member.name, given.stage, member.table.read(Note.DESCRIPTION).get("stages", []))
         own = member.found if given.is_distributed else member.found[member.rank :][:1] or member.found
         is_new = fresh or not any(worker["clock"] for worker in own)
-        warm = WarmStart(member.cluster, given.start_from, model) if given.start_from is not None and is_new else None
+        warm = None
+        if given.start_from is not None and is_new:
+            warm = WarmStart(member.cluster, given.start_from, model, bool((given.convert or {}).get("unbounded")))
         if member.is_rank_unused and given.is_distributed and not fresh:
             # If the job is refused, no table is left, even for a token that cannot drop one.
             member.join()

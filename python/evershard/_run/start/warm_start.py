@@ -10,7 +10,7 @@ from torch import nn
 
 from evershard._run.stored import description, layers, saved
 from evershard._torch.layers import DenseParameters, Rows, counters, find_members
-from evershard._torch.tables import made_up, upload
+from evershard._torch.tables import keyed_rows, made_up, upload
 from evershard.cluster import Cluster
 from evershard.errors import Conflict
 
@@ -18,14 +18,19 @@ _FETCH_SECONDS = 60.0
 
 
 class WarmStart:
-    """Reads the source and compares it with the model. That precedes any change to the cluster."""
+    """Reads the source and compares it with the model. That precedes any change to the cluster.
 
-    def __init__(self, cluster: Cluster, source: str | Mapping[str, Any], model: nn.Module):
+    `unbounded` is the option of the conversion that follows.
+    """
+
+    def __init__(self, cluster: Cluster, source: str | Mapping[str, Any], model: nn.Module, unbounded: bool):
         self._cluster, self._source, self._model = cluster, source, model
         if any(isinstance(one, DenseParameters) for one in find_members(model)):
             raise ValueError("start_from= cannot fill the model's own DenseParameters: use dense= instead")
         #: The source's tables, by the key of their weight.
         self._tables: dict[str, Any] = {}
+        #: The rows that a state has for unbounded embeddings, by the same key.
+        self._keyed: dict[str, keyed_rows.KeyedRows] = {}
         own, given = layers.shapes_of(layers.state_of(model)), {}
         own.update({key: one.num_embeddings and list(one.weight_handle.shape) for key, one in self._embeddings()})
         if isinstance(source, str):
@@ -44,10 +49,29 @@ class WarmStart:
             for key, value in self._state.items():
                 if (found := made_up.find(value, "")) is not None and found.is_certain:
                     raise ValueError(f"start_from= has a random {key!r}, because {found.problem}: pass its run's name")
+            for path, module in model.named_modules(remove_duplicate=False):
+                is_plain = isinstance(module, (nn.Embedding, nn.EmbeddingBag))
+                if module.num_embeddings is None if isinstance(module, Rows) else is_plain and unbounded:
+                    self._take_keyed(layers.key_of(path, "weight"), module.embedding_dim)
+            given = dict.fromkeys(self._keyed)
         layers.require_fit(own, {**given, **layers.shapes_of(self._state)}, "start_from")
+
+    def _take_keyed(self, key: str, dim: int) -> None:
+        """Moves the entries of a materialized unbounded embedding out of the state, if it has them."""
+        prefix = key.removesuffix("weight")
+        try:
+            found = keyed_rows.in_state(self._state, prefix, dim)
+        except RuntimeError as error:
+            raise ValueError(f"start_from= does not fit the model: {error}") from None
+        if found is not None:
+            self._keyed[key] = found
+            for name in keyed_rows.KEYS:
+                del self._state[prefix + name]
 
     def load_layers(self) -> None:
         """Follows the conversion. An embedding may be local here, and a table in the source."""
+        if bounded := self._keyed.keys() - {key for key, one in self._embeddings() if one.num_embeddings is None}:
+            raise ValueError(f"start_from= has unbounded ids for {sorted(bounded)}, which stay local: convert them too")
         local = layers.shapes_of(layers.state_of(self._model))
         rows = {key: upload.read_rows(table, local[key][0]) for key, table in self._tables.items() if key in local}
         layers.put(self._model, {**self._state, **rows})
@@ -62,7 +86,9 @@ class WarmStart:
 
     def _pieces(self, key: str, module: Any) -> Iterator[tuple[Any, Any]]:
         source, dim = self._tables.get(key), module.table.dim
-        if source is None:
+        if key in self._keyed:
+            yield from self._keyed[key].pieces()
+        elif source is None:
             weight = self._state[key]
             upload.refuse_sharded(weight, module.table.name)
             for chunk in upload.chunks(len(weight), dim):

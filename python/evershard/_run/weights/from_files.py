@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from evershard._torch.layers import file_rows
-from evershard._torch.tables import checkpoint_rows, upload
+from evershard._torch.tables import checkpoint_rows, keyed_rows
 from evershard.errors import EvershardError
 
 
@@ -38,10 +38,4 @@ def write(
                     "other initial values: load it with load_from_checkpoint(), or into the run that saved it"
                 )
         for one in {one.module.table.name: one for one in references}.values():
-            table, exported = one.module.table, found[one.source]
-            changed, added = checkpoint_rows.differences(table, exported)
-            protect(table, np.concatenate([exported.ids[changed], added]))
-            for chunk in upload.chunks(len(added), table.dim):
-                table.remove(added[chunk])
-            for chunk in upload.chunks(len(changed), table.dim):
-                table.assign(exported.ids[changed[chunk]], exported.rows[changed[chunk]])
+            keyed_rows.replace(one.module.table, found[one.source], protect)

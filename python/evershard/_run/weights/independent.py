@@ -33,6 +33,6 @@ def check_load(name: str, module: nn.Module, state: Mapping[str, Any], is_shared
         layer.dense.prepare_tensors()
         if changes(path, layer.pull()):
             refuse("it cannot load the dense= layers together with the rows")
-    tables = [path for path, one in modules if isinstance(one, Rows) and layers.key_of(path, "weight") in given]
-    if is_shared and tables:
+    tables = [path for path, one in modules if isinstance(one, Rows)]
+    if is_shared and any(layers.key_of(path, key) in given for path in tables for key in ("weight", "rows")):
         refuse("the other independent workers would continue with their own state")

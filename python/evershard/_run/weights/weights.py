@@ -27,7 +27,7 @@ from evershard._torch.layers import Rows, assign, file_rows, find_members, local
 from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import load_once
-from evershard._torch.tables import upload
+from evershard._torch.tables import KeyedRows
 from evershard.errors import AlreadyClosed, EvershardError, Fenced, Unavailable
 from evershard.job import require_current, step_of
 
@@ -199,9 +199,9 @@ class Weights(local_layers.Listener):
         workers = self._job.found if self.is_exclusive else saved.workers_of(self._job.cluster, self._job.name)
         return any(worker["clock"] for worker in workers)
 
-    def load_rows(self, table: Any, weight: torch.Tensor, lacks_layers: bool) -> None:
+    def load_rows(self, table: Any, weight: torch.Tensor | KeyedRows, lacks_layers: bool) -> None:
         job = self._job
-        if self._skips_load(lambda: not upload.has_values(table, weight)):
+        if self._skips_load(lambda: not module_state.has_values(table, weight)):
             return
         if lacks_layers:
             raise RuntimeError(
@@ -211,8 +211,7 @@ class Weights(local_layers.Listener):
 
         def write(_: bool) -> None:
             with self._writing():
-                self._protect(table, np.arange(len(weight), dtype=np.uint64))
-                assign(table, weight)
+                assign(table, weight, self._protect)
 
         self._write_once([table.name], write, "")
 

@@ -14,7 +14,7 @@ import torch
 
 from evershard._torch.grad.handle import Handle
 from evershard._torch.ranks import HasRanks
-from evershard._torch.tables import Counts
+from evershard._torch.tables import Counts, KeyedRows
 from evershard.job import Worker, step_of
 from evershard.table import Table
 from evershard.tensor import Tensor
@@ -39,7 +39,7 @@ class TableRun(Protocol):
     def before_lookup(self) -> None: ...
     def before_average(self) -> None: ...
     def before_whole_read(self, copies: dict[int, Any] | None) -> None: ...
-    def load_rows(self, table: Table, weight: torch.Tensor, lacks_layers: bool) -> None: ...
+    def load_rows(self, table: Table, weight: torch.Tensor | KeyedRows, lacks_layers: bool) -> None: ...
 
 
 class TrainedWeight(Protocol):

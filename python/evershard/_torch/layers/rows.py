@@ -21,7 +21,7 @@ from evershard.errors import Conflict, InvalidArgument, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member, is_spawning
 from evershard._torch.device import download, Distinct, Pooling
-from evershard._torch.tables import plain_integer, upload
+from evershard._torch.tables import keyed_rows, plain_integer, upload
 from evershard._torch.layers.weight import TableWeight
 from evershard.job import fenced_writes, require_current, step_of
 
@@ -323,6 +323,10 @@ class Rows(Member, private.OwnWeights):
                 upload.refuse_sharded(weight, self.table.name)
                 if tuple(weight.shape) != shape:
                     raise RuntimeError(f"size mismatch for {prefix}weight: the state has {tuple(weight.shape)}, the module {shape}")
+            elif self.num_embeddings is None and (found := keyed_rows.in_state(state, prefix, self.embedding_dim)):
+                weight = found
+                for key in keyed_rows.KEYS:
+                    del state[prefix + key]
             if weight is not None or saved is not None:
                 _, _, missing_keys, *_ = rest
                 if not torch_state.load(self, weight, saved):

@@ -27,8 +27,9 @@ import torch
 from evershard._torch.compat.interpreter import is_exporting
 from evershard._torch.layers import exports, in_place, restarts
 from evershard._torch.layers.copies import Unsaved
-from evershard._torch.tables import made_up, rules, upload
+from evershard._torch.tables import KeyedRows, keyed_rows, made_up, rules, upload
 from evershard.errors import StateWarning
+from evershard.table import Table
 from evershard.tensor import Tensor
 
 #: While set, saving and loading a state skip everything that is on the cluster.
@@ -175,7 +176,7 @@ def holds_rows(module: Any) -> bool:
     return bool(module.weight_handle.source.can_copy and not has_rules)
 
 
-def load(module: Any, weight: torch.Tensor | None, saved: Any) -> bool:
+def load(module: Any, weight: torch.Tensor | KeyedRows | None, saved: Any) -> bool:
     """Loads the entries ``weight`` and ``_extra_state``, either of which may be None. False if it skips the rows."""
     if local_only.get():
         return True
@@ -193,7 +194,8 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> bool:
         # As in PyTorch, the entry stands for the weight's current values.
         source: Any = weight.source
         return _identity(source.table) == _identity(module.table) or weight.refuse()
-    if weight is not None and saved is None and (found := made_up.find(weight, module.table.name)) is not None:
+    found = made_up.find(weight, module.table.name) if saved is None else None
+    if found is not None and isinstance(weight, torch.Tensor):
         if found.is_certain:
             return _load_named(module, found)
         _refuse_overwrite(module.table, weight, found)
@@ -221,7 +223,7 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> bool:
             if checkpoints is not None and "checkpoint" in record:
                 checkpoints.restore({module.table.name: record}, module, module.table_optimizer)
                 # After a write, the optimizer's state would restore the table again.
-                if weight is not None and not module.saves_rows and upload.has_values(module.table, weight):
+                if weight is not None and not module.saves_rows and has_values(module.table, weight):
                     return True
             elif not has_rows:
                 problem = "restored no rows, because the state only names the tables"
@@ -234,7 +236,7 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> bool:
         with contextlib.nullcontext() if checkpoints is None else checkpoints.writing([module.table]):
             # A handle that has written does not follow a restore by another rank.
             assign(module.table if checkpoints is None else module.table.cluster.table(module.table.name), weight)
-        if checkpoints is not None and not module.saves_rows:
+        if checkpoints is not None and not module.saves_rows and isinstance(weight, torch.Tensor):
             checkpoints.note_rows(module.table, weight)
         if not rules.has_state(module.table):
             module.rows_begin_with = module.rows_begin_with or restarts.NEW_ROWS
@@ -242,9 +244,9 @@ def load(module: Any, weight: torch.Tensor | None, saved: Any) -> bool:
     return True
 
 
-def _compare(module: Any, weight: torch.Tensor | None, reason: str, remedy: str) -> bool:
+def _compare(module: Any, weight: torch.Tensor | KeyedRows | None, reason: str, remedy: str) -> bool:
     """For a load that must not write. It succeeds if the table has the state's rows already."""
-    module.matches_loaded_rows = weight is not None and upload.has_values(module.table, weight)
+    module.matches_loaded_rows = weight is not None and has_values(module.table, weight)
     return module.matches_loaded_rows or report_unloaded(module, f"restored no rows, because {reason}", remedy)
 
 
@@ -277,11 +279,25 @@ def _refuse_overwrite(table: Any, weight: torch.Tensor, found: made_up.MadeUp) -
         )
 
 
-def assign(table: Any, weight: torch.Tensor) -> None:
-    """Overwrites a tensor, or the first rows of a table. Optimizer state is kept, as in PyTorch."""
+def has_values(table: Table, weight: torch.Tensor | KeyedRows) -> bool:
+    """Whether `assign` would change nothing."""
+    return keyed_rows.matches(table, weight) if isinstance(weight, KeyedRows) else upload.has_values(table, weight)
+
+
+def assign(
+    table: Table | Tensor, weight: torch.Tensor | KeyedRows, protect: Callable[[Table, np.ndarray], None] | None = None
+) -> None:
+    """Overwrites a tensor, or the first rows of a table. Optimizer state is kept, as in PyTorch.
+
+    Rows with their ids replace all rows of the table. `protect` gets a table and its ids before they change.
+    """
     if isinstance(table, Tensor):
         table.assign(weight)
+    elif isinstance(weight, KeyedRows):
+        keyed_rows.replace(table, weight, protect)
     else:
+        if protect is not None:
+            protect(table, np.arange(len(weight), dtype=np.uint64))
         for chunk in upload.chunks(len(weight), table.dim):
             table.assign(np.r_[chunk], weight[chunk].detach().clone())
 

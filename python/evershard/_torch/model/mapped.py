@@ -3,11 +3,39 @@
 TorchScript compiles these methods, and needs evaluated annotations.
 """
 
+import sys
+from collections.abc import Mapping
 from typing import Optional
 
 import torch
 from torch import nn
 from torch.nn import functional
+
+from evershard._torch.tables import keyed_rows
+
+
+def _find(known: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    """The position of each id among the ascending `known` ones, or their number if it is absent."""
+    if not torch.jit.is_scripting():  # noqa: SIM102 - TorchScript skips only a branch with exactly this condition
+        if "torch.onnx" in sys.modules and torch.onnx.is_in_onnx_export():
+            return _find_by_halving(known, ids)
+    first = torch.searchsorted(known, ids)
+    return first.masked_fill(first == torch.searchsorted(known, ids, right=True), known.shape[0])
+
+
+def _find_by_halving(known: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    """As `_find`, for ONNX, which has no ``searchsorted``. The graph gets one lookup for each halving."""
+    count = int(known.shape[0])
+    if not count:
+        return torch.zeros_like(ids)
+    # If an id is known, its position is among the `span` that begin at `low`.
+    low = torch.zeros_like(ids)
+    span = count
+    while span > 1:
+        middle = low + span // 2
+        low = torch.where(known[middle] <= ids, middle, low)
+        span -= span // 2
+    return low.masked_fill(known[low] != ids, count)
 
 
 class Mapped(nn.Module):
@@ -30,12 +58,22 @@ class Mapped(nn.Module):
         if ids.is_floating_point():
             raise TypeError("ids must be integers")
         ids, count = ids.long().contiguous(), self.ids.shape[0]
-        first = torch.searchsorted(self.ids, ids)
-        found = first.masked_fill(first == torch.searchsorted(self.ids, ids, right=True), count)
+        found = _find(self.ids, ids)
         padding = self.padding_idx
         if padding is not None:
             found = found.masked_fill(ids == padding, count + 1)
         return found
+
+    def _load_from_state_dict(self, state: Mapping[str, object], prefix: str, *rest: object) -> None:  # type: ignore[override]
+        """Takes a state with any number of ids. The tensors stay the same objects, so tied modules stay tied."""
+        found = keyed_rows.entries(state, prefix, self.rows.shape[1])
+        if found is None and (prefix + "ids" in state or prefix + "rows" in state):
+            raise RuntimeError(f"the state has only one of {prefix}ids and {prefix}rows: load both or neither")
+        for own, given in zip((self.ids, self.rows), found or ()):
+            if own.shape != given.shape:
+                own.grad = None
+                own.data = own.new_empty(given.shape)
+        super()._load_from_state_dict(state, prefix, *rest)  # type: ignore[arg-type]
 
     def extra_repr(self) -> str:
         return f"{len(self.ids)} ids, {self.embedding_dim}"

@@ -4,8 +4,9 @@ This layer names tables, copies weights to and from them, and translates their u
 PyTorch's optimizers. It also counts lookups for admission and eviction. It knows nothing of a training step.
 """
 
-from evershard._torch.tables import checkpoint_rows, made_up, rules, upload
+from evershard._torch.tables import checkpoint_rows, keyed_rows, made_up, rules, upload
 from evershard._torch.tables.integers import plain_integer
+from evershard._torch.tables.keyed_rows import KeyedRows
 from evershard._torch.tables.occurrences import Counts, Occurrences, combined, count, with_counts
 from evershard._torch.tables.table_copy import copy_table
 from evershard._torch.tables.whole_tables import read_whole

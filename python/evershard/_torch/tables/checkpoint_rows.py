@@ -8,13 +8,14 @@ import secrets
 import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 
 from evershard import ctl
 from evershard._torch.tables import upload
+from evershard._torch.tables.keyed_rows import KeyedRows
 from evershard.errors import EvershardError
 from evershard.local import local
 
@@ -25,27 +26,20 @@ class Place(NamedTuple):
     checkpoint: str
 
 
-class Exported(NamedTuple):
-    """The rows that a table had written, in no order. Both arrays map a temporary file."""
-
-    ids: np.ndarray
-    rows: np.ndarray
-
-
 @contextlib.contextmanager
-def exporting(tables: Iterable[tuple[Place, str]]) -> Iterator[dict[tuple[Place, str], Exported]]:
-    """Exports the tables to ``TMPDIR``, with one pass over each checkpoint."""
+def exporting(tables: Iterable[tuple[Place, str]]) -> Iterator[dict[tuple[Place, str], KeyedRows]]:
+    """Exports the tables to ``TMPDIR``, with one pass over each checkpoint. The arrays map those files."""
     wanted, found = sorted(set(tables)), {}
     with tempfile.TemporaryDirectory(prefix="evershard-") as directory:
         for at, place in enumerate({place for place, _ in wanted}):
             names = [name for of, name in wanted if of == place]
             path = _export(place, names, Path(directory, str(at)))
             for name in names:
-                found[place, name] = Exported(_map(path, f"{name}.ids", "<u8"), _map(path, f"{name}.vectors", "<f4"))
+                found[place, name] = KeyedRows(_map(path, f"{name}.ids", "<u8"), _map(path, f"{name}.vectors", "<f4"))
         yield found
 
 
-def as_weight(place: Place, table: str, exported: Exported, size: int) -> torch.Tensor:
+def as_weight(place: Place, table: str, exported: KeyedRows, size: int) -> torch.Tensor:
     """The first `size` rows. Only a server can compute those that were never written, so they need a temporary one."""
     if np.count_nonzero(exported.ids < size) < size:
         with local(nodes=1, shards=1, durability="memory", namespace=f"load-{secrets.token_hex(8)}") as cluster:
@@ -56,16 +50,6 @@ def as_weight(place: Place, table: str, exported: Exported, size: int) -> torch.
         ids = exported.ids[chunk]
         weight[ids[ids < size]] = exported.rows[chunk][ids < size]
     return torch.from_numpy(weight)
-
-
-def differences(table: Any, exported: Exported) -> tuple[np.ndarray, np.ndarray]:
-    """The positions of the exported rows that the table lacks or has changed, and the ids that only the table has."""
-    differs = np.zeros(len(exported.ids), bool)
-    for chunk in upload.chunks(len(differs), table.dim):
-        rows, exists = table.pull(np.array(exported.ids[chunk]), return_exists=True)
-        differs[chunk] = ~exists | (rows != exported.rows[chunk]).any(1)
-    existing = np.concatenate([np.empty(0, np.uint64), *(ids for ids, _ in table.scan())])
-    return np.flatnonzero(differs), np.setdiff1d(existing, exported.ids, assume_unique=True)
 
 
 def _export(place: Place, names: list[str], directory: Path) -> Path:
