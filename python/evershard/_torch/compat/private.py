@@ -131,6 +131,17 @@ class OwnWeights(nn.Module):
         self._load_weights(super()._load_from_state_dict, *args)
 
 
+class Resizable(nn.Module):
+    """A module that fits its tensors to a state before PyTorch compares their shapes."""
+
+    def resize_for(self, state: dict[str, object], prefix: str) -> None:
+        raise NotImplementedError
+
+    def _load_from_state_dict(self, *args: Any) -> None:
+        self.resize_for(*args[:2])
+        super()._load_from_state_dict(*args)
+
+
 #: True if ``torch.compile`` watches the calls of this thread. For `untraced` functions.
 is_under_compile: Callable[[], Any] = getattr(
     getattr(getattr(torch._C, "_dynamo", None), "eval_frame", None), "get_eval_frame_callback", bool

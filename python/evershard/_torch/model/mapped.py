@@ -4,13 +4,12 @@ TorchScript compiles these methods, and needs evaluated annotations.
 """
 
 import sys
-from collections.abc import Mapping
 from typing import Optional
 
 import torch
-from torch import nn
 from torch.nn import functional
 
+from evershard._torch.compat import private
 from evershard._torch.tables import keyed_rows
 
 
@@ -38,7 +37,7 @@ def _find_by_halving(known: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     return low.masked_fill(known[low] != ids, count)
 
 
-class Mapped(nn.Module):
+class Mapped(private.Resizable):
     """``rows[i]`` belongs to ``ids[i]``, and `ids` ascend as ``int64``.
 
     Two rows of zeros follow: one for all other ids, and one for `padding_idx`. There is no ``weight``, because code
@@ -64,7 +63,7 @@ class Mapped(nn.Module):
             found = found.masked_fill(ids == padding, count + 1)
         return found
 
-    def _load_from_state_dict(self, state: Mapping[str, object], prefix: str, *rest: object) -> None:  # type: ignore[override]
+    def resize_for(self, state: dict[str, object], prefix: str) -> None:
         """Takes a state with any number of ids. The tensors stay the same objects, so tied modules stay tied."""
         found = keyed_rows.entries(state, prefix, self.rows.shape[1])
         if found is None and (prefix + "ids" in state or prefix + "rows" in state):
@@ -73,7 +72,6 @@ class Mapped(nn.Module):
             if own.shape != given.shape:
                 own.grad = None
                 own.data = own.new_empty(given.shape)
-        super()._load_from_state_dict(state, prefix, *rest)  # type: ignore[arg-type]
 
     def extra_repr(self) -> str:
         return f"{len(self.ids)} ids, {self.embedding_dim}"
