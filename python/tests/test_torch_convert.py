@@ -3,6 +3,7 @@
 import copy
 import io
 import pickle
+import time
 from functools import partial
 
 import numpy as np
@@ -116,6 +117,72 @@ def test_an_interrupted_initialization_is_repeated(small, name, monkeypatch):
     for _ in range(2):
         initialize_once.initialize_once(table, lambda: True, [lambda: written.append(1)])
     assert written == [1]
+
+
+def many_tables(value, count=6):
+    rows = (torch.full((ROWS, DIM), float(value)) for _ in range(count))
+    return nn.ModuleList(nn.Embedding.from_pretrained(one, freeze=False) for one in rows)
+
+
+def values_in(cluster, name, count=6):
+    return [np.unique(cluster.table(f"{name}.{at}").pull(np.arange(ROWS))).tolist() for at in range(count)]
+
+
+def test_a_model_takes_one_lock(name, monkeypatch):
+    joined, join = [], es.Job.worker
+    monkeypatch.setattr(es.Job, "worker", lambda job, rank: joined.append(job.name) or join(job, rank))
+    # No other test may create a table between these.
+    with es.local(nodes=1, shards=2) as cluster:
+        for value in (1, 2):
+            est.convert(many_tables(value), cluster, ADAGRAD, name=name, if_exists="resume")
+        assert len(joined) == 1 and values_in(cluster, name) == [[1]] * 6
+
+
+def test_workers_with_overlapping_tables_do_not_upload_over_training(small, name, monkeypatch):
+    monkeypatch.setattr(upload, "CHUNK_VALUES", 2 * ROWS * DIM)
+    chosen = [range(6), range(4), range(2, 6), range(3, 4)]
+    for at in range(6):
+        small.create_table(f"{name}.{at}", DIM, es.SGD(lr=1.0))
+    assign = es.Table.assign
+    monkeypatch.setattr(es.Table, "assign", lambda *arguments: time.sleep(0.05) or assign(*arguments))
+
+    def start(rank):
+        with es.connect(small.endpoints) as cluster:
+            model, others = many_tables(100 * rank), [str(at) for at in range(6) if at not in chosen[rank]]
+            est.convert(model, cluster, es.SGD(lr=1.0), name=name, if_exists="resume", exclude=others)
+            cluster.push_many([(model[at].table, np.arange(ROWS), np.ones((ROWS, DIM))) for at in chosen[rank]])
+
+    on_ranks(4, start)
+    for at, values in enumerate(values_in(small, name)):
+        users = [rank for rank in range(4) if at in chosen[rank]]
+        assert values in [[100 * rank - len(users)] for rank in users]
+
+
+def test_an_interrupted_upload_of_many_tables_is_completed(small, name, monkeypatch):
+    assign = es.Table.assign
+
+    def fail_at_a_last_row(table, ids, rows):
+        if table.name == f"{name}.3" and ROWS - 1 in ids:
+            raise ZeroDivisionError
+        assign(table, ids, rows)
+
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(initialize_once, "LEASE_SECONDS", 1.5)
+        patch.setattr(es.Table, "assign", fail_at_a_last_row)
+        est.convert(many_tables(1), small, ADAGRAD, name=name)
+    with pytest.raises(es.Conflict, match="lacks some"):
+        est.convert(many_tables(1), small, name=name)
+    small.table(f"{name}.0").remove([5])
+    est.convert(many_tables(1), small, ADAGRAD, name=name, if_exists="resume")
+    assert values_in(small, name) == [[0, 1]] + [[1]] * 5
+    assert not [job for job in small.jobs() if job["name"].startswith("evershard.")]
+
+
+def test_a_conflict_is_found_before_a_table_is_created(small, name):
+    small.create_table(f"{name}.4", DIM + 1)
+    with pytest.raises(es.Conflict):
+        est.convert(many_tables(1), small, ADAGRAD, name=name)
+    assert [table for table in small.tables() if table.startswith(f"{name}.")] == [f"{name}.4"]
 
 
 def test_the_meta_device_gets_pytorchs_distribution(small, name):

@@ -37,7 +37,7 @@ _REPLACED = (
 )
 
 
-def _table(table, cluster, dim, optimizer, initializer):
+def find_table(table, cluster, dim, optimizer, initializer):
     """The table given, or the one of that name: created when an optimizer is given, else looked up."""
     if isinstance(table, str):
         if cluster is None:
@@ -126,7 +126,7 @@ class Rows(Member, private.OwnWeights):
         self.weight_handle.source = TableWeight(self, self.weight_handle)
         self.to(device=device, dtype=dtype or torch.float32)
         #: The :class:`evershard.Table` that it reads.
-        self.table = _table(table, cluster, embedding_dim, optimizer, initializer)
+        self.table = find_table(table, cluster, embedding_dim, optimizer, initializer)
         if encoding is not None:
             self.table = self.table.with_encoding(encoding)
         self.num_embeddings = num_embeddings
@@ -159,8 +159,8 @@ class Rows(Member, private.OwnWeights):
         rows, dim = embeddings.shape
         if freeze and optimizer is None and isinstance(table, str) and cluster is not None and table not in cluster.tables():
             cluster.create_table(table, dim)
-        table = _table(table, cluster, dim, optimizer, options.pop("initializer", None))
-        upload.upload_rows(table, embeddings)
+        table = find_table(table, cluster, dim, optimizer, options.pop("initializer", None))
+        upload.upload_rows([upload.Upload(table, embeddings)])
         sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)
         has_other_rows = not np.array_equal(table.pull(sample), upload.as_stored(table, embeddings.detach()[sample]))
         if has_other_rows and if_exists is None:

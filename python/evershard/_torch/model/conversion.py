@@ -33,7 +33,7 @@ from evershard._torch.layers import (
 )
 from evershard._torch.model import plain_models
 from evershard._torch.model import subclasses as derived
-from evershard._torch.model.opening import Dynamic, check_initializer, has_generated_rows, open_table
+from evershard._torch.model.opening import Dynamic, Settings, Wanted, check_initializer, has_generated_rows, open_tables
 from evershard._torch.ranks import on_first_rank
 from evershard._torch.tables import made_up, plain_path, rules, table_names, upload
 from evershard.catalog import Retunable
@@ -301,13 +301,13 @@ def move(
         if caller.before_replacing is not None:
             caller.before_replacing({name: modules[0].weight for name, (_, modules) in zip(names, movable)}, device)
         on_first_rank(lambda: _make_room(cluster, names, if_exists), device)
-    opened = []
+    by_module = {}
     rule = Retunable(optimizer) if caller.may_retune and optimizer is not None else optimizer
-    for name, (_, modules) in zip(names, movable):
-        path, weight = paths[modules[0]], modules[0].weight
-        config = configs.get(modules[0])
-        options = (config, seed, dtype, dynamic, initializer)
-        table, is_uploaded, kind = open_table(cluster, name, modules[0], rule, *options)
+    sharing = {modules[0]: modules for _, modules in movable}
+    wanted = [Wanted(name, module, configs.get(module)) for name, module in zip(names, sharing)]
+    shared = Settings(cluster, rule, seed, dtype, dynamic, initializer)
+    for (name, first, _), (table, is_uploaded, kind) in open_tables(wanted, shared, kept):
+        modules, path, weight = sharing[first], paths[first], first.weight
         is_generated = weight.is_meta or kind is not None
         is_new = table.size() <= (kind is None and modules[0].padding_idx is not None) if is_generated else is_uploaded
         # A run refuses writes, and a frozen table may be large.
@@ -332,7 +332,8 @@ def move(
             "has_other_rows": has_other_rows,
             "earlier_model": None if optimizer is None else _earlier_model(table, if_exists),
         }
-        opened.append((table, modules, attributes))
+        by_module[first] = (table, modules, attributes)
+    opened = [by_module[first] for first in sharing]
     if any(modules[0].sparse for _, modules, _ in opened) and isinstance(optimizer, Adam):
         cluster._catalog.warn_once(
             "es.Adam corrects its bias by each row's own number of updates, while torch.optim.SparseAdam counts all "

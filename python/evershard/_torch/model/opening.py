@@ -1,21 +1,27 @@
-"""Creates or finds the table of an embedding that `convert` moves, and gives it its initial rows."""
+"""Creates or finds the tables of the embeddings that `convert` moves, and gives them their initial rows."""
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
+from evershard._concurrent import concurrently
 from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
-from evershard._torch.layers import Embedding
+from evershard._torch.layers import find_table
 from evershard._torch.tables import plain_integer, rules, upload
-from evershard.definitions import Constant, Normal, Uniform
+from evershard.catalog import Retunable
+from evershard.cluster import Cluster
+from evershard.definitions import Constant, Initializer, Normal, Optimizer, Uniform
 from evershard.errors import Conflict
 from evershard.hashing import hash_ids
+from evershard.table import Table
 
 CONVERT_AGAIN = "Convert with the table's settings to keep it. Otherwise use another name=, or if_exists='replace'"
 _SAMPLE_ROWS = 1024
@@ -30,8 +36,37 @@ class Dynamic(NamedTuple):
     initializer: Any = None
 
 
+class Settings(NamedTuple):
+    """The arguments of `convert` that all its tables share."""
+
+    cluster: Cluster
+    #: None only finds tables.
+    optimizer: Optimizer | Retunable | None
+    seed: int
+    dtype: str
+    dynamic: Dynamic | None
+    #: For weights on the meta device.
+    initializer: Initializer | None
+
+
+class Wanted(NamedTuple):
+    """An embedding that needs a table."""
+
+    name: str
+    module: nn.Embedding | nn.EmbeddingBag
+    #: TorchRec's config of the table, or None.
+    config: object
+
+
+class _Found(NamedTuple):
+    table: Table
+    #: Whether the servers generate its initial rows.
+    is_generated: bool
+    dynamic: Dynamic | None = None
+
+
 class Opened(NamedTuple):
-    """The result of `open_table`."""
+    """A table that has its initial rows."""
 
     table: Any
     #: Whether this call uploaded all rows.
@@ -50,7 +85,7 @@ def _initializer(module: Any, config: Any, seed: int) -> Any:
 
 
 def check_initializer(name: str, module: Any, config: Any, dynamic: Dynamic | None, given: Any, is_new: bool) -> None:
-    """Raises if the servers would generate other rows than the script has asked for. It precedes `open_table`."""
+    """Raises if the servers would generate other rows than the script has asked for. It precedes `open_tables`."""
     given = given if dynamic is None else dynamic.initializer
     if given is not None or (dynamic is None and (config is not None or not module.weight.is_meta)):
         return
@@ -86,75 +121,108 @@ def has_generated_rows(cluster: Any, name: str) -> bool:
     return name in cluster.tables() and bool(cluster.table(name).pull([-1]).any())
 
 
-def open_table(
-    cluster: Any,
-    name: str,
-    module: Any,
-    optimizer: Any,
-    config: Any,
-    seed: int,
-    dtype: str,
-    dynamic: Dynamic | None,
-    given: Any,
-) -> Opened:
-    """Creates or finds the module's table, and returns it once it has its initial rows.
+def open_tables(
+    wanted: Sequence[Wanted], settings: Settings, existing: Collection[str]
+) -> Iterator[tuple[Wanted, Opened]]:
+    """Creates or finds the tables, many at a time, and yields each once it has its initial rows.
 
-    `given` is the initializer for a weight on the meta device, or None.
+    The `existing` names come first, so that the caller can refuse one before the others are created.
     """
-    is_uploaded = False
-    weight = module.weight
-    (rows, dim), padding = weight.shape, plain_integer(module.padding_idx)
-    initializer = _initializer(module, config, _seed(seed, name))
-    if optimizer is None:
-        table = Embedding(None, dim, table=name, cluster=cluster).table
-        is_generated = dynamic is None and bool(table.pull([-1]).any())
-        # Only a dynamic table lacks this row, and a reader must not add it.
-        if is_generated and padding is not None and not upload.has_row(table, padding):
-            dynamic = Dynamic()
+    # The rules of a dynamic table act per shard, and its number decides the shard of each row.
+    is_ordered = settings.dynamic is not None and settings.optimizer is not None
+    together: dict[bool, list[Wanted]] = {True: [], False: []}
+    alone = []
+    for one in wanted:
+        is_alone = is_ordered or _needs_own_weight(one, settings)
+        (alone if is_alone else together[one.name in existing]).append(one)
+    for group in (together[True], *([one] for one in alone), together[False]):
+        yield from zip(group, _open(group, settings))
+
+
+def _needs_own_weight(one: Wanted, settings: Settings) -> bool:
+    """Whether this process builds the rows of a weight on the meta device. It may have memory for only one such."""
+    if settings.optimizer is None or settings.dynamic is not None or settings.initializer is not None:
+        return False
+    return one.module.weight.is_meta and _initializer(one.module, one.config, 0) is None
+
+
+def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
+    cluster, is_writer = settings.cluster, settings.optimizer is not None
+    weights = [
+        _run_initializer(one.module, one.config) if _needs_own_weight(one, settings) else one.module.weight
+        for one in group
+    ]
+    paddings = [plain_integer(one.module.padding_idx) for one in group]
+    calls = [
+        functools.partial(_create if is_writer else _find, one, settings, weight.shape[1], padding, weight.is_meta)
+        for one, weight, padding in zip(group, weights, paddings)
+    ]
+    found = concurrently(lambda call: call(), calls)
+    uploads: dict[nn.Module, upload.Upload] = {}
+    padding_rows, last_rows = [], []
+    for one, weight, padding, (table, is_generated, dynamic) in zip(group, weights, paddings, found):
         if dynamic is not None:
-            return Opened(table, False, dynamic)
-    elif dynamic is not None:
-        options = {"admission": dynamic.admission, "eviction": dynamic.eviction, "dtype": dtype}
+            continue
+        if is_generated:
+            zeros = torch.zeros(1, table.dim, device="cpu")
+            if padding is not None:
+                padding_rows.append(upload.Upload(table, zeros, padding))
+            if is_writer and not table.pull([-1]).any():
+                # Without its last row, a reader would take a table of zeros for an incomplete upload.
+                last_rows.append(upload.Upload(table, zeros, len(weight) - 1))
+        elif is_writer and not weight.is_meta:
+            uploads[one.module] = upload.Upload(table, weight, finish=_state_carrier(table, one.module.weight))
+        elif not upload.has_row(table, len(weight) - 1):
+            raise Conflict(
+                f"table {one.name!r} lacks some of its {len(weight)} rows: convert the model with the weights first, "
+                "or pass the admission=, eviction= or unbounded= that the table was converted with"
+            )
+    upload.upload_rows([*uploads.values(), *padding_rows])
+    upload.upload_rows(last_rows)
+    written = {one.table.name for one in (*uploads.values(), *padding_rows, *last_rows) if one.written}
+    uploaded = {module for module, one in uploads.items() if one.has_written_all}
+    # A handle that has written does not follow a restore by another rank.
+    return [
+        Opened(cluster.table(table.name) if table.name in written else table, one.module in uploaded, dynamic)
+        for one, (table, _, dynamic) in zip(group, found)
+    ]
+
+
+def _find(one: Wanted, settings: Settings, dim: int, padding: int | None, is_meta: bool) -> _Found:
+    table, dynamic = find_table(one.name, settings.cluster, dim, None, None), settings.dynamic
+    is_generated = dynamic is None and bool(table.pull([-1]).any())
+    # Only a dynamic table lacks this row, and a reader must not add it.
+    if is_generated and padding is not None and not upload.has_row(table, padding):
+        dynamic = Dynamic()
+    return _Found(table, is_generated, dynamic)
+
+
+def _create(one: Wanted, settings: Settings, dim: int, padding: int | None, is_meta: bool) -> _Found:
+    name, seed, dynamic = one.name, settings.seed, settings.dynamic
+    create = functools.partial(settings.cluster.create_table, name, dim, settings.optimizer, dtype=settings.dtype)
+    initializer = _initializer(one.module, one.config, _seed(seed, name))
+    if dynamic is not None:
         initializer = _dynamic_initializer(name, dynamic.initializer, initializer, seed)
         try:
-            return Opened(cluster.create_table(name, dim, optimizer, initializer, **options), False, dynamic)
+            return _Found(create(initializer, admission=dynamic.admission, eviction=dynamic.eviction), True, dynamic)
         except Conflict as error:
             raise _explain(error) from None
-    else:
-        if given is not None:
-            initializer = _dynamic_initializer(name, given, None, seed)
-        if weight.is_meta and initializer is None:
-            weight = _run_initializer(module, config)
-        is_generated = weight.is_meta
+    if settings.initializer is not None:
+        initializer = _dynamic_initializer(name, settings.initializer, None, seed)
+    try:
+        return _Found(create(initializer if is_meta else None), is_meta)
+    except Conflict as first:
+        # One process may build the model on the meta device and another with weights.
         try:
-            table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
-        except Conflict as first:
-            # One process may build the model on the meta device and another with weights.
-            is_generated = not is_generated
-            try:
-                table = cluster.create_table(name, dim, optimizer, initializer if is_generated else None, dtype=dtype)
-            except Conflict as second:
-                raise _explain(first, second) from None
-            if is_generated and table.size() <= (padding is not None):
-                raise Conflict(
-                    f"table {name!r} was created from the meta device and would ignore these weights: "
-                    "drop it, and convert the model that has the weights first"
-                ) from None
-    if is_generated:
-        if padding is not None:
-            upload.upload_rows(table, torch.zeros(1, dim, device="cpu"), padding)
-        if optimizer is not None and not table.pull([-1]).any():
-            # Without its last row, a reader would take a table of zeros for an incomplete upload.
-            upload.upload_rows(table, torch.zeros(1, dim, device="cpu"), rows - 1)
-    elif optimizer is not None and not weight.is_meta:
-        is_uploaded = upload.upload_rows(table, weight, finish=lambda: _carry_state(table, module.weight))
-    elif not upload.has_row(table, rows - 1):
+            table = create(None if is_meta else initializer)
+        except Conflict as second:
+            raise _explain(first, second) from None
+    if not is_meta and table.size() <= (padding is not None):
         raise Conflict(
-            f"table {name!r} lacks some of its {rows} rows: convert the model with the weights first, or pass the "
-            "admission=, eviction= or unbounded= that the table was converted with"
+            f"table {name!r} was created from the meta device and would ignore these weights: "
+            "drop it, and convert the model that has the weights first"
         )
-    # A handle that has written does not follow a restore by another rank.
-    return Opened(cluster.table(name), is_uploaded, None)
+    return _Found(table, not is_meta)
 
 
 def _seed(*parts: Any) -> int:
@@ -174,6 +242,13 @@ def _explain(*conflicts: Conflict) -> Conflict:
     if "initializer is " in message:
         message += ". The initializer of a converted table follows from seed=, initializer= and the weight's device"
     return Conflict(f"{message}. {CONVERT_AGAIN}")
+
+
+def _state_carrier(table: Table, weight: torch.Tensor) -> Callable[[], None] | None:
+    """The call of `_carry_state`, if there is a state."""
+    states = (optimizer.state.get(weight) for optimizer in local_optimizers.holding(weight))
+    has_state = any(state and state.get("step", 1) for state in states)
+    return functools.partial(_carry_state, table, weight) if has_state else None
 
 
 def _carry_state(table: Any, weight: torch.Tensor) -> None:

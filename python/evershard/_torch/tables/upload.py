@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
+import itertools
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
+from evershard._concurrent import concurrently
 from evershard._torch.compat.private import is_dtensor
 from evershard.initialize_once import initialize_once
+from evershard.table import Table
 
 CHUNK_VALUES = 1 << 22
 
@@ -72,28 +76,85 @@ def checksum(table: Any, rows: int, weight: torch.Tensor | None = None) -> int:
     return total
 
 
-def upload_rows(table: Any, weight: torch.Tensor, first: int = 0, finish: Callable[[], None] | None = None) -> bool:
-    """Writes the rows that the table lacks, as ids `first` and up. Safe to call from every process.
+@dataclasses.dataclass
+class Upload:
+    """The initial rows of a table, as ids `first` and up. The last is written last, so it proves that all exist."""
 
-    Returns whether this call wrote all rows. In that case it has also run `finish`, before others could train.
-    """
-    refuse_sharded(weight, table.name)
-    written = 0
+    table: Table
+    weight: torch.Tensor
+    first: int = 0
+    #: Runs if this process has written all rows, before others can train.
+    finish: Callable[[], None] | None = None
+    #: How many rows this process has written.
+    written: int = 0
 
-    def write(chunk: slice) -> None:
-        nonlocal written
-        ids = np.r_[chunk] + first
-        missing = ~table.pull(ids, return_exists=True)[1]
-        table.assign(ids[missing], weight[chunk].detach().cpu().float().numpy()[missing])
-        written += int(missing.sum())
-        if finish is not None and written == len(weight):
-            finish()
+    @property
+    def last(self) -> int:
+        return self.first + len(self.weight) - 1
 
-    # The last row is written last and alone, so its existence proves that the upload is complete.
-    last = len(weight) - 1
-    writes = [partial(write, chunk) for chunk in (*chunks(last, table.dim), slice(last, last + 1))]
-    initialize_once(table, partial(has_row, table, first + last), writes)
-    return written == len(weight)
+    @property
+    def has_written_all(self) -> bool:
+        return self.written == len(self.weight)
+
+
+def upload_rows(uploads: Sequence[Upload]) -> None:
+    """Writes the rows that the tables, all of one cluster, lack. Safe to call from every process."""
+    for one in uploads:
+        refuse_sharded(one.weight, one.table.name)
+    ordered = sorted(uploads, key=lambda one: one.table.number)
+    # Tables with consecutive numbers share a lock.
+    for _, group in itertools.groupby(enumerate(ordered), lambda pair: pair[1].table.number - pair[0]):
+        some = [one for _, one in group]
+        writes = (partial(_write, pieces) for pieces in _rounds(some))
+        initialize_once(some[0].table, partial(_are_complete, some), writes, len(some))
+
+
+def _is_complete(upload: Upload) -> bool:
+    return has_row(upload.table, upload.last)
+
+
+def _are_complete(uploads: Sequence[Upload]) -> bool:
+    return _is_complete(uploads[-1]) and all(concurrently(_is_complete, uploads[:-1]))
+
+
+def _rounds(uploads: Sequence[Upload]) -> Iterator[list[tuple[Upload, slice]]]:
+    """The pieces that are written together: one chunk of a table, or small tables with at most as many values."""
+    shared: list[tuple[Upload, slice]] = []
+    values = 0
+    for one in uploads:
+        pieces = [(one, chunk) for chunk in chunks(len(one.weight), one.table.dim)]
+        # A successor cannot run `finish` for a table that was begun, so an interruption must hit only one of those.
+        if len(pieces) > 1 or one.finish is not None:
+            if not _is_complete(one):
+                yield from ([piece] for piece in pieces)
+            continue
+        if shared and values + one.weight.numel() > CHUNK_VALUES:
+            yield shared
+            shared, values = [], 0
+        shared += pieces
+        values += one.weight.numel()
+    if shared:
+        yield shared
+
+
+def _write(pieces: Sequence[tuple[Upload, slice]]) -> None:
+    def write(piece: tuple[Upload, slice, np.ndarray]) -> None:
+        one, chunk, rows = piece
+        ids = np.arange(one.first + chunk.start, one.first + chunk.stop)
+        missing = ~one.table.pull(ids, return_exists=True)[1]
+        is_last = ids == one.last
+        if (is_last & ~missing).any():
+            # The table is complete, and a script may have removed rows since.
+            return
+        for chosen in (missing & ~is_last, is_last):
+            if chosen.any():
+                one.table.assign(ids[chosen], rows[chosen])
+        one.written += int(missing.sum())
+
+    concurrently(write, [(one, chunk, one.weight[chunk].detach().cpu().float().numpy()) for one, chunk in pieces])
+    for one, _ in pieces:
+        if one.finish is not None and one.has_written_all:
+            one.finish()
 
 
 def are_initialized(tensors: Sequence[Any], values: Sequence[torch.Tensor]) -> bool:
