@@ -17,6 +17,9 @@ from torch.utils._mode_utils import no_dispatch as no_dispatch
 from torch.utils._pytree import tree_unflatten as tree_unflatten
 from torch.utils.data import DataLoader
 
+from evershard._torch.compat.uncompiled import eager as eager
+from evershard._torch.compat.uncompiled import untraced as untraced
+
 # Tensors.
 
 version_of = operator.attrgetter("_version")
@@ -28,8 +31,6 @@ is_tracing = torch._C._is_tracing
 unsafe_view = torch.ops.aten._unsafe_view.default
 # The operator without its Python wrapper.
 unsafe_view = getattr(unsafe_view, "_op", unsafe_view)
-#: Decorates code that ``torch.compile`` must run as it is.
-eager: Callable[[Any], Any] = torch._disable_dynamo
 #: How many objects refer to the storage at one of `storage_addresses`.
 storage_users: Callable[[int], int] = torch._C._storage_Use_Count
 #: Private operations that reach ``__torch_function__``.
@@ -148,11 +149,6 @@ is_under_compile: Callable[[], Any] = getattr(
 )
 
 
-def untraced(function: Callable) -> Callable:
-    """As `eager`, but ``torch.compile`` still watches the calls that the function makes."""
-    return torch._disable_dynamo(function, False)
-
-
 def route_calls(module: nn.Module, function: Callable) -> None:
     """Replaces the call of a module as its ``compile()`` does, unless something has."""
     if module._compiled_call_impl is None:
@@ -204,6 +200,18 @@ def convert_plainly(module: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
 
 
 # Optimizers.
+
+
+def may_have_optimizers() -> bool:
+    """False only if this process has made none. PyTorch marks the class of one that it builds or unpickles."""
+    classes = [torch.optim.Optimizer]
+    for kind in classes:
+        # Another library's class may skip PyTorch's constructor.
+        if hasattr(kind.step, "hooked") or not kind.__module__.startswith(("torch.", "evershard.")):
+            return True
+        classes += kind.__subclasses__()
+    # Building one also loads the compiler, which covers a version without that mark.
+    return "torch._dynamo" in sys.modules
 
 
 def load_hooks_of(optimizer: torch.optim.Optimizer) -> tuple[list[Callable], list[Callable]]:

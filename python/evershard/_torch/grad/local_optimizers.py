@@ -26,7 +26,8 @@ lost_states: weakref.WeakKeyDictionary[torch.optim.Optimizer, str] = weakref.Wea
 @functools.cache
 def _find_older() -> None:
     """Records the optimizers that were created before this package was imported."""
-    _known.update(live_objects(lambda one: issubclass(type(one), torch.optim.Optimizer)))
+    if private.may_have_optimizers():
+        _known.update(live_objects(lambda one: issubclass(type(one), torch.optim.Optimizer)))
 
 
 def existing() -> list[Any]:
