@@ -1,6 +1,7 @@
 """`est.load` and ``evershardctl run``: reading and removing a run without being its worker."""
 
 import copy
+import functools
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,11 +9,14 @@ import pytest
 import torch
 from test_run import APART, IDS, team, weights  # noqa: F401
 from test_run_life import loop, new_model, open_run, stored, train
+from torch import nn
+from torch_models import ROWS, Net
 
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
 from evershard._local_state.store import Store
+from evershard._run.stored import checkpointed
 
 # ruff: noqa: F811
 
@@ -61,6 +65,56 @@ def test_a_checkpoint_becomes_a_plain_model(team, tmp_path, monkeypatch, device,
     assert type(model[0]) is type(expected[0]) and torch.equal(model(IDS), expected(IDS))
     assert all(one.requires_grad for one in model.parameters()) and not model.training
     assert files == {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("unbounded", [True, False])
+def test_a_checkpoint_loads_with_the_rows_of_its_export(binary, tmp_path, monkeypatch, unbounded):
+    """The checkpoint has expired rows that no scan has reached. The temporary server would evict them at once."""
+    url, model = tmp_path.as_uri(), Net()
+    options = {"unbounded": unbounded, "initializer": es.Normal(std=0.1), "eviction": es.Eviction(steps_to_live=1)}
+    with es.local(1, 1, durability="memory", server_args=["--eviction-interval-ms=0"]) as cluster:
+        with open_run(cluster, model=Net(), convert=options) as run:
+            initial = run.module.user.table.pull(range(ROWS))
+            loop(run, torch.arange(ROWS - 2).view(-1, 1, 3))
+        cluster.checkpoint(url, "day")
+    exported = {one.table: one for one in es.follow(url, once=True) if isinstance(one, es.RowsChanged)}
+    monkeypatch.setattr(checkpointed, "local", functools.partial(es.local, server_args=["--eviction-interval-ms=1"]))
+    est.load(url, "run", model, checkpoint="day")
+
+    for path, count in (("user", 5), ("item", ROWS - 2)):
+        ids, rows = exported[f"run.{path}"].ids.astype("i8"), exported[f"run.{path}"].rows
+        assert len(ids) == count and model.get_submodule(path)(torch.from_numpy(ids)).tolist() == rows.tolist()
+    assert not model.user(torch.tensor(0)).any()
+    if unbounded:
+        assert len(model.item.ids) == ROWS - 2 and model.item.rows is model.history.rows
+    else:
+        assert model.user.weight[-2:].tolist() == initial[-2:].tolist() and model.item.weight is model.history.weight
+
+
+def test_a_checkpoint_fills_tied_dense_layers_and_their_buffers(team, tmp_path):
+    def build():
+        model = new_model(dim=3).insert(1, nn.BatchNorm1d(3)).insert(2, nn.Linear(3, 3)).insert(3, nn.Linear(3, 3))
+        model[3].weight = model[2].weight
+        return model
+
+    expected = train(team, model=build(), **APART).materialize().state_dict()
+    team.checkpoint(tmp_path.as_uri(), "day")
+    loaded = est.load(tmp_path.as_uri(), "run", build(), checkpoint="day", namespace=team.namespace)
+    assert expected["1.num_batches_tracked"] == 2
+    torch.testing.assert_close(loaded.state_dict(), expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    "embedding, match",
+    [(nn.Embedding(5, 3), "has 5 rows"), (nn.Embedding(len(IDS), 2), "has dim 3"), (nn.Identity(), "no embedding")],
+)
+def test_another_model_is_refused_and_stays_unchanged(team, tmp_path, embedding, match):
+    train(team), team.checkpoint(tmp_path.as_uri(), "day")
+    model = nn.Sequential(embedding, nn.Linear(3, 1))
+    before = copy.deepcopy(model.state_dict())
+    with pytest.raises(ValueError, match=match):
+        est.load(tmp_path.as_uri(), "run", model, checkpoint="day", namespace=team.namespace)
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
 def test_a_checkpoint_without_the_runs_layers_is_refused(team, tmp_path, monkeypatch):

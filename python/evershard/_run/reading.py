@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import copy
 import os
 from typing import TypeVar
 
 import torch
 from torch import nn
 
-from evershard._local_state import module_states
-from evershard._run.stored import checkpointed, description, layers, saved
+from evershard._run.stored import checkpoint_model, description, layers, saved
 from evershard._torch.layers import DenseParameters, find_members, layers_of
-from evershard._torch.model import materialize, open_for_reading
+from evershard._torch.model import open_for_reading
 from evershard.cluster import Cluster
 
 M = TypeVar("M", bound=nn.Module)
@@ -35,7 +33,7 @@ def load(
     Call it again to refresh them. It needs only a read token, and neither joins nor pauses the job.
 
     With a URL and a `checkpoint`, it needs no running cluster, and `model` becomes a plain PyTorch model, as from
-    `materialize`. A temporary server restores the run's tables into ``TMPDIR``, and only reads from the URL.
+    `materialize`. It has all rows of the checkpoint, which pass through ``TMPDIR``. Nothing is written to the URL.
 
     Args:
         cluster: or the URL of a checkpoint target.
@@ -54,7 +52,8 @@ def load(
         raise TypeError(f"load() takes a module, not a {type(model).__name__}")
     if isinstance(cluster, str) and checkpoint is not None:
         source = namespace or os.environ.get("EVERSHARD_NAMESPACE") or "default"
-        return _load_checkpoint(cluster, checkpoint, source, name, model)
+        checkpoint_model.fill(model, cluster, checkpoint, source, name)
+        return model.eval()
     if isinstance(cluster, (str, os.PathLike)) or checkpoint is not None or namespace is not None:
         raise TypeError("load() takes either a cluster, or a URL such as 'file:///checkpoints' with checkpoint=")
     if any(member.table_optimizer is not None for member in find_members(model)):
@@ -77,20 +76,4 @@ def load(
         member.is_read_only = True
         for _, handle in member.cluster_weights():
             handle.requires_grad_(False)
-    return model.eval()
-
-
-def _load_checkpoint(url: str, checkpoint: str, namespace: str, name: str, model: M) -> M:
-    if find_members(model):
-        raise ValueError("load() would overwrite this model's weights on a cluster with a checkpoint: pass a new one")
-    with checkpointed.serving(url, checkpoint, namespace, name) as scratch:
-        plain = materialize(load(scratch, name, copy.deepcopy(model), timeout=0))
-    for own, loaded in list(zip(model.modules(), plain.modules())):
-        # The weights of an embedding on the meta device, or of an unbounded one, do not fit into the old ones.
-        if type(own) is not type(loaded) or any(one.is_meta for one in own.parameters(recurse=False)):
-            is_trained = any(one.requires_grad for one in own.parameters(recurse=False))
-            own.__class__, own.__dict__ = type(loaded), vars(loaded)
-            for parameter in own.parameters(recurse=False):
-                parameter.requires_grad_(is_trained)
-    module_states.load(model, plain.state_dict())
     return model.eval()

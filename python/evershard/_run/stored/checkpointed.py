@@ -1,19 +1,24 @@
-"""Makes a run of a checkpoint readable, on a temporary server."""
+"""Makes a run of a checkpoint readable: its layers on a temporary server, and its rows from the files.
+
+A server would log and apply each row with its optimizer state, and would hide or evict those that have expired.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from evershard import ctl
 from evershard._local_state.table import Note, StateTable
+from evershard._torch.tables import KeyedRows, checkpoint_rows
 from evershard.cluster import Cluster, connect
 from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, UnknownJob
 from evershard.local import local
 
 _WHOLE_CLUSTER = "*"
+_REMEDY = "This process needs access to it, and free space for those rows in TMPDIR"
 
 
 class _Found(NamedTuple):
@@ -21,14 +26,38 @@ class _Found(NamedTuple):
 
     #: The namespace that the checkpoint belongs to.
     source: str
-    tables: list[str]
+    #: The name of each table in the checkpoint.
+    tables: dict[str, str]
     #: The step and the first worker's clock, by job.
     clocks: dict[str, list[int]]
     incomplete: list[str]
 
 
+class Checkpointed:
+    """A run's checkpoint. At first, `cluster` has only the table of the run's local state."""
+
+    def __init__(self, cluster: Cluster, url: str, checkpoint: str, found: _Found):
+        self.cluster = cluster
+        self._place = checkpoint_rows.Place(url, found.source, checkpoint)
+        self._names = found.tables
+
+    def restore(self, tables: Iterable[str]) -> None:
+        """Adds tables or dense tensors to `cluster`."""
+        # A restore that names no table would be a full one.
+        if names := sorted(set(tables)):
+            url, source, checkpoint = self._place
+            self.cluster.restore(url, checkpoint, tables=names, from_namespace=source)
+
+    @contextlib.contextmanager
+    def exporting(self, tables: Iterable[str]) -> Iterator[dict[str, KeyedRows]]:
+        """The rows of each table, in files that last until the block ends."""
+        sources = {table: (self._place, self._names.get(table, table)) for table in tables}
+        with checkpoint_rows.exporting(sources.values(), _REMEDY) as found:
+            yield {table: found[source] for table, source in sources.items()}
+
+
 @contextlib.contextmanager
-def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Cluster]:
+def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Checkpointed]:
     """It restores only tables, because a restored job would run its schedule, and so prune the checkpoints."""
     with contextlib.ExitStack() as stack:
         # Under check_resume, the connection goes to the cluster that the script trains on.
@@ -44,8 +73,9 @@ def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Cl
         state = StateTable(scratch, name)
         if state.name not in found.tables:
             raise UnknownJob(f"{where} has no run {name!r} in namespace {namespace!r}: check the name and namespace=")
-        scratch.restore(url, checkpoint, tables=[state.name], from_namespace=found.source)
-        if not (tables := state.read(Note.DESCRIPTION).get("tables")):
+        opened = Checkpointed(scratch, url, checkpoint, found)
+        opened.restore([state.name])
+        if not state.read(Note.DESCRIPTION).get("tables"):
             raise InvalidArgument(
                 f"job {name!r} in {where} was not trained by Run of release 0.5.0 or later: restore the checkpoint "
                 "into es.local(), and read it there"
@@ -53,8 +83,7 @@ def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Cl
         clocks = found.clocks.get(name)
         if name in found.incomplete or (clocks and state.read(Note.INDEX).get("clock") not in clocks):
             raise LocalStateLost(f"run {name!r} is incomplete in {where}, which lacks its layers: load another one")
-        scratch.restore(url, checkpoint, tables=tables, from_namespace=found.source)
-        yield scratch
+        yield opened
 
 
 def _find(scratch: Cluster, url: str, checkpoint: str, namespace: str) -> _Found:
@@ -83,7 +112,7 @@ def _read(scratch: Cluster, url: str, checkpoint: str, source: str, prefix: str)
     shown = ctl.run(scratch, "checkpoint", "show", f"--from={url}", "--", checkpoint, namespace=source)
     return _Found(
         source=source,
-        tables=[within(table["name"]) for table in shown["tables"]],
+        tables={within(table["name"]): table["name"] for table in shown["tables"]},
         clocks={within(job["name"]): [job["step"], *job["clocks"][:1]] for job in shown["jobs"]},
         incomplete=[within(job) for job in shown.get("incomplete", ())],
     )

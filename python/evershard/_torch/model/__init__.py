@@ -4,6 +4,7 @@
 a framework's checkpoints. The module `collections` imports TorchRec, so it is loaded only on request.
 """
 
+from evershard._torch.model import filling, mapped
 from evershard._torch.model.conversion import Caller, convert, convert_for, open_for_reading
 from evershard._torch.model.materialization import materialize, materialize_on_host
 from evershard._torch.model.opening import CONVERT_AGAIN

@@ -6,11 +6,13 @@ TorchScript compiles these methods, and needs evaluated annotations.
 import sys
 from typing import Optional
 
+import numpy as np
 import torch
+from torch import nn
 from torch.nn import functional
 
 from evershard._torch.compat import private
-from evershard._torch.tables import keyed_rows
+from evershard._torch.tables import KeyedRows, keyed_rows
 
 
 def _find(known: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
@@ -117,3 +119,24 @@ class MappedEmbeddingBag(Mapped):
             self.include_last_offset,
             self.ids.shape[0] + 1,
         )
+
+
+#: By the class of the plain module.
+KINDS: dict[type, type[Mapped]] = {nn.Embedding: MappedEmbedding, nn.EmbeddingBag: MappedEmbeddingBag}
+
+
+def ordered(found: KeyedRows) -> tuple[torch.Tensor, torch.Tensor]:
+    """The ids and rows of a table, as `Mapped` has them."""
+    ids = np.asarray(found.ids).view(np.int64)
+    order = np.argsort(ids)
+    values = np.zeros((len(ids) + keyed_rows.EXTRA_ROWS, found.rows.shape[1]), np.float32)
+    found.rows.take(order, 0, out=values[: len(ids)], mode="clip")
+    return torch.from_numpy(ids[order]), torch.from_numpy(values)
+
+
+def take_over(module: nn.Module, ids: torch.Tensor, rows: nn.Parameter) -> None:
+    """Changes the class of a plain embedding, so its hooks, its options and every reference to it stay valid."""
+    module.__class__ = KINDS[type(module)]
+    del module.weight
+    module.rows = rows
+    module.register_buffer("ids", ids)

@@ -8,7 +8,6 @@ import functools
 import types
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
@@ -16,8 +15,8 @@ from torch.overrides import TorchFunctionMode
 from evershard._torch.compat import libraries, private
 from evershard._torch.grad import Handle, materializing
 from evershard._torch.layers import TAKEN_BUFFERS, DenseParameters, Rows, layers_of, lookahead
-from evershard._torch.model.mapped import MappedEmbedding, MappedEmbeddingBag
-from evershard._torch.tables import upload
+from evershard._torch.model import mapped
+from evershard._torch.tables import KeyedRows, upload
 
 
 class _DetachingCopies(TorchFunctionMode):
@@ -97,7 +96,7 @@ def _parameter(
     zero_row = None if module.stores_padding() or not source.is_bounded else module.padding_idx
     key = (table.cluster, table.number, module.num_embeddings, zero_row, handle.dtype, handle.device)
     if key not in made and not source.is_bounded:
-        existing, values = _export(table)
+        existing, values = mapped.ordered(KeyedRows(*table.export()))
         made[key] = nn.Parameter(values.to(*like), handle.requires_grad)
         ids[made[key]] = existing.to(like[0])
     elif key not in made:
@@ -105,25 +104,14 @@ def _parameter(
     return made[key]
 
 
-def _export(table: Any) -> tuple[torch.Tensor, torch.Tensor]:
-    """The ids and rows of a table, as `Mapped` has them."""
-    ids, rows = table.export()
-    order, values = np.argsort(ids.view(np.int64)), np.zeros((len(ids) + 2, table.dim), np.float32)
-    rows.take(order, 0, out=values[:-2], mode="clip")
-    return torch.from_numpy(ids.view(np.int64)[order]), torch.from_numpy(values)
-
-
 def _map_ids(module: Any, ids: dict[nn.Parameter, torch.Tensor]) -> None:
     """For the copy of a module that has the weight of an unbounded table."""
-    kind = {nn.Embedding: MappedEmbedding, nn.EmbeddingBag: MappedEmbeddingBag}.get(type(module))
-    if kind is None or module.num_embeddings is not None:
+    if type(module) not in mapped.KINDS or module.num_embeddings is not None:
         raise ValueError(
             f"a {type(module).__name__} has the weight of an embedding without num_embeddings, whose rows a copy "
             "stores in another order: look ids up by calling an embedding that has no custom forward"
         )
-    module.__class__ = kind
-    module.rows = private.parameters_of(module).pop("weight")
-    module.register_buffer("ids", ids[module.rows])
+    mapped.take_over(module, ids[module.weight], module.weight)
 
 
 def _refuse_closures(model: nn.Module) -> None:

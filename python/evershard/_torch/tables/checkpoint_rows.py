@@ -18,6 +18,9 @@ from evershard._torch.tables import upload
 from evershard._torch.tables.keyed_rows import KeyedRows
 from evershard.errors import EvershardError
 from evershard.local import local
+from evershard.table import Table
+
+_OF_LIGHTNING = "This process needs access to it, and it is deleted when Lightning removes the original file"
 
 
 class Place(NamedTuple):
@@ -27,32 +30,53 @@ class Place(NamedTuple):
 
 
 @contextlib.contextmanager
-def exporting(tables: Iterable[tuple[Place, str]]) -> Iterator[dict[tuple[Place, str], KeyedRows]]:
+def exporting(
+    tables: Iterable[tuple[Place, str]], remedy: str = _OF_LIGHTNING
+) -> Iterator[dict[tuple[Place, str], KeyedRows]]:
     """Exports the tables to ``TMPDIR``, with one pass over each checkpoint. The arrays map those files."""
     wanted, found = sorted(set(tables)), {}
     with tempfile.TemporaryDirectory(prefix="evershard-") as directory:
         for at, place in enumerate({place for place, _ in wanted}):
             names = [name for of, name in wanted if of == place]
-            path = _export(place, names, Path(directory, str(at)))
-            for name in names:
-                found[place, name] = KeyedRows(_map(path, f"{name}.ids", "<u8"), _map(path, f"{name}.vectors", "<f4"))
+            path = _export(place, names, Path(directory, str(at)), remedy)
+            found.update({(place, name): rows for name, rows in _map(path, names)})
         yield found
 
 
+def is_complete(exported: KeyedRows, size: int) -> bool:
+    """Whether the first `size` rows were all written. Only a server can compute the others."""
+    return bool(np.count_nonzero(exported.ids < size) == size)
+
+
 def as_weight(place: Place, table: str, exported: KeyedRows, size: int) -> torch.Tensor:
-    """The first `size` rows. Only a server can compute those that were never written, so they need a temporary one."""
-    if np.count_nonzero(exported.ids < size) < size:
-        with local(nodes=1, shards=1, durability="memory", namespace=f"load-{secrets.token_hex(8)}") as cluster:
-            cluster.restore(place.url, place.checkpoint, tables=[table], from_namespace=place.namespace)
-            return upload.read_rows(cluster.table(table), size)
+    """As `assemble`, with a temporary server if one is needed."""
+    if is_complete(exported, size):
+        return assemble(exported, size, None)
+    with local(nodes=1, shards=1, durability="memory", namespace=f"load-{secrets.token_hex(8)}") as cluster:
+        cluster.restore(place.url, place.checkpoint, tables=[table], from_namespace=place.namespace)
+        return assemble(exported, size, cluster.table(table))
+
+
+def assemble(exported: KeyedRows, size: int, restored: Table | None) -> torch.Tensor:
+    """The first `size` rows. Unless they are complete, the `restored` table gives the initial values of the rest.
+
+    It gives no other row, because its server may have evicted some.
+    """
     weight = np.empty((size, exported.rows.shape[1]), np.float32)
-    for chunk in upload.chunks(*exported.rows.shape):
-        ids = exported.ids[chunk]
-        weight[ids[ids < size]] = exported.rows[chunk][ids < size]
+    is_missing = np.ones(size, bool)
+    for ids, rows in exported.pieces():
+        if not (is_inside := ids < size).all():
+            ids, rows = ids[is_inside], rows[is_inside]
+        weight[ids] = rows
+        is_missing[ids] = False
+    for chunk in upload.chunks(*weight.shape):
+        if len(ids := chunk.start + np.flatnonzero(is_missing[chunk])):
+            assert restored is not None
+            weight[ids] = restored.pull(ids)
     return torch.from_numpy(weight)
 
 
-def _export(place: Place, names: list[str], directory: Path) -> Path:
+def _export(place: Place, names: list[str], directory: Path, remedy: str) -> Path:
     words = [f"--namespace={place.namespace}", "checkpoint", "export", f"--from={place.url}", f"--out={directory}"]
     words += ["--format=safetensors", f"--file-bytes={1 << 62}", *(f"--table={name}" for name in names)]
     try:
@@ -62,16 +86,21 @@ def _export(place: Place, names: list[str], directory: Path) -> Path:
     except ctl.Failed as failed:
         kind: type[EvershardError] = type(failed.error)
         raise kind(
-            f"cannot read the rows of {names} from checkpoint {place.checkpoint!r} at {place.url}. This process needs "
-            f"access to it, and it is deleted when Lightning removes the original file: {failed.error}"
+            f"cannot read the rows of {names} from checkpoint {place.checkpoint!r} at {place.url}. {remedy}: "
+            f"{failed.error}"
         ) from None
     return next(directory.glob("*.safetensors"))
 
 
-def _map(path: Path, key: str, dtype: str) -> np.ndarray:
-    """One tensor of a safetensors file."""
-    with path.open("rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        entry = json.loads(file.read(length))[key]
-    shape, start = tuple(entry["shape"]), 8 + length + entry["data_offsets"][0]
-    return np.memmap(path, dtype, "r", start, shape) if shape[0] else np.empty(shape, dtype)
+def _map(path: Path, names: list[str]) -> Iterator[tuple[str, KeyedRows]]:
+    """These tables of a safetensors file. Signed ids keep their bits."""
+    data = np.asarray(np.memmap(path, np.uint8, "r"))
+    start = 8 + int.from_bytes(data[:8].tobytes(), "little")
+    entries = json.loads(data[8:start].tobytes())
+
+    def tensor(key: str, dtype: str) -> np.ndarray:
+        first, end = entries[key]["data_offsets"]
+        return data[start + first : start + end].view(dtype).reshape(entries[key]["shape"])
+
+    for name in names:
+        yield name, KeyedRows(tensor(f"{name}.ids", "<u8"), tensor(f"{name}.vectors", "<f4"))
