@@ -16,7 +16,6 @@ __all__ = [
     "AlreadyClosed",
     "Conflict",
     "Corrupt",
-    "DataWarning",
     "DeadlineExceeded",
     "EvershardError",
     "EvershardWarning",
@@ -241,36 +240,33 @@ class EvershardWarning(UserWarning):
         warnings.simplefilter("error", es.LoopWarning)  # stop at a mistake in the loop
         warnings.simplefilter("ignore", es.PerformanceWarning)
 
-    The classes are `LoopWarning`, `StateWarning`, `ModelWarning`, `OptimizerWarning`, `DataWarning` and
-    `PerformanceWarning`. Brief faults of a stream's source or of `follow` go to Python's ``logging`` instead.
+    The classes are `LoopWarning`, `StateWarning`, `ModelWarning`, `OptimizerWarning` and `PerformanceWarning`. A habit
+    that is known to give a wrong result raises instead. Faults of a stream's source or of `follow` go to Python's
+    ``logging``.
     """
 
 
 class LoopWarning(EvershardWarning):
     """A training loop does what it says, which may not be what it means.
 
-    For example, it takes no step, or logs a lookup from between ``step()`` and the commit.
+    For example, it takes no step, or under ``resume`` it changes a parameter or a scheduler after its tick.
     """
 
 
 class StateWarning(EvershardWarning):
-    """State is kept elsewhere than the script may expect, or an old checkpoint could not be deleted.
+    """State is kept elsewhere than the script may expect, or could not be uploaded or deleted.
 
     For example, a buffer stays local, an exported model names a checkpoint in place of its rows, or a run has followed
-    its ``if_lost=``.
+    its ``if_lost=``. In that last case, the message names the batches that are trained twice.
     """
 
 
 class ModelWarning(EvershardWarning):
-    """An embedding stays local, or a library lacks a function that the package wraps."""
+    """An embedding stays local, or the version of Lightning is untested."""
 
 
 class OptimizerWarning(EvershardWarning):
     """The tables follow their rule, which differs from PyTorch's optimizer. For example, Adam updates only used rows."""
-
-
-class DataWarning(EvershardWarning):
-    """A source of data has changed or lacks something, so samples or rows may be missing."""
 
 
 class PerformanceWarning(EvershardWarning):

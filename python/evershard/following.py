@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import time
-import warnings
 from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
@@ -15,7 +14,7 @@ import numpy as np
 
 from evershard import ctl
 from evershard.changes import Change, FollowProgress, RowsChanged, TableDropped, TableReset, TensorChanged
-from evershard.errors import DataWarning, EvershardError, InvalidArgument
+from evershard.errors import EvershardError, InvalidArgument
 from evershard.hashing import hash_ids
 
 __all__ = ["follow"]
@@ -140,9 +139,7 @@ class _Decoder:
         if kind == "token":
             self.position = event["token"]
             if event["complete"] and self._unseen:
-                warnings.warn(
-                    f"checkpoint {event['checkpoint']} has no table {min(self._unseen)!r}", DataWarning, stacklevel=3
-                )
+                log.warning("checkpoint %s has no table %r", event["checkpoint"], min(self._unseen))
                 self._unseen.clear()
             incomplete = tuple(event.get("incomplete", ()))
             yield FollowProgress(self._token, event["checkpoint"], event["complete"], incomplete)

@@ -82,12 +82,12 @@ def test_a_wrong_value_and_a_missing_or_unexpected_warning_are_recorded(tmp_path
     script = Script([], "", tmp_path)
     script.expect("right", [math.nan, (1, 2)], [math.nan, [1, 2]])
     script.expect("layers", {"bias": torch.zeros(2)}, {"bias": torch.tensor([0.0, 1e-30])})
-    script.expect_warning("DataWarning: given")
-    script.expect_warning("DataWarning: missing")
+    script.expect_warning("StateWarning: given")
+    script.expect_warning("StateWarning: missing")
     with warnings.catch_warnings():
         script.record_warnings()
-        warnings.warn("given: advice", es.DataWarning, stacklevel=1)
+        warnings.warn("given: advice", es.StateWarning, stacklevel=1)
         warnings.warn("other: advice", es.LoopWarning, stacklevel=1)
     (wrong,) = script.outcome()["faults"]
     assert wrong.startswith("layers is ")
-    assert script.outcome()["wrong_warnings"] == ["unexpected LoopWarning: other", "no DataWarning: missing"]
+    assert script.outcome()["wrong_warnings"] == ["unexpected LoopWarning: other", "no StateWarning: missing"]

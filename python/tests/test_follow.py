@@ -441,15 +441,15 @@ def test_a_failure_is_retried_until_the_timeout(source, copies, monkeypatch):
     assert children() == before
 
 
-def test_a_token_is_valid_only_for_its_tables(source, copies):
+def test_a_token_is_valid_only_for_its_tables(source, copies, caplog):
     for name in "ab":
         filled(source, name, ids=IDS[:5])
     source.create_tensor("random", 3, initializer=es.Normal())
     copies.checkpoint()
     with pytest.raises(es.EvershardError, match="tensor 'random': a part of it was never written"):
         list(copies.changes(once=True))
-    with pytest.warns(UserWarning, match="no table 'typo'"):
-        copies.store.take(copies.changes(once=True, tables=["b", "typo"]))
+    copies.store.take(copies.changes(once=True, tables=["b", "typo"]))
+    assert "no table 'typo'" in caplog.text
     assert copies.store.contents() == {"b": contents(source)["b"]}
     assert list(copies.changes(copies.store.token, once=True, tables=("typo", "b"))) == []
     for tables in (None, ["a", "b"]):

@@ -329,10 +329,13 @@ def test_pytorch_has_each_patched_function(name):
     assert any(f'"{name}"' in text for path, text in sources().items() if not path.endswith("compat/patches.py"))
 
 
-def test_a_missing_function_is_reported(monkeypatch):
+def test_a_missing_function_is_refused(monkeypatch):
     monkeypatch.setitem(patches.PATCHES, "gone", patches.Patch("torch.nn", "Module", "_gone"))
-    with pytest.warns(es.ModelWarning, match="lacks _gone of Module"):
-        patches.wrap("gone", print)
+    first_use = patches.FirstUse()
+    first_use.add(lambda: patches.wrap("gone", print))
+    for _ in range(2):
+        with pytest.raises(RuntimeError, match="lacks _gone of Module"):
+            first_use.install()
 
 
 def test_pytorch_has_each_private_name():

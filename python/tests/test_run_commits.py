@@ -4,7 +4,6 @@ import contextlib
 import itertools
 import queue
 import threading
-import warnings
 
 import pytest
 import torch
@@ -212,7 +211,7 @@ def schedules_late(run, ids):
         (lambda run, ids: run.commit(3), RuntimeError, "3 of 2 open batches"),
         (lambda run, ids: (forgets_all(run, ids), run.commit(0)), RuntimeError, "must count the batches"),
         (lambda run, ids: run.commit(-1), ValueError, "at least 0"),
-        (leaves, es.LoopWarning, "last=True"),
+        (leaves, es.InexactRestart, "last=True"),
         (schedules_late, es.InexactRestart, r"call run.commit\(\) last"),
     ],
 )
@@ -224,7 +223,6 @@ def test_a_wrong_commit_is_reported(team, tmp_path, body, error, match):
                 if body(run, ids):
                     break
 
-    warnings.filterwarnings("ignore", "the model was called after")
     with pytest.raises(error, match=match):
         train(team, tmp_path, "run", script, commit="manual")
 

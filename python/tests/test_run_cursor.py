@@ -49,7 +49,7 @@ def test_the_cursor_has_the_step_the_epoch_and_the_next_batch(team, tmp_path):
 
 
 def start(cluster, host, script, name="run", stops_at=None, loses=False, **options):
-    """Each id adds 1 to its row. Returns each trained batch with its step and index, and the `DataWarning`s."""
+    """Each id adds 1 to its row. Returns each trained batch with its step and index, and the warnings of repeats."""
 
     def body(ids):
         if run.step == stops_at:
@@ -65,10 +65,10 @@ def start(cluster, host, script, name="run", stops_at=None, loses=False, **optio
     options["harmless"] = ["trained", "caught"]
     no_handover = mock.patch.multiple(call, HANDOVER_SECONDS=0, LIVE_HANDOVER_SECONDS=0)
     with no_handover, warnings.catch_warnings(record=True) as caught, contextlib.suppress(Crash):
-        warnings.simplefilter("always", es.DataWarning), warnings.simplefilter("ignore", es.StateWarning)
+        warnings.simplefilter("always", es.StateWarning)
         with est.Run(cluster, name, model, es.SGD(lr=1.0), **options) as run:
             script(run, body)
-    return trained, [str(one.message) for one in caught if one.category is es.DataWarning]
+    return trained, [str(one.message) for one in caught if "run rewind" in str(one.message)]
 
 
 def with_a_loss(cluster, home, script, saved, lost, **options):

@@ -86,12 +86,12 @@ def test_a_restart_repeats_at_most_its_open_step(team, tmp_path, staleness, is_l
                 (-model(ids).sum()).backward(), step(run)
                 if run.step == 2 and first.acquire(blocking=False):
                     repeated.extend(ids.tolist())
-                    model(ids)  # Waits for the push.
+                    if staleness != 0:
+                        model(ids)  # Waits for the push.
                     raise Crash
         return run.step
 
-    with pytest.warns(es.LoopWarning, match="lack this step") if staleness == 0 else contextlib.nullcontext():
-        assert sum(in_threads(team, work, 0, 1)) == ROWS // 2
+    assert sum(in_threads(team, work, 0, 1)) == ROWS // 2
     once_more = np.isin(IDS, repeated) * (staleness != 0)
     assert len(repeated) == 2 and table.pull(IDS)[:, 0].tolist() == (1 + once_more).tolist()
 

@@ -179,18 +179,46 @@ def test_an_optimizer_for_the_tables_of_an_ended_run_is_refused(team, tmp_path):
         sgd(run.module.parameters()).step()
 
 
-@pytest.mark.parametrize("keeps", [False, True])
-@pytest.mark.parametrize("first, match", [(0, "was given the tables"), (1, "after its last commit")])
-def test_a_late_change_to_an_early_optimizer_is_reported(team, tmp_path, keeps, first, match):
-    def script(run, point, at=2):
+def ending_with_another_optimizer(keeps, first):
+    def script(run, point):
         spare = (run.keep if keeps else lambda one: one)(sgd(list(run.model.parameters())[first:]))
-        for ids in run.batches(IDS.split(8)):
-            run.optimizer.zero_grad(), backward(run, ids), (spare if run.batch == at else run.optimizer).step()
-        return run.step
+        for at, ids in enumerate(run.batches(IDS.split(8))):
+            run.optimizer.zero_grad(), backward(run, ids), (spare if at == 2 else run.optimizer).step(), point()
+        return weights(run.materialize())
 
-    with pytest.raises(es.LoopWarning if first else RuntimeError, match=match):
-        train(team, tmp_path, "run", script)
-    assert not first or train(team, tmp_path, "committed", lambda *both: script(*both, at=1)) == 2
+    return script
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_another_optimizer_of_the_layers_may_take_the_last_step(team, tmp_path, keeps):
+    with pytest.raises(RuntimeError, match="was given the tables"):
+        train(team, tmp_path, "whole", ending_with_another_optimizer(keeps, first=0))
+    script = ending_with_another_optimizer(keeps, first=1)
+    assert train(team, tmp_path, "run", script, crash_at=2) is None
+    for _ in range(2):
+        torch.testing.assert_close(train(team, tmp_path, "run", script), plain(script))
+        with es.connect(team.endpoints, namespace=team.namespace) as reader:
+            torch.testing.assert_close(weights(est.materialize(est.load(reader, "run", new_model()))), plain(script))
+
+
+class Decay(lr_scheduler.LRScheduler):
+    def __init__(self, optimizer):
+        self.rule = lambda step: 0.1 * 0.5**step
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        return [self.rule(self.last_epoch)]
+
+
+def test_a_scheduler_whose_state_cannot_be_stored_continues(team, tmp_path):
+    def script(run, point):
+        other = run.keep(sgd([nn.Parameter(torch.zeros(1))]))
+        scheduler = Decay(other)
+        for ids in run.batches(IDS.split(6)):
+            point(), backward(run, ids), step(run), other.step(), scheduler.step()
+        return scheduler.last_epoch, other.param_groups[0]["lr"]
+
+    assert [train(team, tmp_path, "run", script, at) for at in (2, None)] == [None, (4, 0.1 * 0.5**4)]
 
 
 def test_two_runs_may_train_side_by_side(team, tmp_path):

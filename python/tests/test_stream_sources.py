@@ -272,13 +272,13 @@ def test_a_file_that_cannot_be_read_is_retried_up_to_a_deadline(tmp_path, monkey
     assert available(reader)[0] == [1]
 
 
-def test_an_old_line_without_a_newline_warns(tmp_path):
+def test_an_old_line_without_a_newline_is_logged(tmp_path, caplog):
     (tmp_path / "a").write_text("1\n2")
     os.utime(tmp_path / "a", (0, 0))
     reader = opened(es.Files(tmp_path, int))
-    with pytest.warns(UserWarning, match=r"offset 2 .* no newline") as warned:
-        assert [available(reader)[0] for _ in range(3)] == [[1], [], []]
-    assert len(warned) == 1
+    assert [available(reader)[0] for _ in range(3)] == [[1], [], []]
+    (message,) = caplog.messages
+    assert "offset 2" in message and "no newline" in message
 
 
 def test_offsets_pass_transaction_markers(broker):

@@ -120,7 +120,12 @@ def test_rows_that_cannot_be_saved_raise_unless_the_script_drops_them(team, opti
 
 @pytest.mark.parametrize(
     "habit",
-    [*COPIES.values(), lambda model: model.load_state_dict(Net().state_dict()), lambda model: model.user.weight.norm()],
+    [
+        *COPIES.values(),
+        lambda model: model.load_state_dict(Net().state_dict()),
+        lambda model: model.user.weight.norm(),
+        lambda model: model.user.weight.detach()[[1]] + 1,
+    ],
 )
 def test_a_step_that_is_not_committed_cannot_be_saved_or_overwritten(team, habit):
     with pytest.raises(RuntimeError, match="after_step"), open_run(team) as run:
@@ -131,14 +136,14 @@ def test_a_step_that_is_not_committed_cannot_be_saved_or_overwritten(team, habit
     assert_same(est.load(team, "run", Net()), undisturbed(1))
 
 
-def test_a_stale_lookup_may_be_logged_but_not_trained(team):
-    with open_run(team) as run:
+def test_a_lookup_before_the_commit_raises_unless_its_table_is_frozen(team):
+    with pytest.raises(RuntimeError, match=r"'run\.item' would lack this step"), open_run(team) as run:
+        run.module.user.requires_grad_(False)
         for step in run.batches(range(1)):
             learn(run.model, run.optimizer, batch(step))
-            with pytest.warns(es.LoopWarning, match="only good for a log"):
-                loss = run.model(batch(step))
-            with pytest.raises(RuntimeError, match="would train on them"):
-                loss.backward()
+            with torch.no_grad():
+                assert torch.equal(run.module.user(batch(step)), seeded().user(batch(step)))
+                run.module.item(batch(step))
 
 
 def test_layers_that_were_loaded_without_their_rows_are_not_trained(team):
@@ -483,6 +488,8 @@ def test_two_models_do_not_train_one_table(team):
     "device, options, initialize",
     [
         ("meta", {}, lambda weight: nn.init.normal_(weight, std=0.01)),
+        ("meta", {}, lambda weight: weight.data.normal_(std=0.01)),
+        ("meta", {}, lambda weight: setattr(weight, "data", torch.randn_like(weight) * 0.01)),
         ("cpu", {"unbounded": True}, lambda weight: nn.init.uniform_(weight, -1.7, 1.7)),
         ("cpu", {"admission": es.Admission(filter_freq=2)}, lambda weight: weight.data.normal_(std=0.1)),
     ],

@@ -1,12 +1,10 @@
 """Refuses a loop whose restart would be wrong, in a run or under `resume`.
 
-Each error follows from a fact, and precedes the push that would do harm. A lookup between a step and its commit only
-warns, because a correct program may log from it. Training on it raises.
+Each error follows from a fact, and precedes the push that would do harm.
 """
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Sequence
 from typing import Any
@@ -19,14 +17,7 @@ from evershard._step.hooks import Hook, Slot
 from evershard._torch.grad import Member, Remote
 from evershard._torch.layers import find_members, restarts
 from evershard._torch.optim import Optimizer, current_optimizers, schedulers
-from evershard.errors import LoopWarning
 from evershard.job import Worker, step_of
-
-_STALE = "the model was called after optimizer.step() and before the step was committed, on rows that lack this step"
-_AFTER_COMMIT = (
-    "call it at the top of the loop's body, in a function of run.after_step(), or after the loop. With "
-    "commit='manual', call run.commit() first"
-)
 
 
 def watch(worker: Worker, objects: Sequence[Any], is_run: bool = False) -> None:
@@ -60,9 +51,6 @@ class Checks(Hook):
         self._carries: set[Optimizer] = set()
         self._ticks = 0
         self._pushes = 0
-        self._has_warned = False
-        #: Whether the open step has had a lookup with gradients after its ``step()``.
-        self._has_stale_graph = False
 
     def check_tables(self) -> None:
         # The steps are those of the loaded state.
@@ -88,12 +76,6 @@ class Checks(Hook):
                     )
         self._schedulers = {}
 
-    def before_stale_lookup(self) -> None:
-        self._has_stale_graph |= self._is_run and torch.is_grad_enabled()
-        if self._is_run and not self._has_warned:
-            self._has_warned = True
-            warnings.warn(f"{_STALE}, so its output is only good for a log: {_AFTER_COMMIT}", LoopWarning, stacklevel=2)
-
     def before_gradients(self, optimizer: Optimizer) -> None:
         """Precedes the gradients of a backward pass, and their push."""
         if optimizer in self._had_gradients:
@@ -102,8 +84,6 @@ class Checks(Hook):
                 self._carries.add(optimizer)
 
     def before_pass(self, optimizer: Optimizer) -> None:
-        if self._has_stale_graph:
-            raise RuntimeError(f"{_STALE}, so backward() would train on them: {_AFTER_COMMIT}")
         self.before_gradients(optimizer)
         if self._is_run:
             optimizer.first_passes += not any(_is_unapplied(weight.handle) for weight in optimizer.table_weights)
@@ -129,7 +109,6 @@ class Checks(Hook):
 
     def after_tick(self, clock: int | None) -> None:
         self._ticks += 1
-        self._has_stale_graph = False
         if self._ticks & (self._ticks - 1) == 0:
             self._find_optimizers()
         self._had_gradients = {one for one in self._optimizers if one.has_unpushed_gradients}

@@ -114,11 +114,11 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     starts. A run that has trained loads no file for ``resume_from_checkpoint=``, and a new one refuses it.
 
     A start can continue after a stop in ``on_step_end``, ``on_epoch_end`` or ``on_save``, except by an
-    ``ExportableState``. After ``load_best_model_at_end``, it needs the trainer's checkpoint of its last step. Without
-    that, it raises `InexactRestart`.
+    ``ExportableState``.
 
-    - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it. After
-      ``load_best_model_at_end``, it continues from the best weights.
+    - A finished run continues if ``max_steps`` or the number of epochs grows, unless a callback has stopped it.
+    - After ``load_best_model_at_end``, a start that trains on first loads the trainer's checkpoint of the last step.
+      Without that, it raises `InexactRestart`.
     - A restart may change the batch size and the accumulation if their product stays the same.
     - The rule trains every table that requires a gradient. If the trainer's optimizer lacks such a table and also some
       layers, ``train()`` raises ``ValueError``.

@@ -34,11 +34,11 @@ def logs_a_rate_by_position_and_lowers_a_part(script, part):
 
 @program(quick=True)
 def logs_its_loss_after_the_step(script):
-    script.expect_warning("LoopWarning: the model was called after optimizer.step()")
     with open_run(script) as run:
+        run.after_step(lambda: script.require(loss_of(run.model, IDS).isfinite(), "no loss"))
+        run.after_step(lambda: script.require(run.module[0].weight[IDS[:2]].norm() > 0, "no rows"))
         for ids in run.batches(BATCHES):
             step(run, loss_of(run.model, ids))
-            script.require(loss_of(run.model, ids).isfinite() and run.module[0].weight[ids].norm() > 0, "no rows")
     with open_run(script, name="calm") as calm:
         train(calm, 1)
     script.expect_stored(new_model(), like=calm.materialize())

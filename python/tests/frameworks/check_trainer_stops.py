@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+import safetensors.torch
 import torch
 import transformers
 from transformers.trainer_callback import ExportableState
@@ -188,6 +189,32 @@ def test_missing_last_weights_stop_the_start(small, name, tmp_path):
         go()
     torch.testing.assert_close(go(if_stopped="finish"), best, rtol=0, atol=0)
     assert go(accept=["position"])[1] == 8
+
+
+@pytest.mark.parametrize("limit", [4, 5], ids=["inside", "boundary"])
+def test_a_higher_limit_continues_from_the_last_weights(small, name, tmp_path, limit):
+    def go(name, max_steps, *callbacks):
+        # An evaluation draws random numbers, and the last step has one.
+        arguments = {**BEST, "eval_steps": 1, "max_steps": max_steps, "lr_scheduler_type": "constant"}
+        return finish(small, name, job(tmp_path / name, *callbacks, **arguments))
+
+    def last_weights(name):
+        state = safetensors.torch.load_file(tmp_path / name / "output/checkpoint-8/model.safetensors")
+        return {key: one for key, one in state.items() if one.is_floating_point()}
+
+    best = go(name, limit)
+    last = tmp_path / name / "output" / f"checkpoint-{limit}"
+    hidden = last.rename(tmp_path / "hidden")
+    with pytest.raises(es.InexactRestart, match="put it back"):
+        go(name, 8)
+    torch.testing.assert_close(go(name, limit), best, rtol=0, atol=0)
+    hidden.rename(last)
+    for crash_at in (limit, limit + 1):
+        with pytest.raises(MemoryError):
+            go(name, 8, Crash(crash_at))
+    go(name, 8)
+    go(f"{name}-whole", 8)
+    torch.testing.assert_close(last_weights(name), last_weights(f"{name}-whole"), rtol=0, atol=0)
 
 
 def test_two_ranks_continue_after_a_time_limit_and_a_kill(small, name, tmp_path):

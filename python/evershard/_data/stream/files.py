@@ -8,7 +8,6 @@ import fnmatch
 import os
 import re
 import time
-import warnings
 import zlib
 from collections import deque
 from collections.abc import Callable, Collection
@@ -27,7 +26,7 @@ from evershard._data.stream.source import (
     log,
     undecodable,
 )
-from evershard.errors import DataWarning, InvalidArgument, StreamError
+from evershard.errors import InvalidArgument, StreamError
 
 CHUNK_BYTES = 1 << 18
 LINE_BYTES_MAX = 64 << 20
@@ -350,12 +349,8 @@ class _Reader(CheckedReader):
         known, written = self._unfinished.get(name, (-1, 0.0))
         if known == size and time.time() - written > UNFINISHED_SECONDS:
             self._unfinished[name] = (size, float("inf"))
-            warnings.warn(
-                f"the line at offset {self._positions[name].offset} of {self._path(name)} has no newline (\\n), so it "
-                "is not trained yet: end every line with one",
-                DataWarning,
-                stacklevel=1,
-            )
+            message = "the line at offset %d of %s has no newline (\\n), so it is not trained yet: end it with one"
+            log.warning(message, self._positions[name].offset, self._path(name))
         return known == size
 
     def _read_lines(self, name: str) -> bool:

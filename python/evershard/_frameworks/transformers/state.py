@@ -56,6 +56,8 @@ class TrainerState:
         #: How long earlier starts had trained at their last commit.
         self.earlier_seconds = 0.0
         self.place = Place()
+        #: Whether ``load_best_model_at_end`` has replaced the weights of the last step.
+        self.has_other_weights = False
         self.pending: dict[str, Any] | None = None
 
     def state_dict(self) -> dict[str, Any]:
@@ -75,6 +77,7 @@ class TrainerState:
             "kept": self._kept.save(),
             "sources": self._sources.trained,
             "pause": self._stops.pause,
+            "has_other_weights": self.has_other_weights,
             "step_size": transformers.step_size(trainer),
         }
 
@@ -105,6 +108,9 @@ class TrainerState:
         self._kept.load(state.get("kept", {}))
         self._sources.trained = state.get("sources", {})
         self._stops.pause = state.get("pause")
+        # Release 0.9.0 stored it only in a pause.
+        holder = state if "has_other_weights" in state else state.get("pause") or {}
+        self.has_other_weights = holder.get("has_other_weights", False)
         # The script may have another limit now. A callback that stopped the training before the old one still counts.
         step = trainer.state.global_step
         if not self.place.owes_step_end and step >= min(state["max_steps"], trainer.state.max_steps):

@@ -18,8 +18,6 @@ class Pause(pauses.Pause):
 
     #: Whether it has interrupted an epoch.
     is_inside_epoch: bool
-    #: Whether ``load_best_model_at_end`` has replaced the weights of the last step since.
-    has_other_weights: bool
 
 
 class Stops(pauses.Pauses[Pause]):
@@ -74,4 +72,4 @@ class Stops(pauses.Pauses[Pause]):
             return None
         label = self.label_of(callback)
         is_inside = not self._has_epoch_ended
-        return Pause(callback=label, hook=hook, is_inside_epoch=is_inside, has_other_weights=False, before=b"")
+        return Pause(callback=label, hook=hook, is_inside_epoch=is_inside, before=b"")

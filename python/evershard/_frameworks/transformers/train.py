@@ -230,6 +230,9 @@ class _Training:
         self._stops.start_again()
         if not state.place.is_in_epoch:
             self._ask_again()
+        if not trainer.control.should_training_stop:
+            # The script has raised its limit. This precedes the arrival, so an error leaves the run finished.
+            self._find_last_weights()
         epochs: Any = self._run.epochs(sys.maxsize)
         for epoch in self._cleanup.enter_context(contextlib.closing(epochs)):
             # A restart may find the commit that ends the epoch's loop, and not yet the one that ends the epoch.
@@ -244,6 +247,7 @@ class _Training:
                     self._end_pause()
                 if epoch and trainer.control.should_training_stop:
                     break
+                self._load_last_weights()
             if not self._train_epoch(run_epoch, {**arguments, "epoch": epoch}):
                 self._run.commit(0)
                 break
@@ -273,6 +277,7 @@ class _Training:
         state.apply()
         if was_cut and not self._end_pause():
             return False
+        self._load_last_weights()
         if state.place.owes_step_end:
             trainer.control = trainer.callback_handler.on_step_end(trainer.args, trainer.state, trainer.control)
             transformers.report_step(trainer, arguments)
@@ -282,10 +287,9 @@ class _Training:
         return not is_cut or self._progress.at.batches == length_of(loader)
 
     def _ask_again(self) -> bool:
-        pause = self._stops.pause
         continues = self._stops.ask_again(self._stops.still_stops)
-        if continues and pause is not None and pause["has_other_weights"]:
-            self._last_weights = self._find_last_weights()
+        if continues:
+            self._find_last_weights()
         return continues
 
     def _end_pause(self) -> bool:
@@ -296,26 +300,34 @@ class _Training:
             return False
         if not self._stops.end(trainer.state.global_step):
             return False
-        if self._last_weights is not None:
-            # The load must not change what the training continues with.
-            draws = self._progress.generators.get()
-            transformers.load_weights(trainer, self._last_weights)
-            self._progress.generators.set(draws)
         trainer.control.should_training_stop = False
         trainer.control.should_epoch_stop = False
         return True
 
-    def _find_last_weights(self) -> str | None:
+    def _find_last_weights(self) -> None:
+        """For a start that will train."""
+        if not self._state.has_other_weights:
+            return
         path = transformers.checkpoint_of_step(self._trainer)
         if not self._committer.on_any_rank(not os.path.isdir(path)):
-            return path
+            self._last_weights = path
+            return
         self._controls.differences.stop(
             "position",
             f"has the weights that load_best_model_at_end has loaded, and {path} with its last ones does not exist",
-            "put it back, or pass if_stopped='finish'. To get that checkpoint, set control.should_save together with "
-            "the stop, and no save_total_limit below 2",
+            "put it back, or end here with the earlier limit and if_stopped='finish'. To get that checkpoint, set no "
+            "save_total_limit below 2, and set control.should_save together with a callback's stop",
         )
-        return None
+
+    def _load_last_weights(self) -> None:
+        """Follows the arrival of a restart that trains."""
+        self._state.has_other_weights = False
+        if self._last_weights is not None:
+            # The load must not change what the training continues with.
+            draws = self._progress.generators.get()
+            transformers.load_weights(self._trainer, self._last_weights)
+            self._progress.generators.set(draws)
+            self._last_weights = None
 
     def _open_batches(self, loader: Any) -> Iterable[Any]:
         reading = self._reading
@@ -370,11 +382,13 @@ class _Training:
 
     def _finalize(self, finalize: Callable[..., Any], trial: object, samples: int, start_time: float) -> Any:
         trainer = self._trainer
+        best = trainer.state.best_model_checkpoint
+        if trainer.args.load_best_model_at_end and best not in (None, transformers.checkpoint_of_step(trainer)):
+            self._state.has_other_weights = True
         self._state.freeze()
         if trainer.args.load_best_model_at_end:
             self._controls.values().freeze(has_changed=True)
         self._sources.finish(self._controls)
-        best = trainer.state.best_model_checkpoint
         if best is not None and not os.path.isdir(best):
             # A start that has trained nothing has the weights with which an earlier one has ended.
             has_best = self._controls.weights.had_finished and not self._committer.has_ever_committed
@@ -384,9 +398,6 @@ class _Training:
                     "again, or pass load_best_model_at_end=False to end with the weights of the last step"
                 )
             trainer.state.best_model_checkpoint = None
-        if self._stops.pause is not None and trainer.args.load_best_model_at_end:
-            loads_best = trainer.state.best_model_checkpoint not in (None, transformers.checkpoint_of_step(trainer))
-            self._stops.pause["has_other_weights"] |= loads_best
         output = finalize(trial, samples, start_time - self._state.earlier_seconds)
         if trainer.args.load_best_model_at_end:
             # Even if the tables count commits: a restart must not evaluate the best weights as those of the last step.

@@ -36,7 +36,7 @@ from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import LoopStart
 from evershard._torch.compat import libraries, local_state
 from evershard._torch.compat.interpreter import live_objects
-from evershard.errors import DataWarning, InvalidArgument
+from evershard.errors import InvalidArgument, StateWarning
 
 _REMEDY = f"{NEW_DATA}. Shuffle with a seed, and read an iterator that outlives an epoch through run.keep()"
 _SEEKING_ADVICE = (
@@ -114,7 +114,7 @@ class Loaders:
                 f"local state. So the samples of its batches 0 to {count - 1} may be trained twice, and as many others "
                 f"left out. To avoid that, use `evershardctl run rewind {self._name}`, or an order that depends only "
                 "on the epoch, as that of a DistributedSampler",
-                DataWarning,
+                StateWarning,
                 stacklevel=1,
             )
         return iterator, start

@@ -69,11 +69,10 @@ class ManualChecks:
                 "with commit='manual', call run.commit() after each batch, also one that is skipped"
             )
         # A script that leaves before it trains a batch decides that again after a restart.
-        is_unclear = loop.open_batches if loop.is_read else self._at_commit is not None
-        if is_unclear and not is_at_end_of_run:
-            warnings.warn(
-                f"run {self._name!r} has left a loop without saying so, and a restart before the next commit would "
-                "continue that loop: end it with run.commit(last=True), or pass limit= to run.batches()",
-                LoopWarning,
-                stacklevel=1,
+        is_unclear = loop.open_batches if loop.is_read else loop.is_threaded or self._at_commit is not None
+        if is_unclear and not (is_at_end_of_run or progress.is_driven):
+            self._differences.stop(
+                "position",
+                "has left a loop without saying so, and a restart would continue that loop",
+                "end it with run.commit(last=True), pass limit= to run.batches(), or break at the top of its body",
             )

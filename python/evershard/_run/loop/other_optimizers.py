@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import warnings
 import weakref
 from collections.abc import Sequence
 from typing import Any
@@ -13,9 +12,6 @@ import torch
 from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
 from evershard._torch.optim import Optimizer
-from evershard.errors import LoopWarning
-
-_REMEDY = "use run.rebuild_optimizer(lr=...), or pass a new stage= for another kind of optimizer"
 
 
 class OtherOptimizers:
@@ -31,8 +27,6 @@ class OtherOptimizers:
         #: Those that have stepped since the last batch, and those that had stepped in an earlier one.
         self._stepped: weakref.WeakSet[Any] = weakref.WeakSet()
         self._earlier: weakref.WeakSet[Any] = weakref.WeakSet()
-        #: The class of one that has changed the layers of `main` since the last commit.
-        self._uncommitted = ""
         #: In how many batches or gaps between loops any of them has stepped.
         self.steps = 0
         self._committed_steps = 0
@@ -61,18 +55,7 @@ class OtherOptimizers:
         return self.steps != self._committed_steps
 
     def after_commit(self) -> None:
-        self._uncommitted = ""
         self._committed_steps = self.steps
-
-    def finish(self) -> None:
-        """Follows the run's last commit."""
-        if self._uncommitted:
-            warnings.warn(
-                f"a {self._uncommitted} has changed the layers of run {self._name!r} after its last commit, so its "
-                f"tables did not take those steps, and a restart starts without them: {_REMEDY}",
-                LoopWarning,
-                stacklevel=1,
-            )
 
     def close(self) -> None:
         for hook in list(self._hooks.values()):
@@ -86,17 +69,13 @@ class OtherOptimizers:
 
     def _refuse_replacement(self, optimizer: Any) -> None:
         """It has stepped in a batch in which the run's optimizer has not."""
-        if not _ids_in(optimizer) & _ids_in(self._main):
-            return
-        kind = type(optimizer).__name__
         is_new = optimizer not in self._at_start and optimizer in self._earlier and not self._keeps(optimizer)
-        if not is_new:
-            self._uncommitted = kind
-            return
-        raise RuntimeError(
-            f"another {kind} trains the model of run {self._name!r} in place of run.optimizer, so the tables have "
-            f"stopped training and nothing is committed: {_REMEDY}"
-        )
+        if is_new and _ids_in(optimizer) & _ids_in(self._main):
+            raise RuntimeError(
+                f"another {type(optimizer).__name__} trains the model of run {self._name!r} in place of run.optimizer, "
+                "so the tables have stopped training and nothing is committed: use run.rebuild_optimizer(lr=...), or "
+                "pass a new stage= for another kind of optimizer"
+            )
 
 
 def _note_step(main: weakref.ref[Optimizer], stepped: weakref.WeakSet[Any], optimizer: Any, *_: Any) -> None:

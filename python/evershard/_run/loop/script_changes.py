@@ -143,11 +143,10 @@ class ScriptChanges:
 
 
 def can_keep(scheduler: Any) -> bool:
-    """The script has not asked to keep this scheduler, so its state must not fail a commit."""
+    """Whether its state can be stored whole. Otherwise values/ keeps the attributes that change."""
     try:
         pack(scheduler.state_dict())
-    except TypeError as error:
-        warnings.warn(f"a restart would reset the scheduler of a kept optimizer: {error}", StateWarning, stacklevel=1)
+    except TypeError:
         return False
     return True
 

@@ -14,7 +14,7 @@ from evershard._run.loop.progress import Gap, Progress
 from evershard._run.start.parts import Parts
 from evershard._run.stored.cursor import Cursor, cursor_of, decode
 from evershard._run.stored.position import BEFORE, INSIDE, Position
-from evershard.errors import DataWarning
+from evershard.errors import StateWarning
 
 
 def catch_up(parts: Parts, progress: Progress) -> None:
@@ -85,4 +85,4 @@ def _move_in_loop(at: Position, cursor: Cursor, ranks: int) -> Gap:
 
 
 def _warn(message: str, name: str) -> None:
-    warnings.warn(f"{message}. To avoid that, use `evershardctl run rewind {name}`", DataWarning, stacklevel=1)
+    warnings.warn(f"{message}. To avoid that, use `evershardctl run rewind {name}`", StateWarning, stacklevel=1)

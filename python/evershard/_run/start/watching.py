@@ -25,7 +25,7 @@ class LoadedRun(NamedTuple):
 
 
 class ScriptChecks(Observer):
-    """Warns of another optimizer in place of the run's, and refuses a scheduler that a restart would lose."""
+    """Refuses another optimizer in place of the run's, and a scheduler that a restart would lose."""
 
     def __init__(self, parts: Parts, others: OtherOptimizers):
         self._parts = parts
@@ -42,9 +42,6 @@ class ScriptChecks(Observer):
 
     def after_commit(self) -> None:
         self._others.after_commit()
-
-    def finish(self) -> None:
-        self._others.finish()
 
     def close(self) -> None:
         self._others.close()

@@ -12,15 +12,12 @@ import inspect
 import re
 import sys
 import threading
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 import torch.library
-
-from evershard.errors import ModelWarning
 
 
 class Patch(NamedTuple):
@@ -67,7 +64,13 @@ class FirstUse:
         if not self._is_used:
             with self._lock:
                 while self._waiting:
-                    self._waiting.pop(0)()
+                    install = self._waiting.pop(0)
+                    try:
+                        install()
+                    except RuntimeError:
+                        # A script that catches the error must not continue without these wrappers.
+                        self._waiting.insert(0, install)
+                        raise
                 self._is_used = True
 
 
@@ -127,8 +130,8 @@ PATCHES = {
     "save collisions": Patch(*_COLLISIONS, "_save_to_state_dict", is_optional=True),
     "load collisions": Patch(*_COLLISIONS, "_load_from_state_dict", is_optional=True),
     # Installed by a conversion, or an optimizer with named groups.
-    "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR),
-    "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR),
+    "rate labels": Patch("pytorch_lightning.callbacks", *_MONITOR, is_optional=True),
+    "rate labels of the unified package": Patch("lightning.pytorch.callbacks", *_MONITOR, is_optional=True),
     # Installed in torchrun, by ``--rdzv-backend evershard``.
     "run agent": Patch("torch.distributed.elastic.agent.server.api", "SimpleElasticAgent", "run"),
     # Installed with the first state of a table, because the import is slow.
@@ -152,18 +155,15 @@ def wrap(name: str, wrapper: Callable[..., Any]) -> None:
     installed.add(name)
     try:
         owner = patch.owner()
-    except (AttributeError, ImportError):
+    except (AttributeError, ImportError) as error:
+        installed.remove(name)
         if patch.is_optional:
             # Its module may still be being imported.
-            installed.remove(name)
             return
-        warnings.warn(
+        raise RuntimeError(
             f"the installed {patch.module} lacks {patch.attribute} of {patch.class_name or patch.module}, which "
-            "evershard.torch adapts to weights on a cluster: use a version that the PyTorch guide lists",
-            ModelWarning,
-            stacklevel=1,
-        )
-        return
+            "evershard.torch must adapt to weights on a cluster: use a version that the PyTorch guide lists"
+        ) from error
     original = getattr(owner, patch.attribute)
     if patch.attribute not in vars(owner):
         original = functools.wraps(original)(_inherited(owner, patch.attribute))

@@ -25,7 +25,7 @@ from torch.utils.data import dataloader
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration
 
 from evershard._torch.compat import interpreter
-from evershard.errors import DataWarning
+from evershard.errors import PerformanceWarning
 
 #: Seconds to wait for a DataLoader's workers.
 WORKER_WAIT_MAX = 5.0
@@ -261,7 +261,7 @@ def _from_workers(iterator: Any) -> list[Any]:
                 warnings.warn(
                     f"the DataLoader's workers made no batch in {seconds:g} s. Until they are ahead again, steps read "
                     "fresher rows, so the bits of this run may not repeat",
-                    DataWarning,
+                    PerformanceWarning,
                     stacklevel=1,
                 )
             break

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from evershard._torch.data.batches import log
 from evershard._torch.ranks import world_size
-from evershard.errors import LoopWarning
+from evershard.errors import PerformanceWarning
 
 _DROPPED = (
     "accelerate drops the pipeline from a loader that it prepares: "
@@ -49,7 +49,7 @@ def stand_in(loader: Iterable[Any], wrap: Callable[[Any], Iterable[Any]]) -> Ite
             if name == "_is_accelerate_prepared" and isinstance(target, DataLoader) and not hasattr(target, name):
                 # With several ranks, that loader also divides the batches among them.
                 if world_size() > 1:
-                    warnings.warn(_DROPPED, LoopWarning, stacklevel=2)
+                    warnings.warn(_DROPPED, PerformanceWarning, stacklevel=2)
                 else:
                     log.info(_DROPPED)
             return getattr(target, name)

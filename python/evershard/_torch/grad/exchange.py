@@ -186,15 +186,28 @@ def _worker_of(request: Request) -> Worker | None:
         step.lookups[torch.is_grad_enabled()] += 1
         if step.on_lookup is not None and request.found is not None and torch.is_grad_enabled():
             step.on_lookup(request.table.name, request.found.ids, request.found.inverse)
-        if step.stepped:
-            request.table.cluster._deferred.run_due()
+        refuse_stale_rows(request)
         if step.awaits_lookup and torch.is_grad_enabled():
             local_layers.before_lookup(worker)
-        if step.stepped:
-            step.before_stale_lookup()
     else:
         request.member.before_lookup_without_worker()
     return worker
+
+
+def refuse_stale_rows(request: Request) -> None:
+    """Raises between the step of a run's optimizer and its commit. Outside a run, the script ticks itself."""
+    member = request.member
+    if member.worker is None or not step_of(member.worker).stepped:
+        return
+    # That may commit the step before a ``break``.
+    request.table.cluster._deferred.run_due()
+    is_open = id(member.table_optimizer) in step_of(member.worker).stepped
+    if is_open and request.handle.is_trained and member.effective_run() is not None:
+        raise RuntimeError(
+            "the model was called after optimizer.step() and before the step was committed, so the rows of "
+            f"{request.table.name!r} would lack this step: call it at the top of the loop's body, in a function of "
+            "run.after_step(), or after the loop. With commit='manual', call run.commit() first"
+        )
 
 
 class _Track(torch.autograd.Function):

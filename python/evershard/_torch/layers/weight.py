@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from evershard._torch.device import Distinct
-from evershard._torch.grad import Handle, Request, Source, pull, run
+from evershard._torch.grad import Handle, Request, Source, pull, refuse_stale_rows, run
 from evershard._torch.layers.lookahead import discard_rows
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import made_up, read_whole, upload
@@ -39,6 +39,7 @@ class _Weight(Source):
 
     def _read(self, ids: np.ndarray | None, is_tracked: bool, found: Distinct | None = None) -> torch.Tensor:
         request = Request(self.member, self.handle, self.table, ids, self.member.lr, lambda rows: rows, found=found)
+        refuse_stale_rows(request)
         return run([request], [self.member.training])[0] if is_tracked else pull([request])[0]
 
     def copy_values(self) -> torch.Tensor:

@@ -8,7 +8,7 @@ import torch
 
 from evershard import timing
 from evershard._step import threads
-from evershard._torch.compat import patches, private
+from evershard._torch.compat import meta_writes, patches, private
 from evershard._torch.grad import REMEDY, Remote, backward, clipping, local_optimizers
 from evershard._torch.layers import Rows, find_members, layers_of
 from evershard._torch.optim import groups, schedulers
@@ -19,6 +19,7 @@ def install() -> None:
     """Installs what must precede a conversion. The other wrappers wait for the first weight on a cluster."""
     patches.wrap("add group", _add_local_parameters)
     schedulers.install()
+    meta_writes.install()
     patches.first_weight.add(_wrap_for_handles)
     timing.profiler_range = _profiler_range
     threads.find_owner = backward.find_starter
