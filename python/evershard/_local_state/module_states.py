@@ -65,7 +65,7 @@ class _Load:
     def __init__(self, module: nn.Module, own: dict[Any, Any], given: dict[Any, Any]):
         self._own = own
         self._given = given
-        self._read_only = memory.read_only_ranges()
+        self._read_only = memory.ReadOnly()
         # A module that overrides ``state_dict()`` returns detached tensors.
         tensors = (one for one in (*module.parameters(), *module.buffers()) if not isinstance(one, Remote))
         self._originals = {_place_of(one): one for one in tensors if _bytes_at(one) is not None}
@@ -99,8 +99,7 @@ class _Load:
         return False
 
     def _is_read_only(self, tensor: torch.Tensor) -> bool:
-        address = tensor.data_ptr() if tensor.is_cpu else 0
-        return any(address in one for one in self._read_only)
+        return tensor.is_cpu and tensor.data_ptr() in self._read_only
 
 
 def _own_state(module: nn.Module) -> Any:

@@ -6,6 +6,7 @@ system call gets an error instead. So the kernel copies the elements into a pipe
 
 from __future__ import annotations
 
+import bisect
 import ctypes
 import os
 from collections.abc import Sequence
@@ -35,10 +36,19 @@ def sample(address: int, shape: Sequence[int], strides: Sequence[int], item_size
         os.close(writer)
 
 
-def read_only_ranges() -> list[range]:
+class ReadOnly:
     """The addresses of this process at which a write would kill it. PyTorch does not know of them."""
-    lines = (line.split(maxsplit=2) for line in Path("/proc/self/maps").read_bytes().splitlines())
-    return [range(*(int(one, 16) for one in span.split(b"-"))) for span, rights, _ in lines if rights[:2] == b"r-"]
+
+    def __init__(self) -> None:
+        # A process has thousands of mappings, in ascending order. A search parses only a few.
+        self._lines = Path("/proc/self/maps").read_bytes().splitlines()
+
+    def __contains__(self, address: int) -> bool:
+        after = bisect.bisect_right(self._lines, address, key=lambda line: int(line[: line.index(b"-")], 16))
+        if not after:
+            return False
+        span, rights, _ = self._lines[after - 1].split(maxsplit=2)
+        return address < int(span.partition(b"-")[2], 16) and rights[:2] == b"r-"
 
 
 def _pieces(address: int, shape: Sequence[int], strides: Sequence[int], item_size: int, count: int) -> np.ndarray:
