@@ -12,6 +12,7 @@ from evershard._torch.device.markers import Markers
 from evershard._torch.device.operands import Operands
 from evershard._torch.device.pooling import (
     Distinct,
+    Embedder,
     Outputs,
     Pooling,
     find_distinct,

@@ -5,7 +5,8 @@ costs a round trip and never changes a result. Rows are discarded when the outer
 this client has written since.
 
 In a pipeline, a call also prepares the outputs of its lookups, with one autograd node. A lookup then only compares its
-ids and its module's settings with the expected ones, and takes its output.
+ids and its module's settings with the expected ones, and takes its output. Without gradients, the outputs are
+pulled directly (evaluation.py).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from torch import nn
 from evershard._torch.compat.private import eager, is_under_compile, untraced
 from evershard._torch.device import Distinct, Operands, Outputs, Path, gather
 from evershard._torch.grad import Tracked, hand_over, is_spawning, track_together
-from evershard._torch.layers import compiled_layers
+from evershard._torch.layers import compiled_layers, evaluation
 from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of, state_without_wrappers
 from evershard._torch.ranks import world_size
 from evershard.timing import OTHER, Span, timed
@@ -50,7 +51,8 @@ class _State(threading.local):
         self.pulled: dict[Key, tuple[Distinct, np.ndarray, int | None]] = {}
         self.unused: set[Key] = set()
         self.prepared: dict[Key, _Prepared] = {}
-        #: The modules that have had a lookup in `prepared`.
+        self.outputs: dict[Key, evaluation.Output] = {}
+        #: The modules that have had a lookup in `prepared` or `outputs`.
         self.modules: set[Any] = set()
         self.operands: Operands | None = None
 
@@ -137,7 +139,11 @@ def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
     if module not in state.modules:
         return None
     ids, shape = module._flat_ids_of(input)
-    prepared = state.prepared.pop(key_of(module, ids), None)
+    key = key_of(module, ids)
+    if state.outputs and (pulled := state.outputs.get(key)) is not None:
+        _learn(key)
+        return evaluation.use(module, pulled, shape)
+    prepared = state.prepared.pop(key, None)
     if prepared is None:
         return None
     key, tracked, terms, prediction, steps = prepared
@@ -155,19 +161,28 @@ def lookup(module: Any, ids: np.ndarray) -> tuple[Distinct, np.ndarray | None]:
     """The distinct ids, and their rows if a `Lookahead` call is running."""
     if not _state.calls:
         return ahead.distinct([(module, ids)], reads_now=True)[0], None
-    key, predictions = key_of(module, ids), [prediction for _, prediction in _state.calls]
-    # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
-    if len(predictions) > 1:
-        predictions = [one for one in predictions if key in one.expected()] or predictions
-    for prediction in predictions:
-        if prediction.learn(key):
-            break
+    key = key_of(module, ids)
+    _learn(key)
+    if _state.outputs and key in _state.outputs:
+        # What has made this output useless probably applies to the others too.
+        keys, _state.outputs = list(_state.outputs), {}
+        _pull(keys)
     pulled = _state.pulled.get(key)
     if pulled is None or ahead.is_stale(module, pulled[0], pulled[2]):
         _pull([key])
         pulled = _state.pulled[key]
     _use(key)
     return pulled[:2]
+
+
+def _learn(key: Key) -> None:
+    predictions = [prediction for _, prediction in _state.calls]
+    # A call that predicted the lookup keeps it; otherwise the outermost call that has the ids takes it.
+    if len(predictions) > 1:
+        predictions = [one for one in predictions if key in one.expected()] or predictions
+    for prediction in predictions:
+        if prediction.learn(key):
+            break
 
 
 def on_device(tensor: Any, device: torch.device) -> torch.Tensor | None:
@@ -184,6 +199,7 @@ def discard_rows() -> None:
     """Called for a write to a weight, which another rank may make for this one."""
     _state.pulled.clear()
     _state.prepared.clear()
+    _state.outputs.clear()
     ahead.discard_carried()
 
 
@@ -207,8 +223,14 @@ def _enter(owner: Lookahead, arguments: tuple) -> None:
     with Span("lookup"):
         prediction = Prediction(arguments, owner.plan, ahead.batch_prediction())
         _state.calls.append((owner, prediction))
-        expected, pulled = prediction.expected(), _state.pulled
-        _pull([key for key in expected if key not in pulled] if pulled else list(expected), prediction)
+        wanted, pulled, outputs = list(prediction.expected()), _state.pulled, _state.outputs
+        if pulled or outputs:
+            wanted = [key for key in wanted if key not in pulled and key not in outputs]
+        if added := evaluation.pull_outputs(wanted):
+            outputs.update(added)
+            _state.modules.update([module for module, _ in added])
+        else:
+            _pull(wanted, prediction)
 
 
 @eager
@@ -222,6 +244,7 @@ def _leave(caller: Lookahead, depth: int) -> None:
     if not depth:
         _state.pulled.clear()
         _state.prepared.clear()
+        _state.outputs.clear()
         _state.modules.clear()
         has_unused = bool(_state.unused)
         _state.unused.clear()

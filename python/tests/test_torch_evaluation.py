@@ -1,0 +1,72 @@
+"""Lookups without gradients, whose outputs are pulled directly."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch_models import DIM, ROWS, pair
+
+from evershard._torch.layers import evaluation
+
+
+class Towers(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.user, self.item = nn.Embedding(ROWS, DIM), nn.Embedding(ROWS, DIM, padding_idx=1)
+
+    def forward(self, ids, between=lambda: None):
+        first = self.user(ids[:, 0]).mul_(2)
+        between()
+        return first, self.item(ids[:, 1:]), self.user(ids[:, 0])
+
+
+def ids(seed):
+    return torch.randint(ROWS, (40, 4), generator=torch.Generator().manual_seed(seed))
+
+
+@pytest.fixture
+def models(small, name):
+    ours, plain = pair(small, name, Towers)
+    with torch.no_grad():
+        ours(ids(0))
+    return ours, plain
+
+
+def assert_equal(ours, plain):
+    torch.testing.assert_close(ours, plain, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_a_call_is_one_pull_and_each_output_is_its_own(models, calls, monkeypatch, mode):
+    (ours, plain), used, use = models, [], evaluation.use
+    monkeypatch.setattr(evaluation, "use", lambda *arguments: used.append(use(*arguments)) or used[-1])
+    calls.clear()
+    with mode():
+        outputs = ours(ids(1))
+        assert_equal(outputs, plain(ids(1)))
+    assert calls == ["pull_many"] and list(map(id, used)) == list(map(id, outputs))
+    assert not any(output.data_ptr() % 64 for output in outputs)
+
+
+def test_a_write_during_the_call_is_seen(models):
+    ours, plain = models
+    with torch.no_grad():
+        outputs = ours(ids(1), lambda: ours.user.table.assign(np.arange(ROWS), np.ones((ROWS, DIM))))
+        assert_equal(outputs, plain(ids(1), lambda: plain.user.weight.fill_(1)))
+
+
+def test_gradients_can_be_enabled_during_the_call(models, calls):
+    ours, plain = models
+    calls.clear()
+    with torch.no_grad():
+        outputs = ours(ids(1), lambda: torch.set_grad_enabled(True))
+    assert [output.requires_grad for output in outputs] == [False, True, True] and calls == ["pull_many"] * 2
+    assert_equal(outputs, plain(ids(1)))
+
+
+@pytest.mark.parametrize("wrong", [-1, ROWS])
+def test_an_id_out_of_range_raises(models, wrong):
+    batch = ids(1)
+    batch[3, 2] = wrong
+    with torch.no_grad(), pytest.raises(IndexError):
+        models[0](batch)
