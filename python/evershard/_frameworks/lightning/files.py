@@ -12,6 +12,7 @@ from typing import Any
 
 from evershard._frameworks.lightning import private as lightning
 from evershard._run.weights.weights import Weights
+from evershard._torch.compat.contexts import setting
 from evershard._torch.layers import Rows, file_rows, state
 from evershard._torch.tables import checkpoint_rows
 from evershard.cluster import Cluster
@@ -52,11 +53,8 @@ class Files:
             identity = {"run": self._weights.run_id, "version": self._weights.version_of(module)}
             return {**identity, "size": module.num_embeddings, "place": place()}
 
-        token = state.describe_rows.set(describe if self._url else None)
-        try:
+        with setting(state.describe_rows, describe if self._url else None):
             return original()
-        finally:
-            state.describe_rows.reset(token)
 
     def _checkpoint(self) -> list[str] | None:
         """Files share one only between two commits, so a restart knows all of its files or none."""

@@ -87,8 +87,6 @@ class Loop:
         self.is_read = self.is_exhausted = False
         #: Whether a prefetcher's thread has read a batch. That thread leaves the pipeline and the commits alone.
         self.is_threaded = False
-        #: After how many batches a restart has continued it.
-        self.resumed_after = 0
         self._is_reading = False
         self._unread: Any = None
         self._feed: Feed | None = None
@@ -283,7 +281,6 @@ class Loop:
             at.loader = copy.copy(self._data.state_dict())
             self._position = evidence.packed(at.loader)
             self._start["last"] = None
-        self.resumed_after = at.batches
 
     def _resume_from(self, start: LoopStart, epoch: int | None, unread: int) -> None:
         progress, at, data = self.progress, self.progress.at, self._data

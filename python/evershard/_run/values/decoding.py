@@ -244,7 +244,7 @@ class Decoder:
     def _state(self, _: str, current: Any, name: str, tree: Any, more: Any) -> object:
         state = self.decode(tree)
         is_alike = self._known.traits_of(current).name == name
-        if isinstance(more, bool) and not (is_alike and self._can_load(current, state)):
+        if isinstance(more, bool) and not (is_alike and self._can_load(current)):
             if (template := template_of(self._context, name, list(state))) is None:
                 raise Lost(f"the script has not created its {name.rpartition(':')[2]} at this point")
             current = materialize(template) if find_members(template) else copy.deepcopy(template)
@@ -263,7 +263,7 @@ class Decoder:
             private.mark_stepped(current)
         return current
 
-    def _can_load(self, module: nn.Module, state: dict[str, Any]) -> bool:
+    def _can_load(self, module: nn.Module) -> bool:
         """A variable for the best model may begin as the model itself."""
         is_kept = any(one.data_ptr() in self._known.memory for one in module.parameters() if type(one) is nn.Parameter)
         return not is_kept and not find_members(module)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from evershard._step.threads import Task
+from evershard._torch.compat.contexts import setting
 from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_dtensor
 from evershard._torch.device import download
 from evershard._torch.grad import row_masks
@@ -350,14 +351,9 @@ def _is_scaling(name: str, args: tuple) -> bool:
 _clipping: ContextVar[dict] = ContextVar("clipping")
 
 
-@contextlib.contextmanager
-def reading_scalars_once() -> Iterator[None]:
+def reading_scalars_once() -> contextlib.AbstractContextManager[None]:
     """For a block in which the scalar operands do not change."""
-    token = _clipping.set({})
-    try:
-        yield
-    finally:
-        _clipping.reset(token)
+    return setting(_clipping, {})
 
 
 def _read(scalars: list[torch.Tensor]) -> dict[int, torch.Tensor]:

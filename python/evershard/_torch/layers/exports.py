@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Iterator
 from contextvars import ContextVar
 
 import torch
 
+from evershard._torch.compat.contexts import setting
 from evershard._torch.grad import Handle, TableRun
 
 
@@ -24,28 +24,18 @@ _sharing: ContextVar[_Sharing | None] = ContextVar("sharing", default=None)
 _is_checkpoint = ContextVar("is_checkpoint", default=False)
 
 
-@contextlib.contextmanager
-def writing_checkpoint() -> Iterator[None]:
+def writing_checkpoint() -> contextlib.AbstractContextManager[None]:
     """A trainer's periodic checkpoints name their tables, so an evaluator that loads one undoes no training."""
-    token = _is_checkpoint.set(True)
-    try:
-        yield
-    finally:
-        _is_checkpoint.reset(token)
+    return setting(_is_checkpoint, True)
 
 
 def is_plain(run: TableRun | None) -> bool:
     return run is not None and (not _is_checkpoint.get() if run.plain_files is None else run.plain_files)
 
 
-@contextlib.contextmanager
-def sharing(weights: list[torch.Tensor], duplicates: frozenset[str]) -> Iterator[None]:
+def sharing(weights: list[torch.Tensor], duplicates: frozenset[str]) -> contextlib.AbstractContextManager[None]:
     """In this block, all keys of one of these weights get the same tensor."""
-    token = _sharing.set(_Sharing(duplicates, dict.fromkeys(map(id, weights))))
-    try:
-        yield
-    finally:
-        _sharing.reset(token)
+    return setting(_sharing, _Sharing(duplicates, dict.fromkeys(map(id, weights))))
 
 
 def is_duplicate(key: str) -> bool:

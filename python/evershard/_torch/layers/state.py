@@ -17,13 +17,14 @@ import contextlib
 import json
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
 import torch
 
+from evershard._torch.compat.contexts import setting
 from evershard._torch.compat.interpreter import is_exporting
 from evershard._torch.layers import exports, in_place, restarts
 from evershard._torch.layers.copies import Unsaved
@@ -43,34 +44,19 @@ _exports = ContextVar("exports", default=False)
 _NAMES = ("table", "namespace", "path", "initializer")
 
 
-@contextlib.contextmanager
-def only_local() -> Iterator[None]:
+def only_local() -> contextlib.AbstractContextManager[None]:
     """Sets `local_only`."""
-    token = local_only.set(True)
-    try:
-        yield
-    finally:
-        local_only.reset(token)
+    return setting(local_only, True)
 
 
-@contextlib.contextmanager
-def exporting() -> Iterator[None]:
+def exporting() -> contextlib.AbstractContextManager[None]:
     """Makes ``state_dict()`` behave as it does in ``save_pretrained()``."""
-    token = _exports.set(True)
-    try:
-        yield
-    finally:
-        _exports.reset(token)
+    return setting(_exports, True)
 
 
-@contextlib.contextmanager
-def loading_with(strict: bool) -> Iterator[None]:
+def loading_with(strict: bool) -> contextlib.AbstractContextManager[None]:
     """Surrounds a ``load_state_dict()``, because PyTorch does not pass its argument on to the modules."""
-    token = _is_strict.set(strict)
-    try:
-        yield
-    finally:
-        _is_strict.reset(token)
+    return setting(_is_strict, strict)
 
 
 def report_unloaded(member: Any, problem: str, remedy: str, is_mixed: bool = True) -> bool:

@@ -13,6 +13,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from evershard._torch.compat import libraries, private
+from evershard._torch.compat.contexts import setting
 from evershard._torch.grad import Handle, materializing
 from evershard._torch.layers import TAKEN_BUFFERS, DenseParameters, Rows, layers_of, lookahead
 from evershard._torch.model import mapped
@@ -59,12 +60,8 @@ def _copy(model: nn.Module, device: torch.device | None) -> nn.Module:
     for dense in {layer.dense for module in model.modules() for layer in layers_of(module)}:
         dense.prepare_tensors()
     ids: dict[nn.Parameter, torch.Tensor] = {}
-    token = materializing.set(functools.partial(_parameter, {}, ids, device))
-    try:
-        with _DetachingCopies():
-            plain = copy.deepcopy(model)
-    finally:
-        materializing.reset(token)
+    with setting(materializing, functools.partial(_parameter, {}, ids, device)), _DetachingCopies():
+        plain = copy.deepcopy(model)
     modules: list[Any] = list(plain.modules())
     for dense in {layer.dense for module in modules for layer in layers_of(module)}:
         for name, tensor in dense.shared_buffers.tensors.items():
