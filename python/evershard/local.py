@@ -6,6 +6,7 @@ Not here: what the processes do; this starts ``evershard dev`` and connects to i
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import pathlib
 import selectors
@@ -205,11 +206,22 @@ class LocalCluster(Cluster):
         text = self._log.read_text(errors="replace").strip() if self._log.exists() else ""
         return ": " + "\n".join(text.splitlines()[-8:]) if text else ""
 
+    def _kill_nodes(self) -> None:
+        """An orderly stop would hand over leadership, wait for uploads and flush rows that are about to be deleted."""
+        for file in self.dir.glob("node-*/pid"):
+            with contextlib.suppress(OSError, ValueError):
+                pid = int(file.read_text())
+                # The file may outlive its node for a moment.
+                if f"\nPPid:\t{self.process.pid}\n" in pathlib.Path(f"/proc/{pid}/status").read_text():
+                    os.kill(pid, signal.SIGKILL)
+
     def _stop(self) -> None:
         if os.getpid() != self._owner:
             return
         atexit.unregister(self._stop)
         if self.process.poll() is None:
+            if self._temporary:
+                self._kill_nodes()
             self.process.terminate()
             try:
                 self.process.wait(STOP_SECONDS)

@@ -298,6 +298,17 @@ def test_local_ends_its_servers(binary, tmp_path):
         assert cluster.table("t").pull([1]).tolist() == [[-3]]
 
 
+@pytest.mark.parametrize("is_temporary", [True, False])
+def test_only_a_temporary_cluster_skips_the_orderly_stop(binary, tmp_path, is_temporary):
+    with es.local(1, 1, None if is_temporary else str(tmp_path)) as cluster:
+        pid, log = cluster.pid(1), (cluster.dir / "node-1/log").open()
+    with log:
+        assert ("stopping: transferring leadership" in log.read()) != is_temporary
+    assert cluster.dir.exists() != is_temporary
+    with pytest.raises(ProcessLookupError):
+        os.kill(pid, 0)
+
+
 def test_local_tells_what_went_wrong(binary, tmp_path):
     with pytest.raises(es.EvershardError, match="ended with code"):
         es.local(1, 1, str(tmp_path), server_args=["--no-such-flag"])
