@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from evershard._local_state.table import ATTACHED, Note, StateTable, Stored
+from evershard._polling import pause
 from evershard.errors import Conflict, DeadlineExceeded, EvershardError, TooLarge
 
 if TYPE_CHECKING:
@@ -120,7 +121,7 @@ class Store:
             healthy = healthy if error else now
             if now - healthy > FAILING_SECONDS_MAX or now - began > _UPLOAD_SECONDS_MAX:
                 raise unstored(self.job, error)
-            time.sleep(_POLL_SECONDS)
+            pause(began, _POLL_SECONDS)
         return self.read(rank)[1]
 
     def request_upload(self, clock: int) -> None:
@@ -136,7 +137,7 @@ class Store:
             changed = changed if rows == before else now
             if now - changed > seconds or now - began > _UPLOAD_SECONDS_MAX:
                 break
-            time.sleep(_POLL_SECONDS)
+            pause(began, _POLL_SECONDS)
         return record
 
     def begin(

@@ -14,6 +14,7 @@ from evershard._local_state.frozen.fetching import Fetcher
 from evershard._local_state.snapshot import Snapshot, part_for
 from evershard._local_state.store import Record, unstored
 from evershard._local_state.table import Note, StateTable, Stored
+from evershard._polling import pause
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.layers import plain_key
 from evershard.cluster import Cluster
@@ -38,7 +39,8 @@ def fetch_layers(
     cluster: Cluster, name: str, timeout: float, rank: int = 0, own: Sequence[torch.Tensor] = ()
 ) -> dict[str, Any]:
     """Those of the last commit before the call, or of a later one. Frozen ones that are in `own` are not downloaded."""
-    deadline, wanted = time.monotonic() + timeout, 0
+    began = time.monotonic()
+    deadline, wanted = began + timeout, 0
     may_be_mirrored = True
     while True:
         workers = workers_of(cluster, name)
@@ -59,7 +61,7 @@ def fetch_layers(
             while (error := cluster._connection().mirrored(name, 0)) is not None:
                 if time.monotonic() > deadline:
                     raise unstored(name, error)
-                time.sleep(_POLL_SECONDS)
+                pause(began, _POLL_SECONDS)
             may_be_mirrored = False
             continue
         may_be_mirrored = True
@@ -71,7 +73,7 @@ def fetch_layers(
         if time.monotonic() > deadline:
             source = "its first rank" if workers else "`evershardctl checkpoint follow`"
             raise DeadlineExceeded(f"the layers of run {name!r} did not arrive within {timeout:g} s: check {source}")
-        time.sleep(_POLL_SECONDS)
+        pause(began, _POLL_SECONDS)
 
 
 def _is_withheld(cluster: Cluster, name: str) -> bool:
