@@ -43,6 +43,8 @@ if "child" in habits:
 options.update(local=torch.optim.Adam, overlap=True, fresh="fresh" in habits)
 if "kept" not in habits:
     options["harmless"] = ["count", "best", "data"]
+if "evicts" in habits:
+    options["convert"] = {"eviction": es.Eviction(min_l2=1e-6, steps_to_live=100)}
 others = itertools.cycle([1.0, 2.0, 3.0])
 with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
     for epoch in run.epochs(2 if "ends" in habits else 3 if "best" in habits else 1000):
@@ -163,6 +165,13 @@ def test_servers_that_lose_a_step_are_found(check, binary, monkeypatch):
 def test_state_that_only_the_end_of_an_epoch_needs_is_found(check, habit, words):
     status, output = check(habit, flags=())
     assert status == 1 and re.search(words, output, re.DOTALL), output
+
+
+def test_an_eviction_rule_that_depends_on_timing_is_named(check):
+    """A scan rarely falls into so short a run, so the habit stands in for its effect on the rows."""
+    status, output = check("evicts", "rows", flags=("--steps", "3"))
+    assert status == 1 and "rows differ.\nLikely fix: The servers apply min_l2 of table 'run.0' in" in output, output
+    assert "The script writes to a table" not in output
 
 
 def test_a_first_start_may_fill_a_cache(check):

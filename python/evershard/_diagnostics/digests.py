@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from evershard import ctl
 from evershard._local_state.snapshot import pack
 from evershard._run.loaders.checksums import checksum
 from evershard._run.loop.loop import Loop
@@ -28,6 +29,9 @@ from evershard._step.threads import AtExit
 from evershard._torch.grad import Remote, SparseRows
 from evershard.job import step_of
 from evershard.table import Table
+
+#: A background scan applies these, at a moment that the steps do not determine.
+_INEXACT_RULES = ("max_rows", "min_l2", "expire_seconds")
 
 
 class Recorder(Observer):
@@ -53,6 +57,9 @@ class Recorder(Observer):
         self._last_line_at = time.monotonic()
         parts.optimizer.register_step_pre_hook(self.before_step)
         parts.optimizer.register_step_post_hook(self.after_step)
+        if not parts.member.rank:
+            tables = [weight.table for weight in parts.optimizer.table_weights]
+            self._write("inexact", [rule for table in tables for rule in _inexact_rules(table)])
 
     def after_read(self, loop: Loop, batch: object) -> None:
         if self._place != self._progress.at.place:
@@ -173,6 +180,17 @@ class Recorder(Observer):
                 os.kill(os.getpid(), signal.SIGKILL)
             self._parts.watchdog.beat()
             time.sleep(0.1 if name is None else 0.001)
+
+
+def _inexact_rules(table: object) -> list[str]:
+    """Only the servers know the rules of a table that the script has opened by name."""
+    if not isinstance(table, Table):
+        return []
+    if layout := table.cluster._catalog.get(table.name).layout:
+        eviction = {} if layout[3] is None else vars(layout[3])
+    else:
+        eviction = ctl.run(table.cluster, "table", "show", "--", table.name).get("eviction") or {}
+    return [f"{rule} of table {table.name!r}" for rule in _INEXACT_RULES if eviction.get(rule)]
 
 
 def _mixed(words: np.ndarray) -> np.ndarray:

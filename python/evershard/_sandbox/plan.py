@@ -4,6 +4,7 @@ RANK.steps    a line for each step
 RANK.ends     the count of those steps at each commit without a step, which ends an epoch
 RANK.model    digests of the model at the last compared step, or at the end of each run and of the process
 RANK.unkept   the names of the values that change and cannot be kept, as the run has printed them
+RANK.inexact  the tables' eviction rules that depend on the moment of a scan
 RANK.paused   the number of ranks. This one waits to be killed
 N.waiting     a rank is about to commit step N. The check creates N.ready, kills a server, and creates N.killed
 """

@@ -42,7 +42,7 @@ class Comparison:
             if is_first and not unstable:
                 print("The first run differs from later ones, as when it fills a cache. Comparing with the last one.")
             else:
-                self._allow(noisy)
+                self._allow(noisy, verdict.eviction_fix(again))
             expected, is_first = again, False
 
     def _undisturbed(self, title: str) -> Start:
@@ -57,10 +57,11 @@ class Comparison:
     def _differing_before_kill(self, run: Start) -> set[str]:
         return {one.part for one in verdict.differences(run, self._before_kill, is_last=False)}
 
-    def _allow(self, noisy: set[str]) -> None:
+    def _allow(self, noisy: set[str], eviction: str) -> None:
         parts = ", ".join(part for part in verdict.PARTS if part in noisy)
         print(f"Two undisturbed runs already differ ({parts}), so the weights of whole runs are not compared.")
-        print("Seed all generators, and call torch.use_deterministic_algorithms(True), for a complete check.")
+        seeding = "Seed all generators, and call torch.use_deterministic_algorithms(True), for a complete check."
+        print(f"{eviction} If the runs still differ: {seeding}" if eviction else seeding)
         self._noisy = noisy.union(verdict.WEIGHTS)
 
     def _disturb(self, expected: Start) -> str:
@@ -123,7 +124,12 @@ class Comparison:
 
     def _judge(self, expected: Start, found: list[verdict.Difference], cause: str, fix: str | None = None) -> None:
         if real := [one for one in found if not one.may_be_noise(self._noisy)]:
-            text = min(real, key=lambda one: one[:3]).describe(len(expected.steps) > 1, fix)
+            first = min(real, key=lambda one: one[:3])
+            eviction = verdict.eviction_fix(expected)
+            fix = eviction if eviction and first.is_in_rows else fix
+            text = first.describe(len(expected.steps) > 1, fix)
+            # The rows of a frozen table show only in the gradients.
+            text += f"\nAnother possible cause: {eviction}" if eviction and first.part == "gradients" else ""
             text += verdict.suspects(expected) if fix is None else ""
             raise _Differs(f"The run with {cause} differs from the undisturbed one.\n{text}")
 

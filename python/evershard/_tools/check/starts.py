@@ -51,6 +51,8 @@ class Start(NamedTuple):
     failure: str | None
     #: The values that its runs have named as changing and not kept.
     unkept: Sequence[str] = ()
+    #: Its eviction rules that depend on timing.
+    inexact: Sequence[str] = ()
 
     @property
     def shortest(self) -> list[Step]:
@@ -123,8 +125,8 @@ class Trial:
         if not found and (refusal := self._root / launchers.REFUSAL).exists():
             raise Failed(_with_log(refusal.read_text(), output))
         ends = [set(_lines(output / f"{rank}.ends")) for rank in found] or [set()]
-        unkept = [name for path in sorted(output.glob("*.unkept")) for names in _lines(path) for name in names]
-        return Start(found, _models(output), set.intersection(*ends), status == 0, failure, list(dict.fromkeys(unkept)))
+        named = (_names(output, "unkept"), _names(output, "inexact"))
+        return Start(found, _models(output), set.intersection(*ends), status == 0, failure, *named)
 
     def _wait(self, process: subprocess.Popen[bytes], output: Path, steps: int) -> int | None:
         """Returns the exit status, or None once all ranks have paused."""
@@ -171,6 +173,11 @@ def _lines(path: Path) -> list[Any]:
 
 def _read(output: Path) -> dict[int, list[Step]]:
     return dict(sorted((int(path.stem), _lines(path)) for path in output.glob("*.steps")))
+
+
+def _names(output: Path, suffix: str) -> list[str]:
+    lines = (names for path in sorted(output.glob(f"*.{suffix}")) for names in _lines(path))
+    return list(dict.fromkeys(name for names in lines for name in names))
 
 
 def _models(output: Path) -> dict[int, dict[str, str]]:

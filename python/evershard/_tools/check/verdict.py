@@ -98,6 +98,10 @@ class Difference(NamedTuple):
         """A repeated step has the same weights, unless its data is as unrepeatable as a stream."""
         return self.part in noisy and (not self.is_repetition or "batch" in noisy)
 
+    @property
+    def is_in_rows(self) -> bool:
+        return self.part == "rows" or (self.part == "model" and "the tables" in self.detail)
+
     def describe(self, has_ranks: bool, fix: str | None = None) -> str:
         (what, usual_fix), rank = PARTS[self.part], f" of rank {self.rank}" * has_ranks
         if self.detail:
@@ -147,6 +151,15 @@ def suspects(run: Start) -> str:
     return f"\nThese values change, and the run cannot keep them: {names}" if names else ""
 
 
+def eviction_fix(run: Start) -> str:
+    """Empty unless the run has an eviction rule that depends on timing."""
+    return (
+        f"The servers apply {', '.join(run.inexact[:_SUSPECTS_MAX])} in background scans, so the moment at which a "
+        "row is evicted differs between runs, whatever the script does. For equal runs, evict by steps_to_live alone. "
+        "To check the rest of the script, turn these rules off."
+    ) * bool(run.inexact)
+
+
 def gaps(run: Start) -> Iterator[str]:
     """What the verdict "Equal" does not cover."""
     if not kills.epoch_ends(run):
@@ -158,6 +171,8 @@ def gaps(run: Start) -> Iterator[str]:
         )
     if not run.models:
         yield "Not compared: the final model, because the script exits inside its run or has independent workers."
+    if run.inexact:
+        yield f"Not guaranteed: equal evictions in a longer run. {eviction_fix(run)}"
     yield "Not compared: the files and logs that the script writes."
 
 
