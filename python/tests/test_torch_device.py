@@ -16,6 +16,7 @@ SELECTION = {
     "device/check_steps.py": "",
     "device/check_ranks.py": "",
     "device/check_frozen.py": "",
+    "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[2]",
     "device/check_threads.py": "",
     "device/check_hangs.py": "",
     "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[2]",
@@ -25,6 +26,7 @@ SELECTION = {
 }
 LONG_SELECTION = {
     "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[4]",
+    "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[4]",
     "device/check_quantized.py": "",
 }
 #: The simulated device has neither sparse nor complex tensors. ``options1`` has ``sparse=True``.

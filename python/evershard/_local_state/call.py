@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 import os
@@ -15,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch.distributed as dist
 
+from evershard._local_state.board import Board
 from evershard._local_state.codec import Reference
 from evershard._local_state.copier import Copier
 from evershard._local_state.copies import Copies, partial
@@ -172,7 +174,9 @@ def _begin(
     has_references = team.size == worker.job.workers
     uploads = Uploads(worker.job.cluster, store) if has_references and team.rank == 0 else None
     if has_references:
-        kept.frozen = keeping.Frozen(team, kept.parameters, uploads, clock)
+        board = Board(team, store, run, copies.sealer.require_running)
+        new_fetcher = functools.partial(Fetcher, worker.job.cluster, worker.job.name, ())
+        kept.frozen = keeping.Frozen(team, kept.parameters, uploads, board, new_fetcher, clock)
     if team.rank == 0:
         needed = [frozen_ids(*one) for one in {(one.first_id, one.size) for one in references}]
         strays = store.begin(run, clock, before, worker.job.workers, None if found is None else found.data, needed)

@@ -39,6 +39,10 @@ class Reference(NamedTuple):
     def of(cls, tensor: torch.Tensor, checksum: str, first_id: int) -> Reference:
         return cls(str(tensor.dtype), tuple(tensor.shape), tensor.device.type, checksum, first_id)
 
+    def encoded_at(self, offset: int) -> list[object]:
+        """The encoded tensor whose bytes are at this offset of the first section."""
+        return ["tensor", self.dtype, self.shape, 0, offset, self.device_type]
+
     @property
     def size(self) -> int:
         return math.prod(self.shape) * torch.empty(0, dtype=dtype_of(self.dtype), device="cpu").element_size()

@@ -12,6 +12,7 @@ the process group, in pieces.
 
 from __future__ import annotations
 
+import functools
 import secrets
 from collections.abc import Callable, Sequence
 
@@ -60,7 +61,7 @@ class Copier:
             reports = self._team.gather_fixed(np.array(sums, np.int64).tobytes())
             sums = np.max([np.frombuffer(reports[rank], np.int64) for rank in self._on_host], 0).tolist()
         if file is None:
-            return None
+            return None if state.revise is None else self.copies.sealer.start(functools.partial(state.revise, None))
         mapped, body = file, body_of(file)
         self._copy(state, body, {at: one for at, one in enumerate(blocks) if sums[at] == _MISSING}, sums, is_behind)
 

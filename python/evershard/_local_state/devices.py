@@ -108,6 +108,20 @@ def wait(*stagings: Staging) -> None:
         one.waits = {}
 
 
+def read_beside(tensor: torch.Tensor) -> torch.Tensor:
+    """Copies it to the host at once, without waiting for what the device has queued. Any thread may call this.
+
+    That work may include a collective that waits for another rank, and it may write to the tensor during the copy.
+    """
+    module = module_of(tensor.device)
+    has_streams = hasattr(module, "Stream") and hasattr(module, "stream")
+    with (
+        bus.selected(tensor.device),
+        module.stream(module.Stream(tensor.device)) if has_streams else contextlib.nullcontext(),
+    ):
+        return tensor.cpu()
+
+
 def _wait_for(device: torch.device) -> Callable[[], None]:
     """A function that waits for what the current stream has been given so far."""
     return bus.Event(device).wait if bus.has_events(device) else functools.partial(_synchronize, device)

@@ -137,14 +137,15 @@ class Objects:
         shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
         self._rest_staging.start(rest.parts)
         self._common_staging.start(common.parts if is_checked or (is_writer and not is_behind) else [])
-        revise = self.frozen.defer() if self.frozen is not None and tick.is_overlapped else None
-        if self.frozen is not None and not revise and not self.frozen.confirm(self._rest_staging, self._common_staging):
+        defers = self.frozen is not None and tick.is_overlapped and self.frozen.can_defer()
+        if self.frozen is not None and not defers and not self.frozen.confirm(self._rest_staging, self._common_staging):
             self._saves -= 1
             return self.save(team, writers, tick)
         devices.wait(self._rest_staging, self._common_staging)
         earlier, self._late_digest, self._has_thawed = self._late_digest, None, False
         rest.parts[:] = buffers = rest.buffers()
         of_ranks, differ = [0] * team.size, False
+        are_deferring = [defers]
         if team.size > 1:
             text, digests = framed(tree), [digest_of([buffer]) for buffer in buffers]
             large = {at: digests[at] for at, buffer in enumerate(buffers) if len(buffer) >= _COMPARED_BYTES_MIN}
@@ -160,8 +161,10 @@ class Objects:
                 bytes([self.has_doubt]) * DIGEST_BYTES,
                 sample_of(common.buffers()) if shares else bytes(DIGEST_BYTES),
                 bytes(DIGEST_BYTES) if self.frozen is None else self.frozen.summary,
+                bytes([defers]) * DIGEST_BYTES,
             ]
             gathered = list(zip(*map(split, team.gather_fixed(b"".join(own)))))
+            are_deferring = [any(one) for one in gathered.pop()]
             lengths, trusted, lasting, _, earlier_trusted, has_large, doubts, samples, summaries = map(set, gathered)
             if self.frozen is not None and not self.frozen.is_agreed(summaries):
                 # The ranks may have replaced different tensors by references, so this attempt does not count.
@@ -182,6 +185,8 @@ class Objects:
             if any(of_ranks) and all(map(any, has_large)):
                 everywhere = set.intersection(*(set(split(one)) for one in team.gather(b"".join(large.values()))))
                 encoder.make_common({at: digest for at, digest in large.items() if digest in everywhere})
+        if self.frozen is not None:
+            self.frozen.deferring = [rank for rank, one in enumerate(are_deferring) if one]
         if not (any(of_ranks) or is_writer or shares):
             return State()
         version = [np.frombuffer(framed(tree), np.uint8), *encoder.sections[1].buffers()]
@@ -192,9 +197,7 @@ class Objects:
             shards = Shards(division, version, len(header) + common.size)
             return self._state(header, common, [], is_behind, shards=shards) if is_writer else State(shards=shards)
         versions = _exchange(team, division, version, is_writer or shares) if any(of_ranks) else version
-        state = self._state(header, common, versions, is_behind, shares) if is_writer or shares else State()
-        state.revise = revise
-        return state
+        return self._state(header, common, versions, is_behind, shares) if is_writer or shares else State()
 
     def _state(
         self,

@@ -53,7 +53,7 @@ class Sealer:
         if not self._lane.closed.is_set():
             self._lane.submit(function, *arguments)
 
-    def start(self, finish: Callable[[], None]) -> Callable[[], None] | None:
+    def start(self, finish: Callable[[], object]) -> Callable[[], None] | None:
         """`finish` makes a copy valid. The returned function waits for it, and raises if `halt` came before its end."""
         if self._lane.closed.is_set():
             # An exit handler may still tick.
@@ -62,11 +62,11 @@ class Sealer:
 
         def run() -> None:
             finish()
-            self._require_running()
+            self.require_running()
 
         def wait() -> None:
             while not futures.wait([task], _POLL_SECONDS).done:
-                self._require_running()
+                self.require_running()
             task.result()
 
         task = self._lane.submit(run)
@@ -83,6 +83,6 @@ class Sealer:
             self._lane.thread.finish()
         self.halt()
 
-    def _require_running(self) -> None:
+    def require_running(self) -> None:
         if self._is_halted:
             raise AlreadyClosed("the worker has stopped before its last step was committed: start it again")

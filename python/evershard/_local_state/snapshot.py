@@ -15,6 +15,8 @@ import torch
 from evershard._local_state.codec import Encoder, Fetch, Reference, decode, dumps, on_host
 
 _MODULE_STATES = ("dict", "OrderedDict")
+#: That of an entry in a module's state: the module's position among the objects, and the key.
+Place = tuple[int, str]
 
 
 class Snapshot:
@@ -33,6 +35,7 @@ class Snapshot:
         self.common = body[:common_size]
         #: Those that it has, by their numbers.
         self.versions = {number: body[start:end] for number, start, end in zip(numbers, ends, ends[1:])}
+        self._sizes: list[int] = sizes
         self._of_ranks: list[int] = header["ranks"]
         self.ranks, self.do_ranks_differ = len(self._of_ranks), header["differ"]
 
@@ -47,20 +50,39 @@ class Snapshot:
         entries = (value for state in states for _, value in state[1])
         return [Reference(*one[1:]) for one in entries if isinstance(one, list) and one[0] == "frozen"]
 
-    def with_tensors(self, tensors: Mapping[tuple[int, str], tuple[torch.Tensor, str]]) -> list[np.ndarray]:
-        """The bytes of one rank's state with other entries in its modules. They share no memory with this one.
+    def with_values(
+        self, of_ranks: Sequence[Mapping[Place, str]], values: Mapping[str, np.ndarray]
+    ) -> list[np.ndarray]:
+        """The bytes of this copy with tensors in place of some references. They share no memory with this one.
 
-        `tensors` has each new value on the host with its device's type, by the module's position and the entry's key.
+        `of_ranks` has each rank's keys into `values`, for the same places. The values join the common part, so that a
+        host with a partial copy knows the new size of every version.
         """
-        tree, (common, rest) = self.encoded(0)
-        encoder = Encoder(lambda tensor: False)
-        encoder.sections[1].size = len(rest)
-        for (at, key), (tensor, device_type) in tensors.items():
-            (entry,) = (entry for entry in tree[at][1] if entry[0] == key)
-            entry[1] = [*encoder.encode(tensor)[:-1], device_type]
-        text = framed(tree)
-        header = {"ranks": [0], "differ": False, "sizes": [len(common), len(text) + encoder.sections[1].size]}
-        return [np.frombuffer(b"".join([framed(header), common, text, rest]), np.uint8), *encoder.sections[1].buffers()]
+        keys = list(dict.fromkeys(key for some in of_ranks for key in some.values()))
+        *starts, common_size = itertools.accumulate([len(self.common), *(len(values[key]) for key in keys)])
+        offsets = dict(zip(keys, starts))
+        kinds = [(old, *some.values()) for old, some in zip(self._of_ranks, of_ranks)]
+        numbers = {kind: number for number, kind in enumerate(dict.fromkeys(kinds))}
+        sizes = []
+        kept: dict[int, bytes] = {}
+        for kind, number in numbers.items():
+            # Each version has the same references, so any of them shows how much the text grows.
+            version = self.versions.get(kind[0], next(iter(self.versions.values())))
+            tree, rest = _unframed(version)
+            chosen = of_ranks[kinds.index(kind)]
+            for at in {at for at, _ in chosen}:
+                for entry in tree[at][1]:
+                    if isinstance(entry[0], str) and (at, entry[0]) in chosen:
+                        entry[1] = Reference(*entry[1][1:]).encoded_at(offsets[chosen[at, entry[0]]])
+            text = framed(tree)
+            sizes.append(self._sizes[kind[0]] + len(text) + len(rest) - len(version))
+            if kind[0] in self.versions:
+                kept[number] = b"".join([text, rest])
+        differ = self.do_ranks_differ or any(some != of_ranks[0] for some in of_ranks)
+        header = framed({"ranks": [numbers[kind] for kind in kinds], "differ": differ, "sizes": [common_size, *sizes]})
+        head = b"".join([partial_prefix(list(kept), len(sizes)), header, self.common])
+        versions = (np.frombuffer(one, np.uint8) for one in kept.values())
+        return [np.frombuffer(head, np.uint8), *(values[key] for key in keys), *versions]
 
     def part(self, at: int, rank: int, layouts: Mapping[str, Any], fetch: Fetch) -> Any:
         """The state of one module, with this rank's shards."""

@@ -45,8 +45,9 @@ class State:
         shards: Shards | None = None,
     ):
         self.shards = shards
-        #: Any thread calls this with the finished copy. It returns the buffers of another state that must replace it.
-        self.revise: Callable[[np.ndarray], Sequence[np.ndarray] | None] | None = None
+        #: Any thread calls this with the finished copy, or with None if the rank is not a writer. It returns the
+        #: buffers of another state that must replace the copy.
+        self.revise: Callable[[np.ndarray | None], Sequence[np.ndarray] | None] | None = None
         self.wait, self.is_everywhere = wait, is_everywhere
         self._buffers: list[np.ndarray] = []
         self.late: set[int] = set()

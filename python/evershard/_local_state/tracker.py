@@ -117,6 +117,8 @@ class Tracker(Hook):
         if (frozen := self._objects.frozen) is not None:
             frozen.clock = clock
         state = self._objects.save(self._team, self._copier.writers, tick)
+        if frozen is not None:
+            state.revise = frozen.revision(self._copier.writers)
         slot = str(self._copy_count % self._slots)
         self._wait_for_copy = self._copier.write(self._run, slot, clock, state, tick.is_behind)
         self._copied, self._copy_count = clock, self._copy_count + 1

@@ -77,6 +77,7 @@ def test_a_check_reads_the_layers_once():
     first = watcher.settled(tensors, 0, is_start=True)
     with Moved() as moved:
         assert watcher.settled(tensors, 1) == first
+        watcher.check.start()
     ratio = moved.total / sum(one.nbytes for one in tensors.values())
     print(f"a check moves {ratio:.3f} times the frozen layers' size")
     assert 1 <= ratio <= 1.2
@@ -85,7 +86,11 @@ def test_a_check_reads_the_layers_once():
 @pytest.mark.parametrize("has_product", [True, False])
 def test_a_fingerprint_changes_with_bits_signs_and_swaps(monkeypatch, has_product):
     def fingerprint():
-        return fingerprints.Fingerprints({"": data}, devices.Staging()).result()[""]
+        taken = fingerprints.Fingerprints({"": data}, devices.Staging())
+        taken.result()
+        # The host must find the same one in its copy.
+        assert taken.values_of("") is not None
+        return taken.result()[""]
 
     if not has_product:
         monkeypatch.setattr(fingerprints, "_columns_on", lambda _: None)
@@ -105,9 +110,8 @@ def test_a_fingerprint_changes_with_bits_signs_and_swaps(monkeypatch, has_produc
     assert len(set(seen)) == len(seen)
 
 
-@pytest.fixture
-def waits(monkeypatch):
-    """Has an entry for each wait of the training thread. Of a real device, it sees only those for events."""
+def record_waits(monkeypatch):
+    """The result has an entry for each wait of the training thread. Of a real device, it sees only those for events."""
 
     def wait(*args):
         found.extend([args] * (threading.current_thread() is threading.main_thread()))
@@ -121,12 +125,13 @@ def waits(monkeypatch):
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_the_check_adds_no_wait(team, waits, overlap):
+def test_the_check_adds_no_wait(team, monkeypatch, overlap):
     def count(name, large):
         counts = []
         train(team, 9, Model(large=large), lambda _: counts.append(len(waits)), name, device=DEVICE, overlap=overlap)
         return counts[-1] - counts[4]
 
+    waits = record_waits(monkeypatch)
     # The smaller layers are not worth an upload, and so have no check.
     assert count("checked", 1024) == count("copied", 512) == (0 if overlap else 4)
 

@@ -6,6 +6,7 @@
   change until then.
 - A copy to the host on a second stream reads its source as late as it can, and needs ``wait_stream`` first.
 - The process group `BACKEND` takes only its tensors. Its collectives end later, before the device's next operation.
+  An earlier event does not wait for them, nor does a blocking copy on a second stream without ``wait_stream``.
 - A new thread must select the device before it uses it, since CUDA would give it a context on the first GPU. Each one
   that does not is listed in the file that `CARELESS_VARIABLE` names, because a background thread may swallow an error.
 - After `hang`, the host can still queue kernels, collectives and events, but none of them ends.
@@ -50,6 +51,7 @@ _generator = torch.Generator()
 #: The size of each live allocation by its address, and the largest sum since the last reset.
 _allocated, _peak = {}, [0]
 _collectives, _collectives_lock = collections.deque(), threading.RLock()
+_collective_counts = collections.Counter()
 #: Those of the process groups. The first is the default one's.
 _stores = []
 
@@ -96,9 +98,9 @@ class Stream:
             self._queued.append(end)
             self.started += 1
 
-    def wait(self, position=None):
+    def wait(self, position=None, collectives=None):
         _outlast(_Hang.ended if position is None else None)
-        _end_collectives()
+        _end_collectives(collectives)
         with self._lock:
             traffic["waits"] += 1
             while self.ended < (self.started if position is None else position):
@@ -132,13 +134,14 @@ def _select(*_):
 
 
 class Event:
-    stream, position, hang = _stream, 0, None
+    stream, position, collectives, hang = _stream, 0, 0, None
 
     def record(self, stream=None):
         _require_index(stream and DEVICE)
         self.hang = _Hang.ended
         self.stream = stream or _current.stream
         self.position = self.stream.started
+        self.collectives = _collective_counts["begun"]
 
     def query(self):
         _use()
@@ -147,7 +150,7 @@ class Event:
     def synchronize(self):
         _use()
         _outlast(self.hang)
-        self.stream.wait(self.position)
+        self.stream.wait(self.position, self.collectives)
 
 
 class Module(backend_registration._DummyBackendModule):
@@ -304,7 +307,9 @@ def _bytes(tensor):
 
 def _copy(source, target, non_blocking=False):
     _use()
-    _end_collectives()
+    is_apart = _current.stream is not _stream and not _current.stream.has_waited
+    if not is_apart:
+        _end_collectives()
     if not isinstance(source, torch.Tensor):
         _on_cpu(target).fill_(source)
         return target
@@ -312,10 +317,11 @@ def _copy(source, target, non_blocking=False):
     if source.device != target.device and target.numel():
         traffic["down" if target.is_cpu else "up"] += 1
         if not non_blocking or (target.is_cpu and not _is_pinned(target)):
-            _stream.wait()
+            if not is_apart:
+                _stream.wait()
         elif target.is_cpu:
             stream = _current.stream
-            if stream is not _stream and not stream.has_waited:
+            if is_apart:
                 raise RuntimeError("a second stream reads what the first may still be writing")
             stream.add(functools.partial(memory.copy_, values.clone() if stream is _stream else values))
             # As bytes, this makes NaN of floats and -1 of integers.
@@ -450,10 +456,16 @@ for _key in ("PrivateUse1", "AutogradPrivateUse1"):
 # Collectives.
 
 
-def _end_collectives():
+def _end_collectives(count=None):
+    """Returns at once if the first `count` have ended."""
+    if count is not None and _collective_counts["ended"] >= count:
+        return
     with _collectives_lock:
         while _collectives:
-            _collectives.popleft().wait()
+            try:
+                _collectives.popleft().wait()
+            finally:
+                _collective_counts["ended"] += 1
 
 
 def is_awaited():
@@ -471,7 +483,15 @@ class Group(dist.ProcessGroup):
         self._transport = dist.ProcessGroupGloo(store, rank, size, timeout)
         self._store = store
         self._queued = 0
+        self._pre_hooks = {}
         _stores.append(store)
+
+    def register_pre_hook(self, hook_id, hook):
+        """PyTorch calls its own only from the methods that this class replaces."""
+        self._pre_hooks[hook_id] = hook
+
+    def unregister_pre_hook(self, hook_id):
+        del self._pre_hooks[hook_id]
 
     def getBackendName(self):
         return BACKEND
@@ -484,12 +504,15 @@ class Group(dist.ProcessGroup):
         if any(one.is_cpu for one in tensors):
             raise RuntimeError(f"{name} of {BACKEND} got a tensor of the CPU")
         _use()
+        for hook in list(self._pre_hooks.values()):
+            hook(None)
         self._queued += 1
         _Hang.ended = _Hang.ended or _Hang.from_next_collective
         with _collectives_lock:
             _end_collectives()
             self._store.add(f"begun/{self.rank()}", 1)
             _collectives.append(getattr(self._transport, name)(*_mapped(_on_cpu, args), *kwargs.values()))
+            _collective_counts["begun"] += 1
             if name == "barrier":
                 _end_collectives()
         future = torch.futures.Future()

@@ -50,14 +50,14 @@ def checksums_of(tensors: Sequence[torch.Tensor]) -> list[str]:
     for device in dict.fromkeys(one.device for one in tensors):
         places = [at for at, one in enumerate(tensors) if one.device == device]
         some = [tensors[at] for at in places]
-        remains = [*map(_remains_on_host, some)] if device.type == "cpu" else _fetch_remains(some)
+        remains = [*map(remains_on_host, some)] if device.type == "cpu" else _fetch_remains(some)
         for at, remainder in zip(places, remains):
             size = size_of(tensors[at]).to_bytes(8, "little")
             found[at] = hashlib.blake2b(size + remainder, digest_size=16).hexdigest()
     return [found[at] for at in range(len(tensors))]
 
 
-def _remains_on_host(tensor: torch.Tensor) -> bytes:
+def remains_on_host(tensor: torch.Tensor) -> bytes:
     data = flat(tensor).numpy()
     remains = b""
     while end := len(data) - len(data) % _PAGE_BYTES:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import itertools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import numpy as np
 import torch
@@ -28,6 +28,8 @@ _ROWS_MIN = 17
 _ALIGNMENT = 16
 #: One product takes this many bytes, and needs a 32nd of them in temporary memory.
 _PIECE_BYTES = 256 << 20
+#: The host converts this many rows to floats at a time.
+_HOST_ROWS = 256
 
 
 class Fingerprints:
@@ -61,12 +63,11 @@ class Fingerprints:
     def values_of(self, name: str) -> torch.Tensor | None:
         """A copy on the host, unless the tensor has changed since its fingerprint. Any thread may call this."""
         tensor = self._tensors[name]
-        with bus.selected(tensor.device):
-            # The script may write at any moment, so both the check and the transfer read a copy.
-            copied = _in_memory_order(tensor).clone(memory_format=torch.contiguous_format)
-            if Fingerprints({name: copied}, devices.Staging()).result()[name] != self.result()[name]:
-                return None
-            return copied.cpu().permute(np.argsort(_order_of(tensor)).tolist())
+        # The script may write at any moment, so it is the copy that must have the fingerprint.
+        copied = devices.read_beside(_in_memory_order(tensor)).contiguous()
+        if _fingerprint_on_host(copied, tensor.device) != self.result()[name]:
+            return None
+        return copied.permute(np.argsort(_order_of(tensor)).tolist())
 
     def release(self) -> None:
         """Follows the last call of `values_of`."""
@@ -86,6 +87,17 @@ def _remains_of(tensor: torch.Tensor) -> list[torch.Tensor]:
     data = checksums.flat(_in_memory_order(tensor))
     if (columns := _columns_on(data.device)) is None:
         return [checksums.remains_on_device(data)]
+    return _folded(data, functools.partial(_fold, columns=columns))
+
+
+def _fingerprint_on_host(tensor: torch.Tensor, device: torch.device) -> bytes:
+    """The one that this device would compute."""
+    if _columns_on(device) is None:
+        return checksums.remains_on_host(tensor)
+    return b"".join(one.numpy().data for one in _folded(checksums.flat(tensor), _fold_on_host))
+
+
+def _folded(data: torch.Tensor, fold: Callable[[torch.Tensor], torch.Tensor]) -> list[torch.Tensor]:
     remains = []
     for piece in data.split(_PIECE_BYTES):
         piece = piece.clone() if piece.data_ptr() % _ALIGNMENT else piece
@@ -93,9 +105,17 @@ def _remains_of(tensor: torch.Tensor) -> list[torch.Tensor]:
             if len(piece) % _ROW_BYTES:
                 # A view would keep the sums of each tensor allocated.
                 remains.append(piece[rows * _ROW_BYTES :].clone())
-            piece = _fold(piece[: rows * _ROW_BYTES], columns)
+            piece = fold(piece[: rows * _ROW_BYTES])
         remains.append(piece)
     return remains
+
+
+def _fold_on_host(data: torch.Tensor) -> torch.Tensor:
+    """No sum exceeds 2**24, so floats are exact. Unlike PyTorch, NumPy has no setting that lowers their precision."""
+    rows = data.numpy().view(np.int8).reshape(-1, _ROW_BYTES)
+    columns = _COLUMNS.T.astype(np.float32)
+    sums = [rows[at : at + _HOST_ROWS].astype(np.float32) @ columns for at in range(0, len(rows), _HOST_ROWS)]
+    return torch.from_numpy(np.concatenate(sums).astype(np.int32).reshape(-1).view(np.uint8))
 
 
 def _fold(data: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:

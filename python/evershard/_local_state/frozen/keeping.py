@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import copy
-import functools
 import hashlib
 import json
 from collections.abc import Callable, Mapping, Sequence
 
-import numpy as np
 import torch
 from torch import nn
 
 from evershard._local_state import devices, module_states
+from evershard._local_state.board import Board
 from evershard._local_state.codec import Reference
 from evershard._local_state.digests import DIGEST_BYTES
 from evershard._local_state.frozen.checksums import is_supported, size_of
+from evershard._local_state.frozen.fetching import Fetcher
+from evershard._local_state.frozen.revising import Revision
 from evershard._local_state.frozen.uploads import Uploads
-from evershard._local_state.frozen.watching import Check, Watcher
-from evershard._local_state.snapshot import Snapshot
+from evershard._local_state.frozen.watching import Watcher
+from evershard._local_state.snapshot import Place
 from evershard._local_state.team import Team
 
 #: Copying is cheaper for a smaller tensor, and for frozen tensors that are smaller together.
@@ -29,23 +30,37 @@ States = Mapping[int, dict[str, object]]
 
 
 class Frozen:
-    """A commit calls `inspect`, `with_references`, `confirm` or `defer`, `agree` if a summary is new, and `finish`.
+    """A commit calls `inspect`, `with_references`, `confirm` unless it defers, `agree`, `revision` and `finish`.
 
     Args:
         parameters: those of the modules. They show which detached tensors of a state are frozen.
         uploads: that of the first rank.
+        new_fetcher: its result reads only the cluster.
     """
 
-    def __init__(self, team: Team, parameters: Sequence[torch.Tensor], uploads: Uploads | None, clock: int):
+    def __init__(
+        self,
+        team: Team,
+        parameters: Sequence[torch.Tensor],
+        uploads: Uploads | None,
+        board: Board,
+        new_fetcher: Callable[[], Fetcher],
+        clock: int,
+    ):
         self._team = team
         self._parameters = parameters
         self._uploads = uploads
+        self._board = board
+        self._new_fetcher = new_fetcher
         #: That of the state that is being saved.
         self.clock = clock
         self._watcher = Watcher()
         #: During a commit: the frozen tensors, and their places in the states.
         self._tensors: dict[str, torch.Tensor] = {}
-        self._places: dict[str, tuple[int, str]] = {}
+        self._places: dict[str, Place] = {}
+        self._references: dict[str, tuple[Place, Reference]] = {}
+        #: The ranks that have not called `confirm` in this commit.
+        self.deferring: list[int] = []
         #: What this rank knows: the checksums of its settled tensors, and the first ids of its complete uploads.
         self._settled: dict[str, str] = {}
         self._first_ids: dict[str, int] = {}
@@ -73,28 +88,35 @@ class Frozen:
         if self._team.size == 1:
             self.agree({self.summary})
 
-    def confirm(self, *later: devices.Staging) -> bool:
-        """Whether the tensors on devices were unchanged at `inspect`. If not, the commit must begin again.
+    def confirm(self, *earlier: devices.Staging) -> bool:
+        """Whether the tensors on devices are unchanged. If not, the commit must begin again.
 
-        Its wait also ends the `later` transfers.
+        Its wait also ends the `earlier` transfers.
         """
         if (check := self._watcher.check) is None:
             return True
-        devices.wait(check.now.staging, *later)
+        check.start()
+        devices.wait(*earlier, check.now.staging)
         check.now.release()
         return not check.changed()
 
-    def defer(self) -> Callable[[np.ndarray], list[np.ndarray] | None] | None:
-        """Returns a `State.revise` that takes the place of `confirm`, if that is possible.
-
-        Several ranks must agree on a change before their exchange, and an upload must not read a changed tensor.
-        """
+    def can_defer(self) -> bool:
+        """Whether `revision` may take the place of `confirm` on this rank. An upload must not read a changed tensor."""
         check = self._watcher.check
-        is_uploaded = self._agreed_ids.keys() >= set(self._settled.values())
-        if check is None or check.is_suspect or self._team.size > 1 or not is_uploaded:
+        is_uploaded = self._agreed_ids.keys() >= set(self._equal.values())
+        return check is not None and not check.is_suspect and is_uploaded and self._board.is_available
+
+    def revision(self, writers: Sequence[int]) -> Revision | None:
+        """This rank's `State.revise`. It starts the check, and follows the exchanges, which would wait for that."""
+        rank = self._team.rank
+        check = self._watcher.check if rank in self.deferring else None
+        if check is not None:
+            check.start()
+        elif not self.deferring or writers[rank] != rank:
             return None
-        places = {self._places[name]: (owner, self._tensors[name].device.type) for name, owner in check.owners.items()}
-        return functools.partial(_revise, check, places)
+        self._board.connect()
+        arguments = (self.clock, self._references, check, rank, self.deferring, writers)
+        return Revision(self._board, self._new_fetcher, *arguments)
 
     def is_agreed(self, summaries: set[bytes]) -> bool:
         return summaries == self._summaries
@@ -113,12 +135,14 @@ class Frozen:
     def with_references(self, states: States) -> States:
         """Copies of those states in which a tensor has become a reference."""
         changed: dict[int, dict[str, object]] = {}
+        self._references = {}
         for name, checksum in self._equal.items():
             if checksum in self._agreed_ids and self._settled.get(name) == checksum:
                 at, key = self._places[name]
                 if at not in changed:
                     changed[at] = copy.copy(states[at])
-                changed[at][key] = Reference.of(self._tensors[name], checksum, self._agreed_ids[checksum])
+                changed[at][key] = reference = Reference.of(self._tensors[name], checksum, self._agreed_ids[checksum])
+                self._references[name] = ((at, key), reference)
                 if self._uploads is not None:
                     self._uploads.note_use(checksum, self.clock)
         return changed
@@ -137,6 +161,7 @@ class Frozen:
 
     def close(self) -> None:
         self._watcher.close()
+        self._board.close()
         if self._uploads is not None:
             self._uploads.close()
 
@@ -173,30 +198,6 @@ class Frozen:
     def _frozen_addresses(self) -> set[int]:
         frozen = module_states.tensors_of(one for one in self._parameters if not one.requires_grad)
         return {one.data_ptr() for one in frozen if is_supported(one)}
-
-
-def _revise(
-    check: Check, places: dict[tuple[int, str], tuple[str, str]], copied: np.ndarray
-) -> list[np.ndarray] | None:
-    """The state with the values of the tensors that had changed at its commit. The next step is running meanwhile.
-
-    That step's optimizer waits for this commit, so only a write before it can have replaced those values.
-    """
-    try:
-        values = {name: check.now.values_of(name) for name in check.changed()}
-    finally:
-        check.now.release()
-    entries = {}
-    for place, (owner, device_type) in places.items():
-        if (tensor := values.get(owner)) is not None:
-            entries[place] = (tensor, device_type)
-        elif owner in values:
-            raise RuntimeError(
-                f"a step is not committed, because it has changed the frozen parameter {place[1]!r} through .data, and "
-                "the next step has overwritten those values before they were copied: start the run again to continue. "
-                "To prevent this, write under torch.no_grad() without .data, or after optimizer.step()"
-            )
-    return Snapshot(copied.data).with_tensors(entries) if entries else None
 
 
 def _is_worthwhile(tensor: torch.Tensor) -> bool:

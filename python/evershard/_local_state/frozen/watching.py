@@ -10,7 +10,8 @@ commits that doubles with each change, and *settles* again once two checksums in
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import torch
@@ -80,18 +81,33 @@ class Check:
     """Compares tensors on devices with their earlier fingerprints, behind the work that the devices have queued.
 
     Args:
+        take: queues their present fingerprints.
         owners: for each name of one of the tensors, the first one.
         is_suspect: whether there is a reason to expect a change.
     """
 
-    def __init__(self, now: Fingerprints, earlier: Mapping[str, bytes], owners: Mapping[str, str], is_suspect: bool):
-        self.now = now
+    def __init__(
+        self,
+        take: Callable[[], Fingerprints],
+        earlier: Mapping[str, bytes],
+        owners: Mapping[str, str],
+        is_suspect: bool,
+    ):
+        self._take: Callable[[], Fingerprints] | None = take
         self.owners = owners
         self.is_suspect = is_suspect
         self._earlier = earlier
 
+    def start(self) -> None:
+        """The training thread calls this before the script can write again. Its later waits include the check."""
+        if self._take is not None:
+            self.now = self._take()
+            self._take = None
+
     def changed(self) -> list[str]:
-        """The first names of those that differ. It waits for the devices, and any thread may call it."""
+        """The first names of those that differ, or none before `start`. Any thread may wait for the devices here."""
+        if self._take is not None:
+            return []
         return [name for name, fingerprint in self.now.result().items() if fingerprint != self._earlier[name]]
 
 
@@ -132,7 +148,7 @@ class Watcher:
                     one.release()
             self._take_fingerprints({name: tensors[name] for name, one in due.items() if one.is_settled})
             if trusted:
-                self._start_check({name: tensors[name] for name in trusted}, trusted, owners, clock)
+                self._prepare_check({name: tensors[name] for name in trusted}, trusted, owners, clock)
         except BaseException:
             # The new guards would vouch for the old checksums.
             self.close()
@@ -152,7 +168,7 @@ class Watcher:
                 self._watched[name].fingerprint = fingerprint
                 self._watched[name].version = _version_of(tensors[name])
 
-    def _start_check(
+    def _prepare_check(
         self, tensors: Mapping[str, torch.Tensor], earlier: Mapping[str, bytes], owners: Mapping[str, str], clock: int
     ) -> None:
         is_suspect = False
@@ -162,7 +178,7 @@ class Watcher:
             is_suspect |= one.has_changed or one.version != version or clock <= one.since + _SUSPECT_COMMITS
             one.version = version
         names = {name: owner for name, owner in owners.items() if owner in tensors}
-        self.check = Check(Fingerprints(tensors, self._staging), earlier, names, is_suspect)
+        self.check = Check(functools.partial(Fingerprints, tensors, self._staging), earlier, names, is_suspect)
 
     def _end_check(self) -> None:
         for name in () if self.check is None else self.check.changed():
