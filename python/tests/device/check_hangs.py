@@ -11,7 +11,7 @@ from torch import nn
 from torch_models import ADAGRAD, DIM, ROWS
 
 import evershard.torch as est
-from evershard._torch.compat import private
+from evershard._torch.compat import group_hooks, private
 from evershard._torch.ranks import pace
 
 PLACES = ["forward", "backward", "before step", "after step"]
@@ -71,6 +71,45 @@ class Units(nn.Sequential):
         return super().forward(ids.cpu()).square().mean()
 
 
+class Synchronized(torch.autograd.Function):
+    """Like ``SyncBatchNorm``, whose kernels the simulated device lacks: each pass has a collective."""
+
+    @staticmethod
+    def forward(context, rows, at):
+        context.at = at
+        at("forward")
+        total = rows.sum()
+        dist.all_reduce(total)
+        # Its forward pass then waits for the device.
+        total.item()
+        return rows * 1
+
+    @staticmethod
+    def backward(context, grad):
+        context.at("backward")
+        dist.all_reduce(grad.sum())
+        return grad, None
+
+
+class WithCollectives(Model):
+    def forward(self, ids):
+        hidden = self.first(self.table(ids.cpu()))
+        for at in (bool, self.at, bool):
+            hidden = Synchronized.apply(hidden, at)
+        return self.last(hidden).square().mean()
+
+
+def check_pre_hook():
+    """A real group calls the hook as the simulated one does: before it counts the collective."""
+    group = dist.new_group(backend="gloo")
+    count, seen = private.collective_counter(group), []
+    unhook = group_hooks.call_before(group, lambda _: seen.append(count()))
+    dist.all_reduce(torch.zeros(1), group=group)
+    unhook()
+    dist.all_reduce(torch.zeros(1), group=group)
+    assert seen == [count() - 2]
+
+
 def check(cluster, name, directory, device, kind=Model, places=PLACES, **options):
     def compare(measured, key, end):
         """Takes the figure once the training thread waits, as it would for good."""
@@ -115,6 +154,11 @@ def main(cluster, name, directory, device):
     pace.STILL_SECONDS = 0.1
     check(cluster, name, directory, device)
     check(cluster, f"{name}-overlap", directory, device, overlap=True, distributed="sharded")
+    if hasattr(dist.ProcessGroup, "register_pre_hook"):
+        check_pre_hook()
+        check(cluster, f"{name}-collectives", directory, device, WithCollectives, PLACES[:2])
+    # Units need no such hook.
+    group_hooks.call_before = lambda *_: bool
     private.is_fsdp_unit = lambda module: isinstance(module, Unit)
     check(cluster, f"{name}-units", directory, device, Units, PLACES[:2])
 

@@ -9,7 +9,7 @@ import torch
 from evershard._torch.device import bus
 
 #: A step waits for its device long before it has this many markers.
-_MARKERS_MAX = 256
+_MARKERS_MAX = 1024
 
 
 class Markers:
@@ -22,9 +22,13 @@ class Markers:
 
     def add(self, number: int) -> None:
         """Puts it behind the work of the current stream, without a wait."""
-        # An event inside a CUDA graph cannot be queried.
-        if self.is_active and not getattr(bus.module_of(self._device), "is_current_stream_capturing", bool)():
-            self._queued.append((number, bus.Event(self._device)))
+        if not self.is_active:
+            return
+        # Any thread may start a collective.
+        with bus.selected(self._device):
+            # An event inside a CUDA graph cannot be queried.
+            if not getattr(bus.module_of(self._device), "is_current_stream_capturing", bool)():
+                self._queued.append((number, bus.Event(self._device)))
 
     def first_unreached(self) -> int | None:
         """Any thread may call this. It would break the capture of a CUDA graph, so ask only when training is stuck."""

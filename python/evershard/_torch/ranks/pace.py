@@ -27,7 +27,7 @@ from evershard import timing
 from evershard._data.open_step import OpenStep
 from evershard._step.hooks import Hook, Slot
 from evershard._step.threads import Thread
-from evershard._torch.compat import private
+from evershard._torch.compat import group_hooks, private
 from evershard._torch.device import Markers
 from evershard.job import Worker, step_of
 
@@ -131,16 +131,18 @@ def report(
     trained = [one for ddp in ddps for one in ddp.parameters() if type(one) is nn.Parameter and one.requires_grad]
     handles = [one.register_hook(unserializable_hook(private.eager(lambda _: pace.mark()))) for one in trained[-1:]]
     # The first layer gets the last one, before the device waits for DDP's collectives.
-    at_gradient = unserializable_hook(private.eager(lambda _: pace.mark_device()))
-    handles += [one.register_hook(at_gradient) for one in trained[:1] if not one.is_cpu]
+    mark_device = unserializable_hook(private.eager(lambda _: pace.mark_device()))
+    handles += [one.register_hook(mark_device) for one in trained[:1] if not one.is_cpu]
 
     def after_unit(module: nn.Module, inputs: object, output: object) -> None:
         pace.mark_device()
         first = output[0] if isinstance(output, tuple) and output else output
         if isinstance(first, torch.Tensor) and first.grad_fn is not None:
-            first.register_hook(at_gradient)
+            first.register_hook(mark_device)
 
     handles += [one.register_forward_hook(private.eager(after_unit)) for one in fsdp_units if device.type != "cpu"]
+    # The model may have collectives of its own, as in ``SyncBatchNorm``.
+    unhook = group_hooks.call_before(group, mark_device) if device.type != "cpu" else bool
 
     def sample() -> None:
         while not stopped.wait(_SAMPLE_SECONDS):
@@ -150,6 +152,7 @@ def report(
         stopped.set()
         for handle in handles:
             handle.remove()
+        unhook()
         thread.finish()
 
     thread = Thread("evershard-pace", sample, stopped.set)
