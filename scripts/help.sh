@@ -47,6 +47,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-stream    es.Stream's events per second beside a bare Kafka consumer's
   make bench-follow    bytes and restore time of 200 small checkpoints; the time until a following cluster shows a push
   make bench-accuracy  the demo's test AUC with compressed gradients, 16-bit rows and bf16 sums
+  make bench-wide      the CPU time of each public feature over its alternative's, at two sizes (6 minutes)
   make bench-page      measures and writes the manual's performance page and the README's figures (30 minutes, after a build; needs root)
   make bench-compare   the README's step times on this tree over the last release's, in turns (10 minutes, after two builds)
   make bench-large     a 15 GiB table in 2 GiB of memory, moves and splits of large shards (hours, and 50 GiB of disk)

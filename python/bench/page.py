@@ -37,6 +37,7 @@ class Benchmark(NamedTuple):
 
 
 TABLE_CASES = "fbgemm run-overlap run run-stale run-overlap-state usual-overlap"
+WIDE_CASES = "step new-rows start first-request evaluation large-model forks whole-tables search close idle"
 BENCHMARKS = {
     "tables": Benchmark(f"training --cases {TABLE_CASES} --steps 60 --turns 3"),
     "shapes": Benchmark("training --only shapes --steps 9 --turns 3"),
@@ -50,6 +51,7 @@ BENCHMARKS = {
     "calls": Benchmark("failover calls --kills 10"),
     "ranks": Benchmark("restart ranks --rounds 2"),
     "hosts": Benchmark("restart hosts --rounds 2"),
+    "wide": Benchmark(f"wide {WIDE_CASES}"),
     "accuracy": Benchmark("accuracy"),
 }
 
@@ -102,6 +104,7 @@ def write(files: list[Path]) -> None:
     last = max(file.stat().st_mtime for file in files)
     facts = {name: page_text.make_command(one.words) for name, one in BENCHMARKS.items()}
     facts["date"] = datetime.datetime.fromtimestamp(last, datetime.timezone.utc).date().isoformat()
+    facts["wide date"] = facts["date"]
     facts["machine"] = machine()
     page, headlines = (page_text.fill((HERE / "templates" / name).read_text(), figures, facts) for name in TEMPLATES)
     readme = page_text.replace_section((ROOT / "README.md").read_text(), headlines)
