@@ -98,9 +98,10 @@ class Stream:
             self._queued.append(end)
             self.started += 1
 
-    def wait(self, position=None, collectives=None):
-        _outlast(_Hang.ended if position is None else None)
-        _end_collectives(collectives)
+    def wait(self, position=None):
+        if position is None:
+            _outlast(_Hang.ended)
+            _end_collectives()
         with self._lock:
             traffic["waits"] += 1
             while self.ended < (self.started if position is None else position):
@@ -150,7 +151,8 @@ class Event:
     def synchronize(self):
         _use()
         _outlast(self.hang)
-        self.stream.wait(self.position, self.collectives)
+        _end_collectives(self.collectives)
+        self.stream.wait(self.position)
 
 
 class Module(backend_registration._DummyBackendModule):
