@@ -61,7 +61,7 @@ class Snapshot:
         keys = list(dict.fromkeys(key for some in of_ranks for key in some.values()))
         *starts, common_size = itertools.accumulate([len(self.common), *(len(values[key]) for key in keys)])
         offsets = dict(zip(keys, starts))
-        kinds = [(old, *some.values()) for old, some in zip(self._of_ranks, of_ranks)]
+        kinds = [(old, tuple(some.values())) for old, some in zip(self._of_ranks, of_ranks)]
         numbers = {kind: number for number, kind in enumerate(dict.fromkeys(kinds))}
         sizes = []
         kept: dict[int, bytes] = {}
