@@ -178,6 +178,18 @@ def test_an_interrupted_upload_of_many_tables_is_completed(small, name, monkeypa
     assert not [job for job in small.jobs() if job["name"].startswith("evershard.")]
 
 
+@pytest.mark.parametrize("has_row", [False, True])
+def test_an_upload_reads_only_a_table_that_has_rows(small, name, monkeypatch, has_row):
+    monkeypatch.setattr(upload, "CHUNK_VALUES", 2 * DIM)
+    table, pulled, pull = small.create_table(f"{name}.0", DIM, ADAGRAD), set(), es.Table.pull
+    if has_row:
+        table.assign([3], np.full((1, DIM), 7))
+    with monkeypatch.context() as patch:
+        patch.setattr(es.Table, "pull", lambda own, ids, **rest: pulled.update(ids) or pull(own, ids, **rest))
+        est.convert(many_tables(1, 1), small, ADAGRAD, name=name, if_exists="resume")
+    assert values_in(small, name, 1) == [[1, 7] if has_row else [1]] and (3 in pulled) == has_row
+
+
 def test_a_conflict_is_found_before_a_table_is_created(small, name):
     small.create_table(f"{name}.4", DIM + 1)
     with pytest.raises(es.Conflict):

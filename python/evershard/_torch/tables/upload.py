@@ -87,6 +87,8 @@ class Upload:
     finish: Callable[[], None] | None = None
     #: How many rows this process has written.
     written: int = 0
+    #: Whether the table had no rows when this process took the lock. Then no chunk needs a pull.
+    was_empty: bool = False
 
     @property
     def last(self) -> int:
@@ -126,6 +128,7 @@ def _rounds(uploads: Sequence[Upload]) -> Iterator[list[tuple[Upload, slice]]]:
         # A successor cannot run `finish` for a table that was begun, so an interruption must hit only one of those.
         if len(pieces) > 1 or one.finish is not None:
             if not _is_complete(one):
+                one.was_empty = not one.table.size()
                 yield from ([piece] for piece in pieces)
             continue
         if shared and values + one.weight.numel() > CHUNK_VALUES:
@@ -141,15 +144,16 @@ def _write(pieces: Sequence[tuple[Upload, slice]]) -> None:
     def write(piece: tuple[Upload, slice, np.ndarray]) -> None:
         one, chunk, rows = piece
         ids = np.arange(one.first + chunk.start, one.first + chunk.stop)
-        missing = ~one.table.pull(ids, return_exists=True)[1]
-        is_last = ids == one.last
-        if (is_last & ~missing).any():
+        exists = np.zeros(len(ids), bool) if one.was_empty else one.table.pull(ids, return_exists=True)[1]
+        before_last = min(len(ids), len(one.weight) - 1 - chunk.start)
+        if exists[before_last:].any():
             # The table is complete, and a script may have removed rows since.
             return
-        for chosen in (missing & ~is_last, is_last):
-            if chosen.any():
+        missing = np.flatnonzero(~exists[:before_last]) if exists.any() else slice(before_last)
+        for chosen in (missing, slice(before_last, None)):
+            if len(ids[chosen]):
                 one.table.assign(ids[chosen], rows[chosen])
-        one.written += int(missing.sum())
+        one.written += int((~exists).sum())
 
     concurrently(write, [(one, chunk, one.weight[chunk].detach().cpu().float().numpy()) for one, chunk in pieces])
     for one, _ in pieces:
