@@ -1,11 +1,15 @@
 """Lookups without gradients, whose outputs are pulled directly."""
 
+import copy
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
 from torch_models import DIM, ROWS, pair
 
+import evershard as es
+import evershard.torch as est
 from evershard._torch.layers import evaluation
 
 
@@ -62,6 +66,38 @@ def test_gradients_can_be_enabled_during_the_call(models, calls):
         outputs = ours(ids(1), lambda: torch.set_grad_enabled(True))
     assert [output.requires_grad for output in outputs] == [False, True, True] and calls == ["pull_many"] * 2
     assert_equal(outputs, plain(ids(1)))
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_validation_between_epochs_sees_the_last_step(small, name, monkeypatch, overlap):
+    model, used, use = Towers(), [], evaluation.use
+    plain = copy.deepcopy(model)
+    monkeypatch.setattr(evaluation, "use", lambda *arguments: used.append(use(*arguments)) or used[-1])
+    with est.Run(small, name, model, es.SGD(lr=1.0), overlap=overlap, harmless=["*"]) as run:
+        optimizers = {model: run.optimizer, plain: torch.optim.SGD(plain.parameters(), lr=1.0)}
+        for _ in run.epochs(2):
+            for batch in run.batches([ids(1), ids(2)]):
+                for one, optimizer in optimizers.items():
+                    sum(output.sum() for output in one(batch)).backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+            used.clear()
+            with torch.no_grad():
+                outputs = model(ids(2))
+                torch.testing.assert_close(outputs, plain(ids(2)))
+            assert list(map(id, used)) == list(map(id, outputs))
+
+
+def test_a_call_before_the_commit_of_a_step_raises(small, name):
+    with est.Run(small, name, Towers(), es.SGD(lr=1.0), commit="manual") as run:
+        # The loop has ended, so no pipeline serves the lookups.
+        (batch,) = run.batches([ids(1)])
+        sum(output.sum() for output in run.model(batch)).backward()
+        run.optimizer.step()
+        with torch.no_grad(), pytest.raises(RuntimeError, match="before the step was committed"):
+            run.model(ids(2))
+        run.optimizer.zero_grad()
+        run.commit()
 
 
 @pytest.mark.parametrize("wrong", [-1, ROWS])

@@ -6,7 +6,16 @@ calls `push`.
 """
 
 from evershard._torch.grad import backward, clipping, empty_steps, local_layers, local_optimizers
-from evershard._torch.grad.exchange import Request, Tracked, hand_over, pull, refuse_stale_rows, run, track_together
+from evershard._torch.grad.exchange import (
+    Request,
+    Tracked,
+    hand_over,
+    note_lookup,
+    pull,
+    refuse_stale_rows,
+    run,
+    track_together,
+)
 from evershard._torch.grad.gradient import SparseRows
 from evershard._torch.grad.handle import Handle, gradients_on_host, is_spawning, materializing
 from evershard._torch.grad.member import NO_CONTEXT, GradientSource, Member, TableOptimizer, TableRun

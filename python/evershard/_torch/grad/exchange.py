@@ -26,6 +26,7 @@ from evershard._torch.pull import ahead
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import combined, count
 from evershard.job import Worker, step_of
+from evershard.table import Table
 from evershard.timing import OTHER, Span, timed
 
 #: Between overlapped steps, fewer gradients are not worth waking a second thread.
@@ -166,6 +167,11 @@ def _is_trained(request: Request, training: bool) -> bool:
     """As in PyTorch, ``eval()`` does not stop gradients, except in a module that no Optimizer trains."""
     member = request.member
     return (training or member.table_optimizer is not None) and request.handle.is_trained and not member.is_read_only
+
+
+def note_lookup(member: Member, handle: Handle, table: Table) -> None:
+    """The checks of `run`, for a lookup at the default consistency that has its output and takes no gradient."""
+    _worker_of(Request(member, handle, table, None, None, lambda rows: rows))
 
 
 def _worker_of(request: Request) -> Worker | None:

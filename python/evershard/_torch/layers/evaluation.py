@@ -7,12 +7,13 @@ pull anyway, and puts each row in all its places. So without gradients, the pull
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
 
 from evershard._torch.device import Distinct, Embedder
+from evershard._torch.grad import Member, note_lookup
 from evershard._torch.pull import Key, ahead, ids_in
 
 #: An output is kept until the call ends, in case its lookup is repeated. That would double the memory of a large one.
@@ -26,7 +27,6 @@ class Evaluated(Embedder, ahead.Reader, Protocol):
 
     def _request_terms(self) -> tuple: ...
     def _check_handle(self) -> None: ...
-    def before_lookup_without_worker(self) -> None: ...
 
 
 class Output(NamedTuple):
@@ -57,7 +57,7 @@ def pull_outputs(keys: Iterable[Key]) -> dict[Key, Output]:
 
 
 def _is_plain(module: Evaluated, ids: np.ndarray) -> bool:
-    if module.has_bags or module.worker is not None or not module.pools_natively() or module.read_terms() is not None:
+    if module.has_bags or not module.pools_natively() or module.read_terms() is not None:
         return False
     if module.padding_idx is not None and not module.stores_padding():
         return False
@@ -68,11 +68,11 @@ def _is_plain(module: Evaluated, ids: np.ndarray) -> bool:
 
 def use(module: Evaluated, output: Output, shape: tuple[int, ...]) -> torch.Tensor | None:
     """The result of a lookup of ids of this shape. None if something has changed since the pull."""
-    if torch.is_grad_enabled() or module.worker is not None or output.terms != module._request_terms():
+    if torch.is_grad_enabled() or output.terms != module._request_terms():
         return None
     if ahead.is_stale(module, output.found, output.writes):
         return None
     module._check_handle()
-    module.before_lookup_without_worker()
+    note_lookup(cast(Member, module), module.weight_handle, module.table)
     # The copy has PyTorch's alignment, on which the rounding of a matrix product can depend.
     return torch.from_numpy(output.rows.reshape(*shape, -1)).clone()
