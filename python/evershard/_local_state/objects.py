@@ -15,8 +15,7 @@ from __future__ import annotations
 import collections
 import functools
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -37,7 +36,7 @@ from evershard._step.hooks import Tick
 from evershard._torch.compat import local_state, private
 from evershard._torch.device import generators_of
 from evershard._torch.grad import Remote
-from evershard._torch.layers import DenseParameters, find_members, hidden_state, local_only
+from evershard._torch.layers import DenseParameters, find_members, hidden_state, only_local
 from evershard._torch.optim import own_state
 from evershard.errors import StateWarning
 
@@ -103,13 +102,13 @@ class Objects:
 
         Other objects wait for the first tick, because ``state_dict()`` starts a loader, before its ``set_epoch()``.
         """
-        with _local():
+        with only_local():
             for one in self._objects:
                 if isinstance(one, (nn.Module, torch.optim.Optimizer)) or hasattr(one, "last_epoch"):
                     Encoder(lambda tensor: True).encode(_state_of(one))
 
     def module_states(self) -> States:
-        with _local():
+        with only_local():
             return _of_modules(self._objects, [isinstance(one, nn.Module) and _state_of(one) for one in self._objects])
 
     def save(self, team: Team, writers: Sequence[int], tick: Tick | None = None) -> State:
@@ -234,7 +233,7 @@ class Objects:
         generators = [one for one in self._objects if isinstance(one, torch.Generator)]
         # These buffers are pulled from the cluster, and a change to them would be pushed.
         pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
-        with _local():
+        with only_local():
             for one, state in zip(self._objects, states) if self.fit is None else self.fit(list(states)):
                 if not isinstance(one, torch.Generator):
                     placement.load(_unwrapped(one), places.for_loading(_unwrapped(one), state))
@@ -261,7 +260,7 @@ class Objects:
 
     def _encode(self, encoder: Encoder) -> list[Any]:
         """Generators come last, because another object's ``state_dict()`` may draw from them."""
-        with _local():
+        with only_local():
             states = [None if isinstance(one, torch.Generator) else _state_of(one) for one in self._objects]
             replaced: States = {}
             if self.frozen is not None:
@@ -343,12 +342,3 @@ def _state_of(one: Any) -> Any:
     if isinstance(one, nn.Module):
         return module_states.state_of(one)
     return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else one.state_dict()
-
-
-@contextmanager
-def _local() -> Iterator[None]:
-    token = local_only.set(True)
-    try:
-        yield
-    finally:
-        local_only.reset(token)

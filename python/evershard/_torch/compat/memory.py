@@ -14,8 +14,6 @@ from pathlib import Path
 
 import numpy as np
 
-#: The most pieces that ``writev`` takes.
-ELEMENTS_MAX = 1024
 _writev = ctypes.PyDLL(None).writev
 _writev.argtypes = (ctypes.c_int, ctypes.c_void_p, ctypes.c_int)
 _writev.restype = ctypes.c_ssize_t
