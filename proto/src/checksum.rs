@@ -2,6 +2,16 @@
 
 use crc32fast::Hasher;
 
+use crate::v1::NewWeights;
+
+impl NewWeights {
+    /// The value for `crc32`.
+    #[must_use]
+    pub fn checksum(&self) -> u32 {
+        concat(crc32fast::hash(&self.keys), crc32fast::hash(&self.rows), self.rows.len())
+    }
+}
+
 /// One checksum for a list of them.
 #[must_use]
 pub fn of_list(checksums: impl Iterator<Item = u32>) -> u32 {

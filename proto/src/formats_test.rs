@@ -338,7 +338,7 @@ fn what_checkpoints_brought_stays_as_it_is() {
         clocks: vec![v1::TableClock { table: 9, clock: 6 }],
         steps: vec![v1::JobSteps { job: 3, steps: 7 }],
     };
-    let age = v1::TableAge { table: 9, time_ms: 5, step: 6, offsets: state.steps.clone() };
+    let age = v1::TableAge { table: 9, time_ms: 5, step: 6, offsets: state.steps.clone(), expired_below: 0 };
     let ages = v1::TableAges { tables: vec![age] };
     for (name, command) in [
         ("shard-cut-1.bin", ShardCommand::Cut { checkpoint: 7, above: 8, is_recorded: false }),

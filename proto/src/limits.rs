@@ -12,6 +12,8 @@ pub const PULL_PART_BYTES: usize = 512 * 1024;
 pub const PULL_REPLY_BYTES_MAX: usize = 1024 * 1024;
 /// Shards in one pull request.
 pub const PULL_SHARDS_MAX: usize = 256;
+/// Bytes of a row's usage in the reply to a scan.
+pub const USAGE_BYTES: usize = 16;
 /// Sections in one pull request, over all its shards.
 pub const PULL_SECTIONS_MAX: usize = 16_384;
 /// Floats in a row.

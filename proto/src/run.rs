@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use crate::limits::TABLE_NAME_BYTES_MAX;
 use crate::v1::run_problem::Kind;
 use crate::v1::{Delay, JobHistory, RunPosition};
 
@@ -41,6 +42,26 @@ impl fmt::Display for RunPosition {
     }
 }
 
+/// Whether a table has the name of a run, or begins with that name and a dot.
+#[must_use]
+pub fn is_named_for(table: &str, run: &str) -> bool {
+    table.strip_prefix(run).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Begins the name of a table that is being filled, and will then replace another.
+pub const DRAFT_PREFIX: &str = "evershard.draft.";
+
+/// The name of the table that will take this name. Both are without their namespace.
+#[must_use]
+pub fn draft_name(name: &str) -> String {
+    let draft = format!("{DRAFT_PREFIX}{name}");
+    if draft.len() <= TABLE_NAME_BYTES_MAX {
+        return draft;
+    }
+    let suffix = format!(".{:08x}", crc32fast::hash(name.as_bytes()));
+    format!("{}{suffix}", &draft[..draft.floor_char_boundary(TABLE_NAME_BYTES_MAX - suffix.len())])
+}
+
 /// Finds a table that a run must not take back alone, and returns it with the job that may train it too.
 ///
 /// `own` are the tables that the run trains. `jobs` are those of its namespace, each with the tables that it trains if it is a
@@ -51,7 +72,6 @@ pub fn shared_table<'a>(
     own: &'a [String],
     jobs: &'a [(String, Option<Vec<String>>)],
 ) -> Option<(&'a str, &'a str)> {
-    let is_named_for = |table: &str, job: &str| format!("{table}.").starts_with(&format!("{job}."));
     jobs.iter().filter(|(job, _)| job != run && !job.starts_with("evershard.")).find_map(|(job, trained)| {
         let is_shared = |table: &&String| match trained {
             Some(trained) => trained.contains(table),

@@ -46,6 +46,8 @@ pub const KIND_AGE: u8 = 14;
 pub const KIND_LONG_RUN: u8 = 15;
 /// Changes the arithmetic again. From cluster version 15 on.
 pub const KIND_SATURATING: u8 = 16;
+/// Rows of another table. From cluster version 15 on.
+pub const KIND_COPY: u8 = 17;
 /// The version of all kinds of entries.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -132,7 +134,9 @@ pub enum ShardCommand {
     },
     /// Rows of a checkpoint, put into a shard that does not serve yet.
     Load(LoadBody),
-    /// What such a shard begins with beside its rows.
+    /// Rows of another table, for a table that serves. Ids that it has already stay as they are.
+    Copy(LoadBody),
+    /// What a restored shard begins with beside its rows.
     LoadState(v1::LoadedState),
     /// The shard takes nothing more and answers nothing more: a restore has put another group in its place.
     Seal,
@@ -140,7 +144,8 @@ pub enum ShardCommand {
     RelativeClocks,
     /// From here on, update counts never saturate, long sums round stochastically, and subnormal moments become 0.
     LongRun,
-    /// As [`Self::LongRun`]. Also, 16-bit weights saturate, and each session records the checksum of its last push.
+    /// As [`Self::LongRun`]. Also, 16-bit weights saturate, each session records the checksum of its last push, and rows
+    /// that have outlived `steps_to_live` count as absent.
     Saturating,
     /// Announces a table whose rows record when they were written, or continues the time of restored tables.
     Age(v1::age_entry::Change),
@@ -232,6 +237,10 @@ impl ShardCommand {
                 bytes[0] = KIND_LOAD;
                 body.encode_into(&mut bytes);
             }
+            ShardCommand::Copy(body) => {
+                bytes[0] = KIND_COPY;
+                body.encode_into(&mut bytes);
+            }
             ShardCommand::LoadState(state) => {
                 bytes[0] = KIND_LOAD_STATE;
                 bytes.extend_from_slice(&state.encode_to_vec());
@@ -298,7 +307,7 @@ impl ShardCommand {
             KIND_CUT => matches!(version, SHARD_COMMAND_VERSION | CUT_VERSION_RECORDED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_SATURATING).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_COPY).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -363,6 +372,7 @@ impl ShardCommand {
                 Ok(ShardCommand::Cut { checkpoint, above, is_recorded: version == CUT_VERSION_RECORDED })
             }
             KIND_LOAD => LoadBody::decode(body, keep).map(ShardCommand::Load).map_err(malformed),
+            KIND_COPY => LoadBody::decode(body, keep).map(ShardCommand::Copy).map_err(malformed),
             KIND_LOAD_STATE => {
                 let state = v1::LoadedState::decode(body).map_err(|error| malformed(&error.to_string()))?;
                 Ok(ShardCommand::LoadState(state))

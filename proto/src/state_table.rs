@@ -23,10 +23,18 @@ const NOTE_ROWS: u64 = 256;
 /// JSON that ends at a zero byte.
 #[derive(Debug, Clone, Copy)]
 pub enum Note {
+    /// A run's random id, and the launches that have joined it.
+    Identity = 0,
     /// A run's name, stages and tables.
     Description = 1,
     /// The stored states, for a reader that cannot ask the job.
     Index = 2,
+    /// The start in which a rank has left by an exception.
+    Left = 5,
+    /// The Slurm task that has opened the run last.
+    Task = 6,
+    /// The description that a commit will put in force.
+    Next = 7,
 }
 
 impl Note {
@@ -36,6 +44,12 @@ impl Note {
         let first = FIRST_NOTE + self as u64 * NOTE_ROWS;
         first..first + NOTE_ROWS
     }
+}
+
+/// The name of a job's state table. `None` if that would be too long, so that the Python package uses a digest.
+#[must_use]
+pub fn table_of(job: &str) -> Option<String> {
+    Some(format!("evershard.state.{job}")).filter(|name| name.len() <= crate::limits::TABLE_NAME_BYTES_MAX)
 }
 
 /// The rows of a state of `size` bytes. Empty unless `digest` is hexadecimal.

@@ -18,7 +18,6 @@ use pyo3::types::PyDict;
 
 pub(crate) use crate::connecting::Connection;
 use crate::definitions::{self, Kind, Tensor};
-use crate::errors::InvalidArgument;
 use crate::parts::{
     Floats, Ids, OwnedPull, OwnedPush, Rows, Span, Weights, consistency_of, new_rows, push_parts,
 };
@@ -30,7 +29,7 @@ use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
 use crate::timeouts::seconds;
 use crate::worker::{self, WorkerHandle};
-use crate::{checkpoints, connecting, counters, launch, optimizers, routing, runs};
+use crate::{checkpoints, connecting, counters, launch, many_tables, optimizers, routing, runs};
 
 type Dict<'py> = Bound<'py, PyDict>;
 type Exists<'py> = Bound<'py, PyArray1<bool>>;
@@ -61,7 +60,7 @@ impl Connection {
         Ok(Connection { client: ProcessBound::new(client) })
     }
 
-    #[pyo3(signature = (name, dim, kinds, rules, non_finite, dtype = "float32"))]
+    #[pyo3(signature = (name, dim, kinds, rules, non_finite, dtype = "float32", id_type = 0))]
     #[expect(clippy::too_many_arguments, reason = "those of the Python method")]
     fn create_table(
         &self,
@@ -72,13 +71,10 @@ impl Connection {
         rules: (Option<Kind>, Option<Kind>),
         non_finite: &str,
         dtype: &str,
+        id_type: i32,
     ) -> PyResult<TableHandle> {
-        let dim = u32::try_from(dim)
-            .map_err(|_| InvalidArgument::new_err(format!("table {name:?}: dim cannot be {dim}")))?;
-        let kinds = (kinds.0.as_ref(), kinds.1.as_ref());
-        let rules = (rules.0.as_ref(), rules.1.as_ref());
-        let mut definition = definitions::sparse(name, dim, kinds, rules, non_finite)?;
-        definition.set_dtype(definitions::dtype_of(dtype)?);
+        let definition =
+            definitions::table((name, dim, kinds, rules, non_finite.into(), dtype.into(), id_type))?;
         let client = self.client.get()?;
         self.run(py, client.create_table(definition)).map(TableHandle::new)
     }
@@ -86,6 +82,36 @@ impl Connection {
     fn table(&self, py: Python<'_>, name: &str) -> PyResult<TableHandle> {
         let client = self.client.get()?;
         self.run(py, client.table(name)).map(TableHandle::new)
+    }
+
+    /// `None` for a name that no sparse table has.
+    fn tables(&self, py: Python<'_>, names: Vec<String>) -> PyResult<Vec<Option<TableHandle>>> {
+        many_tables::open(py, self, &names)
+    }
+
+    /// `None` for a definition that is refused.
+    fn create_tables(
+        &self,
+        py: Python<'_>,
+        tables: Vec<definitions::Table>,
+    ) -> PyResult<Vec<Option<TableHandle>>> {
+        many_tables::create(py, self, tables)
+    }
+
+    fn assign_many<'py>(
+        &self,
+        py: Python<'py>,
+        items: Vec<(Bound<'py, TableHandle>, Ids<'py>, Floats<'py>)>,
+    ) -> PyResult<()> {
+        many_tables::assign(py, self, &items)
+    }
+
+    fn existing<'py>(
+        &self,
+        py: Python<'py>,
+        items: Vec<(Bound<'py, TableHandle>, Ids<'py>)>,
+    ) -> PyResult<Vec<Exists<'py>>> {
+        many_tables::existing(py, self, &items)
     }
 
     fn create_tensors(&self, py: Python<'_>, tensors: Vec<Tensor>) -> PyResult<Vec<TensorHandle>> {
@@ -134,6 +160,14 @@ impl Connection {
         let admission = admission.as_ref().map(definitions::admission_of).transpose()?;
         let eviction = eviction.as_ref().map(definitions::eviction_of).transpose()?;
         self.run(py, table.table()?.set_rules(admission, eviction)).map(|_| ())
+    }
+
+    fn raise_id_type(&self, py: Python<'_>, table: &TableHandle, id_type: i32) -> PyResult<()> {
+        self.run(py, table.table()?.raise_id_type(id_type.try_into().unwrap_or_default()))
+    }
+
+    fn id_type(&self, py: Python<'_>, table: &TableHandle) -> PyResult<i32> {
+        self.run(py, table.table()?.id_type()).map(i32::from)
     }
 
     fn drop_table(&self, py: Python<'_>, name: &str) -> PyResult<()> {
@@ -322,17 +356,19 @@ impl Connection {
     }
 
     /// Begins to read a whole table.
-    #[pyo3(signature = (table, consistency, max_staleness_ms, node))]
+    #[pyo3(signature = (table, consistency, max_staleness_ms, node, usage = false))]
     fn scan(
         &self,
         table: &TableHandle,
         consistency: &str,
         max_staleness_ms: u32,
         node: Option<u64>,
+        usage: bool,
     ) -> PyResult<ScanHandle> {
         let consistency = consistency_of(consistency)?;
         let options = ScanOptions { consistency, max_staleness_ms, node, rows_max: 0 };
-        Ok(ScanHandle::new(table.table()?.scan(options)))
+        let scan = table.table()?.scan(options);
+        Ok(ScanHandle::new(if usage { scan.with_usage() } else { scan }))
     }
 
     /// A worker of a job, which is made when it is not there.

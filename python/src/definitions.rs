@@ -274,3 +274,20 @@ pub(crate) type Tensor = (String, Vec<u64>, String, Option<Kind>, Option<Kind>);
 pub(crate) fn tensor((name, shape, dtype, optimizer, initializer): &Tensor) -> PyResult<TableDefinition> {
     dense(name, shape, dtype, optimizer.as_ref(), initializer.as_ref())
 }
+
+/// The arguments of `Connection.create_table`.
+pub(crate) type Table = (String, i64, KindPair, KindPair, String, String, i32);
+type KindPair = (Option<Kind>, Option<Kind>);
+
+pub(crate) fn table(
+    (name, dim, kinds, rules, non_finite, dtype, id_type): Table,
+) -> PyResult<TableDefinition> {
+    let dim = u32::try_from(dim)
+        .map_err(|_| InvalidArgument::new_err(format!("table {name:?}: dim cannot be {dim}")))?;
+    let kinds = (kinds.0.as_ref(), kinds.1.as_ref());
+    let rules = (rules.0.as_ref(), rules.1.as_ref());
+    let mut definition = sparse(name, dim, kinds, rules, &non_finite)?;
+    definition.set_dtype(dtype_of(&dtype)?);
+    definition.id_type = id_type;
+    Ok(definition)
+}

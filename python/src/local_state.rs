@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use evershard::local_state::{LocalState, LocalStates};
 use evershard::mirror::Mirror;
+use evershard::rewriting;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use tokio::sync::watch;
@@ -99,6 +100,21 @@ impl LocalStateHandle {
     #[pyo3(signature = (tables, is_automatic = false))]
     fn restore_job(&self, py: Python<'_>, tables: Vec<String>, is_automatic: bool) -> PyResult<String> {
         wait(py, self.states.get()?.restore_job(tables, is_automatic))?.map_err(|error| exception(py, error))
+    }
+
+    fn replace_at_tick(
+        &self,
+        py: Python<'_>,
+        clock: u64,
+        names: Vec<String>,
+        dropped: Vec<String>,
+    ) -> PyResult<()> {
+        wait(py, rewriting::replace_at_tick(self.states.get()?, clock, names, dropped))?
+            .map_err(|error| exception(py, error))
+    }
+
+    fn await_replacement(&self, py: Python<'_>) -> PyResult<()> {
+        wait(py, rewriting::await_replacement(self.states.get()?))?.map_err(|error| exception(py, error))
     }
 
     fn stop(&self) {

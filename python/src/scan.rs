@@ -4,7 +4,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use evershard::TableScan;
+use evershard::{ScanPiece, TableScan};
 use numpy::PyArray1;
 use pyo3::prelude::*;
 
@@ -27,6 +27,29 @@ pub(crate) struct ScanHandle {
 impl ScanHandle {
     /// The next ids and values, or `None` at the end. After an error it goes on where it was.
     fn next_piece<'py>(&self, py: Python<'py>) -> PyResult<Option<Piece<'py>>> {
+        Ok(self
+            .next(py)?
+            .map(|piece| (PyArray1::from_vec(py, piece.ids), PyArray1::from_vec(py, piece.values))))
+    }
+
+    /// The same with each row's updates, frequency and last step, one row after the other.
+    fn next_piece_with_usage<'py>(
+        &self,
+        py: Python<'py>,
+    ) -> PyResult<Option<(Piece<'py>, Bound<'py, PyArray1<i64>>)>> {
+        let Some(ScanPiece { ids, values, usage, .. }) = self.next(py)? else { return Ok(None) };
+        let usage = usage
+            .iter()
+            .flat_map(|row| [row.updates.into(), row.frequency.into(), row.last_step.cast_signed()]);
+        Ok(Some((
+            (PyArray1::from_vec(py, ids), PyArray1::from_vec(py, values)),
+            PyArray1::from_iter(py, usage),
+        )))
+    }
+}
+
+impl ScanHandle {
+    fn next(&self, py: Python<'_>) -> PyResult<Option<ScanPiece>> {
         let held = || self.scan.get().map(|scan| scan.lock().unwrap_or_else(PoisonError::into_inner));
         let mut scan = held()?.take().ok_or_else(|| {
             InvalidArgument::new_err("another thread reads from this scan, or was interrupted")
@@ -37,12 +60,9 @@ impl ScanHandle {
         });
         let (scan, piece) = read?;
         *held()? = Some(scan);
-        let piece = piece.map_err(|error| exception(py, error))?;
-        Ok(piece.map(|piece| (PyArray1::from_vec(py, piece.ids), PyArray1::from_vec(py, piece.values))))
+        piece.map_err(|error| exception(py, error))
     }
-}
 
-impl ScanHandle {
     pub(crate) fn new(scan: TableScan) -> Self {
         ScanHandle { scan: ProcessBound::new(Mutex::new(Some(scan))) }
     }

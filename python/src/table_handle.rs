@@ -39,6 +39,19 @@ impl TableHandle {
         Ok(crate::definitions::needs_steps(self.table()?.definition()))
     }
 
+    /// As it was when the handle was made.
+    #[getter]
+    fn id_type(&self) -> PyResult<i32> {
+        Ok(self.table()?.definition().id_type)
+    }
+
+    /// Whether its rules record each row's frequency, and its last step.
+    #[getter]
+    fn records(&self) -> PyResult<(bool, bool)> {
+        let eviction = self.table()?.definition().eviction.unwrap_or_default();
+        Ok((eviction.max_rows > 0, eviction.steps_to_live > 0 || eviction.half_life_steps > 0))
+    }
+
     /// The origin of the table that it means now, and whether it has written. Works in a forked child too.
     #[getter]
     fn binding(&self) -> (u32, bool) {

@@ -5,6 +5,7 @@
 
 use evershard_proto::cluster_version::CLUSTER_VERSION_WHOLE_JOBS;
 use evershard_proto::namespace::{DISCARDED, split};
+use evershard_proto::run::DRAFT_PREFIX;
 use evershard_proto::v1::MetaState;
 
 /// Begins the name of a table with the local state of a job.
@@ -19,6 +20,7 @@ pub fn has(stored: &str) -> bool {
     namespace == DISCARDED
         || TABLES.contains(&name)
         || name.starts_with(STATE_TABLE)
+        || name.starts_with(DRAFT_PREFIX)
         || name.starts_with(LOCK_JOB)
         || name == FOLLOW_JOB
 }

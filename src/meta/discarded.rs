@@ -5,7 +5,8 @@
 
 use evershard_proto::namespace::{DISCARDED, Scope, split};
 use evershard_proto::v1::{
-    ErrorKind, FormerName, MetaJob, MetaOutcome, MetaState, MetaTable, SetAside, SwapRun, WorkerState,
+    ErrorKind, FormerName, MetaJob, MetaOutcome, MetaState, MetaTable, SetAside, SwapRun, TableDefinition,
+    WorkerState,
 };
 
 use super::state::{conflict, find_table};
@@ -45,10 +46,7 @@ pub(super) fn apply_swap(state: &mut MetaState, swap: &SwapRun) -> MetaOutcome {
         return refusal;
     }
     let returning = returning.map(|at| state.discarded.remove(at));
-    match current.map(|at| jobs::take(state, at)).filter(|job| progress::clock(job) > 0) {
-        Some(job) => set_aside(state, job, &leaving, swap.at_ms),
-        None => drop_tables(state, &leaving),
-    }
+    make_way(state, swap);
     if let Some(run) = returning {
         for former in run.tables {
             rename(state, former.table, former.name);
@@ -57,6 +55,33 @@ pub(super) fn apply_swap(state: &mut MetaState, swap: &SwapRun) -> MetaOutcome {
     }
     state.version += 1;
     MetaOutcome::default()
+}
+
+/// Sets the run of this name aside, or drops it if it has not trained.
+pub(super) fn make_way(state: &mut MetaState, swap: &SwapRun) {
+    let current = state.jobs.iter().position(|job| jobs::name_of(job) == swap.name);
+    let leaving = leaving_tables(state, swap, current.map(|at| &state.jobs[at]));
+    match current.map(|at| jobs::take(state, at)).filter(|job| progress::clock(job) > 0) {
+        Some(job) => set_aside(state, job, &leaving, swap.at_ms),
+        None => drop_tables(state, &leaving),
+    }
+}
+
+/// Why a fork with these tables cannot take the place of the run of its name.
+pub(super) fn obstacle_to_fork(
+    state: &MetaState,
+    swap: &SwapRun,
+    tables: &[TableDefinition],
+) -> Option<MetaOutcome> {
+    let leaving = leaving_tables(state, swap, jobs::find_job(state, &swap.name));
+    obstacle(state, swap, &leaving, None).or_else(|| {
+        let mut namesakes = tables.iter().filter_map(|table| find_table(state, &table.name));
+        let taken =
+            split(table_restore::name_of(namesakes.find(|table| !leaving.contains(&table.number))?)).1;
+        Some(conflict(format!(
+            "the copy needs the name of table {taken:?}: drop that, or choose another name"
+        )))
+    })
 }
 
 fn leaving_tables(state: &MetaState, swap: &SwapRun, job: Option<&MetaJob>) -> Vec<u32> {
@@ -125,13 +150,13 @@ fn set_aside(state: &mut MetaState, mut job: MetaJob, tables: &[u32], at_ms: u64
 }
 
 /// Returns the former name. The meta leader tells the shards.
-fn rename(state: &mut MetaState, number: u32, name: String) -> String {
+pub(super) fn rename(state: &mut MetaState, number: u32, name: String) -> String {
     let Some(table) = state.tables.numbered_mut(number.into()) else { return String::new() };
     table.definition_version += 1;
     std::mem::replace(&mut table.definition.get_or_insert_default().name, name)
 }
 
-fn drop_tables(state: &mut MetaState, numbers: &[u32]) {
+pub(super) fn drop_tables(state: &mut MetaState, numbers: &[u32]) {
     for number in numbers {
         if let Some(table) = state.tables.numbered_mut((*number).into()) {
             table.dropped = true;
@@ -152,6 +177,7 @@ pub(super) fn apply_remove(state: &mut MetaState, job: u64) -> MetaOutcome {
 /// Follows a restore of the whole cluster, whose checkpoint has the tables of discarded runs, but not their jobs.
 pub(super) fn forget_all(state: &mut MetaState) {
     state.discarded.clear();
+    state.replacements.clear();
     let orphans = state.tables.iter().filter(|table| split(table_restore::name_of(table)).0 == DISCARDED);
     let orphans = Vec::from_iter(orphans.map(|table| table.number));
     if !orphans.is_empty() {
@@ -161,7 +187,7 @@ pub(super) fn forget_all(state: &mut MetaState) {
 
 #[cfg(test)]
 mod tests {
-    use evershard_proto::v1::{JobDefinition, MetaWorker, TableDefinition};
+    use evershard_proto::v1::{JobDefinition, MetaWorker};
 
     use super::*;
 

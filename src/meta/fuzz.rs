@@ -222,7 +222,7 @@ fn commands() -> Vec<Command> {
                 id: 9,
                 namespace: "ads".into(),
                 jobs: Vec::new(),
-                only_job: 0,
+                ..Default::default()
             }),
         }),
         Command::FinishTables(v1::FinishTables { id: 9 }),
@@ -230,6 +230,12 @@ fn commands() -> Vec<Command> {
         Command::RecordHistory(v1::RecordHistory { job: 1, history: "history".into() }),
         Command::SetClusterRetention(Default::default()),
         Command::RecordTarget("file:///a".into()),
+        Command::ReplaceTables(v1::TableReplacement {
+            worker: Some(FIRST),
+            drafts: vec![2],
+            names: vec!["items".into()],
+            ..Default::default()
+        }),
         Command::SetArchiveForSchedules(true),
         Command::RecordLine(v1::Line { namespace: "*".into(), first_maker: "cluster/7".into() }),
         Command::KeepRecovery(v1::Recovery { number: 7, job: "j".into(), ..Default::default() }),

@@ -36,6 +36,7 @@ pub mod progress;
 mod record;
 pub mod recoveries;
 mod redefine;
+mod replacements;
 mod replay;
 mod resize;
 pub mod restore;

@@ -1,7 +1,7 @@
 //! What the restore of a whole namespace adds to a restore of its tables (`table_restore`): its jobs.
 //!
 //! The jobs get new numbers, because shards apply each step of a job number only once. They replace the old jobs in the entry
-//! that gives the new tables their names, which also fences the old workers. A job that restores itself takes the same path.
+//! that gives the new tables their names, which also fences the old workers. A rewind or a fork of one run takes the same path.
 
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
@@ -11,7 +11,7 @@ use super::bookkeeping::is_disposable;
 use super::jobs::{self, check_definition, name_of};
 use super::restore::job_of;
 use super::state::{conflict, find_table, refused};
-use super::{namespaces, table_restore};
+use super::{discarded, namespaces, table_restore};
 
 /// Workers from before this many restores are told that their job is unknown, instead of that they are fenced.
 const FORMER_NUMBERS_MAX: usize = 16;
@@ -19,6 +19,11 @@ const FORMER_NUMBERS_MAX: usize = 16;
 /// Whether a restore has replaced the job that had this number.
 pub fn has_replaced(state: &MetaState, job: u64) -> bool {
     state.jobs.iter().any(|known| known.former_numbers.contains(&job))
+}
+
+/// Whether it replaces the whole namespace.
+fn is_whole(restore: &NamespaceRestore) -> bool {
+    restore.only_job == 0 && restore.fork.is_none()
 }
 
 /// Whether a command has to wait for the running restore.
@@ -32,10 +37,12 @@ pub(super) fn blocks(state: &MetaState, command: &Command) -> bool {
             create.definition.as_ref().map(|it| &it.name)
         }
         Command::RemoveJob(remove) => Some(&remove.name),
+        // The run that a fork replaces must stay stopped.
+        Command::JoinJob(join) if restore.fork.is_some() => Some(&join.job),
         Command::BeginRestore(_) => return true,
         _ => None,
     };
-    if restore.only_job != 0 {
+    if !is_whole(restore) {
         return name.is_some_and(|name| restore.jobs.iter().any(|job| name_of(job) == name));
     }
     name.is_some_and(|name| Scope::of(name).as_str() == restore.namespace)
@@ -60,6 +67,16 @@ pub(super) fn check(
         return is_gone.then(|| conflict("the job was removed or restored meanwhile"));
     }
     let most = jobs::stored_max(state);
+    if let Some(swap) = &restore.fork {
+        let no_room = || match swap.job {
+            0 if state.jobs.len() >= most => {
+                Some(refused(format!("the cluster has {most} jobs already: remove some")))
+            }
+            0 => namespaces::check_one_more_job(state, &swap.name),
+            _ => None,
+        };
+        return discarded::obstacle_to_fork(state, swap, tables).or_else(no_room);
+    }
     if state.jobs.len() - namespaces::jobs(state, &scope).count() + restore.jobs.len() > most {
         return Some(refused(format!("the cluster would have more than {most} jobs: remove some")));
     }
@@ -88,18 +105,25 @@ pub(super) fn begin(state: &mut MetaState, mut restore: NamespaceRestore) {
 
 pub(super) fn finish(state: &mut MetaState, id: u64) {
     let Some(restore) = state.namespace_restore.take_if(|restore| restore.id == id) else { return };
+    let is_whole = is_whole(&restore);
+    if let Some(swap) = &restore.fork {
+        discarded::make_way(state, swap);
+    }
+    if !restore.dropped_tables.is_empty() {
+        discarded::drop_tables(state, &restore.dropped_tables);
+    }
     for at in 0..state.tables.len() {
         let new = &state.tables[at];
         // Clients take a new table with an origin to mean that all workers of the namespace are fenced.
         if new.restoring == id
-            && restore.only_job == 0
+            && is_whole
             && let Some(old) = find_table(state, table_restore::name_of(new))
         {
             state.tables[at].origin = if old.origin == 0 { old.number } else { old.origin };
         }
     }
     let is_leftover = |state: &MetaState, name: &str| {
-        restore.only_job == 0 && Scope::of(name).as_str() == restore.namespace && is_disposable(state, name)
+        is_whole && Scope::of(name).as_str() == restore.namespace && is_disposable(state, name)
     };
     for at in 0..state.tables.len() {
         if state.tables[at].restoring == 0 && is_leftover(state, table_restore::name_of(&state.tables[at])) {

@@ -25,7 +25,8 @@ pub(super) fn apply_optimizer(state: &mut MetaState, set: SetTableOptimizer) -> 
 pub(super) fn apply_rules(state: &mut MetaState, set: &SetRulesRequest) -> MetaOutcome {
     apply(state, (&set.name, set.number), None, |known| {
         let (admission, eviction) = (set.admission.or(known.admission), set.eviction.or(known.eviction));
-        Ok(TableDefinition { admission, eviction, ..known.clone() })
+        let id_type = set.id_type.max(known.id_type);
+        Ok(TableDefinition { admission, eviction, id_type, ..known.clone() })
     })
 }
 

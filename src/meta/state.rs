@@ -61,6 +61,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::ForgetRecovery(number) => super::recoveries::apply_forget(state, number),
         Command::SwapRun(swap) => super::discarded::apply_swap(state, &swap),
         Command::RemoveDiscardedRun(job) => super::discarded::apply_remove(state, job),
+        Command::ReplaceTables(plan) => super::replacements::apply_plan(state, plan),
         Command::GuardTables(guard) => super::guards::apply_guard(state, guard),
         Command::AttendLaunch(attend) => super::launches::apply_attend(state, attend),
         Command::ExpireHosts(expire) => super::launches::apply_expire(state, &expire),
@@ -114,6 +115,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::AbortTables(abort) => table_restore::apply_abort(state, &abort),
     };
     moves::remove_drained(state);
+    super::replacements::settle(state);
     outcome
 }
 
@@ -172,6 +174,7 @@ pub fn apply_create_table(state: &mut MetaState, create: v1::CreateTable) -> Met
     }
     if let Some(known) = find_table(state, &definition.name) {
         let known_definition = known.definition.clone().unwrap_or_default();
+        let definition = v1::TableDefinition { id_type: known_definition.id_type, ..definition };
         if known_definition != definition {
             let differing = evershard_model::differences(&known_definition, &definition);
             let name = evershard_proto::namespace::split(&definition.name).1;

@@ -6,6 +6,7 @@
 //! It uses none of the server's other crates, only `proto` and `storage`.
 
 mod command_outcome;
+mod conversion;
 mod definition_difference;
 mod hyper_parameters;
 mod key_range;
@@ -20,13 +21,14 @@ mod step_table;
 mod tensor_schema;
 
 pub use command_outcome::CommandOutcome;
+pub use conversion::{Conversion, UnfitWeight};
 pub use definition_difference::differences;
 pub use key_range::KeyRange;
 pub use non_finite::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
 pub use outcome::refusal_kind;
 pub use outcome::{OutcomeError, PushOutcome, Refusal, RefusalKind};
 pub use row_rules::{RowNotes, RowRules, RowUse, Writer, needed_cluster_version};
-pub use schema::{NonFinite, TableSchema};
+pub use schema::{NonFinite, TableSchema, check_name};
 pub use schema_error::SchemaError;
 pub use session_table::{Admission, Session, SessionTable};
 pub use step_table::{PreparedSum, StepAdmission, StepAttempt, StepProgress, StepTable};

@@ -157,6 +157,25 @@ impl RowRules {
         occurrences >= self.filter_freq
     }
 
+    /// Whether ids are counted before they get a row.
+    #[must_use]
+    pub fn counts_before_admitting(&self) -> bool {
+        self.filter_freq > 1
+    }
+
+    /// Whether a record with these notes was last written before the step `expired_below`.
+    #[inline]
+    #[must_use]
+    pub fn is_expired(&self, notes: &[f32], expired_below: u64) -> bool {
+        expired_below > 0 && self.read(notes).clock < expired_below
+    }
+
+    /// The step below which records have expired when the table is at `step`.
+    #[must_use]
+    pub fn expired_below(&self, step: u64) -> u64 {
+        if self.steps_to_live == 0 { 0 } else { step.saturating_sub(self.steps_to_live) }
+    }
+
     /// Whether it matters how often an id comes in a push.
     #[must_use]
     pub fn counts(&self) -> bool {
@@ -231,12 +250,18 @@ impl RowRules {
         let before = self.read(notes);
         let clock = before.clock.max(happened.clock);
         let frequency = self.decayed(before.frequency, before.clock, clock);
+        let frequency = frequency.saturating_add(happened.occurrences);
+        self.write(notes, RowNotes { frequency, seconds: happened.seconds, clock, moment: happened.moment });
+    }
+
+    /// Writes those of `new` that the table notes.
+    pub fn write(&self, notes: &mut [f32], new: RowNotes) {
         let after = [
-            (self.max_rows > 0, frequency.saturating_add(happened.occurrences)),
-            (self.is_timed(), happened.seconds),
-            (self.counts_steps(), clock as u32),
-            (self.counts_steps(), (clock >> 32) as u32),
-            (self.is_ordered, happened.moment),
+            (self.max_rows > 0, new.frequency),
+            (self.is_timed(), new.seconds),
+            (self.counts_steps(), new.clock as u32),
+            (self.counts_steps(), (new.clock >> 32) as u32),
+            (self.is_ordered, new.moment),
         ];
         let words = after.into_iter().filter_map(|(is_noted, word)| is_noted.then_some(word));
         notes.iter_mut().zip(words).for_each(|(note, word)| *note = f32::from_bits(word));

@@ -10,7 +10,7 @@ use evershard_proto::key::mix64;
 use evershard_proto::precision::Precision;
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::{limits, v1};
-use evershard_storage::table::RowShape;
+use evershard_storage::table::{RowShape, Table};
 
 use super::RowRules;
 use super::SchemaError;
@@ -167,6 +167,13 @@ impl TableSchema {
         RowShape { dim, state, notes: self.rules.notes() + u32::from(self.notes_additions()) }
     }
 
+    /// An empty table in memory. Unless it `is_whole`, the disk may have rows of it.
+    #[must_use]
+    pub fn new_table(&self, is_whole: bool) -> Table {
+        let table = if is_whole { Table::new(self.shape()) } else { Table::on_disk(self.shape()) };
+        if self.rules.counts_before_admitting() { table.with_small_records() } else { table }
+    }
+
     /// How the table learns; `None` when it takes no gradients.
     #[must_use]
     pub fn optimizer(&self) -> Option<&Optimizer> {
@@ -299,7 +306,11 @@ fn check_precision(
     }
 }
 
-fn check_name(name: &str) -> Result<(), SchemaError> {
+/// Checks the stored name of a table.
+///
+/// # Errors
+/// [`SchemaError::Name`].
+pub fn check_name(name: &str) -> Result<(), SchemaError> {
     let (_, name) = evershard_proto::namespace::split(name);
     let reason = if name.is_empty() {
         "it is empty"

@@ -172,6 +172,7 @@ impl Usage {
                     None => set.live_rows(*number)? as f64,
                 };
                 bytes += rows * (4 * schema.shape().floats()) as f64;
+                bytes += set.counting_bytes(*number) as f64;
             }
             Some((bytes, share))
         };

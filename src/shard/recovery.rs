@@ -95,8 +95,12 @@ pub(crate) fn recover(identity: &ReplicaIdentity, state: &FlushedState) -> Resul
         source,
     })?;
     let nothing_flushed = *state == FlushedState::default();
-    let table = |shape| if nothing_flushed { Table::new(shape) } else { Table::on_disk(shape) };
-    let tables = metadata.schemas.iter().map(|(number, schema)| (*number, table(schema.shape()))).collect();
+    let mut tables = BTreeMap::new();
+    for (number, schema) in metadata.schemas.iter() {
+        let mut table = schema.new_table(nothing_flushed);
+        table.expired_below = metadata.expired_below(*number);
+        tables.insert(*number, table);
+    }
     let position = state.replay_from.map(log_position);
     let applied = AppliedState { position, membership: state.membership.clone(), metadata };
     let cleanup = PendingCleanup {

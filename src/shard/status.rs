@@ -66,7 +66,7 @@ impl ShardStatus {
                 memory_bytes: table.memory_bytes() as u64,
                 free_bytes: table.free_bytes() as u64,
                 overhead_bytes: ((table.memory_bytes() - table.free_bytes()) as u64)
-                    .saturating_sub(table.resident() * table.shape().notes_at() as u64 * 4),
+                    .saturating_sub(table.value_bytes()),
             })
             .collect();
         ShardStatus {
@@ -90,6 +90,9 @@ pub(crate) fn dirty_rows(rows: &Rows) -> u64 {
 pub(crate) fn dirty_bytes(rows: &Rows) -> u64 {
     const HEAD_BYTES: u64 = 24;
     let set = rows.read();
-    let bytes = |shape: evershard_storage::table::RowShape| HEAD_BYTES + shape.floats() as u64 * 4;
-    set.tables().values().map(|table| table.dirty_rows() * bytes(table.shape())).sum()
+    // On average, since counting records have no weights.
+    let bytes = |table: &evershard_storage::table::Table| {
+        HEAD_BYTES + table.value_bytes() / table.resident().max(1) + 4 * u64::from(table.shape().notes)
+    };
+    set.tables().values().map(|table| table.dirty_rows() * bytes(table)).sum()
 }

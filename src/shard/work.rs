@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use evershard_proto::push_body::KIND_PUSH;
-use evershard_proto::shard_command::{KIND_LOAD, KIND_PREPARED, KIND_SPLIT, KIND_STEP};
+use evershard_proto::shard_command::{KIND_COPY, KIND_LOAD, KIND_PREPARED, KIND_SPLIT, KIND_STEP};
 use evershard_raft::state_machine::EntryContent;
 
 /// Totals since the replica was opened.
@@ -20,7 +20,10 @@ impl Work {
         let answer = apply();
         self.nanos.fetch_add(began.elapsed().as_nanos() as u64, Ordering::Relaxed);
         if let EntryContent::Command { command, .. } = entry
-            && matches!(command[..], [KIND_PUSH | KIND_STEP | KIND_PREPARED | KIND_LOAD | KIND_SPLIT, ..])
+            && matches!(
+                command[..],
+                [KIND_PUSH | KIND_STEP | KIND_PREPARED | KIND_LOAD | KIND_COPY | KIND_SPLIT, ..]
+            )
         {
             self.writes.fetch_add(1, Ordering::Relaxed);
         }

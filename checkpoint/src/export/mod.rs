@@ -7,6 +7,8 @@
 //! | with slots | `NAME.slots.SLOT` f32, `NAME.steps` i64: of a tensor the steps are those of its blocks | `SLOT`, `steps` |
 //! | incremental | also `NAME.removed` u64 `[m]` | also `NAME.removed.parquet`: `id` |
 //!
+//! Ids are i64 instead of u64 if the table's id type is signed.
+//!
 //! A table walks: what it becomes (`plan`) -> files of the right length, not yet under their names (`out`) -> its rows, one batch at a
 //! time (`rows`) -> each float to its place (`regions`), or to a group of rows (`parquet_file`) -> once all are whole, their names.
 //!
@@ -58,7 +60,7 @@ pub enum Format {
 pub struct ExportOptions {
     /// What is written.
     pub format: Format,
-    /// Only these tables; none: all.
+    /// Only these tables. If empty, all but Evershard's own, whose names begin with `evershard.`.
     pub tables: Vec<String>,
     /// Optimizer state and steps too.
     pub with_slots: bool,

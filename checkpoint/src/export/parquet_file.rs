@@ -68,10 +68,10 @@ impl TableFile {
         for (column, tensor) in plan.tensors() {
             let name = column_name(plan, &tensor);
             let (field, values) = match column {
-                Column::Ids => {
+                Column::Ids if tensor.dtype == super::Dtype::U64 => {
                     (format!("required int64 {name} (INTEGER(64,false));"), Values::Words(Vec::new()))
                 }
-                Column::Steps => (format!("required int64 {name};"), Values::Words(Vec::new())),
+                Column::Ids | Column::Steps => (format!("required int64 {name};"), Values::Words(Vec::new())),
                 Column::Floats { .. } if plan.layout.is_some() => {
                     (format!("required float {name};"), Values::Floats(Vec::new()))
                 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::limits::DIM_MAX;
+use evershard_proto::namespace::{DISCARDED, split};
 use evershard_proto::slots::{Slot, slots_of};
 use evershard_proto::tensor::TensorLayout;
-use evershard_proto::v1::{TableDefinition, initializer};
+use evershard_proto::v1::{IdType, TableDefinition, initializer};
 
 use super::{ExportError, ExportOptions, Source, changes};
 use crate::manifest::TableEntry;
@@ -14,9 +15,9 @@ use crate::target::TargetError;
 /// What a tensor's elements are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dtype {
-    /// Ids.
+    /// Unsigned ids.
     U64,
-    /// Steps.
+    /// Signed ids, and steps.
     I64,
     /// Everything else.
     F32,
@@ -58,6 +59,7 @@ pub(super) struct TablePlan {
     pub(super) layout: Option<TensorLayout>,
     /// Elements of a dense tensor that was never changed; `None`: only a server knows.
     pub(super) initial: Option<f32>,
+    ids: Dtype,
     shape: Vec<u64>,
     slots: Vec<Slot>,
     with_slots: bool,
@@ -122,6 +124,7 @@ impl TablePlan {
             state: slots.iter().map(|slot| slot.count).sum(),
             layout,
             initial: options.fill.or_else(|| constant_of(&definition)),
+            ids: if definition.id_type() == IdType::Signed { Dtype::I64 } else { Dtype::U64 },
             shape: definition.tensor.map_or_else(Vec::new, |tensor| tensor.shape),
             slots,
             with_slots: options.with_slots,
@@ -140,14 +143,14 @@ impl TablePlan {
         let tensor = |name: String, dtype, shape| Tensor { name, dtype, shape };
         let (name, rows, dim) = (&self.name, self.rows, self.dim as u64);
         if self.is_removals {
-            return vec![(Column::Ids, tensor(name.clone(), Dtype::U64, vec![rows]))];
+            return vec![(Column::Ids, tensor(name.clone(), self.ids, vec![rows]))];
         }
         let values = Column::Floats { start: 0, count: self.dim, initial: self.initial.unwrap_or(0.0) };
         let mut tensors = if self.layout.is_some() {
             vec![(values, tensor(name.clone(), Dtype::F32, self.shape.clone()))]
         } else {
             vec![
-                (Column::Ids, tensor(format!("{name}.ids"), Dtype::U64, vec![rows])),
+                (Column::Ids, tensor(format!("{name}.ids"), self.ids, vec![rows])),
                 (values, tensor(format!("{name}.vectors"), Dtype::F32, vec![rows, dim])),
             ]
         };
@@ -190,7 +193,10 @@ pub(super) async fn plan(source: Source<'_>, options: &ExportOptions) -> Result<
             });
         }
     }
-    let is_wanted = |table: &&TableEntry| options.tables.is_empty() || options.tables.contains(&table.name);
+    let is_wanted = |table: &&TableEntry| match &options.tables[..] {
+        [] => !split(&table.name).1.starts_with("evershard.") && split(&table.name).0 != DISCARDED,
+        named => named.contains(&table.name),
+    };
     let mut plans = Vec::new();
     for entry in content.tables.iter().filter(is_wanted) {
         let plan = TablePlan::of(entry, options)?;

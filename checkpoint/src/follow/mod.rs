@@ -19,6 +19,7 @@ use evershard_proto::cluster_version::CLUSTER_VERSION_IDENTITY;
 use evershard_proto::key::id_of;
 use evershard_proto::namespace::split;
 use evershard_proto::push_body::steps_to_floats;
+use evershard_proto::run::DRAFT_PREFIX;
 use evershard_proto::v1::{LocalStates, TableDefinition};
 use prost::Message;
 
@@ -78,7 +79,8 @@ pub fn followed(content: &Content) -> impl Iterator<Item = &TableEntry> {
         incomplete.flat_map(|job| LocalStates::decode(&job.local_states[..]).unwrap_or_default().states);
     let outdated = Vec::from_iter(states.map(|state| state.table));
     let is_current = move |name: &str| with_states && outdated.iter().all(|table| table != split(name).1);
-    content.tables.iter().filter(move |table| !is_local_state(&table.name) || is_current(&table.name))
+    let tables = content.tables.iter().filter(|table| !split(&table.name).1.starts_with(DRAFT_PREFIX));
+    tables.filter(move |table| !is_local_state(&table.name) || is_current(&table.name))
 }
 
 /// The checkpoints of a target.

@@ -30,7 +30,7 @@ use crate::manifest::{Content, Link, ShardEntry};
 use crate::run::RunShape;
 use crate::target::{Target, TargetError};
 pub use batch::{Batch, BatchRow};
-pub use description::trained_tables;
+pub use description::Description;
 use part::PartRows;
 pub use position::Position;
 

@@ -51,6 +51,7 @@ services! {
     ClusterScheduleRequest RestoreJobRequest RewindJobRequest MirrorPart MirrorEvent ListMirrorsRequest ListMirrorsReply
     AttendRequest Standing Seating CheckSeatingReply GuardTablesRequest GuardTablesReply
     KeepRecoveryPointsRequest RecoveryStatus SwapRunRequest SwapRunReply RemoveDiscardedRunRequest ListKeptRequest ListKeptReply
+    ReplaceTablesRequest ReplaceTablesReply ForkJobRequest
 }
 
 /// What a field holds, by its wire type.

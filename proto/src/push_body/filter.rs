@@ -7,7 +7,7 @@ use crate::key::id_of;
 
 impl PushBody<'_> {
     /// The rows whose keys are in `keys`, in the same order and with the same bytes. Sections without such rows are
-    /// dropped, so the result may be empty. A clear applies to every range, and so does a section that has only a rate.
+    /// dropped, so the result may be empty. A clear applies to every range, and so does a section of gradients without rows.
     #[must_use]
     pub fn rows_in(&self, keys: &RangeInclusive<u64>) -> PushBodyBuilder {
         let mut builder = PushBodyBuilder::new(0);
@@ -18,7 +18,7 @@ impl PushBody<'_> {
             }
             let (rows, kept): (Vec<usize>, Vec<u64>) =
                 section.keys().enumerate().filter(|(_, key)| keys.contains(key)).unzip();
-            if rows.is_empty() && (section.count() > 0 || section.lr.is_none()) {
+            if rows.is_empty() && (section.count() > 0 || operation != Operation::Gradient) {
                 continue;
             }
             let counts: Vec<u32> =

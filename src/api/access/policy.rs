@@ -59,13 +59,13 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("MirrorService", "Mirror")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
-        | ("RunService", "KeepRecoveryPoints")
+        | ("RunService", "KeepRecoveryPoints" | "ReplaceTables")
         | ("StreamService", "SyncStream" | "AwaitDemand" | "SeekStream")
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")
         | ("AdminService", "RaiseVersion" | "UnsafeRecover")
         | ("CheckpointService", "RestoreCheckpoint" | "ReplayCheckpoint" | "GetReach" | "ClusterSchedule")
-        | ("CheckpointService", "RewindJob")
+        | ("CheckpointService", "RewindJob" | "ForkJob")
         | ("NamespaceService", "SetQuota")
         | ("RunService", "SwapRun" | "RemoveDiscardedRun")
         | ("ClusterService", "ChangePlacement") => Role::Admin,
@@ -81,6 +81,7 @@ pub(super) fn is_cluster_wide(path: &str) -> bool {
         "/ReplayCheckpoint",
         "/GetReach",
         "/RewindJob",
+        "/ForkJob",
         "/SwapRun",
         "/RemoveDiscardedRun",
     ]
@@ -115,6 +116,7 @@ pub(super) fn is_audited(path: &str, need: Need) -> bool {
             "/CreateJob",
             "/RemoveJob",
             "/RestoreJob",
+            "/ReplaceTables",
             "/SeekStream",
         ]
         .iter()

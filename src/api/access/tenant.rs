@@ -98,6 +98,13 @@ impl Tenant {
         self.call.as_ref().is_none_or(|call| call.caller.grant().role_in(namespace) >= Some(Role::Read))
     }
 
+    /// Whether the caller has the admin role in the call's namespace.
+    pub(crate) fn is_admin(&self) -> bool {
+        self.call
+            .as_ref()
+            .is_none_or(|call| call.caller.grant().role_in(self.scope.as_str()) >= Some(Role::Admin))
+    }
+
     /// Begins an audit line for an action inside a call.
     pub(crate) fn audit(&self, method: &str, subject: &str) -> Option<Audit> {
         self.call.clone().map(|call| Audit::new(call, method)).inspect(|audit| audit.name(subject))

@@ -15,10 +15,10 @@ use evershard_node::replica::MetaView;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::checkpoint_service_server::CheckpointService;
 use evershard_proto::v1::{
-    ClusterScheduleRequest, CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, JobDescription, Reach,
-    ReplayCheckpointEvent, ReplayCheckpointRequest, RestoreCheckpointEvent, RestoreCheckpointRequest,
-    RestoreJobRequest, RewindJobRequest, create_checkpoint_event, replay_checkpoint_event,
-    restore_checkpoint_event,
+    ClusterScheduleRequest, CreateCheckpointEvent, CreateCheckpointRequest, ErrorKind, ForkJobRequest,
+    JobDescription, Reach, ReplayCheckpointEvent, ReplayCheckpointRequest, RestoreCheckpointEvent,
+    RestoreCheckpointRequest, RestoreJobRequest, RewindJobRequest, create_checkpoint_event,
+    replay_checkpoint_event, restore_checkpoint_event,
 };
 use evershard_security::Role;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
@@ -108,6 +108,7 @@ service!(
         type CreateCheckpointStream = Events<CreateCheckpointEvent>;
         type RestoreCheckpointStream = Events<RestoreCheckpointEvent>;
         type RewindJobStream = Events<RestoreCheckpointEvent>;
+        type ForkJobStream = Events<RestoreCheckpointEvent>;
         type RestoreJobStream = Events<RestoreCheckpointEvent>;
         type GetReachStream = Events<Reach>;
         type ReplayCheckpointStream = Events<ReplayCheckpointEvent>;
@@ -244,6 +245,33 @@ service!(
                 // If the caller is gone, the restore notices.
                 let _ = events.send(Ok(RestoreCheckpointEvent { event: Some(Event::Rewind(point)) })).await;
                 backups.restorer.restore_job(&job, &source, Initiator::Operator, restore, &events).await
+            });
+            Ok(audited(audit, events, move |it| {
+                matches!((&it.event, dry_run), (Some(Event::Done(_)), _) | (Some(Event::Plan(_)), true))
+            }))
+        }
+
+        async fn fork_job(
+            &self,
+            request: Request<ForkJobRequest>,
+        ) -> Result<Response<Events<RestoreCheckpointEvent>>, Status> {
+            use restore_checkpoint_event::Event;
+            set_subject(&request, |asked| {
+                format!("{}/{} as {} (dry_run={})", asked.from_namespace, asked.source, asked.name, asked.dry_run)
+            });
+            let (tenant, audit) = (Tenant::of(&request), Audit::of_stream(&request));
+            let request = request.into_inner();
+            tenant.check_url(&request.url)?;
+            let source = request.from_namespace.parse::<Scope>().ok().filter(|it| !it.is_all() && !tenant.scope.is_all());
+            let source = source.ok_or_else(|| RequestError::new(ErrorKind::Invalid, "a fork needs two valid namespaces"))?;
+            // A temporary checkpoint pauses the source, as any other does.
+            tenant.authorize(Need::Token(if request.checkpoint.is_empty() { Role::Train } else { Role::Read }), &source)?;
+            self.view.expect_current().await?;
+            let may_read_all = tenant.may_read(Scope::all().as_str());
+            let dry_run = request.dry_run;
+            let forker = self.backups.forker.clone();
+            let events = events_of(|events| async move {
+                forker.fork((&source, &tenant.scope), request, may_read_all, &events).await
             });
             Ok(audited(audit, events, move |it| {
                 matches!((&it.event, dry_run), (Some(Event::Done(_)), _) | (Some(Event::Plan(_)), true))

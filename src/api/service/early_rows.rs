@@ -1,6 +1,7 @@
 //! Makes the reply to a pull from the stored rows and a step's sum, also while the step is partly applied.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use evershard_model::{TableSchema, Writer};
 use evershard_proto::v1::{ShardPull, ShardRows, StepPublication};
 use evershard_shard::ShardMachine;
 use evershard_shard::apply::{Preview, StepParts};
@@ -38,7 +39,14 @@ impl Changes {
             return None;
         }
         let arithmetic = machine.lock_state().metadata.arithmetic;
-        let preview = Preview { rows, sum, step, index, applied_parts, arithmetic, may_read_disk };
+        let expired_below = &|schema: &TableSchema| match schema.rules().steps_to_live {
+            0 => 0,
+            _ => {
+                machine.lock_state().metadata.expired_below_after(schema, Writer::Job(publication.job), step)
+            }
+        };
+        let preview =
+            Preview { rows, sum, step, index, applied_parts, arithmetic, may_read_disk, expired_below };
         let (reader, mut sections, mut first) = (machine.reader(), Vec::new(), 0);
         for (table, count) in pull.tables.iter().zip(&pull.counts) {
             let count = *count as usize;

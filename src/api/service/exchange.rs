@@ -14,6 +14,7 @@ use std::task::Poll;
 
 use derive_new::new;
 use evershard_control::job::StepDriver;
+use evershard_node::group::Proposer;
 use evershard_node::peer::RecoveryEpoch;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
 use evershard_proto::stream::BATCH_BYTES;
@@ -30,6 +31,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::client_budget::permits;
+use super::copy_rows::copy_rows;
 use super::early_pull::EarlyPulls;
 use super::parameter::ParameterHandler;
 use super::push_order::PushOrder;
@@ -46,6 +48,7 @@ const SMALL_PULL_BYTES: usize = 16 << 10;
 pub(super) struct Streams {
     steps: StepHandler,
     driver: Arc<StepDriver>,
+    proposer: Arc<Proposer>,
     recovery: RecoveryEpoch,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -198,6 +201,13 @@ pub(super) fn serve(
                         send(&replies, id, scan::scan(&handler, scan).await.map(Reply::Scan), permits).await;
                     });
                 }
+                Some(Request::CopyRows(copy)) => {
+                    let proposer = Arc::clone(&streams.proposer);
+                    answers.spawn(async move {
+                        let reply = Box::pin(copy_rows(&handler, &proposer, copy)).await;
+                        send(&replies, id, reply.map(Reply::CopyRows), permits).await;
+                    });
+                }
                 Some(Request::Size(size)) => {
                     answers.spawn(async move {
                         send(&replies, id, scan::size(&handler, size).await.map(Reply::Size), permits).await;
@@ -246,7 +256,7 @@ fn reply_bytes(handler: &ParameterHandler, request: &ExchangeRequest) -> usize {
         Some(Request::PushPull(both)) => {
             both.pull.as_ref().map_or(0, |pull| handler.puller.reply_bytes(pull))
         }
-        Some(Request::Scan(_)) => PULL_REPLY_BYTES_MAX,
+        Some(Request::Scan(_) | Request::CopyRows(_)) => PULL_REPLY_BYTES_MAX,
         Some(
             Request::Push(_)
             | Request::Contribute(_)

@@ -7,6 +7,7 @@ mod checkpoint;
 mod client_budget;
 mod cluster;
 mod consistency;
+mod copy_rows;
 mod decided_step;
 
 mod cold_reads;

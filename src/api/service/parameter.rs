@@ -50,7 +50,7 @@ const ANSWER_WITHIN: Duration = if cfg!(test) { Duration::from_millis(50) } else
 pub(crate) struct ParameterHandler {
     pub(super) replicas: Arc<Replicas>,
     pub(super) consistency: ReadConsistency,
-    writes: WriteAccess,
+    pub(super) writes: WriteAccess,
     pub(super) budget: ClientBudget,
     pub(super) puller: Puller,
     /// For what must be read from disk.

@@ -81,7 +81,7 @@ pub fn routes(
     let puller = wire!(Puller(replicas, consistency, budget, read_pool, cold_pool));
     let parameter = wire!(ParameterHandler(replicas, consistency, writes, budget, puller, cold_pool));
     let steps = StepHandler::new(node, writes, read_pool, tasks.clone(), stop.clone());
-    let streams = shared!(Streams(steps, jobs.driver, recovery, tasks, stop));
+    let streams = shared!(Streams(steps, jobs.driver, proposer, recovery, tasks, stop));
     let fairness = Arc::new(Fairness::new(config.apply_threads, config.heavy_namespace_rest));
     let relayed_steps: Arc<dyn CallHandler> = shared!(RelayedSteps(steps, fairness));
     let link = LinkServiceServer::new(wire!(LinkHandler(node.peers, node.links, view, tasks, stop)));
@@ -117,7 +117,7 @@ pub fn routes(
     )));
     let job = JobServiceServer::new(wire!(JobHandler(jobs, backups)));
     let local_state = LocalStateServiceServer::new(wire!(LocalStateHandler(jobs)));
-    let run = RunServiceServer::new(wire!(RunHandler(jobs, backups)));
+    let run = RunServiceServer::new(wire!(RunHandler(jobs, backups, catalog)));
     let launch = LaunchServiceServer::new(wire!(LaunchHandler(jobs)));
     let mirror = MirrorServiceServer::new(wire!(MirrorHandler(mirrors, tasks, stop)));
     let stream = StreamServiceServer::new(wire!(StreamHandler(jobs)));

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use derive_new::new;
 use evershard_control::backup::Backups;
+use evershard_control::catalog::Catalog;
 use evershard_control::job::Jobs;
 use evershard_proto::v1::run_service_server::RunService;
 use evershard_proto::v1::{
     KeepRecoveryPointsRequest, ListKeptReply, ListKeptRequest, RecoveryStatus, RemoveDiscardedRunRequest,
-    SwapRunReply, SwapRunRequest,
+    ReplaceTablesReply, ReplaceTablesRequest, SwapRunReply, SwapRunRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -21,6 +22,7 @@ use crate::service_macro::service;
 pub(crate) struct RunHandler {
     jobs: Arc<Jobs>,
     backups: Arc<Backups>,
+    catalog: Arc<Catalog>,
 }
 
 service!(
@@ -57,6 +59,19 @@ service!(
             tenant.qualify(&mut name)?;
             self.backups.discarding.remove(&name, job).await?;
             Ok(Response::new(SwapRunReply {}))
+        }
+
+        async fn replace_tables(
+            &self,
+            request: Request<ReplaceTablesRequest>,
+        ) -> Result<Response<ReplaceTablesReply>, Status> {
+            set_subject(&request, |asked| format!("{} replaced, {} dropped", asked.names.len(), asked.dropped.len()));
+            let tenant = Tenant::of(&request);
+            let request = request.into_inner();
+            tenant.check_worker(request.worker)?;
+            self.jobs.driver.settle(request.worker).await?;
+            self.catalog.replace_tables(&tenant.scope, request, tenant.is_admin()).await?;
+            Ok(Response::new(ReplaceTablesReply {}))
         }
 
         async fn list_kept(&self, request: Request<ListKeptRequest>) -> Result<Response<ListKeptReply>, Status> {

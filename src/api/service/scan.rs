@@ -17,22 +17,35 @@ pub(super) async fn scan(
     handler: &ParameterHandler,
     request: ScanRequest,
 ) -> Result<ScanReply, RequestError> {
-    let ScanRequest { group, table, consistency, max_staleness_ms, min_index, from_key, rows_max } = request;
+    let ScanRequest {
+        group,
+        table,
+        consistency,
+        max_staleness_ms,
+        min_index,
+        from_key,
+        rows_max,
+        want_usage,
+    } = request;
     let replica = handler.replicas.shard(group)?;
     let terms = ReadTerms::new(group, consistency, max_staleness_ms, min_index)?;
     handler.consistency.before_read(&handler.tenant, &replica, &[table], &terms).await?;
     let room = handler.budget.admit_cold(PULL_REPLY_BYTES_MAX, group)?;
     let scanning = Arc::clone(&replica);
-    let piece = handler.cold_pool.run_in(room, move || scanning.reader.scan(table, from_key, rows_max)).await;
+    let step = want_usage.then(|| replica.machine.table_step(table));
+    let scan = move || scanning.reader.scan_with_usage(table, from_key, rows_max, step);
+    let piece = handler.cold_pool.run_in(room, scan).await;
     let piece = piece.map_err(|e| ReadPoolError::in_group(e, group))?.map_err(|e| read_error(group, &e))?;
     handler.consistency.after_read(&replica, &terms, piece.index)?;
     let mut crc32 = crc32fast::Hasher::new();
     crc32.update(&piece.keys);
     crc32.update(&piece.rows);
+    crc32.update(&piece.usage);
     Ok(ScanReply {
         index: piece.index,
         keys: piece.keys.freeze(),
         rows: piece.rows.freeze(),
+        usage: piece.usage.freeze(),
         next_key: piece.next_key,
         crc32: crc32.finalize(),
     })

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use evershard_meta::namespace_restore::has_replaced;
 use evershard_meta::state::find_group;
 use evershard_meta::{guards, jobs};
+use evershard_model::TableSchema;
 use evershard_node::Usage;
 use evershard_node::disk::PushGate;
 use evershard_node::replica::{Replicas, ShardReplica};
@@ -72,6 +73,27 @@ impl WriteAccess {
             return Ok(());
         }
         within
+    }
+
+    /// Checks a table that rows of another are copied into, through the leader of `group`.
+    pub(super) fn check_copy(
+        &self,
+        state: &MetaState,
+        group: u64,
+        table: &TableSchema,
+    ) -> Result<(), RequestError> {
+        self.push_gate.check(group)?;
+        if state
+            .guards
+            .iter()
+            .any(|guard| guard.tables.contains(&table.number()) && state.jobs.numbered(guard.job).is_some())
+        {
+            return Err(RequestError::new(
+                ErrorKind::Conflict,
+                "the table is a copy that only its follower writes to",
+            ));
+        }
+        self.usage.check(state, table.name())
     }
 
     fn check_writer(&self, tenant: &Tenant, body: &PushBody<'_>) -> Result<(), RequestError> {

@@ -46,6 +46,7 @@ use restore::row_mover::RowMover;
 use schedule::CheckpointScheduler;
 use target::Markers;
 
+use self::schedule::forking::Forker;
 use self::schedule::leases::Leases;
 use self::schedule::recovery::RecoveryPoints;
 use self::schedule::requests::ScheduleRequests;
@@ -59,6 +60,7 @@ pub struct Backups {
     pub scheduler: Arc<CheckpointScheduler>,
     pub recovery_points: Arc<RecoveryPoints>,
     pub discarding: Arc<Discarding>,
+    pub forker: Arc<Forker>,
     pub trimmer: Arc<ArchiveTrimmer>,
     pub restorer: Arc<Restorer>,
     pub replayer: Arc<Replayer>,
@@ -111,13 +113,15 @@ impl Backups {
             trimmer,
             jobs.histories
         ));
+        let restorer = shared!(Restorer(config, view, context, jobs.histories, markers));
         let backups = Backups {
+            forker: shared!(Forker(config, view, scheduler, restorer, jobs.mirrors)),
             discarding: shared!(Discarding(view, proposer, catalog, node.usage, jobs.mirrors)),
             recovery_points: shared!(RecoveryPoints(config, view, proposer, node.usage, scheduler)),
             schedules: shared!(ScheduleRequests(config, view, proposer, scheduler, jobs.histories)),
             scheduler,
             trimmer,
-            restorer: shared!(Restorer(config, view, context, jobs.histories, markers)),
+            restorer,
             replayer: shared!(Replayer(config, view, dispatcher, markers)),
             part_writer: shared!(PartWriter(config, replicas, peers, rate, identity)),
             part_loader: shared!(PartLoader(config, replicas)),

@@ -8,21 +8,25 @@ use std::time::Duration;
 use super::lineage::origin_of;
 use context::{Context, Order};
 use derive_new::new;
+use evershard_checkpoint::follow::is_local_state;
 use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::reader::Description;
 use evershard_checkpoint::target::{Restoring, Target};
 use evershard_config::ServerConfig;
 use evershard_meta::lines;
+use evershard_meta::state::find_table;
 use evershard_meta::{jobs, namespaces, staging, table_restore};
 use evershard_node::error::RequestError;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::{Scope, split};
+use evershard_proto::run::is_named_for;
 use evershard_proto::v1::Line;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
-    ErrorKind, MetaJob, MetaState, RestoreCheckpointRequest, RestoreDone, RestorePlan,
+    ErrorKind, MetaJob, MetaState, NamespaceRestore, RestoreCheckpointRequest, RestoreDone, RestorePlan,
 };
 use filling::RestoreEvents;
 use plan::Plan;
@@ -30,7 +34,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use wanted::Wanted;
 
-use super::target::{Markers, open_target};
+use super::target::{Markers, open_target, target_error};
 use crate::job::{Histories, Initiator};
 
 mod ages;
@@ -39,6 +43,7 @@ mod cluster;
 pub(super) mod context;
 mod copying;
 pub(super) mod filling;
+mod fork;
 pub(super) mod moved_rows;
 mod namespace;
 mod per_node;
@@ -61,6 +66,10 @@ fn expect_complete(state: &MetaState, scope: &Scope, content: &Content) -> Resul
         content.name
     );
     Err(RequestError::new(ErrorKind::Conflict, what))
+}
+
+fn jobs_of(scope: &Scope) -> NamespaceRestore {
+    NamespaceRestore { namespace: scope.to_string(), ..NamespaceRestore::default() }
 }
 
 /// Precedes the reply, because the caller may delete the checkpoint next.
@@ -154,7 +163,7 @@ impl Restorer {
         let done = if request.tables.is_empty() && is_cluster {
             self.restore_cluster(order).await?
         } else {
-            self.restore_tables(scope, order, 0).await?
+            self.restore_tables(order, request.tables.is_empty().then(|| jobs_of(scope))).await?
         };
         let Some(done) = done else { return Ok(()) };
         if request.tables.is_empty() {
@@ -189,6 +198,8 @@ impl Restorer {
         plan.content.jobs.retain(|entry| Some(entry.name.as_str()) == source.local(jobs::name_of(job)));
         namespace::adopt(&mut plan.content, source, &scope)?;
         expect_complete(&self.view.meta_state(), &scope, &plan.content)?;
+        let dropped_tables =
+            self.added_since(job, (&target, &plan.content), initiator, &mut request.tables).await?;
         let mut wanted = plan.reports();
         wanted.retain(|table| request.tables.contains(&table.name));
         namespace::check_quota(&self.view.meta_state(), &scope, &wanted, 1)?;
@@ -197,13 +208,40 @@ impl Restorer {
             self.histories.expect_restore(job.number, initiator, &request.url);
         }
         let order = Order { request: &request, target: &target, plan: &plan, events };
-        let Some(done) = self.restore_tables(&scope, order, job.number).await? else { return Ok(()) };
+        let whole = NamespaceRestore { only_job: job.number, dropped_tables, ..jobs_of(&scope) };
+        let Some(done) = self.restore_tables(order, Some(whole)).await? else { return Ok(()) };
         let state = self.view.meta_state();
         if branches::is_own(&state, &plan.content, source, &scope) {
             branches::note(&state, &target, &plan.content, source, &scope).await;
         }
         release(restoring).await;
         order.tell(Event::Done(done)).await
+    }
+
+    /// Takes those out of `tables` that the run has added since the checkpoint. Returns the numbers of the ones that have its
+    /// name, which an operator's rewind drops. The others stay as they are.
+    async fn added_since(
+        &self,
+        job: &MetaJob,
+        (target, content): (&Target, &Content),
+        initiator: Initiator,
+        tables: &mut Vec<String>,
+    ) -> Result<Vec<u32>, RequestError> {
+        let state = self.view.meta_state();
+        let is_missing = |name: &String| content.tables.iter().all(|table| table.name != *name);
+        let may_drop =
+            initiator == Initiator::Operator && state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
+        let state_table = tables
+            .iter()
+            .find(|table| is_local_state(table))
+            .filter(|_| may_drop && tables.iter().any(is_missing));
+        let Some((state_table, then)) = state_table.zip(content.jobs.first()) else { return Ok(Vec::new()) };
+        let described = Description::read(target, content, state_table, then.clock()).await;
+        let Some(described) = described.map_err(|error| target_error(&error))? else { return Ok(Vec::new()) };
+        let scope = Scope::of(jobs::name_of(job));
+        let added = tables.extract_if(.., |table| is_missing(table) && !described.tables.contains(table));
+        let own = added.filter(|table| is_named_for(table, &described.name));
+        Ok(own.filter_map(|table| Some(find_table(&state, &scope.stored(&table)?)?.number)).collect())
     }
 
     /// Lets the scope's checkpoints continue the restored one's line of descent. Without that, they begin a new line, which
@@ -243,16 +281,15 @@ impl Restorer {
         Ok(Some(RestoreDone { away_ms: away.as_secs_f64() * 1e3, ..plan.done(&self.view.meta_state()) }))
     }
 
+    /// With `whole`, the checkpoint's jobs are restored too.
     async fn restore_tables(
         &self,
-        scope: &Scope,
         order: Order<'_>,
-        only_job: u64,
+        whole: Option<NamespaceRestore>,
     ) -> Result<Option<RestoreDone>, RequestError> {
         let Order { request, plan, .. } = order;
-        let (wanted, whole) =
-            (Wanted::of(plan, request)?, (request.tables.is_empty() || only_job != 0).then_some(scope));
-        let (begin, outline) = wanted.begin(&self.view.meta_state(), plan, whole, only_job)?;
+        let wanted = Wanted::of(plan, request)?;
+        let (begin, outline) = wanted.begin(&self.view.meta_state(), plan, whole)?;
         let Some(_driving) = self.announce(order, outline.clone()).await? else { return Ok(None) };
         let numbers = some_tables::restore(&self.context, order, &wanted.entries, begin).await?;
         let RestorePlan { rows, bytes, mut tables, jobs, .. } = outline;

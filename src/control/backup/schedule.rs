@@ -56,6 +56,7 @@ use super::target::{Markers, create_target, target_error};
 use crate::job::{Histories, Holds};
 
 mod due;
+pub(super) mod forking;
 pub(super) mod leases;
 mod names;
 pub(super) mod outcomes;

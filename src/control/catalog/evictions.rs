@@ -127,7 +127,12 @@ impl Evictor {
         let cut_off = {
             let metadata = &replica.machine.lock_state().metadata;
             let step = metadata.clocks.get(&table).copied().unwrap_or(0);
-            CutOff { clock_ms: metadata.table_time_ms(table, metadata.clock_ms), step }
+            let expired_below = if metadata.expires_exactly() {
+                metadata.expired_below(table)
+            } else {
+                schema.rules().expired_below(step)
+            };
+            CutOff { clock_ms: metadata.table_time_ms(table, metadata.clock_ms), step, expired_below }
         };
         let (rows, last) = (replica.machine.rows(), outlooks.get(&table));
         let is_due = last.is_none_or(|last| last.is_due(rows, schema, cut_off, Instant::now()));
@@ -176,7 +181,7 @@ impl Evictor {
         &self,
         replica: &ShardReplica,
         schema: &TableSchema,
-        CutOff { clock_ms, step }: CutOff,
+        CutOff { clock_ms, step, .. }: CutOff,
         rows: &[EvictedRow],
     ) -> Result<bool, RequestError> {
         let (group, table) = (replica.listed.group, schema.number());

@@ -2,6 +2,7 @@
 
 mod evictions;
 mod repair;
+mod replacing;
 mod tables;
 
 use std::sync::Arc;

@@ -21,11 +21,12 @@ use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, accepted, expect_short_name};
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ActivateTable, CreateTable, ErrorKind, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
+    ActivateTable, CreateTable, ErrorKind, IdType, MetaState, MetaTable, RemoveTable, SetOptimizerRequest,
     SetRulesRequest, SetTableOptimizer, TableDefinition, TableDescription, TableKind,
 };
 use evershard_shard::memory::TABLE_BYTES;
@@ -41,8 +42,8 @@ const DROPS_AT_ONCE: usize = 32;
 #[derive(new)]
 pub struct Catalog {
     config: Arc<ServerConfig>,
-    view: Arc<MetaView>,
-    proposer: Arc<Proposer>,
+    pub(super) view: Arc<MetaView>,
+    pub(super) proposer: Arc<Proposer>,
 }
 
 impl Catalog {
@@ -64,7 +65,12 @@ impl Catalog {
     ///
     /// # Errors
     /// INVALID for a definition that makes no sense, CONFLICT for another one under the same name.
-    pub async fn create_table(&self, definition: TableDefinition) -> Result<TableDescription, RequestError> {
+    pub async fn create_table(
+        &self,
+        mut definition: TableDefinition,
+    ) -> Result<TableDescription, RequestError> {
+        definition.id_type = self.storable(definition.id_type);
+        let id_type = definition.id_type;
         let deadline = Instant::now() + DEADLINE;
         let is_tensor = self.validate(&definition)?.tensor().is_some();
         let create = CreateTable { definition: Some(definition) };
@@ -78,7 +84,22 @@ impl Catalog {
         if !active {
             self.tell_shards(&table, deadline).await?;
         }
+        if let Some(known) = table.definition.as_ref().filter(|known| known.id_type < id_type) {
+            let raise = SetRulesRequest {
+                name: known.name.clone(),
+                number: table.number,
+                id_type,
+                ..Default::default()
+            };
+            return Box::pin(self.set_rules(raise)).await;
+        }
         Ok(table)
+    }
+
+    /// An id type that all nodes can store.
+    fn storable(&self, id_type: i32) -> i32 {
+        let is_known = self.view.meta_state().cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
+        IdType::try_from(id_type).ok().filter(|_| is_known).unwrap_or_default().into()
     }
 
     /// Fails as [`Catalog::create_table`] would for a new table, but on a copy of the meta state.
@@ -142,8 +163,9 @@ impl Catalog {
     }
 
     /// The same for admission and eviction.
-    pub async fn set_rules(&self, request: SetRulesRequest) -> Result<TableDescription, RequestError> {
+    pub async fn set_rules(&self, mut request: SetRulesRequest) -> Result<TableDescription, RequestError> {
         self.view.require_cluster()?;
+        request.id_type = self.storable(request.id_type);
         self.redefine(&request.name.clone(), request.number, Command::SetRules(request)).await
     }
 

@@ -19,7 +19,8 @@ pub enum Arithmetic {
     Plain,
     /// Update counts keep changing, long sums round stochastically, and subnormal moments become 0.
     LongRun,
-    /// Also, a finite 16-bit weight stops at the largest value of its type, instead of becoming infinite.
+    /// Also, a finite 16-bit weight stops at the largest value of its type, instead of becoming infinite. Rows
+    /// that have outlived `steps_to_live` count as absent.
     Saturating,
 }
 

@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use evershard_model::CommandOutcome;
+use evershard_model::{CommandOutcome, TableSchema};
 use evershard_proto::load_body::{LoadBody, LoadedRow};
 use evershard_proto::v1;
 use evershard_raft::state_machine::Halt;
@@ -41,13 +41,40 @@ pub(super) fn apply(
         }
         schema
     };
+    let version = if schema.as_ref().is_some_and(|schema| schema.is_loading()) { target.index } else { 0 };
+    put_all(target, scratch, body, schema, version, |_| true)
+}
+
+/// Puts in the rows of another table whose ids this one lacks, so a late or repeated entry overwrites nothing.
+///
+/// # Errors
+/// As [`apply`].
+pub(super) fn apply_copy(
+    target: &Target<'_>,
+    scratch: &mut PushScratch,
+    body: &LoadBody,
+) -> Result<CommandOutcome, Halt> {
+    let Some(schema) = target.rows.schemas().get(&body.table).cloned() else {
+        return Ok(CommandOutcome::Dropped { table: body.table });
+    };
+    put_all(target, scratch, body, Some(schema), target.index, |known| known.is_tombstone())
+}
+
+fn put_all(
+    target: &Target<'_>,
+    scratch: &mut PushScratch,
+    body: &LoadBody,
+    schema: Option<Arc<TableSchema>>,
+    version: u64,
+    is_replaced: fn(RowHeader) -> bool,
+) -> Result<CommandOutcome, Halt> {
+    let number = body.table;
     let shape = (body.shape.dim, body.shape.state, body.shape.notes);
     let schema = schema.filter(|schema| {
         let own = schema.shape();
         (own.dim, own.state, own.notes) == shape
     });
     let Some(schema) = schema else { return Ok(CommandOutcome::Invalid { table: number }) };
-    let version = if schema.is_loading() { target.index } else { 0 };
     let keys: Vec<u64> = body.rows().map(|row| row.key).collect();
     let range = target.rows.scope().range;
     if !keys.iter().all(|key| range.contains(*key)) {
@@ -60,7 +87,9 @@ pub(super) fn apply(
         }
         entry.table.find_batch(&keys, &mut slots);
         for (row, slot) in body.rows().zip(&slots) {
-            put((number, version), &row, *slot, &mut entry);
+            if slot.is_none_or(|slot| is_replaced(entry.table.row(slot).header())) {
+                put((number, version), &row, *slot, &mut entry);
+            }
         }
     })?;
     Ok(CommandOutcome::Done)
@@ -80,11 +109,16 @@ fn put(
         }
         None => entry.insert(loaded.key),
     };
-    let mut row = entry.table.row_mut(slot);
     let header = RowHeader { version, steps: loaded.steps, flags: loaded.flags };
+    if header.is_counting() {
+        return fill(entry.table.set_header(slot, header), loaded);
+    }
+    let mut row = entry.table.row_mut(slot);
     *row.header_mut() = header;
-    row.floats_mut().fill(0.0);
-    let own = if header.is_counting() { row.notes_mut() } else { row.floats_mut() };
+    fill(row.floats_mut(), loaded);
+}
+
+fn fill(own: &mut [f32], loaded: &LoadedRow<'_>) {
     for (own, float) in own.iter_mut().zip(loaded.floats()) {
         *own = float;
     }

@@ -103,6 +103,12 @@ impl Target<'_> {
         }
         self.state.lock().metadata.advance_table_step(schema.number(), writer, clock)
     }
+
+    /// Ends a write to a table. All of that write has treated the same rows as absent as the pulls before it.
+    fn expire(&self, table: u32) {
+        let risen = self.state.lock().metadata.expire(table);
+        risen.inspect(|step| self.rows.set_expired_below(table, *step));
+    }
 }
 
 impl Applier {
@@ -173,6 +179,7 @@ impl Applier {
                 Ok(cut::apply(target, cut::Cut { checkpoint, above, is_recorded }))
             }
             ShardCommand::Load(body) => load::apply(target, &mut self.push, &body),
+            ShardCommand::Copy(body) => load::apply_copy(target, &mut self.push, &body),
             ShardCommand::LoadState(state) => Ok(load::apply_state(target, &state)),
             ShardCommand::RelativeClocks => {
                 target.state.lock().metadata.clock_offsets.get_or_insert_default();

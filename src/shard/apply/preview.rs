@@ -5,7 +5,8 @@
 
 use evershard_model::TableSchema;
 use evershard_model::optimizer::Arithmetic;
-use evershard_storage::table::{Probe, RowHeader, Table};
+use evershard_proto::key::id_of;
+use evershard_storage::table::{Probe, RowHeader, RowRef, Table};
 
 use super::row_update::{RowUpdate, RowUpdateScratch};
 use super::{StepParts, step};
@@ -23,6 +24,8 @@ pub struct Preview<'a> {
     pub applied_parts: (u32, u32),
     pub arithmetic: Arithmetic,
     pub may_read_disk: bool,
+    /// The step below which a table's rows have expired once this step has written to it.
+    pub expired_below: &'a dyn Fn(&TableSchema) -> u64,
 }
 
 impl Preview<'_> {
@@ -37,36 +40,51 @@ impl Preview<'_> {
         let (shape, find) = (schema.shape(), self.sum.finder(schema.number()));
         let (applied, of) = self.applied_parts;
         let parts = self.sum.ranges(of);
-        let due = keys.enumerate().filter(|(_, key)| parts.number_of(*key) >= applied);
+        let expiring_below = if self.sum.writes(schema.number()) { (self.expired_below)(schema) } else { 0 };
+        let due = |key| find(key).filter(|_| parts.number_of(key) >= applied);
+        let keys = keys.enumerate().map(|(position, key)| (key, (position, due(key))));
         let (keys, sums): (Vec<_>, Vec<_>) =
-            due.filter_map(|(position, key)| Some((key, (position, find(key)?)))).unzip();
+            keys.filter(|(_, (_, sum))| sum.is_some() || expiring_below > 0).unzip();
         let (headers, mut floats) = self.copy_rows(schema, &keys)?;
         let (policy, lr) = (step::policy_for_sums(schema), self.sum.rate(schema.number()));
         let mut update = RowUpdate::of_step(schema, policy, self.arithmetic, self.step, lr);
         let mut scratch = RowUpdateScratch::default();
+        let mut wide = Vec::new();
         for (at, row) in floats.chunks_exact_mut(shape.floats()).enumerate() {
-            let (position, (sum, place)) = sums[at];
-            self.sum.read_as_logged(sum, place, &mut scratch.values);
-            if update.change_copy(keys[at], sum.occurrences_at(place), (headers[at], row), &mut scratch) {
-                take(position, &row[..shape.dim as usize]);
+            let (position, sum) = sums[at];
+            let is_trained = sum.is_some_and(|(sum, place)| {
+                self.sum.read_as_logged(sum, place, &mut scratch.values);
+                update.change_copy(keys[at], sum.occurrences_at(place), (headers[at], row), &mut scratch)
+            });
+            let expires = !is_trained
+                && headers[at].is_some_and(|header| header.is_live())
+                && schema.rules().is_expired(&row[shape.notes_at()..], expiring_below);
+            let words = &mut row[..shape.dim as usize];
+            if expires {
+                schema.fill_new_words(id_of(schema.number(), keys[at]), words, &mut wide);
+            }
+            if is_trained || expires {
+                take(position, words);
             }
         }
         Some(())
     }
 
-    /// The headers and the floats of these rows as of `index`.
+    /// The headers and the floats of these rows as of `index`. An expired record has no header.
     fn copy_rows(&self, schema: &TableSchema, keys: &[u64]) -> Option<(Vec<Option<RowHeader>>, Vec<f32>)> {
         let (number, width) = (schema.number(), schema.shape().floats());
         let (mut headers, mut floats) = (vec![None; keys.len()], vec![0.0; keys.len() * width]);
-        let mut copy = |at: usize, header: RowHeader, row: &[f32]| {
-            headers[at] = Some(header);
-            floats[at * width..][..row.len()].copy_from_slice(row);
-        };
         let contents = || {
             let set = self.rows.read();
-            set.table(number).map(|_| (set.generation(), set.floor(number)))
+            set.table(number).map(|table| (table.expired_below, set.generation(), set.floor(number)))
         };
         let (before, mut on_disk) = (contents()?, Vec::new());
+        let mut is_overtaken = false;
+        let mut copy = |at: usize, row: RowRef<'_>| {
+            is_overtaken |= row.header().version > self.index;
+            headers[at] = (!schema.rules().is_expired(row.notes(), before.0)).then(|| row.header());
+            floats[at * width..][..row.floats().len()].copy_from_slice(row.floats());
+        };
         for (batch, keys) in keys.chunks(Table::BATCH).enumerate() {
             let set = self.rows.read();
             let table = set.table(number)?;
@@ -74,7 +92,7 @@ impl Preview<'_> {
             for (offset, key) in keys.iter().enumerate() {
                 let at = batch * Table::BATCH + offset;
                 match probe.slot(table, offset).map(|slot| table.row(slot)) {
-                    Some(row) => copy(at, row.header(), row.floats()),
+                    Some(row) => copy(at, row),
                     None if !table.is_whole() && table.may_be_on_disk(*key) => on_disk.push(at),
                     None => {}
                 }
@@ -85,9 +103,10 @@ impl Preview<'_> {
             let (keys, mut fetched) =
                 (Vec::from_iter(on_disk.iter().map(|at| keys[*at])), Fetched::default());
             cold::fetch(self.rows, number, schema.shape(), &keys, &mut fetched).ok()?;
-            fetched.iter().for_each(|(position, header, row)| copy(on_disk[position], header, row));
+            for (position, header, row) in fetched.iter() {
+                copy(on_disk[position], RowRef::from_parts(header, row, schema.shape()));
+            }
         }
-        let is_overtaken = headers.iter().flatten().any(|header| header.version > self.index);
         (!is_overtaken && contents()? == before && self.rows.ready()).then_some((headers, floats))
     }
 }

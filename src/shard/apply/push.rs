@@ -106,6 +106,9 @@ fn apply_with(
                     }
                     (_, None) => {}
                 }
+                if table_step > 0 {
+                    target.expire(section.table);
+                }
             }
             None
         }

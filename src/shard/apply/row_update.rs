@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a row whose version is not below the entry's index is left alone: it holds this entry already, and
 //!   what came after;
-//! - a row that is absent, or a tombstone, or only counting, starts from the table's initial values;
+//! - a row that is absent, or a tombstone, or only counting, starts from the table's initial values. An expired record is absent;
 //! - a gradient makes a row only of an id that its table admits: by its hash, and then by how often it came, this push included.
 //!   The push that gets it there trains it. Until then a counting record keeps the number; of an id whose hash is not admitted
 //!   nothing is kept. Values that are set or added make a row in any case, and a row that is there is trained in any case;
@@ -158,9 +158,12 @@ impl<'a> RowUpdate<'a> {
         if before.is_some_and(|header| header.version >= self.index) && !Mutant::VersionIgnored.is_on() {
             return;
         }
+        let expired_below = entry.table.expired_below;
+        let is_expired = |slot| self.schema.rules().is_expired(entry.table.row(slot).notes(), expired_below);
+        let before = before.filter(|_| expired_below == 0 || !slot.is_some_and(is_expired));
         match self.admit(key, before) {
             Admitted::No => {}
-            Admitted::Counting(occurrences) => self.count(key, slot, occurrences, entry),
+            Admitted::Counting(occurrences) => self.count(key, slot, occurrences, before.is_none(), entry),
             Admitted::Yes { fresh } => {
                 let slot = self.slot_to_change(key, slot, entry);
                 let mut row = entry.table.row_mut(slot);
@@ -309,12 +312,22 @@ impl<'a> RowUpdate<'a> {
     }
 
     /// Keeps how often an id came that is not admitted yet.
-    fn count(&self, key: u64, slot: Option<Slot>, occurrences: u32, entry: &mut TableEntry<'_>) {
+    fn count(
+        &self,
+        key: u64,
+        slot: Option<Slot>,
+        occurrences: u32,
+        is_new: bool,
+        entry: &mut TableEntry<'_>,
+    ) {
         let slot = self.slot_to_change(key, slot, entry);
-        let mut row = entry.table.row_mut(slot);
-        *row.header_mut() = RowHeader { version: self.index, steps: occurrences, flags: RowHeader::COUNTING };
+        let header = RowHeader { version: self.index, steps: occurrences, flags: RowHeader::COUNTING };
+        let notes = entry.table.set_header(slot, header);
+        if is_new {
+            notes.fill(0.0);
+        }
         // Its frequency is in the header: noted when it becomes a row.
-        self.schema.rules().note(row.notes_mut(), RowUse { occurrences: 0, ..self.happened });
+        self.schema.rules().note(notes, RowUse { occurrences: 0, ..self.happened });
     }
 
     fn slot_to_change(&self, key: u64, slot: Option<Slot>, entry: &mut TableEntry<'_>) -> Slot {

@@ -34,6 +34,7 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
         | ShardCommand::Prepared(_)
         | ShardCommand::Cut { .. }
         | ShardCommand::Load(_)
+        | ShardCommand::Copy(_)
         | ShardCommand::LoadState(_) => refuse(target, CommandOutcome::Closed),
     }
 }

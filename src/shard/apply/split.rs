@@ -70,6 +70,7 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
             return outcome;
         }
     }
+    parent.ages.iter().for_each(|(table, aging)| target.rows.set_expired_below(*table, aging.expired_below));
     let metadata = &mut target.state.lock().metadata;
     metadata.filled_round = entry.round;
     if is_last {
@@ -140,12 +141,12 @@ fn mark(target: &Target<'_>, scratch: &mut PushScratch, marks: &SplitMarks) -> R
                     Some(slot) if rows.table.row(slot).header().version >= version => {}
                     Some(slot) => {
                         rows.scans.before_change(number, slot, key, rows.table.row(slot));
-                        rows.table.row_mut(slot).header_mut().version = version;
+                        rows.table.set_header(slot, RowHeader { version, ..rows.table.row(slot).header() });
                     }
                     None => {
                         let slot = rows.insert(key);
                         let header = RowHeader { version, steps: 0, flags: RowHeader::TOMBSTONE };
-                        *rows.table.row_mut(slot).header_mut() = header;
+                        rows.table.set_header(slot, header);
                     }
                 }
             }

@@ -113,6 +113,10 @@ pub(super) fn apply(
         }
         change_section(target, scratch, &section, (schema, policy_for_sums(schema)), step, table_step)?;
     }
+    if part + 1 == of {
+        let tables = target.state.lock().metadata.tables_of(job);
+        tables.into_iter().for_each(|table| target.expire(table));
+    }
     target.state.lock().metadata.steps.record(job, step, part, of, target.index);
     scratch.non_finite_events.count(target, Source::Step { job });
     Ok(CommandOutcome::Done)

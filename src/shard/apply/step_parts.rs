@@ -3,6 +3,8 @@
 //! Parts are key ranges of equal width. A key's part therefore depends only on the number of parts, so another leader can
 //! finish a step that is partly logged.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use evershard_model::KeyRange;
 use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, STEP_BODY_BYTES_HARD_MAX};
@@ -26,6 +28,8 @@ const PREFETCH_ROWS: usize = 6;
 pub struct StepParts {
     /// Ascending by table. A table comes once for each key range that has rows of it.
     tables: Vec<(u32, TableSum)>,
+    /// The tables that have no rows here but whose step advances, with their dims. The first part has an empty section of each.
+    idle: BTreeMap<u32, usize>,
     keys: KeyRange,
     encoding: Encoding,
     non_finite_events: Vec<NonFiniteStepEvent>,
@@ -39,13 +43,18 @@ impl StepParts {
     /// Joins the sums of all ranges of `keys`.
     pub fn new(sums: Vec<StepSum>, keys: KeyRange, is_bf16: bool) -> Self {
         let (mut tables, mut non_finite_events) = (Vec::new(), Vec::new());
+        let mut idle = BTreeMap::new();
         for sum in sums {
+            let stepped = sum.tables.iter().filter(|(_, table)| table.is_stepped);
+            idle.extend(stepped.map(|(number, table)| (*number, table.dim)));
             tables.extend(sum.tables.into_iter().filter(|(_, table)| !table.keys.is_empty()));
             non_finite_events.extend(sum.non_finite_events);
         }
         tables.sort_by_key(|(number, _)| *number);
+        idle.retain(|idle, _| tables.binary_search_by_key(idle, |(number, _)| *number).is_err());
         StepParts {
             tables,
+            idle,
             keys,
             encoding: if is_bf16 { Encoding::Bf16 } else { Encoding::F32 },
             non_finite_events,
@@ -62,6 +71,12 @@ impl StepParts {
         let later = &self.tables[self.tables.partition_point(|(number, _)| *number < table)..];
         let ranges = &later[..later.partition_point(|(number, _)| *number == table)];
         move |key| ranges.iter().find_map(|(_, range)| Some((range, range.place_of(key)?)))
+    }
+
+    /// Whether the step has a section of a table.
+    pub(super) fn writes(&self, table: u32) -> bool {
+        self.idle.contains_key(&table)
+            || self.tables.binary_search_by_key(&table, |(number, _)| *number).is_ok()
     }
 
     /// The rate that the step brings for a table that it changes.
@@ -127,22 +142,33 @@ impl StepParts {
 
     /// The whole sum as one body. `step` is the clock that schedules go by.
     pub fn whole(&self, step: u64) -> Bytes {
-        self.lay_out(&self.divide(1).0[0], PushBodyBuilder::new).finish(0, 1, step)
+        self.lay_out(&self.divide(1), 0, PushBodyBuilder::new).finish(0, 1, step)
     }
 
     /// The log entry for one part of a division.
     pub fn entry(&self, division: &Division, part: u32, entry: StepEntry) -> Bytes {
-        let body = self.lay_out(&division.0[part as usize], StepEntry::builder);
+        let body = self.lay_out(division, part, StepEntry::builder);
         entry.encode(part, division.0.len() as u32, body)
     }
 
     /// `builder` is given the exact size of the body.
-    fn lay_out(&self, rows: &[(u32, u32)], builder: fn(usize) -> PushBodyBuilder) -> PushBodyBuilder {
+    fn lay_out(
+        &self,
+        division: &Division,
+        part: u32,
+        builder: fn(usize) -> PushBodyBuilder,
+    ) -> PushBodyBuilder {
+        let rows = &division.0[part as usize];
+        let idle = self.idle.iter().filter(|_| part == 0);
         let table_of = |(at, _): &(u32, u32)| &self.tables[*at as usize];
         let sections = rows.chunk_by(|row, next| table_of(row).0 == table_of(next).0);
         let section_bytes =
             |rows: &[(u32, u32)]| SECTION_BYTES + rows.len() * self.row_bytes(&table_of(&rows[0]).1);
-        let mut body = builder(HEADER_BYTES + sections.clone().map(section_bytes).sum::<usize>());
+        let bytes = sections.clone().map(section_bytes).sum::<usize>() + idle.clone().count() * SECTION_BYTES;
+        let mut body = builder(HEADER_BYTES + bytes);
+        for (table, dim) in idle {
+            body.section(*table, Operation::Gradient, self.encoding, *dim as u32, None, &[]);
+        }
         let mut scratch = Scratch::default();
         for rows in sections {
             self.add_section(&mut body, rows, &mut scratch);
@@ -204,7 +230,6 @@ struct Scratch {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::ops::Range;
     use std::sync::Arc;
 

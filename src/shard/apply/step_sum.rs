@@ -128,6 +128,9 @@ impl StepSum {
                 let own = sum.tables.entry(table).or_default();
                 own.dim = dim as usize;
                 own.lr = own.lr.or_else(|| Some(schema.optimizer()?.scheduled(section.lr?, body.clock)));
+                // An empty section with a rate says only that.
+                own.is_stepped |=
+                    schema.rules().counts_steps() && (section.count() > 0 || section.lr.is_none());
                 // Dividing by 1 changes nothing.
                 own.divisor = mean_over.filter(|count| *count != 1).map(|count| count as f32);
                 if section.count() > 0 {

@@ -58,6 +58,8 @@ pub(super) struct TableSum {
     pub(super) dim: usize,
     /// The step's own rate, after the table's schedule.
     pub(super) lr: Option<f32>,
+    /// A worker has pushed to the table, if only on other shards, and its rules count steps.
+    pub(super) is_stepped: bool,
     /// For a mean. Rows are divided when they are read.
     pub(super) divisor: Option<f32>,
     /// Of the first keys. The others are added when a section may repeat one.

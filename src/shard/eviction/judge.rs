@@ -20,6 +20,8 @@ pub struct CutOff {
     pub clock_ms: u64,
     /// The table's step.
     pub step: u64,
+    /// Records that were last written before this step have expired.
+    pub expired_below: u64,
 }
 
 /// Judges the records of one table in one look.
@@ -122,11 +124,10 @@ impl Judge {
     }
 
     fn is_over(&self, notes: &RowNotes) -> bool {
-        let RowRules { expire_seconds, steps_to_live, .. } = self.rules;
+        let expire_seconds = self.rules.expire_seconds;
         // Both were rounded down: one second more than the rule says is never less than it says.
         let seconds = (self.cut_off.clock_ms / 1000).saturating_sub(u64::from(notes.seconds));
-        let steps = self.cut_off.step.saturating_sub(notes.clock);
-        (expire_seconds > 0 && seconds > expire_seconds) || (steps_to_live > 0 && steps > steps_to_live)
+        (expire_seconds > 0 && seconds > expire_seconds) || notes.clock < self.cut_off.expired_below
     }
 
     /// In f64: no square of a float is beyond it.
@@ -193,13 +194,13 @@ mod tests {
         going.iter().map(|row| row.key).collect()
     }
 
-    const NEVER: CutOff = CutOff { clock_ms: 0, step: 0 };
+    const NEVER: CutOff = CutOff { clock_ms: 0, step: 0, expired_below: 0 };
 
     #[test]
     fn a_row_expires_when_the_time_is_over_and_not_before() {
         let rules = rules(Eviction { expire_seconds: 5, ..Default::default() });
         let records = [(1, 1, 100, 0), (2, 1, 101, 0), (3, 1, 0, 0)];
-        let at = |clock_ms| going(rules, CutOff { clock_ms, step: 0 }, &records, &[1.0, 0.0]);
+        let at = |clock_ms| going(rules, CutOff { clock_ms, ..NEVER }, &records, &[1.0, 0.0]);
         // Row 1 may have changed at 100.999.
         assert_eq!(at(105_999), [3]);
         assert_eq!(at(106_000), [1, 3]);
@@ -211,7 +212,9 @@ mod tests {
     fn a_row_lives_for_so_many_steps() {
         let rules = rules(Eviction { steps_to_live: 3, ..Default::default() });
         let records = [(1, 1, 0, 7), (2, 1, 0, 8), (3, 1, 0, u64::MAX)];
-        let at = |step| going(rules, CutOff { step, ..NEVER }, &records, &[1.0, 0.0]);
+        let at = |step| {
+            going(rules, CutOff { expired_below: rules.expired_below(step), ..NEVER }, &records, &[1.0, 0.0])
+        };
         assert!(at(10).is_empty());
         assert_eq!(at(11), [1]);
         assert_eq!(at(12), [1, 2]);
@@ -256,7 +259,7 @@ mod tests {
     #[test]
     fn rows_that_other_rules_let_go_of_are_not_among_the_too_many() {
         let rules = rules(Eviction { max_rows: 2, expire_seconds: 5, ..Default::default() });
-        let cut_off = CutOff { clock_ms: 100_000, step: 0 };
+        let cut_off = CutOff { clock_ms: 100_000, ..NEVER };
         let records = [(1, 9, 1, 0), (2, 9, 100, 0), (3, 1, 100, 0)];
         assert_eq!(going(rules, cut_off, &records, &[0.0; 2]), [1]);
     }

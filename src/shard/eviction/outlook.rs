@@ -20,7 +20,7 @@ pub struct Outlook {
     /// Another one stands for other rules, or for rows that a restore or a snapshot has brought.
     schema: Arc<TableSchema>,
     /// As the scan began.
-    changes: [u64; 3],
+    changes: [u64; 4],
     oldest_seconds: u64,
     pub counted_ids: u64,
     rests_until: Instant,
@@ -57,7 +57,7 @@ impl Outlook {
         }
         let age = (cut_off.clock_ms / 1000).saturating_sub(self.oldest_seconds);
         let depends_on_writes = rules.min_l2 > 0.0
-            || (1..cut_off.step).contains(&rules.steps_to_live)
+            || cut_off.expired_below > 0
             || (rules.max_rows > 0 && !rules.admits_frequency(1));
         now >= self.rests_until
             && (excess > 0
@@ -67,7 +67,7 @@ impl Outlook {
 }
 
 /// Numbers that stay the same while a table is idle.
-fn changes(rows: &Rows, schema: &TableSchema, cut_off: CutOff) -> [u64; 3] {
+fn changes(rows: &Rows, schema: &TableSchema, cut_off: CutOff) -> [u64; 4] {
     let (set, number) = (rows.read(), schema.number());
-    [set.table(number).map_or(0, Table::writes), set.floor(number), cut_off.step]
+    [set.table(number).map_or(0, Table::writes), set.floor(number), cut_off.step, cut_off.expired_below]
 }

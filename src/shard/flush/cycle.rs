@@ -319,6 +319,7 @@ impl Cycle<'_> {
                 entry.table.commit_flush();
             }
         }
+        self.machine.rows().unflushed_orders.clear();
     }
 
     /// Step 2 for one table: dirty rows, in order of their keys.

@@ -7,6 +7,7 @@
 //!
 //! Not here: who may read when (leases, read indexes: the service), rows (`evershard_storage::table`).
 
+mod copy;
 mod error;
 mod marks;
 mod ranking;
@@ -14,6 +15,7 @@ mod reader;
 mod search;
 mod table_scan;
 
+pub use copy::CopiedPiece;
 pub use error::ReadError;
 pub use marks::Marks;
 pub use reader::{ColdPull, PullInfo, Reader};

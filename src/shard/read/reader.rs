@@ -4,9 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use evershard_model::{KeyRange, TableSchema};
+use evershard_model::{KeyRange, RowRules, TableSchema};
 use evershard_proto::key::id_of;
 use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
+use evershard_proto::namespace::{DISCARDED, split};
 use evershard_proto::precision::Precision;
 use evershard_storage::table::{RowHeader, Table};
 
@@ -140,7 +141,9 @@ impl Reader {
         if !self.rows.ready() {
             return Err(self.not_ready());
         }
-        let schema = schemas.get(&table).ok_or(ReadError::UnknownTable { shard, table })?;
+        // Readers of a run that was set aside must move on to the one that has its name now.
+        let schema = schemas.get(&table).filter(|schema| split(schema.name()).0 != DISCARDED);
+        let schema = schema.ok_or(ReadError::UnknownTable { shard, table })?;
         if !keys.len().is_multiple_of(8) {
             return Err(ReadError::KeyBytes { shard, table, bytes: keys.len() });
         }
@@ -212,7 +215,7 @@ impl TablePulls<'_> {
             if !found.is_whole() && pull.absent.is_none() {
                 pull.absent = Some(Absent::new(&set, table));
             }
-            pull.gather(found, rows, marks.as_deref_mut());
+            pull.gather(found, schema.rules(), rows, marks.as_deref_mut());
         }
         for (position, key) in pull.initial.drain(..) {
             initial.resize(dim, 0.0);
@@ -298,14 +301,18 @@ impl ColdPull {
             let reason = "a snapshot was installed meanwhile".to_owned();
             return Err(ReadError::Disk { table, reason });
         }
-        if self.rows.read().table(table).is_none() {
+        let Some(expired_below) = self.rows.read().table(table).map(|table| table.expired_below) else {
             // A flush may have taken its rows out of the store: that does not make them new ones.
             return Err(ReadError::UnknownTable { shard: self.rows.scope().shard, table });
-        }
+        };
         // As it is now: where a table was cleared meanwhile, a flush may have taken a row's file away and uncovered an older one.
         let floor = self.rows.read().floor(table);
-        let is_row = |header: RowHeader| header.is_live() && header.version >= floor;
-        let mut found = fetched.iter().filter(|(_, header, _)| is_row(*header)).peekable();
+        let is_row = |header: RowHeader, floats: &[f32]| {
+            header.is_live()
+                && header.version >= floor
+                && !self.schema.rules().is_expired(&floats[shape.notes_at()..], expired_below)
+        };
+        let mut found = fetched.iter().filter(|(_, header, floats)| is_row(*header, floats)).peekable();
         let (mut initial, mut wide) = (vec![0.0; shape.dim as usize], Vec::new());
         for (number, (key, position)) in self.absent.keys.iter().zip(&self.positions).enumerate() {
             let at = self.start + position * row_bytes;
@@ -345,12 +352,18 @@ struct Pull {
 }
 
 impl Pull {
-    fn gather(&mut self, table: &Table, rows: &mut BytesMut, mut marks: Option<&mut Marks>) {
+    fn gather(
+        &mut self,
+        table: &Table,
+        rules: &RowRules,
+        rows: &mut BytesMut,
+        mut marks: Option<&mut Marks>,
+    ) {
         let row_bytes = table.shape().dim as usize * 4;
         let Pull { keys, initial, cold, absent, done } = self;
         table.visit(keys, |position, row| {
             let is_absent = row.is_none();
-            let row = row.filter(|row| row.is_live());
+            let row = row.filter(|row| row.is_live() && !rules.is_expired(row.notes(), table.expired_below));
             match (row, absent.as_mut()) {
                 (Some(row), _) => put_floats(row.weights(), rows),
                 (None, Some(absent)) if is_absent && table.may_be_on_disk(keys[position]) => {
@@ -376,7 +389,7 @@ fn key_of_bytes(raw: &[u8]) -> u64 {
 }
 
 #[cfg(target_endian = "little")]
-fn put_floats(values: &[f32], out: &mut BytesMut) {
+pub(super) fn put_floats(values: &[f32], out: &mut BytesMut) {
     // SAFETY: f32 has no padding, any of its bytes is a valid u8, u8 has no alignment, and the length is that of `values`;
     // on this target the bytes are little-endian already.
     let bytes = unsafe { std::slice::from_raw_parts(values.as_ptr().cast::<u8>(), size_of_val(values)) };
@@ -384,7 +397,7 @@ fn put_floats(values: &[f32], out: &mut BytesMut) {
 }
 
 #[cfg(not(target_endian = "little"))]
-fn put_floats(values: &[f32], out: &mut BytesMut) {
+pub(super) fn put_floats(values: &[f32], out: &mut BytesMut) {
     for value in values {
         out.put_f32_le(*value);
     }

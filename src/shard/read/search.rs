@@ -99,9 +99,10 @@ impl Search {
             return Ok(Position::Key(0));
         }
         let end = first.saturating_add(self.block.ranking.block_rows() as u32);
-        for (key, row) in (first..end).filter_map(|slot| table.row_at(slot)).filter(|(_, row)| row.is_live())
-        {
-            self.block.push(key, self.schema.precision(), row.weights());
+        for (key, row) in (first..end).filter_map(|slot| table.row_at(slot)) {
+            if row.is_live() && !self.schema.rules().is_expired(row.notes(), table.expired_below) {
+                self.block.push(key, self.schema.precision(), row.weights());
+            }
         }
         Ok(if end < table.slots() { Position::Slot(end, now) } else { Position::End })
     }
@@ -110,6 +111,7 @@ impl Search {
         let (rows, block, shape) = (&self.reader.rows, &mut self.block, self.schema.shape());
         let (set, number) = (rows.read(), block.table);
         let (table, floor) = (self.reader.ready_table(&set, number)?, set.floor(number));
+        let expired_below = table.expired_below;
         let slots = table.unflushed().take_some(0, usize::MAX).0;
         let keys = slots.iter().filter_map(|slot| Some(table.row_at(*slot)?.0));
         let mut unflushed: Vec<u64> = keys.filter(|key| *key >= first).collect();
@@ -131,7 +133,9 @@ impl Search {
                     misfit = Some(rows.misfit(number, key, floats.len(), shape));
                     return ControlFlow::Break(());
                 }
-                block.push(key, self.schema.precision(), &floats[..shape.dim as usize]);
+                if !self.schema.rules().is_expired(&floats[shape.notes_at()..], expired_below) {
+                    block.push(key, self.schema.precision(), &floats[..shape.dim as usize]);
+                }
             }
             ControlFlow::Continue(())
         };

@@ -6,24 +6,28 @@
 //!
 //! Invariants:
 //! - a piece takes bounded memory and looks at a bounded number of the store's rows: it may be short, or empty, with more to come;
-//! - the lock is held for a look at each unflushed row and a copy of a piece, and not over I/O.
+//! - the lock is held for a copy of a piece, and not over I/O. The unflushed rows are sorted once, not for every piece.
 //!
 //! Not here: who may read (`evershard_api::service`), digests of whole replicas (`crate`).
 
-use std::iter::Peekable;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use evershard_proto::limits::PULL_REPLY_BYTES_MAX;
-use evershard_storage::table::{RowHeader, Table};
+use evershard_model::TableSchema;
+use evershard_proto::limits::{PULL_REPLY_BYTES_MAX, USAGE_BYTES};
+use evershard_storage::table::{RowHeader, RowRef, RowShape};
 
+use super::reader::put_floats;
 use super::{ReadError, Reader};
+use crate::state::{Fetched, UnflushedOrder};
 
 /// Rows of the store that a piece looks at, for each that it may have: tombstones and cleared rows do not get in.
 const LOOKS_PER_ROW: usize = 16;
+/// Unflushed rows are prefetched this many before they are copied.
+const AHEAD: usize = 8;
 
 /// A piece of a table.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TablePiece {
     /// As of this entry.
     pub index: u64,
@@ -31,12 +35,11 @@ pub struct TablePiece {
     pub keys: BytesMut,
     /// Their weights, little-endian f32.
     pub rows: BytesMut,
+    /// As in `ScanReply`.
+    pub usage: BytesMut,
     /// Where to go on; `None` at the end.
     pub next_key: Option<u64>,
 }
-
-/// An unflushed row: its key, and where its weights are among the copies; `None` for a removed one.
-type Unflushed = (u64, Option<usize>);
 
 impl Reader {
     /// The live rows of a table from `from_key` on: `rows_max` of them at the most (0: as many as a reply takes). Blocks on the
@@ -45,23 +48,82 @@ impl Reader {
     /// # Errors
     /// [`ReadError`].
     pub fn scan(&self, table: u32, from_key: u64, rows_max: u32) -> Result<TablePiece, ReadError> {
+        self.scan_with_usage(table, from_key, rows_max, None)
+    }
+
+    /// The same. Given the table's `step`, the piece has the usage of its rows.
+    ///
+    /// # Errors
+    /// [`ReadError`].
+    pub fn scan_with_usage(
+        &self,
+        table: u32,
+        from_key: u64,
+        rows_max: u32,
+        step: Option<u64>,
+    ) -> Result<TablePiece, ReadError> {
         let schema = self.check(table, &[])?;
-        let shape = schema.shape();
-        let dim = shape.dim as usize;
-        let fits = (PULL_REPLY_BYTES_MAX / (8 + schema.dim() as usize * 4)).max(1);
+        let row_bytes = 8 + schema.dim() as usize * 4 + step.map_or(0, |_| USAGE_BYTES);
+        let fits = (PULL_REPLY_BYTES_MAX / row_bytes).max(1);
         let rows_max = if rows_max == 0 { fits } else { fits.min(rows_max as usize) };
-        let set = self.rows.read();
-        if !self.rows.ready() {
-            // A snapshot was installed since that was checked.
-            return Err(self.not_ready());
+        let mut piece = TablePiece::default();
+        let take = |key, row: RowRef<'_>| {
+            if !row.is_live() {
+                return false;
+            }
+            piece.keys.put_u64_le(key);
+            put_floats(row.weights(), &mut piece.rows);
+            if let Some(step) = step {
+                let notes = schema.rules().read(row.notes());
+                piece.usage.put_u32_le(row.header().steps);
+                piece.usage.put_u32_le(schema.rules().decayed(notes.frequency, notes.clock, step));
+                piece.usage.put_u64_le(notes.clock);
+            }
+            true
+        };
+        (piece.index, piece.next_key) = self.records(&schema, from_key..=u64::MAX, rows_max, take)?;
+        if schema.precision().is_half() {
+            piece.rows =
+                Bytes::from(schema.precision().widen_rows(&piece.rows, schema.dim() as usize)).into();
         }
-        let unknown = || ReadError::UnknownTable { shard: self.rows.scope().shard, table };
-        let (index, floor) = (self.rows.applied(), set.floor(table));
-        let unflushed = CopiedRows::of(set.table(table).ok_or_else(unknown)?, from_key, rows_max);
-        let mut piece = Merge::new(unflushed, dim, rows_max);
+        Ok(piece)
+    }
+
+    /// Shows `take` the rows and counting records with these keys that have not expired, until it has accepted `rows_max`.
+    /// Returns the index that they are of, and the key to continue from. Blocks on the disk.
+    pub(super) fn records(
+        &self,
+        schema: &TableSchema,
+        keys: RangeInclusive<u64>,
+        rows_max: usize,
+        mut take: impl FnMut(u64, RowRef<'_>) -> bool,
+    ) -> Result<(u64, Option<u64>), ReadError> {
+        let (number, shape) = (schema.number(), schema.shape());
+        let mut order = UnflushedOrder::take(&self.rows, number);
+        let set = self.rows.read();
+        let table = self.ready_table(&set, number)?;
+        let (index, floor) = (self.rows.applied(), set.floor(number));
+        order.catch_up(&set, number, table);
+        let from_key = *keys.start();
+        let beyond = keys.end().checked_add(1).filter(|key| self.rows.scope().range.contains(*key));
+        let mut later = order.slots.range(keys).map(|(key, slot)| (*key, *slot));
+        let (keys, slots): (Vec<u64>, Vec<u32>) = later.by_ref().take(rows_max).unzip();
+        let end = later.next().map(|(key, _)| key).or(beyond);
+        let mut unflushed = Fetched::default();
+        for (position, slot) in slots.iter().enumerate() {
+            slots.get(position + AHEAD).inspect(|ahead| table.prefetch_at(**ahead));
+            table.row_at(*slot).inspect(|(_, row)| unflushed.push(position, row.header(), row.stored()));
+        }
+        let expired_below = table.expired_below;
+        let take = |key, row: RowRef<'_>| {
+            !row.is_tombstone() && !schema.rules().is_expired(row.notes(), expired_below) && take(key, row)
+        };
+        let looks_left = rows_max.saturating_mul(LOOKS_PER_ROW);
+        let mut merge =
+            Merge { keys, unflushed, merged: 0, shape, take, rows_left: rows_max, looks_left, next_key: end };
         let mut misfit = None;
         let scanned = self.rows.store().scan_table(
-            (table, from_key),
+            (number, from_key),
             // The iterator shows what is there now.
             move || drop(set),
             |key, header, floats| {
@@ -72,22 +134,22 @@ impl Reader {
                     misfit = Some((key, floats.len()));
                     return ControlFlow::Break(());
                 }
-                piece.store_row(key, header, floor, floats)
+                merge.store_row(key, header, floor, floats)
             },
         );
         let scanned = scanned.map_err(|source| self.rows.store_error(source)).and(match misfit {
-            Some((key, found)) => Err(self.rows.misfit(table, key, found, shape)),
+            Some((key, found)) => Err(self.rows.misfit(number, key, found, shape)),
             None => Ok(()),
         });
         scanned.map_err(|error| {
             self.rows.report(&error);
-            ReadError::Disk { table, reason: error.to_string() }
+            ReadError::Disk { table: number, reason: error.to_string() }
         })?;
-        let (keys, mut rows, next_key) = piece.finish();
-        if schema.precision().is_half() {
-            rows = Bytes::from(schema.precision().widen_rows(&rows, schema.dim() as usize)).into();
+        let next_key = merge.finish();
+        if next_key.is_some() {
+            order.keep(&self.rows, number);
         }
-        Ok(TablePiece { index, keys, rows, next_key })
+        Ok((index, next_key))
     }
 
     /// Live rows of a table, and the index that they are counted at; `None` while they are not counted yet.
@@ -101,133 +163,60 @@ impl Reader {
     }
 }
 
-/// The unflushed rows with the lowest keys.
-struct CopiedRows {
-    /// Ascending.
-    rows: Vec<Unflushed>,
-    weights: Vec<f32>,
-    /// There may be more above this key.
-    last: Option<u64>,
-}
-
-impl CopiedRows {
-    fn of(table: &Table, from_key: u64, rows_max: usize) -> Self {
-        let (slots, _) = table.unflushed().take_some(0, usize::MAX);
-        let row = |slot: &u32| table.row_at(*slot).map(|(key, _)| (key, *slot));
-        let mut lowest: Vec<(u64, u32)> =
-            slots.iter().filter_map(row).filter(|(key, _)| *key >= from_key).collect();
-        let is_cut = lowest.len() > rows_max;
-        if is_cut {
-            lowest.select_nth_unstable(rows_max - 1);
-            lowest.truncate(rows_max);
-        }
-        lowest.sort_unstable();
-        let (mut rows, mut weights) = (Vec::with_capacity(lowest.len()), Vec::new());
-        for (key, slot) in &lowest {
-            let live = table.row_at(*slot).filter(|(_, row)| row.is_live()).map(|(_, row)| {
-                let at = weights.len();
-                weights.extend_from_slice(row.weights());
-                at
-            });
-            rows.push((*key, live));
-        }
-        CopiedRows { rows, weights, last: lowest.last().filter(|_| is_cut).map(|(key, _)| *key) }
-    }
-}
-
 /// A piece in the making.
-struct Merge {
-    unflushed: Peekable<std::vec::IntoIter<Unflushed>>,
-    weights: Vec<f32>,
-    last: Option<u64>,
-    dim: usize,
+struct Merge<F> {
+    /// Of the unflushed records with the lowest keys, ascending.
+    keys: Vec<u64>,
+    unflushed: Fetched,
+    /// How many of them are dealt with.
+    merged: usize,
+    shape: RowShape,
+    take: F,
     rows_left: usize,
     looks_left: usize,
-    keys: BytesMut,
-    rows: BytesMut,
-    /// Where to go on, once that is known.
+    /// The piece ends before this key. At first it is that of the next unflushed record.
     next_key: Option<u64>,
 }
 
-impl Merge {
-    fn new(unflushed: CopiedRows, dim: usize, rows_max: usize) -> Self {
-        Merge {
-            unflushed: unflushed.rows.into_iter().peekable(),
-            weights: unflushed.weights,
-            last: unflushed.last,
-            dim,
-            rows_left: rows_max,
-            looks_left: rows_max.saturating_mul(LOOKS_PER_ROW),
-            keys: BytesMut::new(),
-            rows: BytesMut::new(),
-            next_key: None,
-        }
-    }
-
+impl<F: FnMut(u64, RowRef<'_>) -> bool> Merge<F> {
     /// The next row of the store.
     fn store_row(&mut self, key: u64, header: RowHeader, floor: u64, floats: &[f32]) -> ControlFlow<()> {
-        if self.last.is_some_and(|last| key > last) {
-            // What is unflushed up there was not looked at.
+        self.unflushed_while(|unflushed| unflushed < key);
+        if self.has_ended(key) {
             return ControlFlow::Break(());
         }
-        if self.unflushed_below(key).is_break() {
-            return ControlFlow::Break(());
-        }
-        if self.unflushed.peek().is_some_and(|(unflushed, _)| *unflushed == key) {
+        if self.keys.get(self.merged) == Some(&key) {
             // Its turn comes with the next key.
             return ControlFlow::Continue(());
         }
-        if self.looks_left == 0 {
-            self.next_key = Some(key);
-            return ControlFlow::Break(());
-        }
         self.looks_left -= 1;
-        if !header.is_live() || header.version < floor {
-            return ControlFlow::Continue(());
-        }
-        let dim = self.dim;
-        self.put(key, &floats[..dim])
-    }
-
-    /// Those before `key`.
-    fn unflushed_below(&mut self, key: u64) -> ControlFlow<()> {
-        while let Some((unflushed, live)) = self.unflushed.next_if(|(unflushed, _)| *unflushed < key) {
-            self.put_unflushed(unflushed, live)?;
+        if header.version >= floor {
+            self.rows_left -= usize::from((self.take)(key, RowRef::from_parts(header, floats, self.shape)));
         }
         ControlFlow::Continue(())
     }
 
-    fn put_unflushed(&mut self, key: u64, live: Option<usize>) -> ControlFlow<()> {
-        let Some(at) = live else { return ControlFlow::Continue(()) };
-        let weights = std::mem::take(&mut self.weights);
-        let put = self.put(key, &weights[at..at + self.dim]);
-        self.weights = weights;
-        put
+    /// Whether a record with this key belongs to a later piece.
+    fn has_ended(&mut self, key: u64) -> bool {
+        if self.rows_left == 0 || self.looks_left == 0 {
+            self.next_key = Some(self.next_key.map_or(key, |next| next.min(key)));
+        }
+        self.next_key.is_some_and(|next| key >= next)
     }
 
-    fn put(&mut self, key: u64, weights: &[f32]) -> ControlFlow<()> {
-        if self.rows_left == 0 {
-            self.next_key = Some(key);
-            return ControlFlow::Break(());
-        }
-        self.rows_left -= 1;
-        self.keys.put_u64_le(key);
-        for weight in weights {
-            self.rows.put_f32_le(*weight);
-        }
-        ControlFlow::Continue(())
-    }
-
-    /// Keys, rows, and where to go on.
-    fn finish(mut self) -> (BytesMut, BytesMut, Option<u64>) {
-        while self.next_key.is_none()
-            && let Some((key, live)) = self.unflushed.next()
+    fn unflushed_while(&mut self, is_due: impl Fn(u64) -> bool) {
+        while let Some(key) = self.keys.get(self.merged).copied().filter(|key| is_due(*key))
+            && !self.has_ended(key)
         {
-            // One that finds no room says where to go on.
-            let _ = self.put_unflushed(key, live);
+            let (_, header, floats) = self.unflushed.get(self.merged);
+            self.rows_left -= usize::from((self.take)(key, RowRef::from_parts(header, floats, self.shape)));
+            self.merged += 1;
         }
-        let beyond = self.last.and_then(|last| last.checked_add(1));
-        let next_key = self.next_key.or(beyond);
-        (self.keys, self.rows, next_key)
+    }
+
+    /// The key to continue from.
+    fn finish(mut self) -> Option<u64> {
+        self.unflushed_while(|_| true);
+        self.next_key
     }
 }

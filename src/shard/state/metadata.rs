@@ -55,6 +55,8 @@ pub struct Aging {
     pub is_ordered: bool,
     /// The table was restored beside running jobs, so a writer that is ahead of it continues from its step too.
     pub is_transplanted: bool,
+    /// Records that were last written before this step count as absent. It never falls, not even if `steps_to_live` is raised.
+    pub expired_below: u64,
 }
 
 /// The round that completes a half.
@@ -82,23 +84,64 @@ impl ShardMetadata {
     ///
     /// Every job counts from 0, so a writer that starts behind the table continues from the table's step.
     pub(crate) fn advance_table_step(&mut self, table: u32, writer: Writer, clock: u64) -> u64 {
-        let step = self.clocks.entry(table).or_default();
-        let Some(offsets) = &mut self.clock_offsets else {
-            *step = clock.max(*step);
-            return clock;
-        };
+        let (step, offset) = self.step_after(table, writer, clock);
+        self.clocks.insert(table, step);
+        let Some(offsets) = &mut self.clock_offsets else { return clock };
+        offsets.extend(offset.map(|offset| ((table, writer), offset)));
+        step
+    }
+
+    /// A table's step after such a write, and the writer's offset if it has one then.
+    fn step_after(&self, table: u32, writer: Writer, clock: u64) -> (u64, Option<u64>) {
+        let step = self.clocks.get(&table).copied().unwrap_or(0);
+        let Some(offsets) = &self.clock_offsets else { return (clock.max(step), None) };
         // Writes outside a job have clock 0, which says nothing about the writer's later clocks.
-        if clock > 0 {
-            let offset = offsets.entry((table, writer));
-            let reached = if self.ages.get(&table).is_some_and(|aging| aging.is_transplanted) {
-                // The offset may be negative.
-                clock.saturating_add_signed(offset.or_insert(step.wrapping_sub(clock)).cast_signed())
-            } else {
-                clock.saturating_add(*offset.or_insert(step.saturating_sub(clock)))
-            };
-            *step = reached.max(*step);
+        if clock == 0 && !(matches!(writer, Writer::Job(_)) && self.expires_exactly()) {
+            return (step, None);
         }
-        *step
+        let known = offsets.get(&(table, writer)).copied();
+        if self.ages.get(&table).is_some_and(|aging| aging.is_transplanted) {
+            // The offset may be negative.
+            let offset = known.unwrap_or(step.wrapping_sub(clock));
+            return (clock.saturating_add_signed(offset.cast_signed()).max(step), Some(offset));
+        }
+        let offset = known.unwrap_or(step.saturating_sub(clock));
+        (clock.saturating_add(offset).max(step), Some(offset))
+    }
+
+    /// Whether expired rows count as absent before they are evicted.
+    pub fn expires_exactly(&self) -> bool {
+        self.arithmetic >= Arithmetic::Saturating && self.clock_offsets.is_some()
+    }
+
+    /// The step below which a table's records count as absent.
+    pub fn expired_below(&self, table: u32) -> u64 {
+        self.ages.get(&table).map_or(0, |aging| aging.expired_below)
+    }
+
+    /// The same after a write at the writer's `clock` has ended.
+    pub fn expired_below_after(&self, schema: &TableSchema, writer: Writer, clock: u64) -> u64 {
+        let step = if self.expires_exactly() { self.step_after(schema.number(), writer, clock).0 } else { 0 };
+        schema.rules().expired_below(step).max(self.expired_below(schema.number()))
+    }
+
+    /// Lets the rows expire that the table's step has left behind. Returns the new bound if it has risen.
+    pub(crate) fn expire(&mut self, table: u32) -> Option<u64> {
+        let step = self.clocks.get(&table).filter(|_| self.expires_exactly())?;
+        let below = self.schemas.get(&table)?.rules().expired_below(*step);
+        if below <= self.expired_below(table) {
+            return None;
+        }
+        self.ages.entry(table).or_default().expired_below = below;
+        Some(below)
+    }
+
+    /// The tables whose steps a job advances.
+    pub(crate) fn tables_of(&self, job: u64) -> Vec<u32> {
+        let has_written = |table: &u32| {
+            self.clock_offsets.as_ref().is_some_and(|all| all.contains_key(&(*table, Writer::Job(job))))
+        };
+        self.clocks.keys().copied().filter(has_written).collect()
     }
 
     /// The time by which a table's rows age, when the replicated clock is `clock_ms`.

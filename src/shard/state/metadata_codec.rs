@@ -16,6 +16,7 @@
 //! split:     filled round u64 | frozen for u64 (from version 6 on)
 //! prepared:  count u32, each: job u64 | ballot u64 | step u64 | of u32 | count u32, each: length u32 | body (from version 7 on)
 //! ages:      count u32, each: table u32 | offset_ms i64 | ordered u8 | transplanted u8 (from version 8 on)
+//!                             | expired below u64 (from version 11 on)
 //! ancestry:  term u64 | forgotten u64 | count u32, each: history u64 | count u64 (from version 9 on)
 //! ```
 //!
@@ -59,7 +60,7 @@ const VERSION_AGES: u8 = 8;
 const VERSION_ANCESTRY: u8 = 9;
 /// The same layout, of a shard with [`Arithmetic::LongRun`].
 const VERSION_LONG_RUN: u8 = 10;
-/// With the checksums of sessions, of a shard with [`Arithmetic::Saturating`].
+/// With the checksums of sessions and the bounds of expiry, of a shard with [`Arithmetic::Saturating`].
 const VERSION_SATURATING: u8 = 11;
 
 /// Bytes that are not shard metadata of a version this build knows.
@@ -175,6 +176,9 @@ impl ShardMetadata {
                 bytes.put_u32_le(*table);
                 bytes.put_i64_le(aging.offset_ms);
                 bytes.put_slice(&[aging.is_ordered.into(), aging.is_transplanted.into()]);
+                if version >= VERSION_SATURATING {
+                    bytes.put_u64_le(aging.expired_below);
+                }
             }
         }
         if version >= VERSION_ANCESTRY {
@@ -263,7 +267,7 @@ impl ShardMetadata {
         let (filled_round, frozen_for) =
             if version >= VERSION_SPLIT { (reader.u64()?, reader.u64()?) } else { (0, 0) };
         let steps = if version >= VERSION_PREPARED { steps.with_prepared(reader.prepared()?) } else { steps };
-        let ages = if version >= VERSION_AGES { reader.ages()? } else { BTreeMap::new() };
+        let ages = if version >= VERSION_AGES { reader.ages(version)? } else { BTreeMap::new() };
         for (table, aging) in &ages {
             if let Some(schema) = schemas.get_mut(table) {
                 *schema = Arc::new(TableSchema::clone(schema).ordered(aging.is_ordered));
@@ -352,11 +356,14 @@ impl<'a> Reader<'a> {
         Ok(offsets)
     }
 
-    fn ages(&mut self) -> Result<BTreeMap<u32, Aging>, ShardMetadataError> {
+    fn ages(&mut self, version: u8) -> Result<BTreeMap<u32, Aging>, ShardMetadataError> {
         let mut ages = BTreeMap::new();
         for _ in 0..self.u32()? {
             let (table, offset_ms) = (self.u32()?, self.u64()?.cast_signed());
-            ages.insert(table, Aging { offset_ms, is_ordered: self.flag()?, is_transplanted: self.flag()? });
+            let is_ordered = self.flag()?;
+            let is_transplanted = self.flag()?;
+            let expired_below = if version >= VERSION_SATURATING { self.u64()? } else { 0 };
+            ages.insert(table, Aging { offset_ms, is_ordered, is_transplanted, expired_below });
         }
         Ok(ages)
     }
@@ -607,8 +614,13 @@ mod tests {
         let mut state = sample_of_split();
         let ordered = TableSchema::clone(&state.schemas[&10]).ordered(true);
         Arc::make_mut(&mut state.schemas).insert(10, Arc::new(ordered));
-        state.ages.insert(9, Aging { offset_ms: 5, is_ordered: false, is_transplanted: true });
-        state.ages.insert(10, Aging { offset_ms: -86_400_000, is_ordered: true, is_transplanted: false });
+        state
+            .ages
+            .insert(9, Aging { offset_ms: 5, is_ordered: false, is_transplanted: true, expired_below: 0 });
+        state.ages.insert(
+            10,
+            Aging { offset_ms: -86_400_000, is_ordered: true, is_transplanted: false, expired_below: 0 },
+        );
         state
     }
 

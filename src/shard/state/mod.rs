@@ -22,6 +22,7 @@ mod scans;
 mod step_entries;
 pub(crate) mod sweep;
 mod table_entry;
+mod unflushed_order;
 
 pub use changes::ChangedKeys;
 pub(crate) use changes::{ChangeTracker, CopyRound};
@@ -51,3 +52,4 @@ pub use scan_outcome::{ScrubResult, SkipReason};
 pub use step_entries::StepEntries;
 pub(crate) use sweep::Demand;
 pub(crate) use table_entry::TableEntry;
+pub(crate) use unflushed_order::UnflushedOrder;

@@ -34,6 +34,7 @@ use super::saved_counts::SavedCounts;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::{Scans, ScrubResults};
 use super::table_entry::TableEntry;
+use super::unflushed_order::UnflushedOrders;
 use crate::memory::{Account, MemoryBudget};
 
 /// Schemas by table number.
@@ -64,6 +65,7 @@ pub struct Rows {
     cold_counts: ColdCounts,
     pub damage: Damage,
     pub changes: ChangeTracker,
+    pub(crate) unflushed_orders: UnflushedOrders,
 }
 
 impl std::fmt::Debug for Rows {
@@ -192,6 +194,11 @@ impl RowSet {
         self.counted.extend(whole.map(|(number, table)| (*number, (table.len(), table.live_changes()))));
     }
 
+    /// The memory that a table's counting records take.
+    pub fn counting_bytes(&self, number: u32) -> u64 {
+        self.tables.get(&number).map_or(0, |table| table.counting() * table.counting_bytes() as u64)
+    }
+
     /// Live rows of a table, in memory and on disk; `None` until they were counted.
     pub fn live_rows(&self, number: u32) -> Option<u64> {
         let table = self.tables.get(&number)?;
@@ -227,6 +234,7 @@ impl Rows {
             cold_counts: ColdCounts::default(),
             damage: Damage::new(on_damage),
             changes: ChangeTracker::default(),
+            unflushed_orders: UnflushedOrders::default(),
         };
         rows.use_saved_counts();
         rows
@@ -352,7 +360,7 @@ impl Rows {
     pub(crate) fn create_table(&self, schema: &TableSchema, schemas: &Arc<Schemas>) {
         {
             let mut set = self.set.write();
-            set.tables.insert(schema.number(), Table::new(schema.shape()));
+            set.tables.insert(schema.number(), schema.new_table(true));
             if self.ready() {
                 set.set_counted(schema.number(), 0, 0);
             }
@@ -360,6 +368,13 @@ impl Rows {
             set.account();
         }
         self.schemas.store(Arc::clone(schemas));
+    }
+
+    /// Shows readers the bound that the shard metadata has now.
+    pub(crate) fn set_expired_below(&self, number: u32, step: u64) {
+        if let Some(entry) = self.write().table_mut(number) {
+            entry.table.expired_below = step;
+        }
     }
 
     /// Other hyper-parameters for tables that stay as they are, rows and all.
@@ -391,16 +406,17 @@ impl Rows {
         let cleared = {
             let mut set = self.set.write();
             let RowSet { tables, scans, floors, counted, .. } = &mut *set;
-            let Some(table) = tables.get_mut(&number) else { return };
+            let schemas = self.schemas();
+            let Some((table, schema)) = tables.get_mut(&number).zip(schemas.get(&number)) else { return };
             floors.insert(number, index);
-            let shape = table.shape();
             let is_replaying = self.complete_at() >= index;
             if is_replaying {
                 counted.remove(&number);
             } else {
                 counted.insert(number, (0, 0));
             }
-            let empty = if is_replaying { Table::on_disk(shape) } else { Table::new(shape) };
+            let mut empty = schema.new_table(!is_replaying);
+            empty.expired_below = table.expired_below;
             let cleared = Arc::new(std::mem::replace(table, empty));
             for id in scans.keep_cleared(number, &cleared) {
                 self.scrubs.lock().put(id, ScrubResult::Skipped(SkipReason::Cleared));

@@ -23,14 +23,14 @@ impl TableEntry<'_> {
     /// Whether so many rows more find a place within the budget and the table, and none has to go for them.
     pub(crate) fn has_room(&self, rows: usize) -> bool {
         let grow = rows.saturating_sub(self.table.free_slots() as usize);
-        let bytes = grow as u64 * self.table.row_bytes() as u64;
-        grow == 0 || (self.table.can_grow(grow) && self.budget.has_room_for(bytes))
+        let bytes = self.table.growth_bytes(rows);
+        bytes == 0 || (self.table.can_grow(grow) && self.budget.has_room_for(bytes))
     }
 
     /// Lets go of rows until so many others find a place, if there are rows that can go.
     pub(crate) fn make_room(&mut self, rows: usize) {
         if !self.has_room(rows) {
-            let grow = rows - self.table.free_slots() as usize;
+            let grow = self.table.growth_bytes(rows).div_ceil(self.table.row_bytes() as u64) as usize;
             let at_once = grow.max(rows_a_lock(EVICTED_AT_ONCE, self.table.shape()));
             self.evict(u32::try_from(at_once).unwrap_or(u32::MAX), u32::MAX);
         }
@@ -52,9 +52,7 @@ impl TableEntry<'_> {
     pub(crate) fn bury(&mut self, number: u32, slot: Slot, key: u64, version: u64) {
         self.scans.before_change(number, slot, key, self.table.row(slot));
         *self.removed += 1;
-        let mut row = self.table.row_mut(slot);
-        row.floats_mut().fill(0.0);
-        *row.header_mut() = RowHeader { version, steps: 0, flags: RowHeader::TOMBSTONE };
+        self.table.set_header(slot, RowHeader { version, steps: 0, flags: RowHeader::TOMBSTONE }).fill(0.0);
     }
 
     /// Forgets a tombstone that replay does not need any more and that the store has.

@@ -226,6 +226,28 @@ impl Arena {
         }
     }
 
+    /// Moves the last row into this slot, and returns its key unless it was in this slot. For an arena without free slots.
+    pub(super) fn swap_remove(&mut self, slot: Slot) -> Option<u64> {
+        let last = Slot::from_number(self.used - 1);
+        let moved = (slot != last).then(|| self.head(last).key());
+        let (from, to) = (self.pointer(last), self.pointer(slot));
+        // SAFETY: both are the starts of rows of `stride` bytes, `copy` allows them to be the same, and `self` is borrowed
+        // exclusively. Zeros are a valid row.
+        unsafe {
+            std::ptr::copy(from, to, self.stride);
+            from.write_bytes(0, self.stride);
+        }
+        self.used -= 1;
+        // The margin keeps a table at the edge of a chunk from mapping it again and again.
+        let margin = self.rows_per_chunk() / 8;
+        if self.used == 0 {
+            *self = Arena::new(self.shape);
+        } else if self.last_chunk().is_some_and(|first| self.used + margin <= first) {
+            self.chunks.pop();
+        }
+        moved
+    }
+
     #[inline]
     pub(super) fn pointer(&self, slot: Slot) -> *mut u8 {
         let number = slot.number();
@@ -245,7 +267,7 @@ impl Arena {
         unsafe { &*self.pointer(slot).cast::<RowHead>() }
     }
 
-    fn head_mut(&mut self, slot: Slot) -> &mut RowHead {
+    pub(super) fn head_mut(&mut self, slot: Slot) -> &mut RowHead {
         // SAFETY: as in `head`; `self` is borrowed exclusively.
         unsafe { &mut *self.pointer(slot).cast::<RowHead>() }
     }

@@ -96,6 +96,11 @@ impl SlotSet {
         was_in
     }
 
+    /// Removes the slots of `other`.
+    pub fn subtract(&mut self, other: &SlotSet) {
+        self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word &= !other);
+    }
+
     /// Takes out the lowest slots, `slots_max` of them at the most, looking from slot `from` on. Answers them, and where to go
     /// on from; `None` when nothing is left behind.
     pub fn take_some(&mut self, from: u32, slots_max: usize) -> (Vec<u32>, Option<u32>) {

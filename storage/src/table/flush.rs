@@ -102,16 +102,18 @@ impl Table {
         const AHEAD: usize = 16;
         for (position, row) in rows.iter().enumerate() {
             if let Some(ahead) = rows.get(position + AHEAD).filter(|ahead| self.owes(ahead)) {
-                self.arena.prefetch(ahead.slot, self.shape().floats());
+                self.arena.prefetch(ahead.slot, self.arena.shape().floats());
             }
             if !self.owes(row) {
                 continue;
             }
-            let (head, floats) = self.arena.row(row.slot);
-            if head.key() == row.key {
-                let header = head.header();
-                let first = if header.is_counting() { self.shape().notes_at() } else { 0 };
-                copy(head.key(), header, &floats[first..]);
+            if self.arena.head(row.slot).key() == row.key {
+                let record = self.row(row.slot);
+                copy(
+                    row.key,
+                    record.header(),
+                    if record.header().is_counting() { record.notes() } else { record.floats() },
+                );
                 self.dirty.copied(row.slot.number());
             }
         }
@@ -119,6 +121,7 @@ impl Table {
 
     /// Ends a flush whose rows are durable: they are clean, but for those changed after they were copied.
     pub fn commit_flush(&mut self) {
+        self.flushes += 1;
         self.dirty.commit();
     }
 

@@ -26,6 +26,8 @@ pub struct Probe<'keys> {
     /// Bit i: key i has no match in its own bucket, but may be in another.
     elsewhere: u128,
     floats: usize,
+    /// Those of `floats` that are in the slots themselves.
+    slot_floats: usize,
 }
 
 impl<'keys> Probe<'keys> {
@@ -38,6 +40,7 @@ impl<'keys> Probe<'keys> {
             rows: [std::ptr::null(); Table::BATCH],
             elsewhere: 0,
             floats,
+            slot_floats: floats.min(table.arena.shape().floats()),
         };
         let mut homes = [None; Table::BATCH];
         for (home, &key) in homes.iter_mut().zip(keys) {
@@ -67,6 +70,11 @@ impl<'keys> Probe<'keys> {
     #[must_use]
     pub fn slot(&self, table: &Table, position: usize) -> Option<Slot> {
         self.prefetch(position + AHEAD);
+        if let Some(bodies) = &table.bodies
+            && let Some(Some(ahead)) = self.likely.get(position + AHEAD / 2)
+        {
+            bodies.prefetch(&table.arena, *ahead, self.floats);
+        }
         let key = self.keys[position];
         match self.likely[position] {
             Some(slot) if table.arena.head(slot).key() == key => Some(slot),
@@ -78,7 +86,7 @@ impl<'keys> Probe<'keys> {
     #[inline]
     fn prefetch(&self, position: usize) {
         if let Some(row) = self.rows.get(position).filter(|row| !row.is_null()) {
-            prefetch_row(*row, self.floats);
+            prefetch_row(*row, self.slot_floats);
         }
     }
 }
@@ -127,12 +135,20 @@ impl Table {
         }
     }
 
+    /// Asks for the row in the slot of this number to be brought near, if there is such a slot.
+    #[inline]
+    pub fn prefetch_at(&self, number: u32) {
+        if number < self.slots() {
+            self.prefetch(Slot::from_number(number));
+        }
+    }
+
     /// Asks for the row in a slot to be brought near.
     ///
     /// # Panics
     /// When the slot was not handed out by this table since it was last cleared.
     #[inline]
     pub fn prefetch(&self, slot: Slot) {
-        self.arena.prefetch(slot, self.shape().floats());
+        self.arena.prefetch(slot, self.arena.shape().floats());
     }
 }

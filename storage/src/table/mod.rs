@@ -25,6 +25,7 @@
 
 mod absent_keys;
 mod arena;
+mod bodies;
 mod bucket;
 mod dirty;
 mod flush;
@@ -47,16 +48,23 @@ pub use row::{RowHeader, RowMut, RowRef, RowShape};
 pub use slot::Slot;
 
 use arena::Arena;
+use bodies::Bodies;
 use dirty::Dirty;
 use index::Index;
 use residency::Residency;
-use row::{Census, RowHead};
+use row::Census;
+
+/// What a record takes in the index and the bookkeeping.
+const BESIDE_THE_RECORD: usize = 12;
 
 /// Rows of one table in one replica. See the [module](self).
 #[derive(Debug)]
 pub struct Table {
+    shape: RowShape,
     index: Index,
     arena: Arena,
+    /// Set if the arena has small records.
+    bodies: Option<Bodies>,
     dirty: Dirty,
     /// Keys in the index.
     entries: u64,
@@ -64,6 +72,9 @@ pub struct Table {
     census: Census,
     residency: Residency,
     writes: u64,
+    flushes: u64,
+    /// The server treats records that were last written before this step as absent.
+    pub expired_below: u64,
 }
 
 impl Table {
@@ -74,8 +85,12 @@ impl Table {
     #[must_use]
     pub fn new(shape: RowShape) -> Self {
         Self {
+            shape,
             index: Index::default(),
             arena: Arena::new(shape),
+            bodies: None,
+            flushes: 0,
+            expired_below: 0,
             dirty: Dirty::default(),
             entries: 0,
             writes: 0,
@@ -90,6 +105,24 @@ impl Table {
         Self { residency: Residency::new(false), ..Self::new(shape) }
     }
 
+    /// The same empty table, in which counting records and tombstones take no memory for weights. A live row takes 24 bytes and
+    /// its notes more.
+    #[must_use]
+    pub fn with_small_records(self) -> Self {
+        debug_assert_eq!(self.entries, 0);
+        Self {
+            arena: Arena::new(Bodies::slot_shape(self.shape)),
+            bodies: Some(Bodies::new(self.shape)),
+            ..self
+        }
+    }
+
+    /// Grows whenever a flush commits. Until then, unflushed rows keep their slots.
+    #[must_use]
+    pub fn flushes(&self) -> u64 {
+        self.flushes
+    }
+
     /// Grows whenever a row changes.
     #[must_use]
     pub fn writes(&self) -> u64 {
@@ -100,7 +133,7 @@ impl Table {
     #[inline]
     #[must_use]
     pub fn shape(&self) -> RowShape {
-        self.arena.shape()
+        self.shape
     }
 
     /// Live rows in memory: tombstones and counting records are none.
@@ -137,7 +170,15 @@ impl Table {
     /// Memory taken by rows, index and dirty bits.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.arena.bytes() + self.index.bytes() + self.dirty.bytes() + self.residency.bytes()
+        let bodies = self.bodies.as_ref().map_or(0, Bodies::bytes);
+        self.arena.bytes() + bodies + self.index.bytes() + self.dirty.bytes() + self.residency.bytes()
+    }
+
+    /// Of them, the places for weights and optimizer state that records have.
+    #[must_use]
+    pub fn value_bytes(&self) -> u64 {
+        let rows = self.bodies.as_ref().map_or(self.entries, |bodies| bodies.len().into());
+        rows * 4 * self.shape.notes_at() as u64
     }
 
     /// Of them, what holds no row now and takes the next one that comes.
@@ -149,8 +190,21 @@ impl Table {
     /// About what one more row takes: its record, its place in the index and its bookkeeping.
     #[must_use]
     pub fn row_bytes(&self) -> usize {
-        const BESIDE_THE_RECORD: usize = 12;
+        self.counting_bytes() + self.bodies.as_ref().map_or(0, Bodies::row_bytes)
+    }
+
+    /// About what one more counting record takes.
+    #[must_use]
+    pub fn counting_bytes(&self) -> usize {
         self.arena.row_bytes() + BESIDE_THE_RECORD
+    }
+
+    /// About how much the table's memory grows with so many more rows.
+    #[must_use]
+    pub fn growth_bytes(&self, rows: usize) -> u64 {
+        let slots = rows.saturating_sub(self.free_slots() as usize) as u64;
+        slots * self.counting_bytes() as u64
+            + (rows * self.bodies.as_ref().map_or(0, Bodies::row_bytes)) as u64
     }
 
     /// The row in a slot.
@@ -161,7 +215,9 @@ impl Table {
     #[must_use]
     pub fn row(&self, slot: Slot) -> RowRef<'_> {
         let (head, floats) = self.arena.row(slot);
-        self.view(head, floats)
+        let floats = self.bodies.as_ref().map_or(floats, |bodies| bodies.floats(&self.arena, slot));
+        let notes_at = floats.len() - self.shape.notes as usize;
+        RowRef { header: head.header(), floats, dim: notes_at.min(self.shape.dim as usize), notes_at }
     }
 
     /// The row in a slot, to change: it is dirty from here on.
@@ -172,15 +228,64 @@ impl Table {
     pub fn row_mut(&mut self, slot: Slot) -> RowMut<'_> {
         self.writes += 1;
         self.dirty.mark(slot.number());
-        let shape = self.arena.shape();
-        let (head, floats) = self.arena.row_mut(slot);
+        let (head, floats) = match &mut self.bodies {
+            None => self.arena.row_mut(slot),
+            Some(bodies) => {
+                let floats = bodies.attach(&mut self.arena, slot);
+                (self.arena.head_mut(slot), floats)
+            }
+        };
         let header = head.header();
-        let (dim, notes_at) = (shape.dim as usize, shape.notes_at());
+        let (dim, notes_at) = (self.shape.dim as usize, self.shape.notes_at());
         RowMut { before: header, header, head, floats, dim, notes_at, census: &mut self.census }
     }
 
+    /// Gives the record in a slot another header, and returns its notes. It is dirty from here on. Unless it is live then, it loses
+    /// its weights and state.
+    ///
+    /// # Panics
+    /// When the slot was not handed out by this table since it was last cleared.
+    pub fn set_header(&mut self, slot: Slot, header: RowHeader) -> &mut [f32] {
+        self.writes += 1;
+        self.dirty.mark(slot.number());
+        let before = self.arena.head(slot).header();
+        self.census.changed(before, header);
+        self.arena.head_mut(slot).set_header(header);
+        let notes = self.shape.notes as usize;
+        let floats = self.floats_for(slot, header);
+        let (values, notes) = floats.split_at_mut(floats.len() - notes);
+        if before.is_live() && !header.is_live() {
+            values.fill(0.0);
+        }
+        notes
+    }
+
+    /// The floats that a slot has for a record with this header. They end with the notes.
+    fn floats_for(&mut self, slot: Slot, header: RowHeader) -> &mut [f32] {
+        match &mut self.bodies {
+            None => self.arena.row_mut(slot).1,
+            Some(bodies) => {
+                if header.is_live() {
+                    return bodies.attach(&mut self.arena, slot);
+                }
+                bodies.detach(&mut self.arena, slot);
+                &mut self.arena.row_mut(slot).1[1..]
+            }
+        }
+    }
+
+    /// Frees the slot of a key.
+    fn release(&mut self, key: u64, slot: Slot) {
+        if let Some(bodies) = &mut self.bodies {
+            bodies.detach(&mut self.arena, slot);
+        }
+        self.index.remove(key, slot);
+        self.arena.release(slot);
+        self.entries -= 1;
+    }
+
     /// Makes a row of zeros for an absent key, dirty. A key that is there keeps its row, which becomes dirty: so a batch may
-    /// insert the same key twice.
+    /// insert the same key twice. With small records, a new row has no weights until [`Table::row_mut`].
     pub fn insert(&mut self, key: u64) -> Slot {
         let (slot, fresh) = self.entry(key);
         self.census.live_changes += i64::from(fresh);
@@ -193,11 +298,11 @@ impl Table {
     /// out, so the caller checks their number before.
     pub fn load(&mut self, key: u64, header: RowHeader, floats: &[f32]) -> bool {
         let (slot, fresh) = self.entry(key);
-        let notes_at = self.arena.shape().notes_at();
+        let notes = self.shape.notes as usize;
         if fresh {
-            let (head, own) = self.arena.row_mut(slot);
-            head.set_header(header);
-            let first = if header.is_counting() { notes_at } else { 0 };
+            self.arena.head_mut(slot).set_header(header);
+            let own = self.floats_for(slot, header);
+            let first = if header.is_counting() { own.len() - notes } else { 0 };
             for (own, loaded) in own[first..].iter_mut().zip(floats) {
                 *own = *loaded;
             }
@@ -213,9 +318,7 @@ impl Table {
         if !self.arena.head(slot).header().is_tombstone() || !self.dirty.is_clean(slot.number()) {
             return false;
         }
-        self.index.remove(key, slot);
-        self.arena.release(slot);
-        self.entries -= 1;
+        self.release(key, slot);
         self.census.tombstones -= 1;
         self.residency.departed(key);
         true
@@ -234,14 +337,9 @@ impl Table {
         if number >= self.arena.used() {
             return None;
         }
-        let (head, floats) = self.arena.row(Slot::from_number(number));
-        (!head.is_vacant()).then(|| (head.key(), self.view(head, floats)))
-    }
-
-    #[inline]
-    fn view<'table>(&self, head: &RowHead, floats: &'table [f32]) -> RowRef<'table> {
-        let shape = self.arena.shape();
-        RowRef { header: head.header(), floats, dim: shape.dim as usize, notes_at: shape.notes_at() }
+        let slot = Slot::from_number(number);
+        let head = self.arena.head(slot);
+        (!head.is_vacant()).then(|| (head.key(), self.row(slot)))
     }
 
     /// Slots whose rows are dirty, or owed by a running flush: the rows that the disk does not have as they are.

@@ -267,7 +267,7 @@ impl Table {
             return false;
         }
         // Only slots with rows are dirty: there are none, and a running flush owes none.
-        self.arena = Arena::new(self.shape());
+        self.arena = Arena::new(self.arena.shape());
         (self.index, self.dirty) = (Index::default(), Dirty::default());
         (self.residency.hand, self.residency.uses) = (0, Vec::new());
         true
@@ -327,9 +327,7 @@ impl Table {
         let Some((key, row)) = self.row_at(slot.number()) else { return false };
         let header = row.header();
         leaving(slot, key, row);
-        self.index.remove(key, slot);
-        self.arena.release(slot);
-        self.entries -= 1;
+        self.release(key, slot);
         self.census.left(header);
         self.residency.departed(key);
         // A tombstone on disk says what an absent key says.

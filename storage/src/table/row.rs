@@ -220,6 +220,19 @@ impl<'table> RowRef<'table> {
         self.floats
     }
 
+    /// The floats that the disk has of it: see [`RowShape::stored_floats`].
+    #[inline]
+    #[must_use]
+    pub fn stored(&self) -> &'table [f32] {
+        if self.header.is_tombstone() {
+            &[]
+        } else if self.header.is_counting() {
+            self.notes()
+        } else {
+            self.floats
+        }
+    }
+
     /// Whether the row was removed.
     #[inline]
     #[must_use]
@@ -276,7 +289,7 @@ impl Census {
     }
 
     #[inline]
-    fn changed(&mut self, before: RowHeader, after: RowHeader) {
+    pub(super) fn changed(&mut self, before: RowHeader, after: RowHeader) {
         if before.flags != after.flags {
             self.left(before);
             self.came(after);

@@ -170,24 +170,28 @@ impl Client {
         Tensor::new(self.find(name).await?)
     }
 
-    /// Which table has the name now the meta group's leader says: other nodes may not have heard of it yet, or not that it was
-    /// replaced. While nobody leads, one that any node knows will do: whoever uses a table that was replaced hears so. That there is
-    /// none, only a leader can say.
     fn find<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Table, Error>> {
         Box::pin(async move {
-            let inner = &self.inner;
-            let told = match inner.admin.confirmed_routing_now().await {
-                Err(Error::Unavailable { .. }) => {
-                    match inner.routing.of_who_knows(|told| described(told, name).is_some()).await {
-                        Some(table) => table.routing.clone(),
-                        None => inner.admin.confirmed_routing().await?,
-                    }
-                }
-                told => told?,
-            };
+            let routing = self.routing_with(&[name.to_owned()]).await?;
             let unknown = || Error::refused(ErrorKind::UnknownTable, format!("there is no table {name:?}"));
-            Ok(self.handle(described(&told, name).ok_or_else(unknown)?))
+            Ok(self.handle(described(&routing, name).ok_or_else(unknown)?))
         })
+    }
+
+    /// The routing in which to look these tables up. It is that of the meta group's leader, because other nodes may not
+    /// know yet that a table was created or replaced. Without a leader, any node that knows all the tables will do.
+    pub(crate) async fn routing_with(&self, names: &[String]) -> Result<Routing, Error> {
+        let inner = &self.inner;
+        match inner.admin.confirmed_routing_now().await {
+            Err(Error::Unavailable { .. }) => {
+                let has_all = |told: &Routing| names.iter().all(|name| described(told, name).is_some());
+                match inner.routing.of_who_knows(has_all).await {
+                    Some(table) => Ok(table.routing.clone()),
+                    None => inner.admin.confirmed_routing().await,
+                }
+            }
+            told => told,
+        }
     }
 
     /// Looks up a table by name and calls [`Table::set_optimizer`] on it.

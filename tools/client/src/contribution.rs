@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_proto::checksum;
-use evershard_proto::push_body::{PushBody, PushBodyBuilder, checksum_of, renumbered};
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
+use evershard_proto::limits::PUSH_TABLES_MAX;
+use evershard_proto::push_body::{Encoding, Operation, PushBody, PushBodyBuilder, checksum_of, renumbered};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{
@@ -179,7 +181,8 @@ impl Contribution {
         Contribution { worker, window, kept: Arc::new(Mutex::new(Kept { step, ..Kept::default() })) }
     }
 
-    /// Keeps a push as part of the step.
+    /// Keeps a push as part of the step. Every shard gets an empty section of each `stepped` table, so that its rows expire at the
+    /// same step on all of them.
     ///
     /// # Errors
     /// As a push that is refused before it is sent.
@@ -187,10 +190,22 @@ impl Contribution {
         &'a self,
         inner: &'a Arc<Inner>,
         contents: &'a [Content<'_>],
+        stepped: &'a [(u32, u32)],
         options: PushOptions,
     ) -> BoxFuture<'a, Result<Begun, Error>> {
         Box::pin(async move {
-            let (messages, receipt) = pack_for_step(inner, contents, options).await?;
+            let (mut messages, receipt) = pack_for_step(inner, contents, options).await?;
+            for tables in stepped.chunks(PUSH_TABLES_MAX) {
+                let routing = inner.routing.table(inner.deadline()).await?;
+                let is_known = routing.routing.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
+                for shard in routing.shards.iter().filter(|_| is_known) {
+                    let mut body = PushBodyBuilder::new(0);
+                    for (table, dim) in tables {
+                        body.section(*table, Operation::Gradient, Encoding::F32, *dim, None, &[]);
+                    }
+                    messages.push((shard.group, body));
+                }
+            }
             let push = self.kept.lock().add(messages);
             Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
         })
@@ -492,7 +507,6 @@ impl Begun {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use evershard_proto::push_body::{Encoding, Operation};
     use evershard_proto::v1::{Routing, ShardDescription};
 
     fn body(key: u64) -> PushBodyBuilder {

@@ -61,6 +61,8 @@ pub mod launch;
 #[doc(hidden)]
 pub mod local_state;
 mod log_ends;
+#[doc(hidden)]
+pub mod many_tables;
 pub mod metrics;
 #[doc(hidden)]
 pub mod mirror;
@@ -81,6 +83,8 @@ pub mod report;
 mod residuals;
 #[doc(hidden)]
 pub mod retry;
+#[doc(hidden)]
+pub mod rewriting;
 mod routing_cache;
 #[doc(hidden)]
 pub mod runs;
@@ -114,7 +118,7 @@ pub use error::{Error, PartialPush, Refusal};
 pub use evershard_proto::push_body::Encoding;
 pub use evershard_proto::tensor::TensorLayout;
 pub use evershard_proto::v1::{
-    Admission, Consistency, DataPass, ErrorKind, Eviction, JobDefinition, JobDescription,
+    Admission, Consistency, DataPass, ErrorKind, Eviction, IdType, JobDefinition, JobDescription,
     LeasePartitionReply, Matches, Metric, Optimizer, PartitionProgress, Routing, SetOptimizerRequest,
     SetRulesRequest, StreamPartition, TableDefinition, TableDescription, TensorDtype, WorkerDescription,
     WorkerState,
@@ -125,7 +129,7 @@ pub use options::ClientOptions;
 pub use parts::{PullPart, PushPart};
 pub use pull::{Absent, PullInfo, PullOptions};
 pub use push::{PushHandle, PushOptions, PushReceipt};
-pub use scan::{ScanOptions, ScanPiece, TableScan};
+pub use scan::{RowUsage, ScanOptions, ScanPiece, TableScan};
 pub use stats::StatsSnapshot;
 pub use table::Table;
 pub use tensor::{Tensor, TensorVersion};

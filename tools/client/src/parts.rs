@@ -139,6 +139,17 @@ impl<'a> Prepared<'a> {
         }
     }
 
+    /// The numbers and dims of the tables among `parts` whose rules count steps.
+    pub(crate) fn stepped_tables(parts: &[Self]) -> Vec<(u32, u32)> {
+        let counts_steps = |part: &&Self| {
+            let eviction = part.table.definition().eviction.unwrap_or_default();
+            !part.ids.is_empty() && (eviction.steps_to_live > 0 || eviction.half_life_steps > 0)
+        };
+        let tables =
+            parts.iter().filter(counts_steps).map(|part| (part.table.number(), part.table.dim() as u32));
+        Vec::from_iter(std::collections::BTreeSet::from_iter(tables))
+    }
+
     /// All parts of a push.
     ///
     /// # Errors

@@ -10,7 +10,9 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use bytes::Buf;
 use evershard_proto::key::id_of;
+use evershard_proto::limits::USAGE_BYTES;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{Consistency, ScanReply, ScanRequest, SizeReply, SizeRequest};
@@ -53,6 +55,19 @@ pub struct ScanPiece {
     pub ids: Vec<u64>,
     /// `ids.len() x dim` weights.
     pub values: Vec<f32>,
+    /// One for each id after [`TableScan::with_usage`], and otherwise empty.
+    pub usage: Vec<RowUsage>,
+}
+
+/// How a row has been used.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RowUsage {
+    /// How often the optimizer has run on it.
+    pub updates: u32,
+    /// How often its id has occurred, after any decay. 0 unless the table has `max_rows`.
+    pub frequency: u32,
+    /// The table's step at its last write. 0 unless the table has `steps_to_live` or `half_life_steps`.
+    pub last_step: u64,
 }
 
 /// A scan in progress, from [`crate::Table::scan`].
@@ -72,12 +87,29 @@ pub struct TableScan {
     index: u64,
     /// A piece was given away.
     has_begun: bool,
+    want_usage: bool,
 }
 
 impl TableScan {
     pub(crate) fn new(source: Bound, options: ScanOptions) -> Self {
         let (table, dim) = (source.number(), source.dim());
-        TableScan { source, table, dim, options, groups: None, from_key: 0, index: 0, has_begun: false }
+        TableScan {
+            source,
+            table,
+            dim,
+            options,
+            groups: None,
+            from_key: 0,
+            index: 0,
+            has_begun: false,
+            want_usage: false,
+        }
+    }
+
+    /// Makes the pieces have [`ScanPiece::usage`].
+    #[must_use]
+    pub fn with_usage(self) -> Self {
+        TableScan { want_usage: true, ..self }
     }
 
     /// Returns the next piece, or `None` at the end. After an error, call it again to resume from the same
@@ -129,6 +161,7 @@ impl TableScan {
                     min_index,
                     from_key,
                     rows_max,
+                    want_usage: self.want_usage,
                 })
             };
             let asked = call.ask(&self.source.inner, under, |reply| self.take(group, reply)).await;
@@ -171,6 +204,7 @@ impl TableScan {
         let mut crc32 = crc32fast::Hasher::new();
         crc32.update(&reply.keys);
         crc32.update(&reply.rows);
+        crc32.update(&reply.usage);
         if crc32.finalize() != reply.crc32 {
             return Err("rows were corrupted in transit".into());
         }
@@ -181,7 +215,16 @@ impl TableScan {
         let ids = keys.iter().map(|key| id_of(self.table, u64::from_le_bytes(*key))).collect();
         let (floats, _) = reply.rows.as_chunks::<4>();
         let values = floats.iter().map(|raw| f32::from_le_bytes(*raw)).collect();
-        let piece = ScanPiece { group, index: reply.index, ids, values };
+        if self.want_usage && reply.usage.len() != count * USAGE_BYTES {
+            return Err("the server does not report the usage of rows: upgrade it".into());
+        }
+        let usage_of = |mut raw: &[u8]| RowUsage {
+            updates: raw.get_u32_le(),
+            frequency: raw.get_u32_le(),
+            last_step: raw.get_u64_le(),
+        };
+        let usage = reply.usage.chunks_exact(USAGE_BYTES).map(usage_of).collect();
+        let piece = ScanPiece { group, index: reply.index, ids, values, usage };
         Ok((reply, piece))
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use evershard_proto::push_body::{Encoding, Operation, counts_occurrences};
 use evershard_proto::v1::{
-    Admission, Eviction, Optimizer, SetOptimizerRequest, SetRulesRequest, TableDefinition, TableDescription,
+    Admission, Eviction, IdType, Optimizer, SetOptimizerRequest, SetRulesRequest, TableDefinition,
+    TableDescription,
 };
 
 use crate::Error;
@@ -164,11 +165,34 @@ impl Table {
                 number,
                 admission,
                 eviction,
+                id_type: 0,
             })
         };
         let description = self.with_number(set).await?;
         let definition = description.definition.map_or_else(|| self.bound.definition.clone(), Arc::new);
         Ok(Table { bound: Bound { definition, ..self.bound.clone() }, ..self.clone() })
+    }
+
+    /// Records how the table's ids are presented in exports, unless it has a higher type already.
+    ///
+    /// # Errors
+    /// As [`Table::set_optimizer`].
+    pub async fn raise_id_type(&self, id_type: IdType) -> Result<(), Error> {
+        let request =
+            SetRulesRequest { name: self.name().to_owned(), id_type: id_type.into(), ..Default::default() };
+        let set = |number| self.bound.inner.admin.set_rules(SetRulesRequest { number, ..request.clone() });
+        self.with_number(set).await.map(drop)
+    }
+
+    /// The table's id type as the cluster has it now.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] on a timeout.
+    pub async fn id_type(&self) -> Result<IdType, Error> {
+        let routing = self.bound.inner.admin.routing().await?;
+        let listed = routing.tables.iter().find(|table| table.number == self.number());
+        let now = listed.and_then(|table| table.definition.as_ref()).map(TableDefinition::id_type);
+        Ok(now.unwrap_or_default().max(self.definition().id_type()))
     }
 
     /// The client that this handle belongs to.

@@ -190,7 +190,12 @@ impl Worker {
             let inner = &self.client.inner;
             match &self.contribution {
                 Some(contribution) => {
-                    contribution.begin(inner, &contents, self.options()).await?.wait(inner.clone()).await
+                    let stepped = Prepared::stepped_tables(&prepared);
+                    contribution
+                        .begin(inner, &contents, &stepped, self.options())
+                        .await?
+                        .wait(inner.clone())
+                        .await
                 }
                 None => push::begin(inner, &contents, self.options()).await?.wait().await,
             }
@@ -228,7 +233,9 @@ impl Worker {
         let inner = &self.client.inner;
         // A task settles it, so that a tick that is given up half-way loses nothing of what it waited for.
         let settled = if let Some(contribution) = &self.contribution {
-            let settling = contribution.begin(inner, &contents, self.options()).await?.wait(inner.clone());
+            let stepped = Prepared::stepped_tables(&prepared);
+            let settling =
+                contribution.begin(inner, &contents, &stepped, self.options()).await?.wait(inner.clone());
             inner.tasks.spawn(async move { settling.await.map_err(|error| error.of_begun_push(ids)) })
         } else {
             let settling = push::begin(inner, &contents, self.options()).await?.wait();

@@ -147,7 +147,7 @@ pub(crate) enum Command {
     /// Manage training jobs and inspect their workers, clocks and waits.
     #[command(subcommand)]
     Job(job::JobCommand),
-    /// List and remove the runs of `evershard.torch.Run`.
+    /// List, rewind, fork and remove the runs of `evershard.torch.Run`.
     #[command(subcommand)]
     Run(runs::RunCommand),
     /// Manage checkpoints in a directory or bucket.

@@ -99,6 +99,11 @@ pub(crate) fn id(cell: Cell<'_>) -> Result<u64, String> {
     }
 }
 
+/// 1 for a negative id, and 0 for any other.
+pub(crate) fn is_negative(cell: Cell<'_>) -> Result<u64, String> {
+    Ok(u64::from(weight(cell)? < 0.0))
+}
+
 /// Differs for keys that [`id`] reads as one, such as `007` and `7`, or -1 and 2^64 - 1.
 pub(crate) fn spelling(cell: Cell<'_>) -> Result<u64, String> {
     let number = match cell {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use evershard_proto::limits::DIM_MAX;
-use evershard_proto::v1::TableDefinition;
+use evershard_proto::v1::{IdType, TableDefinition};
 
 use super::cell::Convert;
 use super::choose_vectors::{describe, find, is_unnamed_index};
@@ -200,6 +200,22 @@ impl Import {
             || table.dtype != 0
             || self.has_state_for(table)
             || !vectors.all(|field| field.source.is_finite(field.rows()))
+    }
+
+    /// How the input writes its ids of 2^63 or more. Hashes are signed, as in `evershard.hash_ids`. May read all ids.
+    ///
+    /// # Errors
+    /// An id is invalid.
+    pub fn type_of_large_ids(&self) -> Result<IdType, ImportError> {
+        if self.options.hash_ids {
+            return Ok(IdType::Signed);
+        }
+        for chunk in self.ids(cell::is_negative).into_iter().flatten() {
+            if chunk?.contains(&1) {
+                return Ok(IdType::Signed);
+            }
+        }
+        Ok(IdType::Unsigned)
     }
 
     fn parts_with(&self, id: u64) -> usize {

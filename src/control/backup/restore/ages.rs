@@ -21,6 +21,7 @@ struct Source {
     time_ms: u64,
     /// `None` if the table was never written there.
     step: Option<u64>,
+    expired_below: u64,
     /// By job.
     offsets: BTreeMap<u64, u64>,
 }
@@ -35,14 +36,17 @@ impl Ages {
             let own = (table, Writer::Job(0))..=(table, Writer::Job(u64::MAX));
             let offsets = state.clock_offsets.iter().flat_map(|offsets| offsets.range(own.clone()));
             let offsets = offsets.filter_map(|((_, writer), offset)| match writer {
-                // A negative one belongs to the job that the table was restored beside.
-                Writer::Job(job) if offset.cast_signed() >= 0 => Some((*job, *offset)),
+                // A negative one belongs to the job that the table was restored beside. Older shards cannot resume it.
+                Writer::Job(job) if offset.cast_signed() >= 0 || state.expires_exactly() => {
+                    Some((*job, *offset))
+                }
                 _ => None,
             });
             self.tables.entry(table).or_insert((rules, Vec::new())).1.push(Source {
                 keys,
                 time_ms: state.table_time_ms(table, state.clock_ms),
                 step: state.clocks.get(&table).copied(),
+                expired_below: state.expired_below(table),
                 offsets: offsets.collect(),
             });
         }
@@ -57,13 +61,23 @@ impl Ages {
         let overlaps = |source: &&Source| source.keys.start <= keys.end && keys.start <= source.keys.end;
         let sources = || self.tables.get(&table).into_iter().flat_map(|(_, all)| all).filter(overlaps);
         let offset = |&(old, job): &(u64, u64)| {
-            Some(JobSteps { job, steps: *sources().filter_map(|source| source.offsets.get(&old)).min()? })
+            Some(JobSteps {
+                job,
+                steps: *sources()
+                    .filter_map(|source| source.offsets.get(&old))
+                    .min_by_key(|steps| steps.cast_signed())?,
+            })
         };
         Some(TableAge {
             table,
             // A millisecond later, because the indexes that order writes within one start again.
             time_ms: sources().map(|source| source.time_ms).min()?.saturating_add(1),
             step: sources().filter_map(|source| source.step).min().unwrap_or(0),
+            expired_below: sources()
+                .filter(|source| source.step.is_some())
+                .map(|source| source.expired_below)
+                .min()
+                .unwrap_or(0),
             offsets: jobs.iter().filter_map(offset).collect(),
         })
     }

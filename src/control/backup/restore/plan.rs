@@ -14,6 +14,7 @@ use evershard_model::KeyRange;
 use evershard_node::error::RequestError;
 use evershard_process::now_ms;
 use evershard_proto::digest::Digest;
+use evershard_proto::state_table::Note;
 use evershard_proto::v1::{
     BeginRestore, ErrorKind, JobData, JobDefinition, JobLineage, JobSteps, LoadedState, LocalStates, MetaJob,
     MetaRestore, MetaState, MetaWorker, PartTable, RestoreCheckpointRequest, RestoreDone, RestorePlan,
@@ -29,6 +30,8 @@ use crate::backup::target::target_error;
 pub(super) struct Plan {
     pub(super) content: Content,
     pub(super) ages: Ages,
+    /// In a fork: the old number of the state table, and notes that replace the checkpoint's.
+    pub(super) notes: Option<(u32, Vec<(Note, String)>)>,
     clock_ms: u64,
     /// By table.
     clocks: BTreeMap<u32, u64>,
@@ -81,7 +84,7 @@ impl Plan {
                 .map_err(|error| {
                 RequestError::new(ErrorKind::Internal, format!("cannot decode the jobs: {error}"))
             })?;
-        Ok(Plan { content, ages, clock_ms, clocks, job_data })
+        Ok(Plan { content, ages, notes: None, clock_ms, clocks, job_data })
     }
 
     /// That the files of these tables are there, as long as they should be; those of all tables when none is named.
@@ -156,6 +159,7 @@ impl Plan {
             incomplete: self.content.incomplete_jobs(),
             replaced_tables: u32::try_from(state.tables.len()).unwrap_or(u32::MAX),
             fenced_workers: u32::try_from(fenced).unwrap_or(u32::MAX),
+            dropped_tables: Vec::new(),
         };
         Ok((begin, outline))
     }

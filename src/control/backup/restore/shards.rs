@@ -7,9 +7,12 @@ use evershard_model::StepTable;
 use evershard_node::error::RequestError;
 use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
+use evershard_proto::key::key_of;
 use evershard_proto::limits::JOBS_MAX;
+use evershard_proto::load_body::{LoadBodyBuilder, LoadShape};
 use evershard_proto::push_body::PushBodyBuilder;
 use evershard_proto::shard_command::ShardCommand;
+use evershard_proto::state_table::{DIM, Note, floats_of};
 use evershard_proto::v1::age_entry::Change;
 use evershard_proto::v1::{ErrorKind, GroupPlacement, MetaJob, TableAge, TableAges, TableDescription};
 use futures_util::future::try_join_all;
@@ -83,6 +86,27 @@ impl Shards<'_> {
         });
         let told: Vec<_> = told.collect();
         try_join_all(told).await.map(drop)
+    }
+
+    /// Replaces notes in a state table that is being loaded.
+    pub(super) async fn write_notes(&self, table: u32, notes: &[(Note, String)]) -> Result<(), RequestError> {
+        for (note, text) in notes {
+            // The zero ends a text that fills its last row.
+            let floats = floats_of(format!("{text}\0").as_bytes());
+            for (id, row) in note.ids().zip(floats.chunks(DIM as usize)) {
+                let key = key_of(table, id);
+                let mut body = LoadBodyBuilder::new(table, LoadShape { dim: DIM, state: 0, notes: 0 });
+                body.push((key, 0, 0), &[row]);
+                let entry = ShardCommand::Load(body.finish());
+                if let Some(group) =
+                    self.groups.iter().find(|it| (it.range_start..=it.range_end).contains(&key))
+                {
+                    propose_once_thawed(self.proposer, group.group, &entry, Instant::now() + MADE_WITHIN)
+                        .await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Definitions to all shards, in order, each with whether the table is ordered.

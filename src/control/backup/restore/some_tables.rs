@@ -119,6 +119,7 @@ impl Protocol for TableRestore<'_> {
                 Phase::Close
             }
             Phase::Close => {
+                self.write_notes().await?;
                 self.resume().await?;
                 fail::fail_point!("some_tables::filled");
                 self.define(false).await?;
@@ -212,6 +213,15 @@ impl TableRestore<'_> {
         Ok(())
     }
 
+    async fn write_notes(&self) -> Result<(), RequestError> {
+        let Some((old, notes)) = &self.order.plan.notes else { return Ok(()) };
+        let tables = self.entries.iter().zip(&self.tables).filter(|(entry, _)| entry.number == *old);
+        for table in Vec::from_iter(tables.map(|(_, table)| table.number)) {
+            self.context.shards(&self.groups).write_notes(table, notes).await?;
+        }
+        Ok(())
+    }
+
     async fn resume(&self) -> Result<(), RequestError> {
         let (shards, plan) = (self.context.shards(&self.groups), self.order.plan);
         shards.resume_steps(self.jobs()).await?;
@@ -252,7 +262,7 @@ impl TableRestore<'_> {
     }
 
     async fn drop_former(&self) -> Result<(), RequestError> {
-        self.context.catalog.finish_drops(Instant::now() + MADE_WITHIN).await.map_err(|error| {
+        self.context.catalog.finish_changes(Instant::now() + MADE_WITHIN).await.map_err(|error| {
             let what = format!(
                 "{error}; the restore is committed, and takes effect when every shard has a leader again: check \
                  `evershardctl health`"

@@ -4,7 +4,8 @@ use evershard_checkpoint::manifest::TableEntry;
 use evershard_meta::state::{find_table, serving};
 use evershard_meta::{namespaces, table_restore};
 use evershard_node::error::RequestError;
-use evershard_proto::namespace::Scope;
+use evershard_process::random_id;
+use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::{
     BeginTables, ErrorKind, MetaState, NamespaceRestore, RestoreCheckpointRequest, RestorePlan,
     RestoredTable, TableDefinition, WorkerState,
@@ -49,14 +50,12 @@ impl<'a> Wanted<'a> {
         Ok(Wanted { entries, definitions, reports })
     }
 
-    /// The command that begins the restore of these tables or, with `whole`, of their namespace, and its outline. Unless
-    /// `only_job` is 0, that job alone is restored with the tables.
+    /// The command that begins the restore of these tables, and its outline. `whole` gets its id and the plan's jobs.
     pub(super) fn begin(
         &self,
         state: &MetaState,
         plan: &Plan,
-        whole: Option<&Scope>,
-        only_job: u64,
+        whole: Option<NamespaceRestore>,
     ) -> Result<(BeginTables, RestorePlan), RequestError> {
         let id = (uuid::Uuid::new_v4().as_u128() as u64).max(1);
         let ordered = self
@@ -77,19 +76,25 @@ impl<'a> Wanted<'a> {
             incomplete: plan.content.incomplete_jobs(),
             ..RestorePlan::default()
         };
-        if let Some(scope) = whole {
-            begin.whole = Some(NamespaceRestore {
-                id,
-                namespace: scope.to_string(),
-                jobs: plan.jobs(state)?,
-                only_job,
-            });
+        if let Some(whole) = whole {
+            let mut jobs = plan.jobs(state)?;
+            // A copy is another job, whose checkpoints and recovery points are its own.
+            for job in jobs.iter_mut().filter(|_| whole.fork.is_some()) {
+                job.id = random_id();
+                job.lineage = None;
+            }
             outline.jobs = plan.content.jobs.iter().map(|job| job.name.clone()).collect();
-            let workers = namespaces::jobs(state, scope)
-                .filter(|job| [0, job.number].contains(&only_job))
+            let dropped =
+                whole.dropped_tables.iter().filter_map(|number| state.tables.numbered((*number).into()));
+            outline.dropped_tables =
+                dropped.map(|table| split(table_restore::name_of(table)).1.to_owned()).collect();
+            let scope: Scope = whole.namespace.parse().unwrap_or_default();
+            let workers = namespaces::jobs(state, &scope)
+                .filter(|job| whole.fork.is_none() && [0, job.number].contains(&whole.only_job))
                 .flat_map(|job| &job.workers);
             outline.fenced_workers =
                 workers.filter(|worker| worker.state() == WorkerState::Live).count() as u32;
+            begin.whole = Some(NamespaceRestore { id, jobs, ..whole });
         }
         table_restore::check(state, &begin).map_err(|outcome| refused(&outcome))?;
         Ok((begin, outline))

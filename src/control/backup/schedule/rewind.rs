@@ -4,17 +4,18 @@ use std::time::{Duration, Instant};
 
 use evershard_checkpoint::follow::is_local_state;
 use evershard_checkpoint::manifest::{Content, JobEntry, Rank};
-use evershard_checkpoint::reader::trained_tables;
+use evershard_checkpoint::reader::Description;
 use evershard_checkpoint::target::Target;
 use evershard_config::ServerConfig;
 use evershard_meta::{jobs, progress, recoveries};
 use evershard_node::error::RequestError;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaState, RewindJobRequest, RewindPoint};
 use futures_util::stream::{self, StreamExt};
 
 use super::retention::Owner;
-use super::{name_of, recovery, with_schedule};
+use super::{name_of, named, recovery, with_schedule};
 use crate::backup::target::{STALLED_AFTER, open_target, target_error};
 
 const MANIFESTS_AT_ONCE: usize = 8;
@@ -34,7 +35,7 @@ pub(super) fn resumable<'a>(job: &MetaJob, owner: &Owner, content: &'a Content) 
         .then_some(then)
 }
 
-/// The newest resumable checkpoint, scheduled or manual, before a step of the run's current stage.
+/// The newest resumable checkpoint before a step, scheduled or manual, with the tables that the run had trained then.
 pub(super) async fn find_point(
     config: &ServerConfig,
     state: &MetaState,
@@ -42,6 +43,32 @@ pub(super) async fn find_point(
     request: &RewindJobRequest,
     may_read_all: bool,
 ) -> Result<RewindPoint, RequestError> {
+    let mut point = choose_point(config, state, job, request, may_read_all).await?;
+    let Some(state_table) = request.tables.iter().find(|table| is_local_state(table)) else {
+        return Ok(point);
+    };
+    let own = Scope::of(jobs::name_of(job));
+    let stored = own.stored(state_table).filter(|_| point.is_of_cluster);
+    let scope = if point.is_of_cluster { Scope::all() } else { own };
+    let target = open_target(config, &scope.location(&point.url)).await?;
+    let content = target.get_manifest(&named(&point.name)?).await.map_err(|error| target_error(&error))?;
+    let described =
+        Description::read(&target, &content, stored.as_ref().unwrap_or(state_table), point.clock).await;
+    point.tables =
+        described.map_err(|error| target_error(&error))?.map(|it| it.trained_tables()).unwrap_or_default();
+    Ok(point)
+}
+
+async fn choose_point(
+    config: &ServerConfig,
+    state: &MetaState,
+    job: &MetaJob,
+    request: &RewindJobRequest,
+    may_read_all: bool,
+) -> Result<RewindPoint, RequestError> {
+    // Only then can a rewind drop the tables that a later stage has added.
+    let crosses_stages = state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
+    let which = if crosses_stages { "of it" } else { "of its current stage" };
     let refused = |why: &str| {
         RequestError::new(ErrorKind::Invalid, format!("run {:?} is unchanged: {why}", name_of(job)))
     };
@@ -71,7 +98,7 @@ pub(super) async fn find_point(
             };
             searched.push(target.url().to_owned());
             tokio::select! {
-                found = candidates_at(&target, job, &owner, request, scope.is_all()) => found,
+                found = candidates_at(&target, job, &owner, request, scope.is_all(), crosses_stages) => found,
                 error = failing(&target), if is_optional => Err(error),
             }
         };
@@ -98,9 +125,8 @@ pub(super) async fn find_point(
     if request.may_be_abandoned {
         let named = candidates.into_iter().next().map(|one| one.point);
         let name = &request.checkpoint;
-        return named.ok_or_else(|| {
-            refused(&format!("{searched} has no complete checkpoint {name:?} of its current stage"))
-        });
+        return named
+            .ok_or_else(|| refused(&format!("{searched} has no complete checkpoint {name:?} {which}")));
     }
     candidates.sort_by_key(|one| (one.step, !one.point.is_of_cluster, one.rank));
     match (candidates.iter().rfind(|one| one.step < request.before_step), candidates.first()) {
@@ -115,7 +141,7 @@ pub(super) async fn find_point(
         (None, None) if !request.checkpoint.is_empty() => {
             Err(refused("the checkpoint was deleted meanwhile"))
         }
-        (None, None) => Err(refused(&format!("{searched} has no complete checkpoint of its current stage"))),
+        (None, None) => Err(refused(&format!("{searched} has no complete checkpoint {which}"))),
     }
 }
 
@@ -156,6 +182,7 @@ async fn candidates_at(
     owner: &Owner,
     request: &RewindJobRequest,
     is_of_cluster: bool,
+    crosses_stages: bool,
 ) -> Result<Vec<Candidate>, RequestError> {
     let mut listed = target.list().await.map_err(|error| target_error(&error))?;
     if request.may_be_abandoned || !request.checkpoint.is_empty() {
@@ -180,17 +207,11 @@ async fn candidates_at(
             resumable(job, owner, &content)
         };
         let fits = |then: &&JobEntry| {
-            owner.is_saved_in(&content) && !content.is_replayed() && is_in_stage(job, then)
+            owner.is_saved_in(&content)
+                && !content.is_replayed()
+                && (crosses_stages || is_in_stage(job, then))
         };
         let Some(then) = then.filter(fits) else { continue };
-        let mut tables = Vec::new();
-        // On the run's own branch, a table that it had trained is still its own.
-        let state_table = request.tables.iter().find(|table| is_local_state(table));
-        if let Some(state_table) = state_table.filter(|_| request.may_be_abandoned) {
-            let stored = Scope::of(jobs::name_of(job)).stored(state_table).filter(|_| is_of_cluster);
-            let trained = trained_tables(target, &content, stored.as_ref().unwrap_or(state_table)).await;
-            tables = trained.map_err(|error| target_error(&error))?;
-        }
         let point = RewindPoint {
             url: String::new(),
             name: content.name.to_string(),
@@ -200,7 +221,7 @@ async fn candidates_at(
             is_of_cluster,
             is_recovery_point: false,
             unsearched: String::new(),
-            tables,
+            tables: Vec::new(),
         };
         // Older checkpoints have only the clock, which also counts the ends of epochs.
         let step = point.position.map_or(point.clock, |position| position.step);

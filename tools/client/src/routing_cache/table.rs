@@ -79,7 +79,7 @@ impl RoutingTable {
     }
 
     /// Each group and its keys, in key order.
-    pub(super) fn ranges(&self) -> impl Iterator<Item = (u64, RangeInclusive<u64>)> {
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (u64, RangeInclusive<u64>)> {
         let ends =
             self.shards.iter().skip(1).map(|next| next.range_start.saturating_sub(1)).chain([u64::MAX]);
         self.shards.iter().zip(ends).map(|(shard, end)| (shard.group, shard.range_start..=end))

@@ -65,7 +65,14 @@ pub(crate) fn scan(routing: &Routing, request: &ScanRequest) -> Reply {
     let rows = vec![0; keys.len() / 2];
     let crc32 = crc32fast::hash(&[&keys[..], &rows].concat());
     let (index, next_key) = (100 - shard.group, found.next());
-    Reply::Scan(ScanReply { index, keys: keys.into(), rows: rows.into(), next_key, crc32 })
+    Reply::Scan(ScanReply {
+        index,
+        keys: keys.into(),
+        rows: rows.into(),
+        next_key,
+        crc32,
+        ..Default::default()
+    })
 }
 
 /// Replaces `group` by `low` and `low + 1`.

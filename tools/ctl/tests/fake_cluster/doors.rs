@@ -46,7 +46,7 @@ fn scan() -> Reply {
     let keys: Bytes = [41, 42].iter().flat_map(|id| key_of(3, *id).to_le_bytes()).collect();
     let rows = floats(&[0.5, 1.0, 1.5, 2.0, 2.5, 3.0, 3.5, 4.0]);
     let crc32 = crc32fast::hash(&[&keys[..], &rows[..]].concat());
-    Reply::Scan(pb::ScanReply { index: 8, keys, rows, next_key: None, crc32 })
+    Reply::Scan(pb::ScanReply { index: 8, keys, rows, next_key: None, crc32, ..Default::default() })
 }
 
 #[tonic::async_trait]
@@ -225,6 +225,15 @@ impl CheckpointService for FakeNode {
         &self,
         _: Request<pb::RewindJobRequest>,
     ) -> Result<Response<Self::RewindJobStream>, Status> {
+        not_scripted()
+    }
+
+    type ForkJobStream = Events<pb::RestoreCheckpointEvent>;
+
+    async fn fork_job(
+        &self,
+        _: Request<pb::ForkJobRequest>,
+    ) -> Result<Response<Self::ForkJobStream>, Status> {
         not_scripted()
     }
 

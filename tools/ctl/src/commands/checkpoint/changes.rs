@@ -70,6 +70,7 @@ impl Sink for Events {
     }
 
     async fn begin(&mut self, _: u32, table: TableDefinition, is_whole: bool) -> Result<(), CtlError> {
+        let is_signed = table.id_type() == evershard::IdType::Signed;
         let (initial, shape) = (constant_of(&table), table.tensor.map(|tensor| tensor.shape));
         self.send(&json!({
             "event": "table",
@@ -78,6 +79,7 @@ impl Sink for Events {
             "shape": shape,
             "initial": initial,
             "whole": is_whole,
+            "signed": is_signed,
         }))
     }
 

@@ -21,8 +21,9 @@ use crate::progress;
 /// Write a checkpoint's tables as safetensors, NumPy .npz or Parquet.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A sparse table ITEMS becomes ITEMS.ids (uint64) and ITEMS.vectors (float32, one row per id); a dense tensor
-keeps its name and shape. --with-slots adds ITEMS.steps and optimizer state under PyTorch's names, such as
+A sparse table ITEMS becomes ITEMS.ids and ITEMS.vectors (float32, one row per id). Ids are int64 if they were
+written as signed integers, and otherwise uint64. Tables named evershard.* are left out unless --table names them.
+A dense tensor keeps its name and shape. --with-slots adds ITEMS.steps and optimizer state under PyTorch's names, such as
 ITEMS.slots.exp_avg. Parquet output is one file per table, with columns id and vector, or value (row-major,
 with the shape in the file metadata). Safetensors output larger than --file-bytes is split into several files
 with an index. Ids are unordered. Existing files are never overwritten. No cluster is needed.

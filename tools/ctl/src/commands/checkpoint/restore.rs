@@ -9,7 +9,8 @@ use evershard_checkpoint::target::Target;
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
-    RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan, RewindJobRequest, RewindPoint,
+    ForkJobRequest, RestoreCheckpointEvent, RestoreCheckpointRequest, RestoreDone, RestorePlan,
+    RewindJobRequest, RewindPoint,
 };
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -294,6 +295,16 @@ pub(crate) async fn rewind(
     let mut events = begun.await?;
     let Heard { point, plan, done } = hear(&mut events, request.dry_run).await?;
     point.zip(plan).filter(|_| request.dry_run || done.is_some()).ok_or_else(|| events.no_result())
+}
+
+/// The same for a copy of one run.
+pub(crate) async fn fork(connection: &Connection, request: &ForkJobRequest) -> Result<RestorePlan, CtlError> {
+    let work = Work { action: "fork a run", look: "the outcome is unknown: check `evershardctl run list`" };
+    let begun =
+        work.begin(connection, |node| async move { node.checkpoints().fork_job(request.clone()).await });
+    let mut events = begun.await?;
+    let Heard { plan, done, .. } = hear(&mut events, request.dry_run).await?;
+    plan.filter(|_| request.dry_run || done.is_some()).ok_or_else(|| events.no_result())
 }
 
 /// At a Ctrl-C; of a dry run nothing is known that is worth a word, and the question behind it must end at one as any program does.

@@ -1,6 +1,7 @@
 //! `evershardctl run ...`.
 
 mod discarded;
+mod fork;
 mod hosts;
 mod list;
 mod remove;
@@ -17,7 +18,7 @@ use crate::error::CtlError;
 
 pub(crate) use view::warn_of_users;
 
-/// Inspect, rewind and remove the runs of `evershard.torch.Run`.
+/// Inspect, rewind, fork and remove the runs of `evershard.torch.Run`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RunCommand {
     /// Show every run of the namespace, its recovery points, and the discarded runs that can be brought back.
@@ -42,7 +43,8 @@ Example:
         name: String,
     },
     Rewind(rewind::RewindArgs),
-    /// Bring back the last run of this name that fresh=True has discarded.
+    Fork(fork::ForkArgs),
+    /// Bring back the last run of this name that fresh=True or a fork has set aside.
     #[command(after_help = "\
 The run returns with its tables, layers and position. If the run that has taken its name has trained, that one is
 set aside in turn, so repeating the command undoes it.
@@ -79,6 +81,7 @@ pub(crate) async fn run(global: &Global, command: &RunCommand) -> Result<ExitCod
         RunCommand::List => list::run(global).await,
         RunCommand::Show { name } => show::run(global, name).await,
         RunCommand::Rewind(args) => rewind::run(global, args).await,
+        RunCommand::Fork(args) => fork::run(global, args).await,
         RunCommand::BringBack { name, yes } => discarded::bring_back(global, name, *yes).await,
         RunCommand::Remove { name, discarded, yes } => remove::run(global, name, *discarded, *yes).await,
     }

@@ -4,6 +4,7 @@
 
 use std::process::ExitCode;
 
+use evershard_proto::run::{draft_name, is_named_for};
 use evershard_proto::v1::{DiscardedRun, DropTableRequest};
 use serde_json::json;
 
@@ -43,7 +44,13 @@ pub(super) async fn run(
         connection.begin_anew();
         find_stopped(&gather(global, &connection).await?, name)?;
     }
-    for table in &own {
+    let names = connection.routing.tables.iter().filter_map(|table| Some(&table.definition.as_ref()?.name));
+    let is_own_draft = |table: &&String| {
+        let owners = runs.iter().filter(|run| is_named_for(table, &draft_name(&run.name)));
+        owners.max_by_key(|run| run.name.len()).is_some_and(|run| run.name == name)
+    };
+    let drafts = Vec::from_iter(names.filter(is_own_draft).cloned());
+    for table in drafts.iter().chain(&own) {
         connection.begin_anew();
         drop_table(&connection, table).await?;
     }

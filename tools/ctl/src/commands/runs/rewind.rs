@@ -22,8 +22,10 @@ use crate::output;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Restores the run's tables, dense layers and position in its data. Other runs do not change. Live workers are
-fenced, and continue from the checkpoint when they are started again. Only checkpoints of the run's current
-stage count, and none that an earlier restore has abandoned. Nodes need room for a second copy of the tables.
+fenced, and continue from the checkpoint when they are started again. Checkpoints that an earlier restore has
+abandoned do not count. Nodes need room for a second copy of the tables.
+
+A checkpoint of an earlier stage takes the run back to that stage, and drops the tables that it has added since.
 
 Tables that the run has only read stay as they are. Checkpoints of the whole cluster count too, if the token may
 read --namespace '*'. To undo a rewind that went too far, name an abandoned checkpoint with --checkpoint.
@@ -69,7 +71,7 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
     };
     require_own_tables(&connection, &run, &runs).await?;
     let (mut point, mut plan) = rewind(&connection, &request).await?;
-    // An earlier rewind may have gone back to before the run first trained these.
+    // A stage may have dropped these, or an earlier rewind gone back to before the run first trained them.
     if run.claim(&point.tables) {
         request.tables = restored_tables(&run);
         require_own_tables(&connection, &run, &runs).await?;
@@ -129,6 +131,7 @@ pub(super) async fn run(global: &Global, args: &RewindArgs) -> Result<ExitCode, 
             "to": place_json(point.position, point.clock),
             "discarded_steps": discarded,
             "tables": run.own_tables(),
+            "dropped_tables": plan.dropped_tables,
             "read_only": run.read_only,
             "fenced_workers": plan.fenced_workers,
         }))?,
@@ -182,6 +185,10 @@ fn describe(run: &RunView, point: &RewindPoint, plan: &RestorePlan, discarded: O
         when(point.created_ms),
         output::printable(&run.own_tables().join(", ")),
     );
+    if !plan.dropped_tables.is_empty() {
+        let tables = output::printable(&plan.dropped_tables.join(", "));
+        text += &format!("\nit drops, because a later stage has added them: {tables}");
+    }
     if !run.read_only.is_empty() {
         let tables = output::printable(&run.read_only.join(", "));
         text += &format!("\nit leaves alone, because the run has only read them: {tables}");

@@ -1,11 +1,12 @@
 //! Finds the runs of a namespace. Each describes itself in the table of its local state, in the layout of
 //! [`evershard_proto::state_table`].
 
-use evershard::{Client, ErrorKind};
+use evershard::{Client, ErrorKind, Table};
 use evershard_checkpoint::follow::is_local_state;
+use evershard_checkpoint::reader::Description;
 use evershard_proto::state_table::{Note, bytes_of};
 use evershard_proto::v1::RunPosition;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::cli::Global;
 use crate::commands::job::{self, JobView};
@@ -13,15 +14,6 @@ use crate::connection::Connection;
 use crate::error::CtlError;
 
 pub(super) const RUNNING: &str = "running";
-
-#[derive(Debug, Deserialize)]
-struct Description {
-    name: String,
-    stage: Option<String>,
-    tables: Vec<String>,
-    #[serde(default)]
-    read_only: Vec<String>,
-}
 
 /// The JSON of `run list`.
 #[derive(Debug, Clone, Serialize)]
@@ -85,7 +77,7 @@ pub(super) async fn gather(global: &Global, connection: &Connection) -> Result<V
     let mut runs = Vec::new();
     for table in &connection.routing.tables {
         let Some(table) = table.definition.as_ref().filter(|it| is_local_state(&it.name)) else { continue };
-        match describe(&client, &table.name).await {
+        match describe(&client, &table.name, &jobs).await {
             Ok(found) => runs.extend(found.map(|found| view(found, &table.name, &jobs))),
             Err(error) if error.kind() == ErrorKind::UnknownTable => {}
             Err(error) => return Err(error.into()),
@@ -122,23 +114,39 @@ pub(crate) async fn warn_of_users(global: &Global, connection: &Connection, tabl
 }
 
 /// `None` for the state of a job that is not a run.
-async fn describe(client: &Client, table: &str) -> Result<Option<Description>, evershard::Error> {
-    let (table, mut text) = (client.table(table).await?, Vec::<u8>::new());
-    for id in Note::Description.ids() {
+async fn describe(
+    client: &Client,
+    table: &str,
+    jobs: &[JobView],
+) -> Result<Option<Description>, evershard::Error> {
+    let table = client.table(table).await?;
+    // In this order, because the next one becomes the description before it is cleared.
+    let next = read_note(&table, Note::Next).await?;
+    let text = read_note(&table, Note::Description).await?;
+    let job =
+        Description::at(u64::MAX, &text, &next).and_then(|run| jobs.iter().find(|job| job.name == run.name));
+    let clock = job.and_then(|job| job.workers.first()).map_or(0, |worker| worker.clock);
+    Ok(Description::at(clock, &text, &next))
+}
+
+pub(super) async fn read_note(table: &Table, note: Note) -> Result<Vec<u8>, evershard::Error> {
+    let mut text = Vec::<u8>::new();
+    for id in note.ids() {
         text.extend(bytes_of(&table.pull_vec(&[id]).await?));
         if text.last() == Some(&0) {
             break;
         }
     }
     text.retain(|byte| *byte != 0);
-    Ok(serde_json::from_slice(&text).ok())
+    Ok(text)
 }
 
 fn view(
-    Description { name, stage, tables, read_only }: Description,
+    Description { name, tables, read_only, rest }: Description,
     state_table: &str,
     jobs: &[JobView],
 ) -> RunView {
+    let stage = rest.get("stage").and_then(|stage| stage.as_str()).map(str::to_owned);
     let job = jobs.iter().find(|job| job.name == name);
     let workers = job.map(|job| job.workers.as_slice()).unwrap_or_default();
     let state = match job {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use evershard::{ScanOptions, Table, TableScan};
+use evershard::{IdType, ScanOptions, Table, TableScan};
 use serde::Serialize;
 
 use super::connect;
@@ -33,7 +33,7 @@ pub(crate) struct ScanArgs {
 
 #[derive(Debug, Serialize)]
 struct RowView<'a> {
-    id: u64,
+    id: i128,
     weights: &'a [f32],
 }
 
@@ -56,6 +56,7 @@ pub(crate) async fn run(global: &Global, args: &ScanArgs) -> Result<ExitCode, Ct
 
 /// Whether there was more than `limit`.
 async fn print(global: &Global, table: &Table, mut scan: TableScan, limit: u64) -> Result<bool, CtlError> {
+    let is_signed = table.definition().id_type() == IdType::Signed;
     let mut shown = 0;
     while let Some(piece) = scan.next_piece().await? {
         let mut lines = Vec::new();
@@ -67,9 +68,10 @@ async fn print(global: &Global, table: &Table, mut scan: TableScan, limit: u64) 
                 return Ok(true);
             }
             shown += 1;
+            let id = if is_signed { i128::from(id.cast_signed()) } else { i128::from(*id) };
             lines.push(match global.output {
                 Output::Json => {
-                    serde_json::to_string(&RowView { id: *id, weights }).map_err(std::io::Error::other)?
+                    serde_json::to_string(&RowView { id, weights }).map_err(std::io::Error::other)?
                 }
                 Output::Table => {
                     let weights: Vec<String> = weights.iter().map(f32::to_string).collect();

@@ -5,13 +5,17 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use evershard::local_state::LocalStates;
+use evershard::rewriting;
 use evershard::{Client, ErrorKind, PushHandle, Routing, ScanOptions, Table, TableDefinition, Worker};
 use evershard_checkpoint::follow::{Changes, Sink, Token, followed, is_local_state};
 use evershard_checkpoint::hash::FileHash;
 use evershard_checkpoint::manifest::Content;
 use evershard_mutants::Mutant;
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
+use evershard_proto::run::{DRAFT_PREFIX, draft_name};
 
 use super::cursor::Cursor;
 use crate::error::CtlError;
@@ -29,6 +33,8 @@ pub(super) struct ClusterCopy<'a> {
     cursor: Cursor,
     /// The tables that the servers were last told to keep other writers from.
     guarded: Option<Vec<u32>>,
+    /// Whether a table can be filled under another name, while readers use the one that it replaces.
+    has_drafts: bool,
     open: Option<Open>,
     counts: (u64, u64),
 }
@@ -36,6 +42,8 @@ pub(super) struct ClusterCopy<'a> {
 /// The table that is being written.
 struct Open {
     table: Table,
+    /// The name that it takes when it is complete, if it is a draft.
+    replaces: Option<String>,
     is_whole: bool,
     is_changed: bool,
     under_way: VecDeque<PushHandle>,
@@ -58,7 +66,8 @@ fn as_copy(definition: TableDefinition) -> TableDefinition {
 
 /// Whether the rows of one have the layout and the initial values of the other's.
 fn fits(known: &TableDefinition, wanted: &TableDefinition) -> bool {
-    *known == TableDefinition { optimizer: known.optimizer, admission: known.admission, ..wanted.clone() }
+    let TableDefinition { optimizer, admission, id_type, .. } = *known;
+    *known == TableDefinition { optimizer, admission, id_type, ..wanted.clone() }
 }
 
 fn hash_of(text: &str) -> Option<FileHash> {
@@ -85,7 +94,7 @@ impl<'a> ClusterCopy<'a> {
         force: bool,
     ) -> Result<(Self, Token), CtlError> {
         let saved = Cursor::parse(worker.cursor()).unwrap_or_default();
-        let Routing { tables: listed, recovery_epoch, .. } =
+        let Routing { tables: listed, recovery_epoch, cluster_version, .. } =
             worker.client().admin().confirmed_routing().await?;
         let last_number = listed.iter().map(|table| table.number).max().unwrap_or(0);
         let source = hash_of(url.trim_end_matches('/'));
@@ -105,7 +114,8 @@ impl<'a> ClusterCopy<'a> {
                 Some(_) => saved.copies.contains(&first),
             };
             if !is_copy {
-                if !wanted.contains_key(name.as_str()) {
+                let is_unsaved_draft = name.starts_with(DRAFT_PREFIX) && saved.creating == hash_of(name);
+                if !wanted.contains_key(name.as_str()) && !is_unsaved_draft {
                     continue;
                 }
                 let is_unsaved = saved.creating == hash_of(name)
@@ -139,7 +149,23 @@ impl<'a> ClusterCopy<'a> {
                     *number <= saved.last_number && fits(known, wanted)
                 })
         });
-        Ok((ClusterCopy { worker, tables, spared, cursor, guarded: None, open: None, counts: (0, 0) }, token))
+        let has_drafts = cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
+        let mut copy = ClusterCopy {
+            worker,
+            tables,
+            spared,
+            cursor,
+            guarded: None,
+            has_drafts,
+            open: None,
+            counts: (0, 0),
+        };
+        for leftover in
+            Vec::from_iter(copy.tables.keys().filter(|name| name.starts_with(DRAFT_PREFIX)).cloned())
+        {
+            copy.drop_table(&leftover).await?;
+        }
+        Ok((copy, token))
     }
 
     /// Rows that were written, and removed.
@@ -167,7 +193,24 @@ impl<'a> ClusterCopy<'a> {
                 _ => {}
             }
         }
+        if known.id_type < wanted.id_type {
+            table.raise_id_type(wanted.id_type()).await?;
+        }
         Ok(Some(table).filter(|table| table.definition().optimizer == wanted.optimizer))
+    }
+
+    /// Whether the table of this name is still the copy.
+    async fn has_own_copy(&self, name: &str) -> Result<bool, evershard::Error> {
+        let Some((number, _)) = self.tables.get(name) else { return Ok(false) };
+        Ok(self
+            .worker
+            .client()
+            .admin()
+            .confirmed_routing()
+            .await?
+            .tables
+            .iter()
+            .any(|table| table.number == *number))
     }
 
     /// Saves the intent before and the number after, so that a follower that is killed in between knows its table.
@@ -188,6 +231,20 @@ impl<'a> ClusterCopy<'a> {
         self.tables.insert(name, (table.number(), definition));
         self.save_cursor().await?;
         Ok(table)
+    }
+
+    /// Gives a draft the name of the copy that it replaces, in the tick that saves the cursor.
+    async fn replace(&mut self, name: String) -> Result<(), CtlError> {
+        let states = LocalStates::of(self.worker);
+        rewriting::replace_at_tick(&states, self.worker.clock(), vec![name.clone()], Vec::new()).await?;
+        if let Some((number, mut definition)) = self.tables.remove(&draft_name(&name)) {
+            definition.name.clone_from(&name);
+            if let Some((former, _)) = self.tables.insert(name, (number, definition)) {
+                self.cursor.copies.remove(&former);
+            }
+        }
+        self.save_cursor().await?;
+        Ok(rewriting::await_replacement(&states).await?)
     }
 
     async fn save_cursor(&mut self) -> Result<(), CtlError> {
@@ -230,10 +287,15 @@ impl Sink for ClusterCopy<'_> {
             return Ok(());
         }
         let wanted = as_copy(table);
+        let mut replaces = None;
         let table = match self.redefined(&wanted).await {
             Ok(Some(table)) => table,
             Err(error) if !is_whole || error.kind() != ErrorKind::Conflict => return Err(error.into()),
             Ok(None) if !is_whole => return Err(CtlError::CopyChanged { table: wanted.name }),
+            _ if self.has_drafts && self.has_own_copy(&wanted.name).await? => {
+                replaces = Some(wanted.name.clone());
+                self.create(TableDefinition { name: draft_name(&wanted.name), ..wanted }).await?
+            }
             _ => {
                 self.drop_table(&wanted.name).await?;
                 self.create(wanted).await?
@@ -241,7 +303,8 @@ impl Sink for ClusterCopy<'_> {
         };
         let has_rows = is_whole && table.size(ScanOptions::default()).await? > 0;
         let sent = has_rows.then(|| Sent { number, from: 0, keys: Vec::new() });
-        self.open = Some(Open { table, is_whole, is_changed: is_whole, under_way: VecDeque::new(), sent });
+        self.open =
+            Some(Open { table, replaces, is_whole, is_changed: is_whole, under_way: VecDeque::new(), sent });
         Ok(())
     }
 
@@ -284,10 +347,14 @@ impl Sink for ClusterCopy<'_> {
             let removed = sent.remove_others(&open.table, u64::MAX).await?;
             (self.counts.1, size) = (self.counts.1 + removed, size.saturating_sub(removed));
         }
-        match rows.is_none_or(|rows| rows == size) {
-            false if open.is_whole => Err(CtlError::CopyChanged { table: open.table.name().to_owned() }),
-            is_intact => Ok(is_intact),
+        let is_intact = rows.is_none_or(|rows| rows == size);
+        if !is_intact && open.is_whole {
+            return Err(CtlError::CopyChanged { table: open.table.name().to_owned() });
         }
+        if let Some(name) = open.replaces {
+            self.replace(name).await?;
+        }
+        Ok(is_intact)
     }
 }
 

@@ -345,7 +345,8 @@ async fn store(
     fence: Option<Ticket>,
 ) -> Result<(), CtlError> {
     let definition = table.clone();
-    let rows = blocking(move || import.rows_for(&definition)).await?;
+    let input = import.clone();
+    let rows = blocking(move || input.rows_for(&definition)).await?;
 
     let client = client(global, connection).await?;
     let into = match (view.created, table.tensor.is_some()) {
@@ -359,7 +360,14 @@ async fn store(
         None => into,
     };
     progress.start("writing", progress.bar.length().unwrap_or(0));
-    let written = write(rows, &into, view.optimizer_state, progress).await;
+    let write_all = async {
+        let has_large_ids = write(rows, &into, view.optimizer_state, progress).await?;
+        if has_large_ids && let Destination::Rows(table) = &into {
+            table.raise_id_type(blocking(move || import.type_of_large_ids()).await?).await?;
+        }
+        Ok(())
+    };
+    let written = write_all.await;
     client.close().await;
     written
 }
@@ -381,16 +389,18 @@ fn read_ahead(
     (batches, async { reading.await.unwrap_or(Err(ImportError::Ended)) })
 }
 
-/// Keeps a few batches in flight.
+/// Keeps a few batches in flight. Returns whether an id was 2^63 or more.
 async fn write(
     rows: ImportRows,
     into: &Destination,
     has_state: bool,
     progress: &Progress,
-) -> Result<(), CtlError> {
+) -> Result<bool, CtlError> {
     let (mut batches, reading) = read_ahead(rows);
     let mut under_way = VecDeque::new();
+    let mut has_large_ids = false;
     while let Some(batch) = batches.recv().await {
+        has_large_ids |= batch.ids.iter().any(|id| id.cast_signed() < 0);
         under_way.push_back((
             into.begin(&batch, has_state).await.map_err(CtlError::NotWritten)?,
             batch.ids.len() as u64,
@@ -402,7 +412,8 @@ async fn write(
     while !under_way.is_empty() {
         settle(&mut under_way, progress).await?;
     }
-    Ok(reading.await?)
+    reading.await?;
+    Ok(has_large_ids)
 }
 
 /// Waits for the batch that was begun first.
