@@ -1,6 +1,7 @@
 """Lookups without gradients, whose outputs are pulled directly."""
 
 import copy
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -68,6 +69,13 @@ def test_gradients_can_be_enabled_during_the_call(models, calls):
     assert_equal(outputs, plain(ids(1)))
 
 
+def step_all(optimizers, batch):
+    for model, optimizer in optimizers.items():
+        sum(output.sum() for output in model(batch)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_validation_between_epochs_sees_the_last_step(small, name, monkeypatch, overlap):
     model, used, use = Towers(), [], evaluation.use
@@ -77,10 +85,7 @@ def test_a_validation_between_epochs_sees_the_last_step(small, name, monkeypatch
         optimizers = {model: run.optimizer, plain: torch.optim.SGD(plain.parameters(), lr=1.0)}
         for _ in run.epochs(2):
             for batch in run.batches([ids(1), ids(2)]):
-                for one, optimizer in optimizers.items():
-                    sum(output.sum() for output in one(batch)).backward()
-                    optimizer.step()
-                    optimizer.zero_grad()
+                step_all(optimizers, batch)
             used.clear()
             with torch.no_grad():
                 outputs = model(ids(2))
@@ -88,16 +93,22 @@ def test_a_validation_between_epochs_sees_the_last_step(small, name, monkeypatch
             assert list(map(id, used)) == list(map(id, outputs))
 
 
-def test_a_call_before_the_commit_of_a_step_raises(small, name):
-    with est.Run(small, name, Towers(), es.SGD(lr=1.0), commit="manual") as run:
-        # The loop has ended, so no pipeline serves the lookups.
-        (batch,) = run.batches([ids(1)])
-        sum(output.sum() for output in run.model(batch)).backward()
-        run.optimizer.step()
-        with torch.no_grad(), pytest.raises(RuntimeError, match="before the step was committed"):
-            run.model(ids(2))
-        run.optimizer.zero_grad()
-        run.commit()
+def test_another_thread_reads_each_step_once_it_is_committed(small, name):
+    """The pipeline of the loop does not serve it."""
+    model = Towers()
+    plain = copy.deepcopy(model)
+
+    def evaluate():
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(torch.no_grad()(model), ids(9)).result(60)
+
+    with est.Run(small, name, model, es.SGD(lr=1.0), overlap=True, harmless=["*"]) as run:
+        optimizers = {model: run.optimizer, plain: torch.optim.SGD(plain.parameters(), lr=1.0)}
+        for batch in run.batches([ids(seed) for seed in range(6)]):
+            torch.testing.assert_close(evaluate(), plain(ids(9)))
+            step_all(optimizers, batch)
+            with pytest.raises(RuntimeError, match="before the step was committed"):
+                evaluate()
 
 
 @pytest.mark.parametrize("wrong", [-1, ROWS])
