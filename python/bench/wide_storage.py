@@ -157,8 +157,8 @@ def run_copies(size: int) -> Iterator[Pair]:
 
         return measure
 
-    def script(dim: int = 32, **options: object) -> Side:
-        return on_restored(lambda cluster: partial(one_step_script, cluster, Ranker(1, size, dim), **options))
+    def script(name: str = RUN, dim: int = 32, **options: object) -> Side:
+        return on_restored(lambda cluster: partial(one_step_script, cluster, Ranker(1, size, dim), name, **options))
 
     with scratch() as folder:
         url = folder.as_uri()

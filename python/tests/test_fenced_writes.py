@@ -12,7 +12,7 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
-from evershard import _seat, ctl, initialize_once
+from evershard import _many_tables, _seat, ctl, initialize_once
 
 IDS = torch.arange(4)
 SEAT = _seat.Seat("another cluster", "", "launch", 1, 1, 4.0, "id", False)
@@ -84,9 +84,10 @@ def freeze_in(script, endpoints, name):
         freeze_before(es.Tensor, "assign", lambda *_: True)
     elif script is uploads_optimizer_state:
         freeze_before(ctl, "_execute", lambda *_: True)
+    elif script is uploads_rows:
+        freeze_before(_many_tables, "assign", bool)
     else:
-        value = 1 if script is uploads_rows else 5
-        freeze_before(es.Table, "assign", lambda table, _, rows: table.name == name and rows[0][0] == value)
+        freeze_before(es.Table, "assign", lambda table, _, rows: table.name == name and rows[0][0] == 5)
     try:
         script(es.connect(endpoints), name)
     except es.EvershardError as error:

@@ -14,7 +14,7 @@ from torch_models import ADAGRAD, DIM, ROWS, Net, assert_same, batch, learn, on_
 
 import evershard as es
 import evershard.torch as est
-from evershard import initialize_once
+from evershard import _many_tables, initialize_once
 from evershard._torch.compat import private
 from evershard._torch.tables import upload
 
@@ -143,8 +143,8 @@ def test_workers_with_overlapping_tables_do_not_upload_over_training(small, name
     chosen = [range(6), range(4), range(2, 6), range(3, 4)]
     for at in range(6):
         small.create_table(f"{name}.{at}", DIM, es.SGD(lr=1.0))
-    assign = es.Table.assign
-    monkeypatch.setattr(es.Table, "assign", lambda *arguments: time.sleep(0.05) or assign(*arguments))
+    assign = _many_tables.assign
+    monkeypatch.setattr(_many_tables, "assign", lambda items: time.sleep(0.05) or assign(items))
 
     def start(rank):
         with es.connect(small.endpoints) as cluster:
@@ -159,17 +159,18 @@ def test_workers_with_overlapping_tables_do_not_upload_over_training(small, name
 
 
 def test_an_interrupted_upload_of_many_tables_is_completed(small, name, monkeypatch):
-    assign = es.Table.assign
+    assign = _many_tables.assign
+    est.convert(many_tables(1, 1), small, ADAGRAD, name=name)
 
-    def fail_at_a_last_row(table, ids, rows):
-        if table.name == f"{name}.3" and ROWS - 1 in ids:
+    def lose_a_message(items):
+        assign([(table, ids[ids > 0], rows[ids > 0]) for table, ids, rows in items])
+        if any(0 in ids for _, ids, _ in items):
             raise ZeroDivisionError
-        assign(table, ids, rows)
 
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
         patch.setattr(initialize_once, "LEASE_SECONDS", 1.5)
-        patch.setattr(es.Table, "assign", fail_at_a_last_row)
-        est.convert(many_tables(1), small, ADAGRAD, name=name)
+        patch.setattr(_many_tables, "assign", lose_a_message)
+        est.convert(many_tables(1), small, ADAGRAD, name=name, if_exists="resume")
     with pytest.raises(es.Conflict, match="lacks some"):
         est.convert(many_tables(1), small, name=name)
     small.table(f"{name}.0").remove([5])
@@ -181,13 +182,14 @@ def test_an_interrupted_upload_of_many_tables_is_completed(small, name, monkeypa
 @pytest.mark.parametrize("has_row", [False, True])
 def test_an_upload_reads_only_a_table_that_has_rows(small, name, monkeypatch, has_row):
     monkeypatch.setattr(upload, "CHUNK_VALUES", 2 * DIM)
-    table, pulled, pull = small.create_table(f"{name}.0", DIM, ADAGRAD), set(), es.Table.pull
+    table, pulled, pull = small.create_table(f"{name}.0", DIM, ADAGRAD), [], _many_tables.existing
     if has_row:
         table.assign([3], np.full((1, DIM), 7))
     with monkeypatch.context() as patch:
-        patch.setattr(es.Table, "pull", lambda own, ids, **rest: pulled.update(ids) or pull(own, ids, **rest))
+        patch.setattr(_many_tables, "existing", lambda asked: pulled.extend(asked) or pull(asked))
         est.convert(many_tables(1, 1), small, ADAGRAD, name=name, if_exists="resume")
-    assert values_in(small, name, 1) == [[1, 7] if has_row else [1]] and (3 in pulled) == has_row
+    assert values_in(small, name, 1) == [[1, 7] if has_row else [1]]
+    assert any(3 in ids for _, ids in pulled) == has_row
 
 
 def test_a_conflict_is_found_before_a_table_is_created(small, name):

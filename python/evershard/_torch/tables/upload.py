@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from evershard._concurrent import concurrently
+from evershard import _many_tables
 from evershard._torch.compat.private import is_dtensor
 from evershard.initialize_once import initialize_once
 from evershard.table import Table
@@ -111,12 +111,8 @@ def upload_rows(uploads: Sequence[Upload]) -> None:
         initialize_once(some[0].table, partial(_are_complete, some), writes, len(some))
 
 
-def _is_complete(upload: Upload) -> bool:
-    return has_row(upload.table, upload.last)
-
-
 def _are_complete(uploads: Sequence[Upload]) -> bool:
-    return _is_complete(uploads[-1]) and all(concurrently(_is_complete, uploads[:-1]))
+    return all(exists[0] for exists in _many_tables.existing([(one.table, [one.last]) for one in uploads]))
 
 
 def _rounds(uploads: Sequence[Upload]) -> Iterator[list[tuple[Upload, slice]]]:
@@ -127,7 +123,7 @@ def _rounds(uploads: Sequence[Upload]) -> Iterator[list[tuple[Upload, slice]]]:
         pieces = [(one, chunk) for chunk in chunks(len(one.weight), one.table.dim)]
         # A successor cannot run `finish` for a table that was begun, so an interruption must hit only one of those.
         if len(pieces) > 1 or one.finish is not None:
-            if not _is_complete(one):
+            if not _are_complete([one]):
                 one.was_empty = not one.table.size()
                 yield from ([piece] for piece in pieces)
             continue
@@ -141,21 +137,22 @@ def _rounds(uploads: Sequence[Upload]) -> Iterator[list[tuple[Upload, slice]]]:
 
 
 def _write(pieces: Sequence[tuple[Upload, slice]]) -> None:
-    def write(piece: tuple[Upload, slice, np.ndarray]) -> None:
-        one, chunk, rows = piece
-        ids = np.arange(one.first + chunk.start, one.first + chunk.stop)
-        exists = np.zeros(len(ids), bool) if one.was_empty else one.table.pull(ids, return_exists=True)[1]
+    spans = [np.arange(one.first + chunk.start, one.first + chunk.stop) for one, chunk in pieces]
+    flags = iter(_many_tables.existing([(one.table, ids) for (one, _), ids in zip(pieces, spans) if not one.was_empty]))
+    earlier_rows, last_rows = [], []
+    for (one, chunk), ids in zip(pieces, spans):
+        exists = np.zeros(len(ids), bool) if one.was_empty else next(flags)
         before_last = min(len(ids), len(one.weight) - 1 - chunk.start)
         if exists[before_last:].any():
             # The table is complete, and a script may have removed rows since.
-            return
+            continue
+        rows = one.weight[chunk].detach().cpu().float().numpy()
         missing = np.flatnonzero(~exists[:before_last]) if exists.any() else slice(before_last)
-        for chosen in (missing, slice(before_last, None)):
-            if len(ids[chosen]):
-                one.table.assign(ids[chosen], rows[chosen])
-        one.written += int((~exists).sum())
-
-    concurrently(write, [(one, chunk, one.weight[chunk].detach().cpu().float().numpy()) for one, chunk in pieces])
+        earlier_rows.append((one.table, ids[missing], rows[missing]))
+        last_rows.append((one.table, ids[before_last:], rows[before_last:]))
+        one.written += len(ids) - int(exists.sum())
+    for items in (earlier_rows, last_rows):
+        _many_tables.assign([item for item in items if len(item[1])])
     for one, _ in pieces:
         if one.finish is not None and one.has_written_all:
             one.finish()

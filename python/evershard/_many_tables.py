@@ -1,0 +1,34 @@
+"""Calls on many tables of one cluster at once. They share round trips, messages and log syncs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from evershard.arrays import as_ids
+from evershard.cluster import Cluster
+from evershard.table import Table
+
+
+def find(cluster: Cluster, names: Sequence[str]) -> list[Table | None]:
+    """As ``cluster.table`` for each name, with None where that would raise."""
+    native = cluster._connection()
+    return [None if handle is None else Table(cluster, handle, native) for handle in native.tables(names)]
+
+
+def existing(requests: Sequence[tuple[Table, ArrayLike]]) -> list[NDArray[np.bool_]]:
+    """For each table and its flat ids, which of these rows exist."""
+    if not requests:
+        return []
+    cluster = requests[0][0].cluster
+    native = cluster._settled()
+    return list(native.existing([(table._in(cluster, native), as_ids(ids)[0]) for table, ids in requests]))
+
+
+def assign(items: Sequence[tuple[Table, ArrayLike, ArrayLike]]) -> None:
+    """As ``Table.assign`` for each table, which may occur once. After an error, any of the rows may have been set."""
+    if items:
+        native = items[0][0].cluster._settled()
+        native.assign_many([(table._fenced(native), *table._checked(ids, rows)) for table, ids, rows in items])
