@@ -66,7 +66,7 @@ def main() -> None:
         accumulate_grad_batches=2,
         callbacks=[EarlyStopping("val_loss"), best],
     )
-    est.run_trainer(es.connect(options.endpoints), options.name, trainer, es.Adagrad(lr=0.1), overlap=True)  # 4
+    est.run_trainer(es.connect(options.endpoints), options.name, trainer, es.Adagrad(lr=0.1))  # 4
     trainer.fit(model, DataLoader(train, BATCH, shuffle=True), DataLoader(held_out, BATCH))
     if trainer.is_global_zero:
         weights = b"".join(one.cpu().numpy().tobytes() for one in model.state_dict().values())

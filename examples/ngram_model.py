@@ -65,7 +65,7 @@ def main() -> None:
     rule, adam = es.Adagrad(lr=0.3, rowwise=True), functools.partial(torch.optim.Adam, lr=0.01)
     with (
         es.connect(options.endpoints) if options.endpoints else es.local() as cluster,
-        est.Run(cluster, options.name, Model(), rule, local=adam, distributed="sharded", overlap=True) as run,
+        est.Run(cluster, options.name, Model(), rule, local=adam, distributed="sharded") as run,
     ):
         loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, run.world_size, run.rank))
         for epoch in run.epochs(options.epochs, data=loader):

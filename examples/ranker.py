@@ -71,7 +71,7 @@ def train(cluster: es.Cluster, name: str, day: str, epochs: int, directory: Path
     (rows, held_out), pretrained = ratings_of(day), torch.load(directory / "pretrained.pt")
     rule, best, dataset = es.Adagrad(lr=0.05), directory / f"{name}-{day}.pt", torch.utils.data.TensorDataset(rows)
     adam = torch.optim.Adam
-    with est.Run(cluster, name, Model(), rule, local=adam, start_from=pretrained, stage=day, overlap=True) as run:
+    with est.Run(cluster, name, Model(), rule, local=adam, start_from=pretrained, stage=day) as run:
         loader = DataLoader(dataset, BATCH, sampler=DistributedSampler(dataset, run.world_size, run.rank))
         state = run.state
         state.update(best=math.inf, best_epoch=0)

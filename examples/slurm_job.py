@@ -46,7 +46,7 @@ def main() -> None:
     users, items = torch.randint(IDS, (2, SAMPLES))
     data = TensorDataset(users, items, (users > items).float())
     rule = es.Adagrad(lr=0.1)
-    settings: dict[str, Any] = {"local": lambda parameters: torch.optim.Adam(parameters, 0.01), "overlap": True}
+    settings: dict[str, Any] = {"local": lambda parameters: torch.optim.Adam(parameters, 0.01)}
     if options.checkpoints:
         # A real model would take one every few minutes.
         settings["checkpoints"] = es.CheckpointEvery(options.checkpoints.absolute().as_uri(), seconds=5, keep_last=3)

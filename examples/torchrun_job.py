@@ -89,9 +89,7 @@ def main() -> None:
         rule = es.Adagrad(lr=LR, initial_accumulator=ACCUMULATOR)
         dense = functools.partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=ACCUMULATOR)
         batches = [tuple(batch_of(step, here.rank)) for step in range(options.steps)]
-        with est.Run(
-            cluster, options.name, Model(), rule, local=dense, distributed="sharded", overlap=True, **restarts
-        ) as run:
+        with est.Run(cluster, options.name, Model(), rule, local=dense, distributed="sharded", **restarts) as run:
             scheduler = StepLR(run.optimizer, 10, 0.9)
             is_first_step = True
             for user, item in run.batches(batches):

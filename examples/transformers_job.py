@@ -69,7 +69,7 @@ def main() -> None:
     )
     trainer = Trainer(model, arguments, train_dataset=samples[HELD_OUT:], eval_dataset=samples[:HELD_OUT])
     cluster = es.connect(options.endpoints)
-    est.run_trainer(cluster, options.name, trainer, es.Adagrad(lr=1.0), overlap=True)  # 3
+    est.run_trainer(cluster, options.name, trainer, es.Adagrad(lr=1.0))  # 3
     trainer.train()
     trainer.save_model()
     if trainer.is_world_process_zero():

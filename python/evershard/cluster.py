@@ -354,7 +354,7 @@ class Cluster:
 
     def jobs(self) -> List[Dict[str, Any]]:
         """The :meth:`Job.describe` of every job."""
-        return self._connection().jobs()
+        return self._connection(is_status=True).jobs()
 
     def remove_job(self, name: str) -> None:
         """Deletes a job with its clocks, cursors and local state, and fences its workers. Other tables stay.
@@ -535,7 +535,7 @@ class Cluster:
             "tables": [{"number", "name", "kind", "dim"}]}``, a dense tensor with its ``"shape"`` and ``"dtype"``; a leader of 0
             is not known.
         """
-        return self._connection().routing()
+        return self._connection(is_status=True).routing()
 
     def stats(self, *, reset_gap: bool = False) -> Dict[str, int]:
         """Counters of this client since it connected.
@@ -567,7 +567,7 @@ class Cluster:
         """
         try:
             if self._pid == os.getpid():
-                self._deferred.settle()
+                self._deferred.settle(is_status=True)
                 # A failing cluster may be the cause of an exception.
                 if isinstance(sys.exc_info()[1], (type(None), SystemExit)):
                     self._deferred.write_rates()
@@ -607,16 +607,16 @@ class Cluster:
         """A separate connection with the same settings, made on its first use."""
         return Cluster(self._endpoints, **self._options)
 
-    def _connection(self) -> _evershard.Connection:
+    def _connection(self, is_status: bool = False) -> _evershard.Connection:
         """The native connection, once the deferred pushes have ended and the definitions have the scheduled rates."""
-        native = self._settled()
+        native = self._settled(is_status)
         self._deferred.write_rates()
         return native
 
-    def _settled(self) -> _evershard.Connection:
+    def _settled(self, is_status: bool = False) -> _evershard.Connection:
         """The same for a call that depends on no learning rate."""
         native = self._unsettled()
-        self._deferred.settle()
+        self._deferred.settle(is_status=is_status)
         return native
 
     def _unsettled(self) -> _evershard.Connection:

@@ -128,7 +128,7 @@ class Job:
         Raises:
             UnknownJob: nobody has joined it yet, or it was removed.
         """
-        for job in self.cluster._settled().jobs(self.name):
+        for job in self.cluster._settled(is_status=True).jobs(self.name):
             if job["name"] == self.name:
                 return job
         raise UnknownJob(f"job {self.name!r} does not exist: join it with worker() to create it")

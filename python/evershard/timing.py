@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 NAMES = ("lookup", "pull", "gradients", "push", "wait_for_push", "tick")
-#: Listed once a loop with ``overlap=True`` has run: the lookups and ticks that waited for a commit after all.
+#: Listed once a loop with overlap has run: the lookups and ticks that waited for a commit after all.
 WAIT_FOR_COMMIT = "wait_for_commit"
 #: Listed only if they have occurred since the last reset: three habits that wait for a commit, and the rest.
 WAIT_FOR_AFTER_STEP, WAIT_FOR_CLUSTER_USE = "wait_for_after_step", "wait_for_cluster_use"
@@ -99,7 +99,7 @@ def timings(*, reset: bool = False) -> dict[str, dict[str, float]]:
     | ``push`` | Sending gradients, and waiting for them unless a pipeline or a job does |
     | ``wait_for_push`` | Waiting for a pipeline's pushes |
     | ``tick`` | In ``worker.tick()`` |
-    | ``wait_for_commit`` | With ``overlap=True``, waiting for a step whose result was not available early |
+    | ``wait_for_commit`` | With overlap, waiting for a step whose result was not available early |
     | ``wait_for_after_step`` | Waiting for a commit, because a function of ``run.after_step`` is due |
     | ``wait_for_cluster_use`` | Waiting for a commit, because the loop uses the cluster for more than lookups |
     | ``set_options`` | Writing changed options to the tables' definitions, which can wait for the commit |

@@ -2,6 +2,7 @@
 
 import threading
 
+from evershard._step import queue as queues
 from evershard._step.queue import StepQueue
 from evershard.torch import Optimizer
 
@@ -24,6 +25,8 @@ class HeldCommits:
             return tick(queue, cursor, step)
 
         patch(StepQueue, "tick", held_tick)
+        # The test's other connections stand for other processes.
+        patch(queues, "await_exact_ticks", lambda but=(): None)
         for name in ("drain", "wait", "prepare_tick", "let_commit"):
             patch(StepQueue, name, self._releasing(getattr(StepQueue, name)))
         # One rank pushes for all, and its commit needs the ticks of the others.

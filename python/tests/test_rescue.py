@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import os
+import re
 import shutil
 import signal
 import sys
@@ -58,7 +59,7 @@ def test_a_run_continues_on_another_host_after_it_has_lost_its_quorum(binary, tm
     shutil.rmtree(first.home)
     cluster.start_node(1)
     second = start("run", "second", -1)
-    assert second.status() == 0 and "continues at step 5" in second.log, second.log
+    assert second.status() == 0 and re.search("continues at step [45]", second.log), second.log
     assert second.log.splitlines()[-1] == calm.log.splitlines()[-1]
     assert len(list((tmp_path / "states").iterdir())) == 1
 

@@ -6,6 +6,7 @@ import faulthandler
 import gc
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -106,7 +107,7 @@ def test_fresh_discards_once_and_run_show_lists_the_restart(start, team, tmp_pat
     with open_run(team, directory=tmp_path) as run:
         loop(run, [IDS[:3]] * 7)
     (rank,) = start(is_fresh)
-    assert rank.status() == 0 and "continues at step 2" in rank.log, rank.log
+    assert rank.status() == 0 and re.search("continues at step [12]", rank.log), rank.log
     torch.testing.assert_close(stored(team), weights(plain(4)))
     assert team.jobs()[0]["lease"] == 4
     first, _ = eventually(lambda: ctl.run(team, "run", "show", "run")["history"], ValueError)
@@ -296,7 +297,7 @@ def test_only_the_child_may_touch_the_device(start, team):
     (rank,) = start(uses_the_device, TOUCH="1")
     assert rank.status() == 1 and "before the script uses the device" in rank.log and not team.jobs(), rank.log
     (rank,) = start(uses_the_device)
-    assert rank.status() == 0 and "continues at step 2" in rank.log, rank.log
+    assert rank.status() == 0 and re.search("continues at step [12]", rank.log), rank.log
     torch.testing.assert_close(stored(team), weights(plain(3)))
 
 

@@ -335,7 +335,7 @@ def train_ranks(cluster, home, runs):
             for at, ids in run.batches([(at, batch(2 * at + run.rank)) for at in range(len(ends))]):
                 with run.model.no_sync() if at % 3 and not ends[at] else contextlib.nullcontext():
                     run.model(ids).backward()
-                assert held.is_holding == (steps > 1 and "overlap" in options), at
+                assert held.is_holding == (steps > 1 and options["overlap"]), at
                 if (at, run.rank) == (fatal_batch, 1):
                     os.kill(os.getpid(), signal.SIGKILL)
                 if ends[at]:
@@ -352,7 +352,7 @@ def test_ranks_keep_their_bits_when_one_dies_between_micro_batches(small, name, 
 
     ddp = (f"{name}-ddp", {"overlap": True})
     sharded = (f"{name}-sharded", {"overlap": True, "distributed": "sharded"})
-    assert launch((name, {}, None), (*ddp, 12))[1] == -signal.SIGKILL
+    assert launch((name, {"overlap": False}, None), (*ddp, 12))[1] == -signal.SIGKILL
     assert launch((*ddp, None), (*sharded, 13))[1] == -signal.SIGKILL
     assert launch((*sharded, None)) == [0, 0]
     expected, *others = map(torch.load, tmp_path.glob("*.pt"))

@@ -1,4 +1,4 @@
-"""`overlap=True`: lookups get a step's result before it commits, and training keeps the bits of the default."""
+"""Overlap: lookups get a step's result before it commits, and training keeps its bits."""
 
 import itertools
 import os
@@ -141,7 +141,10 @@ def test_a_large_step_commits_after_the_early_pull_or_at_a_limit(small, name, mo
         assert count(module, worker, 3, after_tick) == [0, 1, 2]
 
 
-def test_only_lookups_see_a_step_before_it_commits(small, name):
+def test_only_lookups_see_a_step_before_it_commits(small, name, monkeypatch):
+    # The other connection stands for another process.
+    monkeypatch.setattr(queue, "await_exact_ticks", lambda but=(): None)
+
     def after_tick(step):
         if step:
             with torch.no_grad(), ThreadPoolExecutor(1) as pool:
@@ -204,7 +207,8 @@ def test_outputs_that_are_made_before_their_rows_arrive_are_filled_or_dropped(
     assert early.count(2) >= 4
 
 
-def test_rows_that_a_run_pulls_ahead_miss_no_write_of_another_client(team, name, tmp_path, patient):  # noqa: F811
+def test_rows_that_a_run_pulls_ahead_miss_no_other_write(team, name, tmp_path, patient, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(queue, "await_exact_ticks", lambda but=(): None)
     model, seen = nn.Embedding.from_pretrained(torch.zeros(1, 1), freeze=False), []
     with est.Run(team, name, model, es.SGD(lr=1), overlap=True, directory=tmp_path) as run, team._another() as other:
         table = other.table(run.model.table.name)
@@ -218,7 +222,9 @@ def test_rows_that_a_run_pulls_ahead_miss_no_write_of_another_client(team, name,
     assert seen == [0, 11, 12, 23, 24, 35]
 
 
-def test_lookups_see_writes_between_steps(small, name, patient):
+def test_lookups_see_writes_between_steps(small, name, patient, monkeypatch):
+    monkeypatch.setattr(queue, "await_exact_ticks", lambda but=(): None)
+
     def after_tick(step):
         (small if step % 2 else other).table(name).add([0], [[10.0]])
 
@@ -321,7 +327,7 @@ def test_ranks_keep_their_bits_through_kills(small, name, tmp_path):
         return leased.launch(tmp_path, 2, train_ranks, small.endpoints[0], tmp_path, runs)
 
     ddp, sharded = (f"{name}-ddp", {"overlap": True}), (f"{name}-sharded", {"overlap": True, "distributed": "sharded"})
-    assert launch((name, {}, None), (*ddp, 5))[1] == -signal.SIGKILL
+    assert launch((name, {"overlap": False}, None), (*ddp, 5))[1] == -signal.SIGKILL
     assert launch((*ddp, None), (*sharded, 6))[1] == -signal.SIGKILL
     assert launch((*sharded, None)) == [0, 0]
     expected, *others = map(torch.load, tmp_path.glob("*.pt"))

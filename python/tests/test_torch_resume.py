@@ -47,7 +47,8 @@ def team(small, name, monkeypatch):
 
 
 def crash(worker):
-    """Stops a worker as SIGKILL would."""
+    """Stops a worker as SIGKILL would, just after its overlapped commit. This could not kill that commit's thread."""
+    step_of(worker).queue.let_commit(10)
     step_of(worker).hooks.get(Slot.STATE).keeper.stop()
     step_of(worker).hooks.remove(Slot.STATE)
     step_of(worker).abandon()

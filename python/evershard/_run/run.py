@@ -62,7 +62,7 @@ class Run:
         launch_id: an id that all restarts of one launch share, like a JobSet's uid. `fresh` discards once per id.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
-            step later. It needs a `staleness` of 0.
+            step later. It is the default, except for independent workers. True needs a `staleness` of 0.
         commit: with ``"manual"``, the script calls `commit` when a batch is trained. Prefetchers need that.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
@@ -115,7 +115,7 @@ class Run:
         fresh: bool = False,
         launch_id: str | None = None,
         step_timeout: float | None = None,
-        overlap: bool = False,
+        overlap: bool | None = None,
         commit: Literal["auto", "manual"] = "auto",
         start_from: str | Mapping[str, Any] | None = None,
         stage: str | None = None,
@@ -151,8 +151,9 @@ class Run:
         #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
         self.state: dict[Any, Any] = {}
         start = self._start = Start(parts, self)
+        is_manual = commit == "manual"
         self._loops = Loops(
-            parts.member, parts.agreement, parts.watchdog, overlap, commit == "manual", lambda: start.load(self.state)
+            parts.member, parts.agreement, parts.watchdog, given.overlaps, is_manual, lambda: start.load(self.state)
         )
         self._cleanup = contextlib.ExitStack()
         if _driver is not None:
@@ -235,8 +236,8 @@ class Run:
     def after_step(self, function: Callable[[], T], *, every: int = 1) -> Callable[[], T]:
         """Calls `function` after each step, when the tables have applied it. A restart may repeat the last call.
 
-        With `every`, it is called only when `step` reaches a multiple of that. With ``overlap=True``, only those steps
-        wait for their commit.
+        With `every`, it is called only when `step` reaches a multiple of that. Only those steps wait for their
+        commit.
         """
         self._require_unstarted("after_step()")
         if not callable(function):
@@ -324,7 +325,7 @@ class Run:
             raise InvalidArgument(f"limit must be None or at least 0, not {limit}")
 
         def settings() -> Settings:
-            return Settings(self.model, inputs, staleness, self._parts.given.overlap)
+            return Settings(self.model, inputs, staleness, self._parts.given.overlaps)
 
         return RunBatches(Source(data, limit, read_ahead, seek, settings, threading.get_ident()), self._loops.batches)
 
@@ -339,7 +340,8 @@ class Run:
 
         A batch is open from when `batches` yields it. If the optimizer has stepped, this call commits that step with
         the run's state as it is now, and a restart continues with the next batch. So call it last in the loop's body,
-        and also for a batch that is skipped. All ranks must commit the same steps.
+        and also for a batch that is skipped. All ranks must commit the same steps. With overlap, the step becomes
+        durable after this call has returned, so tell other programs of it in a function of `after_step`.
 
         Up to 4096 batches may be open, but only one of leased data or a stream. For each, the run records the state
         of its loader, and the random numbers that it drew. A prefetcher may read on a thread of its own, if the
@@ -400,8 +402,11 @@ class Run:
         if worker is not None and is_finished:
             worker.__exit__(None)
         elif worker is not None:
-            with self._parts.weights.rolling_back(error):
-                step_of(worker).abandon(error)
+            try:
+                step_of(worker).let_commit(error)
+            finally:
+                with self._parts.weights.rolling_back(error):
+                    step_of(worker).abandon(error)
 
     def _finish(self) -> bool:
         """Returns whether the worker's part is done."""

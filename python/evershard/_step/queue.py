@@ -9,17 +9,19 @@ and lookups pull the step's result meanwhile. Invariants:
 * a tick that was interrupted, and is repeated before anything else, counts once.
 
 The `Backlog` of a connection lists what a pipeline has not waited for: pushes outside a job, and workers' queues. Every
-other use of the cluster waits for it first, so a program cannot tell those calls from synchronous ones.
+other use of the cluster waits for it first, so a program cannot tell those calls from synchronous ones. The program's
+other threads and connections wait for an exact tick too, except to read a status.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -41,6 +43,8 @@ HEAD_START_SECONDS = 0.03
 PULL_SECONDS_PER_BYTE, PULL_SECONDS_MAX = 5e-9, 1.0
 #: How long an exact step may still take to commit when its program exits, and when it fails.
 EXIT_SECONDS, FAILURE_SECONDS = 30.0, 1.0
+#: The queues of this process whose last tick is exact, and waits for none of the program's threads.
+_independent: set[weakref.ref[StepQueue]] = set()
 
 
 class StepQueue:
@@ -89,6 +93,11 @@ class StepQueue:
         with self._changed:
             has_failed = self._error is not None and not self._has_raised and not self._is_abandoned
             return self.is_exact and (has_failed or (self._ticks_in_flight > 0 and not self._is_over))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all calls have succeeded."""
+        return self._done == self._added and self._error is None
 
     def overlap(self, begins: bool, reads_early: bool | None = None) -> None:
         """A pipeline begins or ends. The next use of the worker or its cluster waits for its last tick.
@@ -163,6 +172,10 @@ class StepQueue:
         early = announced = self.early_step if self._is_announced else None
         self.early_step, self._is_announced = announced, False
         self.is_exact = any(self.exact_overlaps) and not self.overlaps
+        if self.is_exact:
+            _independent.add(weakref.ref(self, _independent.discard))
+        else:
+            _independent.discard(weakref.ref(self))
         if self.is_exact and announced is None:
             early = self.handle.early_step()
         may_commit = self._may_commit = threading.Event()
@@ -197,11 +210,15 @@ class StepQueue:
         """Cuts the head start to `HEAD_START_SECONDS`, because the model may compute before its other lookups."""
         self._has_pulled.set()
 
-    def let_commit(self, seconds: float) -> None:
-        """Before the worker is abandoned: gives an exact step some time to become durable."""
+    def let_commit(self, seconds: float | None) -> None:
+        """Gives an exact step some time to become durable. It raises no error."""
         self.release_commit()
         with self._changed:
             self._changed.wait_for(lambda: self._is_over or not self.is_committing, seconds)
+
+    def raise_failure(self) -> None:
+        """Raises the error of a call that has failed, without waiting for the others."""
+        self._raise()
 
     def hold(self, pulled: threading.Event) -> None:
         """The next tick or drain waits for this, and pushes do not. It may depend only on the calls so far."""
@@ -346,6 +363,20 @@ class StepQueue:
             return None if self._is_over else self._calls.popleft()
 
 
+def await_exact_ticks(but: Container[StepQueue | None] = ()) -> None:
+    """Keeps the order in which the program has made its calls. The package's own threads may be serving the tick."""
+    for reference in tuple(_independent):
+        queue = reference()
+        if queue is None or queue in but or not queue.is_committing:
+            continue
+        if not isinstance(threading.current_thread(), Thread):
+            with commit_wait():
+                queue.let_commit(EXIT_SECONDS)
+
+
+os.register_at_fork(before=await_exact_ticks, after_in_child=_independent.clear)
+
+
 def _waiting_for(pulled: threading.Event) -> Call:
     def wait(_: WorkerHandle) -> None:
         pulled.wait()
@@ -413,6 +444,13 @@ class Backlog:
         """The queues with a tick that a lookup must wait for, unless it pulls its result early."""
         return [queue for one in self._exact if (queue := one()) is not None and queue.is_committing]
 
+    def await_commit(self, queue: StepQueue) -> None:
+        """For a lookup. Only the worker's own thread gets its error, because another one may train another job."""
+        if queue in self._own.queues:
+            queue.drain()
+        else:
+            queue.let_commit(None)
+
     def add(self, push: PendingPush, is_staged: bool) -> None:
         self._threads[push] = owner()
         if is_staged:
@@ -449,10 +487,11 @@ class Backlog:
         while self._own.due:
             self._own.due.pop()()
 
-    def settle(self, keep: int = 0, is_lookup: bool = False) -> None:
+    def settle(self, keep: int = 0, is_lookup: bool = False, is_status: bool = False) -> None:
         """Waits for all but the last `keep` pushes, and raises the first error of this thread's.
 
-        A lookup deals with the queues that are `committing` itself.
+        A lookup deals with the queues that are `committing` itself. A call for a status waits only for this thread's
+        queues on this connection, because it may be watching a tick that is stuck.
         """
         self.run_due()
         for queue in list(self._own.queues) if not keep and self._own.queues else ():
@@ -460,6 +499,8 @@ class Backlog:
                 with commit_wait() if queue.is_committing else Span("tick"):
                     queue.wait()
                 self._own.queues.discard(queue)
+        if _independent and not is_status:
+            await_exact_ticks(but=[one() for one in self._exact] if is_lookup else ())
         if not self._threads:
             return
         pushes = self._threads.copy()

@@ -60,6 +60,7 @@ class Step:
         #: The clock at which the worker joined.
         self.first_clock: int = handle.clock
         self.has_left = self.is_abandoned = False
+        self._is_ending = False
         #: Whether the worker has pushed, or has begun a tick that did not return.
         self.needs_tick = False
         #: Whether the step has had no lookup with gradients.
@@ -158,10 +159,16 @@ class Step:
         self.has_left = True
         self.hooks.on_leave(True)
 
+    def let_commit(self, cause: BaseException | None) -> None:
+        """Precedes `abandon`, and gives a step in flight some time to become durable. Only the first call waits."""
+        if not self._is_ending:
+            self._is_ending = True
+            self.queue.let_commit(EXIT_SECONDS if isinstance(cause, SystemExit) else FAILURE_SECONDS)
+
     def abandon(self, cause: BaseException | None = None) -> None:
         """Ends the lease without leaving the job."""
         try:
-            self.queue.let_commit(EXIT_SECONDS if isinstance(cause, SystemExit) else FAILURE_SECONDS)
+            self.let_commit(cause)
         finally:
             self._abandon()
 

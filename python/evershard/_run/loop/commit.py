@@ -21,6 +21,7 @@ from evershard._run.stored.membership import Membership
 from evershard._run.stored.ownership import Writes
 from evershard._run.stored.position import BROKEN, INSIDE, Place
 from evershard._torch.tables import rules
+from evershard.job import step_of
 from evershard.timing import OTHER, timed
 
 
@@ -56,6 +57,8 @@ class Committer:
     @timed(OTHER)
     def commit_batches(self, loop: Loop, count: int) -> None:
         """Moves the position past the oldest open batches, and commits their step if there is one."""
+        # The loop's body may have caught the error of a commit, and skipped its batch.
+        step_of(self.member.join()).queue.raise_failure()
         for observer in self.observers:
             observer.after_batches(loop, count)
         loop.count(count)

@@ -36,7 +36,7 @@ class Arguments:
     fresh: bool
     launch_id: str | None
     step_timeout: float | None
-    overlap: bool
+    overlap: bool | None
     commit: str
     start_from: str | Mapping[str, Any] | None
     stage: str | None
@@ -69,6 +69,11 @@ class Arguments:
     def is_distributed(self) -> bool:
         """False for independent workers."""
         return bool(self.averaging)
+
+    @property
+    def overlaps(self) -> bool:
+        """`overlap`, with its default. Independent workers could not read a step's result early."""
+        return self.is_distributed if self.overlap is None else self.overlap
 
     def check(self, name: str, model: nn.Module) -> None:
         _check_model(model, self.rule, self.local, self.fresh or bool(self.convert))
@@ -133,8 +138,8 @@ def require_trained(model: nn.Module, is_independent: bool, is_converted: bool) 
 
 
 def _check_overlap(overlap: Any, staleness: int | None) -> None:
-    if not isinstance(overlap, bool):
-        raise TypeError(f"overlap must be True or False, not {overlap!r}")
+    if not isinstance(overlap, (bool, type(None))):
+        raise TypeError(f"overlap must be True, False or None, not {overlap!r}")
     if overlap and staleness != 0:
         raise ValueError(f"overlap=True is for synchronous steps: remove it, or staleness={staleness}")
 

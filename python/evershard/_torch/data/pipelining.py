@@ -14,6 +14,7 @@ from torch import nn
 
 from evershard._data.leased_batches import LeasedBatches
 from evershard._data.open_step import open_step_of
+from evershard._step.hooks import Slot
 from evershard._step.threads import AtExit
 from evershard._torch.compat.interpreter import may_reset
 from evershard._torch.compat.preview import is_patient
@@ -36,7 +37,7 @@ def pipeline(
     inputs: Callable[[Any], Any] | None = None,
     staleness: int = 0,
     read_ahead: bool = False,
-    overlap: bool = False,
+    overlap: bool | None = None,
 ) -> Iterable[Any]:
     """Yields the batches of `loader` unchanged, and pulls the rows of the next one while the model computes.
 
@@ -84,21 +85,26 @@ def pipeline(
             correct only if it shares no state with the step. Otherwise no rows are pulled early, and the logger
             ``evershard`` gives the reason at level INFO.
         overlap: in a BSP job, each step commits behind the next one's computation. Results keep their bits, and a
-            step is durable one ``tick()`` later. It changes nothing in other loops, or with a `staleness`.
+            step is durable one ``tick()`` later. A failed ``tick()`` cannot be repeated. It is the default for ranks
+            that restart together, and for a single worker after `resume`, unless the model has `DenseParameters`. It
+            changes nothing in other loops, or with a `staleness`.
 
     Raises:
         ValueError: `staleness` is negative, above 1 in a BSP job, or positive in one with ``aggregate="apart"``.
     """
-    for name, value in (("read_ahead", read_ahead), ("overlap", overlap)):
-        if not isinstance(value, bool):
-            raise TypeError(f"{name} must be True or False, not {value!r}")
+    if not isinstance(read_ahead, bool):
+        raise TypeError(f"read_ahead must be True or False, not {read_ahead!r}")
+    if not isinstance(overlap, (bool, type(None))):
+        raise TypeError(f"overlap must be True, False or None, not {overlap!r}")
     return stand_in(loader, functools.partial(_Loops, Settings(model, inputs, staleness, overlap), read_ahead))
 
 
 class Settings:
     """What all loops of a pipeline share."""
 
-    def __init__(self, model: nn.Module, inputs: Callable[[Any], Any] | None, staleness: int, overlap: bool = False):
+    def __init__(
+        self, model: nn.Module, inputs: Callable[[Any], Any] | None, staleness: int, overlap: bool | None = False
+    ):
         if operator.index(staleness) < 0:
             raise ValueError(f"staleness must be at least 0, not {staleness}")
         self.members, self.inputs, self.staleness, self.overlap = members_of(model), inputs, staleness, overlap
@@ -205,9 +211,10 @@ class Steps:
     def _overlapped(self, workers: set[Any]) -> dict[Any, bool | None]:
         """As `Engine.workers`."""
         staleness = self._settings.staleness
-        if self._settings.overlap and not staleness:
+        if self._settings.overlap is not False and not staleness:
             summed = [one for one in workers if step_of(one).is_summed and not step_of(one).has_left]
-            return {worker: self._fails_as_one(worker) for worker in summed}
+            early: dict[Any, bool | None] = {worker: self._fails_as_one(worker) for worker in summed}
+            return early if self._settings.overlap or self._reads_all_early(early) else {}
         found = {one for one in workers if staleness and one.job.staleness == 0 and not step_of(one).has_left}
         if found and (staleness > 1 or not all(step_of(worker).is_summed for worker in found)):
             raise ValueError(
@@ -215,6 +222,13 @@ class Steps:
                 "with aggregate='sum' or 'mean', or pipeline(staleness=0)"
             )
         return dict.fromkeys(found)
+
+    def _reads_all_early(self, workers: dict[Any, bool | None]) -> bool:
+        """Otherwise the lookups would wait for each commit. An independent worker may join a lone one at any time."""
+        if list(workers.values()) != [True] or not all(isinstance(one, Rows) for one in self._settings.members):
+            return False
+        (worker,) = workers
+        return worker.job.workers > 1 or step_of(worker).hooks.get(Slot.STATE) is not None
 
     def _fails_as_one(self, worker: Any) -> bool:
         """Otherwise a worker could go on with rows that have the gradients of a dead peer, whose step is repeated."""

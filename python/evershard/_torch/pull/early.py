@@ -1,4 +1,4 @@
-"""Gives a lookup the rows of a BSP step that has not committed yet, under ``overlap=True``."""
+"""Gives a lookup the rows of a BSP step that has not committed yet, in a loop with overlap."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def read(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | None = None
     if rows is None:
         with Span(WAIT_FOR_COMMIT):
             for queue in queues:
-                queue.drain()
+                cluster._deferred.await_commit(queue)
     return dict(zip(wanted, rows or ()))
 
 
