@@ -227,6 +227,20 @@ def test_a_wrong_commit_is_reported(team, tmp_path, body, error, match):
         train(team, tmp_path, "run", script, commit="manual")
 
 
+def test_a_late_step_of_a_scheduler_is_saved_before_it_is_refused(team, tmp_path):
+    def script(run, point):
+        scheduler = ExponentialLR(run.optimizer, 0.5)
+        for ids in run.batches(IDS.split(3)):
+            backward(run, ids), step(run), run.commit()
+            if run.step == 5:
+                scheduler.step()
+        return run.step, scheduler.get_last_lr()[0]
+
+    with pytest.raises(es.InexactRestart, match=r"call run.commit\(\) last"):
+        train(team, tmp_path, "run", script, commit="manual")
+    assert train(team, tmp_path, "run", script, commit="manual") == (8, 0.05)
+
+
 def test_open_batches_are_bounded_and_the_usual_loop_refuses_a_commit(team, tmp_path, monkeypatch):
     monkeypatch.setattr(loop, "OPEN_MAX", 3)
     with pytest.raises(RuntimeError, match="3 batches without a commit"):

@@ -20,7 +20,7 @@ class Slot(enum.IntEnum):
     GUARD = 0
     #: Leased partitions and streams.
     DATA = 1
-    #: The warnings about a training loop.
+    #: The checks of a training loop.
     CHECKS = 2
     #: The local state is copied last, when nothing can refuse the tick any more.
     STATE = 3
@@ -51,9 +51,6 @@ class Hook:
 
     def before_lookup(self) -> None:
         """Precedes the first lookup with gradients of each step. A step may have none."""
-
-    def before_stale_lookup(self) -> None:
-        """Precedes each lookup between an optimizer's step in a synchronous job and its tick."""
 
     def check_tick(self) -> None:
         """Raises to refuse a tick. The step then stays open."""

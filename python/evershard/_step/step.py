@@ -110,11 +110,6 @@ class Step:
         for hook in self.hooks.in_order:
             hook.before_lookup()
 
-    def before_stale_lookup(self) -> None:
-        """For a lookup while an optimizer has `stepped`."""
-        for hook in self.hooks.in_order:
-            hook.before_stale_lookup()
-
     def tick(self, cursor: bytes, cluster: Any) -> None:
         with Span("tick"):
             for hook in self.hooks.in_order:

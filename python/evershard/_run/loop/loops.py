@@ -274,8 +274,7 @@ class Loops:
         loop = Loop(progress, started.loaders, measured, self._watchdog, source, place, is_in_epoch, self._is_manual)
         self._loop = loop
         if self._is_manual:
-            differences = started.committer.differences
-            self._manual = ManualChecks(loop, self._member.name, differences, is_first=self._manual is None)
+            self._manual = ManualChecks(loop, self._member.name, started.committer)
         self._is_cut = False
         return loop
 

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
+from evershard._run.loop.commit import Committer
 from evershard._run.loop.loop import Loop
-from evershard._run.stored.differences import Differences
-from evershard.errors import LoopWarning
-
-#: A habit of this many first batches of a start is the script's rule. A later one does not end a healthy run.
-_FIRST_BATCHES = 3
 
 
 class ManualChecks:
     """Raises if one loop omits a commit, because a restart would repeat that batch."""
 
-    def __init__(self, loop: Loop, name: str, differences: Differences, is_first: bool):
-        self._differences = differences
-        self._first_batches = _FIRST_BATCHES if is_first else 0
+    def __init__(self, loop: Loop, name: str, committer: Committer):
+        self._committer = committer
+        self._differences = committer.differences
         self._loop, self._name, self._passes = loop, name, loop.progress.backward_passes
         #: How many batches were open after the first commit, which is how far the script reads ahead.
         self._depth: int | None = None
@@ -41,19 +36,17 @@ class ManualChecks:
 
     def after_commit(self, batches: int) -> None:
         self._at_commit = self._loop.progress.scheduler_steps
-        self._first_batches -= batches
         if batches and self._depth is None:
             self._depth = self._loop.open_batches
 
     def after_read(self) -> None:
         at_commit, self._at_commit = None if self._loop.progress.is_driven else self._at_commit, None
         if at_commit is not None and not self._loop.is_threaded and at_commit != self._loop.progress.scheduler_steps:
-            cause = "has stepped a scheduler after run.commit(), and a restart would lose that step"
-            remedy = "call run.commit() last"
-            if self._first_batches >= 0:
-                self._differences.stop("values", cause, remedy)
-            elif not self._differences.accepts("values"):
-                warnings.warn(f"run {self._name!r} {cause}: {remedy}", LoopWarning, stacklevel=1)
+            if not self._differences.accepts("values"):
+                # The error must not lose that step itself.
+                self._committer.commit_batches(self._loop, 0)
+            cause = "has stepped a scheduler after run.commit(), where a restart can lose that step"
+            self._differences.stop("values", cause, "call run.commit() last")
 
     def after_leaving(self, is_at_end_of_run: bool) -> None:
         """The script has gone on, and the loop is still open."""
