@@ -49,7 +49,7 @@ from evershard.local import LocalCluster, local
 from evershard.partitions import Partitions
 from evershard.schedules import Cosine, Schedule, StepDecay, WarmUp
 from evershard.streams import Files, Kafka, Stream, StreamReader, StreamSource
-from evershard.table import Table
+from evershard.table import RowUsage, Table
 from evershard.tensor import Tensor
 
 __all__ = [
@@ -78,6 +78,7 @@ __all__ = [
     "Partitions",
     "PendingPush",
     "RMSprop",
+    "RowUsage",
     "RowsChanged",
     "Schedule",
     "StepDecay",

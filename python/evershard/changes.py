@@ -45,11 +45,11 @@ class RowsChanged(Change):
     """Set and remove rows of a sparse table. No id occurs twice."""
 
     table: str
-    #: ``uint64[n]``.
+    #: ``int64[n]`` if the table was written with signed ids, and otherwise ``uint64[n]``.
     ids: np.ndarray
     #: ``float32[n, dim]``.
     rows: np.ndarray
-    #: ``uint64[m]``, perhaps with ids that the copy does not have.
+    #: Ids of the same type, perhaps with some that the copy does not have.
     removed: np.ndarray
 
 

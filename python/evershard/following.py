@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from evershard import ctl
+from evershard._id_types import OWN_TABLES, typed
 from evershard.changes import Change, FollowProgress, RowsChanged, TableDropped, TableReset, TensorChanged
 from evershard.errors import EvershardError, InvalidArgument
 from evershard.hashing import hash_ids
@@ -21,8 +22,6 @@ __all__ = ["follow"]
 
 log = logging.getLogger("evershard")
 
-#: Names of the package's own tables begin with this.
-OWN_TABLES = "evershard."
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 10.0
 
 
@@ -166,7 +165,8 @@ class _Decoder:
 
     def _rows(self, ids: np.ndarray, rows: np.ndarray, removed: np.ndarray) -> Iterator[Change]:
         if self._table["shape"] is None:
-            yield RowsChanged(self._token, self._table["table"], ids, rows, removed)
+            is_signed = self._table.get("signed", False)
+            yield RowsChanged(self._token, self._table["table"], typed(ids, is_signed), rows, typed(removed, is_signed))
             return
         self._missing.difference_update(ids.tolist())
         self._missing.update(removed.tolist())

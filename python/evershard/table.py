@@ -1,7 +1,8 @@
 """A table of a cluster: rows of ``float32`` under 64-bit ids.
 
 Ids may be any integers (numpy array, tensor, list) of any shape; they are taken as 64 bits, so -1 and 2**64-1 are the
-same id, and every id is ordinary. Rows come and go as ``float32[*ids.shape, dim]``.
+same id, and every id is ordinary. Rows come and go as ``float32[*ids.shape, dim]``. Ids come back as ``int64`` if the
+table was written with signed ids, and otherwise as ``uint64``.
 
 Not here: operations over several tables, see :class:`evershard.Cluster`.
 """
@@ -11,12 +12,13 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from typing import TYPE_CHECKING, Any, Iterable, Iterator, Optional, Tuple, Union
+from typing import TYPE_CHECKING, Any, Iterable, Iterator, Literal, NamedTuple, Optional, Tuple, Union, overload
 
 import numpy as np
 
-from evershard import _fence, ctl
+from evershard import _fence, _id_types, ctl
 from evershard._evershard import _top_k
+from evershard._id_types import IdType, typed
 from evershard.arrays import as_ids, as_rows
 from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable, WrongDim
 
@@ -25,13 +27,26 @@ if TYPE_CHECKING:
     from evershard.definitions import Admission, Eviction, Optimizer
     from evershard.owner import Owner
 
-__all__ = ["Table"]
+__all__ = ["RowUsage", "Table"]
+
+
+class RowUsage(NamedTuple):
+    """How the rows of a scan were used. Each array is ``int64[n]``, in the order of the ids."""
+
+    #: How often the optimizer has updated each row.
+    updates: np.ndarray
+    #: The counts by which ``max_rows`` evicts. None for a table without that rule.
+    frequency: Optional[np.ndarray]
+    #: The table's step at each row's last write. None without ``steps_to_live`` or ``half_life_steps``.
+    last_step: Optional[np.ndarray]
 
 
 class Table:
     """A sparse table, from :meth:`evershard.Cluster.create_table` or :meth:`evershard.Cluster.table`."""
 
     _pickled_binding: Tuple[int, bool]
+    #: As the cluster last reported it.
+    _id_type: int = IdType.UNKNOWN
 
     def __init__(self, cluster: "Owner", handle: "_evershard.TableHandle", native: "_evershard.Connection"):
         #: The cluster it belongs to.
@@ -218,28 +233,45 @@ class Table:
         native = self.cluster._settled()
         return native.size(self._in(self.cluster, native), consistency, bound, node)
 
+    @overload
+    def scan(
+        self, *, usage: Literal[False] = ..., consistency: str = ..., max_staleness_ms: Optional[int] = ..., node: Optional[int] = ...
+    ) -> Iterator[Tuple[np.ndarray, np.ndarray]]: ...
+
+    @overload
+    def scan(
+        self, *, usage: Literal[True], consistency: str = ..., max_staleness_ms: Optional[int] = ..., node: Optional[int] = ...
+    ) -> Iterator[Tuple[np.ndarray, np.ndarray, RowUsage]]: ...
+
     def scan(
         self,
         *,
+        usage: bool = False,
         consistency: str = "leader",
         max_staleness_ms: Optional[int] = None,
         node: Optional[int] = None,
-    ) -> Iterator[Tuple[np.ndarray, np.ndarray]]:
-        """Yields the existing rows in unordered chunks of about 1 MB: ``uint64[n]`` ids and ``float32[n, dim]``
-        weights.
+    ) -> Iterator[tuple]:
+        """Yields the existing rows in unordered chunks of about 1 MB: ``n`` ids and ``float32[n, dim]`` weights.
+
+        The ids are ``int64`` if the table was written with signed ids, and otherwise ``uint64``. With `usage`, each
+        chunk has a :class:`RowUsage` as its third part.
 
         A row that exists throughout comes exactly once. One that is created or removed meanwhile may be missing. Each
-        chunk shows its shard at one moment, and the scan continues through failovers. The arguments are those of
+        chunk shows its shard at one moment, and the scan continues through failovers. The other arguments are those of
         :meth:`pull`.
 
         Each chunk briefly blocks writes, to read the shard's unflushed rows.
         """
         bound = _checked_bound(consistency, max_staleness_ms)
         native = self.cluster._settled()
-        pieces = native.scan(self._in(self.cluster, native), consistency, bound, node)
-        while (piece := pieces.next_piece()) is not None:
-            ids, values = piece
-            yield ids, values.reshape(len(ids), self.dim)
+        handle = self._in(self.cluster, native)
+        pieces, is_signed = native.scan(handle, consistency, bound, node, usage), None
+        while (piece := pieces.next_piece_with_usage() if usage else pieces.next_piece()) is not None:
+            (ids, values), counts = piece if usage else (piece, None)
+            # A writer records the type before its rows. All chunks get one type, so that they can be joined.
+            is_signed = self._has_signed_ids(consistency) if is_signed is None else is_signed
+            rows = typed(ids, is_signed), values.reshape(len(ids), self.dim)
+            yield rows if counts is None else (*rows, _usage_of(counts, *handle.records))
 
     def top_k(
         self,
@@ -252,12 +284,13 @@ class Table:
         max_staleness_ms: Optional[int] = None,
         node: Optional[int] = None,
     ) -> Tuple[np.ndarray, np.ndarray]:
-        """The exact best rows for queries of shape ``[*S, dim]``: ``uint64[*S, k]`` ids and ``float32[*S, k]``
-        scores.
+        """The exact best rows for queries of shape ``[*S, dim]``: ``[*S, k]`` ids, typed as by :meth:`scan`, and
+        ``float32[*S, k]`` scores.
 
         The servers scan the rows that exist. If there are fewer than ``k``, the other places have a score of NaN.
 
-        Such a place has the id ``2**64 - 1``. Rows are ranked by their float64 score and then by id, and non-finite
+        Such a place has the id -1, or ``2**64 - 1`` if unsigned. Rows are ranked by their float64 score and then by
+        unsigned id, and non-finite
         rows are left out. The cosine with a vector of zeros is 0. `k` is at most 16,384, and a query can exclude
         262,144 ids.
 
@@ -280,17 +313,24 @@ class Table:
             raise InvalidArgument(f"k must be from 1 to 16384, not {k}")
         lists = [] if exclude is None else _id_lists(exclude, len(vectors) // self.dim)
         terms = (consistency, _checked_bound(consistency, max_staleness_ms), node)
-        ids, scores = _top_k(self._in(self.cluster, self.cluster._settled()), vectors, k, metric, lists, terms)
+        native = self.cluster._settled()
+        ids, scores = _top_k(self._in(self.cluster, native), vectors, k, metric, lists, terms)
+        # A change to unsigned would not change these values, which saves a round trip.
+        is_settled = self._id_type == IdType.SIGNED and ids.view(np.int64).min(initial=0) >= 0
+        ids = typed(ids, is_settled or self._has_signed_ids(consistency))
         return ids.reshape(*shape[:-1], k), scores.reshape(*shape[:-1], k)
 
     def export(self, **options: Any) -> Tuple[np.ndarray, np.ndarray]:
-        """All rows that exist, as two arrays: ``uint64[n]`` ids, in no particular order, and ``float32[n, dim]`` weights.
+        """All rows that exist, as two arrays: ``n`` ids, in no particular order, and ``float32[n, dim]`` weights.
 
         What :meth:`scan` gives, with its options, put together: takes twice the memory of the rows for a moment.
         """
+        if "usage" in options:
+            raise TypeError("export() takes no usage=: use scan(usage=True)")
         pieces = list(self.scan(**options))
         if not pieces:
-            return np.empty(0, np.uint64), np.empty((0, self.dim), np.float32)
+            is_signed = self._has_signed_ids(options.get("consistency", "leader"))
+            return typed(np.empty(0, np.uint64), is_signed), np.empty((0, self.dim), np.float32)
         ids, values = zip(*pieces)
         return np.concatenate(ids), np.concatenate(values)
 
@@ -461,7 +501,19 @@ class Table:
                 f"table {self.name!r}: ids of shape {list(id_shape)} need values of shape "
                 f"{[*id_shape, self.dim]}, not {list(shape)}"
             )
+        native = self.cluster._unsettled()
+        _id_types.of(self.cluster).note_write(native, self._in(self.cluster, native), ids, id_array)
         return id_array, rows
+
+    def _has_signed_ids(self, consistency: str) -> bool:
+        """Another client may have recorded the type since this handle was opened, and any node but a leader may lag."""
+        native = self.cluster._unsettled()
+        handle = self._in(self.cluster, native)
+        if IdType.UNSIGNED in (self._id_type, handle.id_type):
+            return False
+        may_lag = consistency in ("any", "bounded")
+        self._id_type = native.id_type(handle) if may_lag else native.table(self.name).id_type
+        return self._id_type == IdType.SIGNED
 
     def _check_out(self, out: np.ndarray, shape: Tuple[int, ...]) -> None:
         if not isinstance(out, np.ndarray) or out.dtype != np.float32:
@@ -470,6 +522,11 @@ class Table:
             raise LengthMismatch(f"out has shape {list(out.shape)}, not {list(shape)}")
         if not out.flags.c_contiguous or not out.flags.writeable:
             raise InvalidArgument("out must be C-contiguous and writeable")
+
+
+def _usage_of(counts: np.ndarray, has_frequency: bool, has_step: bool) -> RowUsage:
+    updates, frequency, last_step = counts.reshape(-1, 3).T
+    return RowUsage(updates, frequency if has_frequency else None, last_step if has_step else None)
 
 
 def _id_lists(exclude: Any, queries: int) -> list:

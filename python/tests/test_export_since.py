@@ -24,7 +24,7 @@ def read(directory):
             arrays = {}
             for column, values in columns.items():
                 part = {"id": "" if path.stem.endswith(".removed") else ".ids"}.get(column, f".{column}")
-                arrays[path.stem + part] = np.array(values, np.uint64 if column == "id" else None)
+                arrays[path.stem + part] = np.array(values, np.int64 if column == "id" else None)
         else:
             arrays = dict(np.load(path)) if path.suffix == ".npz" else safetensors.load_file(path)
         for name, array in arrays.items():
@@ -37,7 +37,7 @@ def apply(model, export):
     """Returns the model after an export: removals first, then rows. Tables that the export lacks are dropped."""
     result = {}
     for table, arrays in export.items():
-        removed = set(map(int, arrays.get("removed", [])))
+        removed = {int(key) % 2**64 for key in arrays.get("removed", [])}
         for part in arrays.keys() - {"removed"}:
             if "ids" in arrays:
                 kept = {key: row for key, row in model.get((table, part), {}).items() if key not in removed}

@@ -58,7 +58,9 @@ def test_a_failure_before_the_next_commit_undoes_the_load(team):
         last = train(run, day(1))
         run.module.load_state_dict(best.state_dict())
         raise Crash
-    assert_same(est.materialize(est.load(team, "run", Net())), last)
+    with open_run(team) as run:
+        train(run, day(0))
+        assert_same(train(run, day(1)), last)
 
 
 def test_the_state_starts_a_run_and_fills_a_converted_model(team):

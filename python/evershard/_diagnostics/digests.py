@@ -152,7 +152,8 @@ class Recorder(Observer):
         total = 0
         for ids, values in table.scan():
             self._parts.watchdog.beat()
-            cells = _mixed(ids)[:, None] + (np.arange(values.shape[1], dtype=np.uint64) << np.uint64(32))
+            columns = np.arange(values.shape[1], dtype=np.uint64) << np.uint64(32)
+            cells = _mixed(ids.view(np.uint64))[:, None] + columns
             total += int(_mixed(cells + values.view(np.uint32)).sum())
         return str(total % 2**64)
 

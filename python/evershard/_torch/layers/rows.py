@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import fx, nn
 
+from evershard import _id_types
 from evershard._torch.compat import private
 from evershard._torch.layers import copies, in_place, state as torch_state
 from evershard.definitions import FTRL, Normal
@@ -60,14 +61,15 @@ def find_table(table, cluster, dim, optimizer, initializer):
 
 def _create(cluster: Any, name: str, dim: int, optimizer: Any, initializer: Any) -> Any:
     """Without an initializer, a new table gets PyTorch's distribution. An existing one may start from zeros."""
+    create = partial(cluster.create_table, name, dim, optimizer)
     if initializer is None and not isinstance(optimizer, FTRL):
         try:
-            return cluster.create_table(name, dim, optimizer, Normal(std=1.0))
+            return create(Normal(std=1.0))
         except Conflict as conflict:
             with contextlib.suppress(Conflict):
-                return cluster.create_table(name, dim, optimizer)
+                return create()
             raise conflict from None
-    return cluster.create_table(name, dim, optimizer, initializer)
+    return create(initializer)
 
 
 def check_consistency(consistency: str, max_staleness_ms: Optional[int]) -> None:
@@ -129,6 +131,7 @@ class Rows(Member, private.OwnWeights):
         self.table = find_table(table, cluster, embedding_dim, optimizer, initializer)
         if encoding is not None:
             self.table = self.table.with_encoding(encoding)
+        self.declare_signed_ids()
         self.num_embeddings = num_embeddings
         self.embedding_dim = self.table.dim
         if padding_idx is not None and padding_idx < 0 and num_embeddings is not None:
@@ -180,6 +183,10 @@ class Rows(Member, private.OwnWeights):
         for name in ("num_embeddings", "embedding_dim", "padding_idx"):
             vars(self)[name] = plain_integer(vars(self).get(name))
 
+    def declare_signed_ids(self) -> None:
+        """Keeps this client's writes from making the table's ids unsigned."""
+        _id_types.of(self.table.cluster).of_modules.add(self.table.name)
+
     def stores_padding(self) -> bool:
         """Whether the padding row is read from the table. Otherwise it is zeros."""
         return self.is_from_pytorch and self.dynamic_rows is None
@@ -191,6 +198,7 @@ class Rows(Member, private.OwnWeights):
         """Adds the handle to ``parameters()``. Until then the module has none, and saved optimizer states fit."""
         private.parameters_of(self)["weight"] = self.weight_handle
         self.lists_handles = True
+        self.declare_signed_ids()
 
     def reopen_tables(self) -> None:
         """Looks up the table by name again, since ``restore(tables=...)`` replaces it."""
@@ -367,6 +375,7 @@ class Rows(Member, private.OwnWeights):
         super().__setstate__(state)
         vars(self).pop("_copying", None)
         self.normalize_sizes()
+        self.declare_signed_ids()
         self.lists_handles = private.parameters_of(self).get("weight") is self.weight_handle
         self.weight_handle.source, self.weight_handle.is_copy = TableWeight(self, self.weight_handle), True
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TypeAlias
 
 import torch
 from torch import nn
@@ -10,7 +11,7 @@ from torch import nn
 from evershard._torch.model import mapped
 from evershard._torch.tables import KeyedRows, plain_integer
 
-PlainEmbedding = nn.Embedding | nn.EmbeddingBag
+PlainEmbedding: TypeAlias = nn.Embedding | nn.EmbeddingBag
 
 
 def fill_bounded(modules: Sequence[PlainEmbedding], rows: torch.Tensor, stores_padding: bool) -> None:
@@ -35,6 +36,7 @@ def fill_unbounded(modules: Sequence[PlainEmbedding], found: KeyedRows) -> None:
     ids = ids.to(device)
     rows = nn.Parameter(values.to(device, weight.dtype), weight.requires_grad)
     for module in modules:
-        sizes = {name: plain_integer(vars(module)[name]) for name in ("embedding_dim", "padding_idx")}
-        vars(module).update(sizes, num_embeddings=None)
+        module.num_embeddings = None
+        module.embedding_dim = plain_integer(module.embedding_dim)
+        module.padding_idx = plain_integer(module.padding_idx)
         mapped.take_over(module, ids, rows)

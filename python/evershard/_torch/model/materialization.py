@@ -8,6 +8,7 @@ import functools
 import types
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
@@ -93,7 +94,8 @@ def _parameter(
     zero_row = None if module.stores_padding() or not source.is_bounded else module.padding_idx
     key = (table.cluster, table.number, module.num_embeddings, zero_row, handle.dtype, handle.device)
     if key not in made and not source.is_bounded:
-        existing, values = mapped.ordered(KeyedRows(*table.export()))
+        keys, rows = table.export()
+        existing, values = mapped.ordered(KeyedRows(keys.view(np.uint64), rows))
         made[key] = nn.Parameter(values.to(*like), handle.requires_grad)
         ids[made[key]] = existing.to(like[0])
     elif key not in made:
