@@ -16,7 +16,7 @@ import dataclasses
 import re
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from evershard.definitions import Admission, Eviction, UnsetSeed
 from evershard.errors import Conflict, InvalidArgument, UnknownTable
@@ -45,6 +45,15 @@ class Retunable(NamedTuple):
     rule: Any
 
 
+class Origin(NamedTuple):
+    """Of a table that a run has from another run."""
+
+    #: The names from which its seed may derive.
+    names: Sequence[str] = ()
+    #: Whether it is of a fork. `SCHEDULED` then has no row for it.
+    is_forked: bool = False
+
+
 def rule_in(optimizer: Any) -> Any:
     return optimizer.rule if isinstance(optimizer, Retunable) else optimizer
 
@@ -54,6 +63,9 @@ _UNKNOWN = Definition()
 
 class Catalog:
     """Definitions by table name."""
+
+    #: Reads the notes of runs, which the client does not know. `evershard.torch` sets it.
+    origin_of: ClassVar[Callable[[Any, str], Origin]] = staticmethod(lambda cluster, table: Origin())
 
     def __init__(self) -> None:
         self.definitions: dict[str, Definition] = {}
@@ -101,6 +113,12 @@ class Catalog:
         self.dropped.add(name)
         self.scheduled.discard(name)
 
+    def rename(self, draft: str, name: str) -> None:
+        """Records that a draft takes the place of a table. It has exactly its definition."""
+        self.definitions[name] = self.definitions[draft]
+        self.scheduled.discard(name)
+        self.retuned.discard(name)
+
     def mark_scheduled(self, tables: Sequence[Any]) -> None:
         """Keeps the current definitions valid for later clients. Call it before changing the rates."""
         new = [table for table in tables if table.name not in self.scheduled]
@@ -112,6 +130,15 @@ class Catalog:
 
     def accept_scheduled(self, cluster: Any, conflict: Exception, name: str, definition: Definition) -> bool:
         """Whether the existing table had this definition before a scheduler changed its rate."""
+        # A record may be of a table that a run has since rewritten, or taken back to before that.
+        if not _names_only_options(conflict):
+            return False
+        if not (self._was_marked(cluster, name, definition) or Catalog.origin_of(cluster, name).is_forked):
+            return False
+        self.scheduled.add(name)
+        return True
+
+    def _was_marked(self, cluster: Any, name: str, definition: Definition) -> bool:
         try:
             records = cluster.table(SCHEDULED)
         except UnknownTable:
@@ -119,12 +146,9 @@ class Catalog:
         table = cluster.tensor(name) if isinstance(definition.layout[0], list) else cluster.table(name)
         rows = records.pull(_fingerprints(table, definition)).reshape(-1, 2)
         # No table has the origin 0.
-        is_restored = _names_only_options(conflict) and table._in(cluster, cluster._unsettled()).continues(0, False)
+        is_restored = table._in(cluster, cluster._unsettled()).continues(0, False)
         invalid = (0,) if is_restored else (0, records.number)
-        if all(not by_number and by_name in invalid for by_number, by_name in rows):
-            return False
-        self.scheduled.add(name)
-        return True
+        return not all(not by_number and by_name in invalid for by_number, by_name in rows)
 
     def accept_options(self, conflict: Exception, names: Sequence[str]) -> bool:
         """For a `Retunable` rule: whether the tables differ only in its options."""
@@ -174,30 +198,38 @@ class Catalog:
             warnings.warn(message, category, stacklevel=4)
 
 
-def with_own_seed(name: str, initializer: Any, create: Callable[[Any], T]) -> T:
+def with_own_seed(cluster: Any, name: str, initializer: Any, create: Callable[[Any], T]) -> T:
     """Calls `create` with the seed that an initializer without one gets from the table's name.
 
-    A table of release 0.9.0 or older, or one from another language's client, has the seed 0 instead.
+    A table of release 0.9.0 or older, or one from another language's client, has the seed 0 instead. One of a forked
+    run has that of its first name.
     """
     if not isinstance(getattr(initializer, "seed", None), UnsetSeed):
         return create(initializer)
     try:
-        return create(dataclasses.replace(initializer, seed=int(hash_ids(name)) % (1 << 32)))
+        return create(dataclasses.replace(initializer, seed=_seed_of(name)))
     except Conflict as conflict:
+        for former in Catalog.origin_of(cluster, name).names:
+            with contextlib.suppress(Conflict):
+                return create(dataclasses.replace(initializer, seed=_seed_of(former)))
         try:
             return create(dataclasses.replace(initializer, seed=0))
         except Conflict as other:
             raise (other if "initializer is " in str(conflict) else conflict) from None
 
 
-def names_other_rules(conflict: Exception) -> bool:
-    """Whether the servers refused a definition for its admission or eviction rule."""
-    return re.search(r"[:;] (admission|eviction) is ", str(conflict)) is not None
+def _seed_of(name: str) -> int:
+    return int(hash_ids(name)) % (1 << 32)
 
 
 def _names_only_options(conflict: Exception) -> bool:
-    fields = re.findall(r"[:;] (\w+) is (\w*)[^;]*?, not (\w*)", str(conflict))
-    return len(fields) == 1 and fields[0][:2] == ("optimizer", fields[0][2])
+    fields = re.findall(r"[:;] (\w+) is ([^;]*?), not ([^;]*)", str(conflict))
+    return len(fields) == 1 and fields[0][0] == "optimizer" and _state_of(fields[0][1]) == _state_of(fields[0][2])
+
+
+def _state_of(rule: str) -> tuple[str, bool, bool]:
+    """What decides the state that a rule keeps in each row, from the servers' text of it."""
+    return rule.partition("(")[0], re.search(r"momentum=(?!0,)", rule) is not None, "centered=true" in rule
 
 
 def _fingerprints(table: Any, definition: Definition) -> list[int]:

@@ -16,6 +16,7 @@ import multiprocessing.context
 import logging
 import os
 import sys
+import tempfile
 import threading
 from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 
@@ -24,10 +25,11 @@ import numpy as np
 from evershard import _evershard, _seat, ctl
 from evershard._async_pushes import AsyncPushes
 from evershard._sandbox import sandbox
+from evershard._temporary import is_temporary
 from evershard.arrays import CountedIds, as_ids
 from evershard._step import restores
 from evershard._step.queue import Backlog
-from evershard.catalog import Catalog, Definition, Retunable, names_other_rules, rule_in, with_own_seed
+from evershard.catalog import Catalog, Definition, Retunable, rule_in, with_own_seed
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
 from evershard.errors import AlreadyClosed, Conflict, InvalidArgument
 from evershard.job import Job
@@ -142,7 +144,7 @@ class Cluster:
             Conflict: the name exists with another definition, also after ``set_optimizer`` or ``set_rules``.
         """
         options = (non_finite, admission, eviction, dtype)
-        return with_own_seed(name, initializer, lambda seeded: self._create_table(name, dim, optimizer, seeded, *options))
+        return with_own_seed(self, name, initializer, lambda seeded: self._create_table(name, dim, optimizer, seeded, *options))
 
     def _create_table(
         self, name: str, dim: int, optimizer: Any, initializer: Any, non_finite: str, admission: Any, eviction: Any, dtype: Any
@@ -156,7 +158,7 @@ class Cluster:
         try:
             handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)
         except Conflict as conflict:
-            if names_other_rules(conflict) or not self._catalog.accept_scheduled(self, conflict, name, definition):
+            if not self._catalog.accept_scheduled(self, conflict, name, definition):
                 if not (may_retune and self._catalog.accept_options(conflict, [name])):
                     raise
             handle = native.table(name)
@@ -194,7 +196,7 @@ class Cluster:
         Raises:
             Conflict: the name exists with another definition.
         """
-        return with_own_seed(name, initializer, lambda seeded: self._create_tensors([(name, shape, dtype, optimizer, seeded)])[0])
+        return with_own_seed(self, name, initializer, lambda seeded: self._create_tensors([(name, shape, dtype, optimizer, seeded)])[0])
 
     def _create_tensors(self, tensors: Sequence[tuple]) -> List[Tensor]:
         """Several at the same time: the arguments of `create_tensor` each."""
@@ -462,7 +464,7 @@ class Cluster:
         It runs ``evershardctl run rewind``, and needs the admin role in the namespace.
 
         Args:
-            before_step: the checkpoint has a lower ``run.step``. Only those of the run's current stage count, and none
+            before_step: the checkpoint has a lower ``run.step``. It may be of an earlier stage, but not one
                 that a restore has abandoned. Checkpoints of the whole cluster count if the token may read them.
             checkpoint: in place of `before_step`, a checkpoint's name. It may be abandoned, which undoes a rewind.
             dry_run: only returns what it would do.
@@ -470,7 +472,7 @@ class Cluster:
 
         Returns:
             ``{"run", "checkpoint", "url", "namespace", "created_ms", "dry_run", "from", "to", "discarded_steps",
-            "tables", "read_only", "fenced_workers"}``, where ``from`` and ``to`` are ``{"step", "epoch", "batch",
+            "tables", "dropped_tables", "read_only", "fenced_workers"}``, where ``from`` and ``to`` are ``{"step", "epoch", "batch",
             "clock"}``. The tables in ``read_only`` stay as they are, because the run has only read them.
             ``namespace`` is ``"*"`` for a checkpoint of the whole cluster.
 
@@ -485,8 +487,54 @@ class Cluster:
             self._deferred.forget_rates(done["tables"])
         return done
 
+    def fork(
+        self,
+        source: str,
+        name: str,
+        *,
+        namespace: str | None = None,
+        checkpoint: str | None = None,
+        url: str | None = None,
+        replace: bool = False,
+        dry_run: bool = False,
+    ) -> dict[str, Any]:
+        """Copies a ``Run`` with its rows, optimizer state, layers and position, but without its checkpoint schedule.
+
+        The same script continues the copy under the new name. The source may be training. It runs
+        ``evershardctl run fork``, and needs the admin role in both namespaces.
+
+        Args:
+            namespace: that of the copy, by default this one.
+            checkpoint: copies the run as it is in this checkpoint. By default the servers take a temporary one.
+            url: the target of that checkpoint. By default that of the run's schedule, or the servers'
+                ``checkpoint_target``. A temporary :func:`local` cluster uses a temporary directory.
+            replace: takes the place of a stopped run of this name, which :meth:`bring_back` undoes.
+            dry_run: only returns what it would do.
+
+        Returns:
+            ``{"source", "run", "namespace", "checkpoint", "dry_run", "step", "tables", "set_aside_step"}``. The last is
+            None if no run was set aside.
+
+        Raises:
+            EvershardError: there is no such run or checkpoint, or the name is taken. Nothing has changed then.
+        """
+        if not (isinstance(source, str) and isinstance(name, str)):
+            raise TypeError(f"fork() takes the names of two runs, not {source!r} and {name!r}")
+        self._connection().check_seat()
+        values = {"to-namespace": namespace, "checkpoint": checkpoint}
+        options = [f"--{flag}={value}" for flag, value in values.items() if value is not None]
+        options += ["--dry-run" if dry_run else "--yes", *(["--replace"] if replace else [])]
+        with contextlib.ExitStack() as stack:
+            if url is None and checkpoint is None and is_temporary(self.routing()["cluster_id"]):
+                url = f"file://{stack.enter_context(tempfile.TemporaryDirectory(prefix='evershard-'))}"
+            options += [] if url is None else [f"--url={sandbox.target(str(url))}"]
+            # The script of the source may call this, and the temporary checkpoint waits for its workers.
+            for pause in list(self._catalog.checkpoint_pauses) if checkpoint is None else ():
+                stack.enter_context(pause())
+            return dict(ctl.run(self, "run", "fork", *options, "--", source, name))
+
     def bring_back(self, name: str) -> Dict[str, Any]:
-        """Brings back the last run of this name that ``fresh=True`` has discarded, with its layers and position.
+        """Brings back the last run of this name that ``fresh=True`` or a fork has set aside, with all its state.
 
         If the run that has taken its name has trained, that one is set aside in turn, so a second call undoes the first.
         It runs ``evershardctl run bring-back``, and needs the admin role in the namespace.

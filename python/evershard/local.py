@@ -19,6 +19,7 @@ import time
 from typing import Any, Optional, Sequence
 
 from evershard._sandbox import sandbox
+from evershard._temporary import add_temporary, remove_temporary
 from evershard.binary import find_binary, find_server
 from evershard.cluster import Cluster, _unpickle
 from evershard.errors import EvershardError, InvalidArgument, Unavailable
@@ -27,8 +28,6 @@ __all__ = ["LocalCluster", "find_binary", "local"]
 
 READY_SECONDS = 120.0
 STOP_SECONDS = 20.0
-#: The ids of the temporary clusters of this process and its ancestors. A server refuses the usual prefix.
-_TEMPORARY = "_EST_TEMPORARY_CLUSTERS"
 
 
 def local(
@@ -123,7 +122,7 @@ class LocalCluster(Cluster):
             super().__init__(endpoints, **options)
             self._id = self.routing()["cluster_id"]
             if self._temporary:
-                os.environ[_TEMPORARY] = f"{os.environ.get(_TEMPORARY, '')} {self._id}"
+                add_temporary(self._id)
         except BaseException:
             self._stop()
             raise
@@ -234,12 +233,7 @@ class LocalCluster(Cluster):
                 pipe.close()
         if self._temporary:
             shutil.rmtree(self.dir, ignore_errors=True)
-            os.environ[_TEMPORARY] = " ".join(one for one in os.environ.get(_TEMPORARY, "").split() if one != self._id)
-
-
-def is_temporary(cluster_id: str) -> bool:
-    """Whether this process or an ancestor has started the cluster without a directory, so it ends with this host."""
-    return cluster_id in os.environ.get(_TEMPORARY, "").split()
+            remove_temporary(self._id)
 
 
 def free_ports(count: int) -> int:

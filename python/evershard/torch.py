@@ -25,6 +25,8 @@ from evershard._torch.model import convert, materialize, TableCheckpoints, inclu
 from evershard._torch.data import PartitionDataset, pipeline
 from evershard._frameworks.pipelines import pipeline_trainer
 from evershard._torch.layers import DenseParameters, Embedding, EmbeddingBag
+from evershard._run.stored import lineage
+from evershard.catalog import Catalog
 from evershard.timing import timings
 
 __all__ = [
@@ -61,6 +63,7 @@ _REMOVED = {
 patches.install()
 wrappers.install()
 Start.make_observers = observers_of
+Catalog.origin_of = lineage.origin_of
 
 
 def __getattr__(name: str) -> Any:

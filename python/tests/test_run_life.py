@@ -199,9 +199,8 @@ def test_other_settings_stop_until_a_stage_applies_them(team, capsys):
     assert capsys.readouterr().err.endswith("and accepts that\nrun 'run' continues at step 1, after batch 1 of 2\n")
     with pytest.raises(es.Conflict, match=r"fresh=True\. A new stage="):
         train(team, **slow)
-    for options in ({"rule": es.Adagrad(lr=0.1)}, {"model": new_model(dim=4), **slow}):
-        with pytest.raises(es.Conflict):
-            train(team, stage="slow", **options)
+    with pytest.raises(es.Conflict, match="would lose trained weights"):
+        train(team, stage="slow", model=new_model(dim=4), **slow)
     assert [train(team, stage=stage, **slow).step for stage in ("slow", "slow", "last")] == [4, 4, 6]
     assert "nothing left to train at step 4" in capsys.readouterr().err
     for stage in ("slow", None):

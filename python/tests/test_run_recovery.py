@@ -107,6 +107,20 @@ def test_a_new_stage_has_its_own_point_and_skips_no_step(team, tmp_path):
     assert train(team, tmp_path / "c", stage="next") == ([1, 2, 3, 4, 5], expected)
 
 
+def test_a_stage_does_not_train_the_restored_tables_of_an_earlier_model(team, tmp_path):
+    def start(host, dies_at=None, **options):
+        return train(team, tmp_path / host, dies_at, if_lost="restore", checkpoints=schedule, **options)
+
+    schedule, later = es.CheckpointEvery((tmp_path / "saved").as_uri(), steps=2), {"rule": es.Adagrad(lr=0.1)}
+    start("a", 4)
+    schedule = es.CheckpointEvery(schedule.url, steps=1000)
+    start("a", STEPS, stage="next", **later)
+    with pytest.raises(es.LocalStateLost, match="from before stage 'next' changed its tables"):
+        start("b", stage="next", **later)
+    assert start("b", stage="next", **later)[0] == list(range(STEPS))
+    assert ctl.run(team, "table", "show", "run.0")["optimizer"]["kind"] == "adagrad"
+
+
 @pytest.mark.parametrize("tables", [(), ["run.0"]])
 def test_an_operators_restore_is_undone_only_on_request(team, tmp_path, tables):
     url = (tmp_path / "saved").as_uri()

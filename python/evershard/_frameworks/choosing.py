@@ -12,7 +12,7 @@ from evershard.cluster import Cluster
 
 _OPTIONS = (
     "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
-    "checkpoints seek mirror keep data if_stopped harmless accept plain_files"
+    "checkpoints seek mirror keep data if_stopped harmless accept plain_files migrate"
 )
 
 
@@ -137,9 +137,10 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         name, rule: as for `Run`.
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
-            ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``, ``harmless``,
-            ``accept`` and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``, ``data`` and
-            ``if_stopped``. ``step_timeout`` also covers validation, and files except for their server-side checkpoints.
+            ``migrate``, ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``,
+            ``harmless``, ``accept`` and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``,
+            ``data`` and ``if_stopped``. ``step_timeout`` also covers validation, and files except for their server-side
+            checkpoints.
 
     Raises:
         TypeError: `trainer` is of another library. Use `include_tables` for those.

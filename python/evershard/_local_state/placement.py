@@ -10,10 +10,11 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 from evershard._local_state import devices, module_states
 from evershard._local_state.layout import TENSORS
-from evershard._torch.compat.private import is_dtensor
+from evershard._torch.compat.private import COMPILED, children_of, is_dtensor
 from evershard._torch.optim import Optimizer, own_state
 
 
@@ -54,6 +55,15 @@ class Placement:
             return tensor.to(self._devices[id(tensor)][1]) if is_moved else tensor
 
         return _mapped(state, to_device) if self._devices else state
+
+
+def unwrapped(one: Any) -> Any:
+    """Wrappers change the keys of a state, and may differ between runs."""
+    if isinstance(one, DistributedDataParallel):
+        return unwrapped(one.module)
+    if isinstance(one, nn.Module) and COMPILED in children_of(one):
+        return unwrapped(getattr(one, COMPILED))
+    return one
 
 
 def load(one: Any, state: Any) -> None:

@@ -57,6 +57,8 @@ class Note(enum.IntEnum):
     LEFT = 5
     #: The task of a plain ``srun`` that has opened the run last.
     TASK = 6
+    #: The drafts of a stage that changes the model, and the description that holds from its first commit on.
+    NEXT = 7
 
 
 class Stored(NamedTuple):

@@ -35,7 +35,7 @@ from evershard._torch.layers import DenseParameters
 from evershard._torch.model import materialize, materialize_on_host
 from evershard._torch.optim import Optimizer, restart_in_place
 from evershard.cluster import Cluster
-from evershard.errors import AlreadyClosed, InexactRestart, InvalidArgument, LoopWarning
+from evershard.errors import AlreadyClosed, Conflict, InexactRestart, InvalidArgument, LoopWarning
 from evershard.job import step_of
 
 T = TypeVar("T")
@@ -66,9 +66,12 @@ class Run:
         commit: with ``"manual"``, the script calls `commit` when a batch is trained. Prefetchers need that.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
-            schedulers, rates and `state` start as the script sets them.
+            schedulers, rates and `state` start as the script sets them. It may also change the model.
+        migrate: for a new stage, what becomes of the stored weights that no longer fit, by the path of a module or
+            weight. ``function(stored, initial)`` returns the values of a new shape, and None discards the stored ones.
         device: where the layers go once the embeddings have become tables. By default they stay where they are.
-        convert, ddp: more arguments of `convert`, and of ``DistributedDataParallel``.
+        convert, ddp: more arguments of `convert`, and of ``DistributedDataParallel``. In `convert`, the key
+            ``"modules"`` maps paths to their own arguments, such as ``{"user": {"unbounded": True}}``.
         staleness: how many steps a worker may be ahead of the slowest, or None for any number. Only 0 is reproducible.
         distributed: as for `Optimizer`. False, the default unless `staleness` is 0, makes workers *independent*: they
             have no process group, restart one at a time, and refuse `local`, `fresh` and `ddp`.
@@ -100,6 +103,7 @@ class Run:
 
     Raises:
         Conflict: the tables or the job exist with other settings, the job has lost its tables, or `stage` is over.
+            It, or the first loop, also refuses a stage that would lose weights which `migrate` does not name.
         InexactRestart: from a loop or the end of the block, if the run cannot continue exactly.
     """
 
@@ -119,6 +123,7 @@ class Run:
         commit: Literal["auto", "manual"] = "auto",
         start_from: str | Mapping[str, Any] | None = None,
         stage: str | None = None,
+        migrate: Mapping[str, Callable[[torch.Tensor, torch.Tensor], torch.Tensor] | None] | None = None,
         device: torch.device | str | int | None = None,
         convert: Mapping[str, Any] | None = None,
         ddp: Mapping[str, Any] | None = None,
@@ -384,7 +389,9 @@ class Run:
             kind, error = type(raised), raised
             raise
         finally:
-            is_finished |= isinstance(error, InexactRestart) and self._start.is_still_finished(self._progress)
+            is_finished |= isinstance(error, (Conflict, InexactRestart)) and self._start.is_still_finished(
+                self._progress
+            )
             self._loops.error = AlreadyClosed("the run has ended: train inside its with block")
             parts.weights.is_over = True
             with self._cleanup as cleanup:
@@ -418,7 +425,8 @@ class Run:
             # Other independent workers would wait for this one.
             if not is_distributed and any(one["state"] != "live" for one in member.found[self.rank :][:1]):
                 parts.weights.join()
-            return True
+            # A start with drafts has joined, but has not finished the previous stage.
+            return member.had_finished or not parts.drafts.numbers
         started = self._loops.between_loops(is_at_end_of_run=True)
         progress = started.progress
         if progress.target is not None and (not member.had_finished or parts.weights.has_discarded):

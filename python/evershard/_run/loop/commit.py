@@ -53,6 +53,8 @@ class Committer:
     #: Whether the last call of `commit` has made one, and whether any call has.
     has_just_committed: bool = False
     has_ever_committed: bool = False
+    #: Whether the first call commits even without a step, because the stage changes the model.
+    must_commit: bool = False
 
     @timed(OTHER)
     def commit_batches(self, loop: Loop, count: int) -> None:
@@ -76,7 +78,7 @@ class Committer:
             return
         steps = self.steps.count()
         at.move_to(place or at.place, moment)
-        self.has_just_committed = bool(steps or is_forced)
+        self.has_just_committed = bool(steps or is_forced or (self.must_commit and not self.has_ever_committed))
         if not self.has_just_committed:
             return
 

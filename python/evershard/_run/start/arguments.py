@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._local_state.mirror import check_option
+from evershard._run.start import migration
 from evershard._run.start.driver import Driver
 from evershard._run.stored import differences
 from evershard._run.stored.layers import is_sharded
@@ -40,6 +41,7 @@ class Arguments:
     commit: str
     start_from: str | Mapping[str, Any] | None
     stage: str | None
+    migrate: migration.Entries | None
     device: torch.device | str | int | None
     convert: Mapping[str, Any] | None
     ddp: Mapping[str, Any] | None
@@ -81,6 +83,7 @@ class Arguments:
         _check_recovery(self.launch_id, self.step_timeout)
         _check_job(self.staleness, self.distributed, self.if_lost, self.job)
         _check_overlap(self.overlap, self.staleness)
+        migration.check_option(self.migrate)
         check_option(self.mirror)
         watching.check_option(self.harmless)
         differences.check_option(self.accept)

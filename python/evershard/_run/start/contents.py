@@ -18,6 +18,7 @@ from evershard._run.loaders.kept_iterator import ItemCount
 from evershard._run.loop.progress import Progress
 from evershard._run.loop.script_changes import ScriptChanges, can_keep
 from evershard._run.start import settings, stages
+from evershard._run.start.migration import Misfit
 from evershard._run.start.parts import Parts
 from evershard._run.stored.position import Position
 from evershard._run.values import names, variables
@@ -128,6 +129,7 @@ class Contents:
         listed = {index: kept for index, kept in enumerate(objects) if stages.is_scheduler(kept)}
         labels = {
             "objects": [self._labels[id(kept)] for kept in objects[_FIRST_NAMED:]],
+            "roles": [stages.role_of(kept) for kept in objects[_FIRST_NAMED:]],
             "generators": [self._labels.get(id(kept)) for kept in self._generators],
         }
         at = Position(
@@ -155,12 +157,17 @@ class Contents:
                 ) from None
         # The next commit has today's names.
         stored["labels"] = self.progress.at.labels
-        return stages.fit(name, self._parts.given.stage, self.progress, self.objects, stored, states)
+        script = stages.Script(name, self._parts.given.stage, self.progress, self.objects, self._names())
+        return stages.fit(script, self._parts.migration, stored, states)
+
+    def _names(self) -> list[str]:
+        """Those of the objects in ``migrate=``."""
+        return ["", "run.optimizer", *(_name_of(self._labels[id(kept)]) for kept in self.objects[_FIRST_NAMED:])]
 
     def _arrange(self, stored: dict[str, Any], states: list[Any]) -> list[Any]:
         """Puts the objects and generators into the stored order. Returns the states for the objects of today."""
         before = list(map(id, (*self.objects, *self._generators)))
-        labels = json.loads(stored["labels"] or '{"objects": [], "generators": []}')
+        labels = json.loads(stored["labels"] or '{"objects": [], "roles": [], "generators": []}')
         is_same_stage = json.loads(stored["stages"])[-1] == self._parts.given.stage
         old = {index: Label(*label) for index, label in enumerate(labels["objects"], _FIRST_NAMED)}
         new = dict(list(enumerate(self.objects))[_FIRST_NAMED:])
@@ -170,14 +177,18 @@ class Contents:
             # A new stage starts its schedulers and generators as the script sets them.
             old = {index: label for index, label in old.items() if index not in stored["schedulers"]}
             new = {index: kept for index, kept in new.items() if not stages.is_scheduler(kept)}
+        roles = [stages.TRAINED, stages.OPTIMIZER, *labels["roles"]]
         pairs = names.match(old, {index: self._labels[id(kept)] for index, kept in new.items()})
         added = sorted(new.keys() - pairs.keys())
         dropped = sorted(old.keys() - set(pairs.values()))
         if len(old) == len(new):
             # The script has changed the classes of the others.
             pairs.update(zip(added, dropped))
-        elif self._may_change(stored, new, pairs, dropped):
-            if dropped:
+        elif not is_same_stage or self._may_change(stored, new, pairs, dropped, roles):
+            if not is_same_stage:
+                self._note_change([self._labels[id(new[at])] for at in added], {at: old[at] for at in dropped}, roles)
+                stages.forget(stored, roles, dropped)
+            elif dropped:
                 self._parts.say(f"has no place for the stored {', '.join(old[at].describe() for at in dropped)}")
             states = [*(state for at, state in enumerate(states) if at not in dropped), *[stages.NEW] * len(added)]
             stored["schedulers"] = [at - sum(gone < at for gone in dropped) for at in stored["schedulers"]]
@@ -193,11 +204,25 @@ class Contents:
             self.local_state.reorder([progress, *self.objects])
         return states
 
+    def _note_change(self, added: list[Label], dropped: dict[int, Label], roles: list[str]) -> None:
+        """For a new stage. Raises if that would lose a module's parameters unasked."""
+        migration = self._parts.migration
+        migration.require(Misfit(_name_of(label)) for at, label in dropped.items() if roles[at] == stages.TRAINED)
+        for label in added:
+            migration.note("New", _name_of(label))
+        for label in dropped.values():
+            migration.note("Dropped", _name_of(label))
+
     @staticmethod
-    def _may_change(stored: dict[str, Any], new: dict[int, Any], pairs: dict[int, int], dropped: list[int]) -> bool:
-        """A schedule is a setting. And the rest of a state numbers the modules and optimizers, so none may move up."""
+    def _may_change(
+        stored: dict[str, Any], new: dict[int, Any], pairs: dict[int, int], dropped: list[int], roles: list[str]
+    ) -> bool:
+        """Within a stage.
+
+        A schedule is a setting. And the rest of a state numbers the modules and optimizers, so none may move up.
+        """
         has_new_schedule = any(stages.is_scheduler(new[at]) for at in new.keys() - pairs.keys())
-        if has_new_schedule or {*dropped} & {*stored["schedulers"]}:
+        if has_new_schedule or any(at in stored["schedulers"] or roles[at] == stages.TRAINED for at in dropped):
             return False
         numbered = [pairs[at] for at in pairs if isinstance(new[at], (torch.nn.Module, torch.optim.Optimizer))]
         return not (dropped and numbered and min(dropped) < max(numbered))
@@ -210,3 +235,7 @@ class Contents:
         placed = {pairs[index]: kept for index, kept in new.items() if index in pairs}
         added = [kept for index, kept in new.items() if index not in pairs]
         self._generators = [*map(placed.get, range(len(labels))), *added]
+
+
+def _name_of(label: Label) -> str:
+    return label.names[0] if label.names else label.kind

@@ -12,7 +12,6 @@ from torch import nn
 
 from evershard import _seat
 from evershard._local_state.store import Record
-from evershard._local_state.table import Note, StateTable
 from evershard._run.ranks import launch
 from evershard._run.stored import description, saved
 from evershard._run.stored.cursor import decode
@@ -178,11 +177,12 @@ def _await_end(member: Membership, own_epoch: int) -> int:
 
 def _former_tables(member: Membership, model: nn.Module, weights: Collection[str]) -> set[str]:
     """Those with the run's prefix that only its earlier model had, unless another run uses them."""
-    former = {one for one in member.table.read(Note.DESCRIPTION).get("tables", ()) if one.startswith(f"{member.name}.")}
+    described = description.stored(member.cluster, member.name).get("tables", ())
+    former = {one for one in described if one.startswith(f"{member.name}.")}
     former -= {*weights, *description.describe(member.name, model)["tables"]}
     for other in member.cluster.jobs() if former else ():
         if other["name"] != member.name:
-            former -= {*StateTable(member.cluster, other["name"]).read(Note.DESCRIPTION).get("tables", ())}
+            former -= {*description.stored(member.cluster, other["name"]).get("tables", ())}
     return former
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
 
 import torch
@@ -10,7 +11,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard import _seat
-from evershard._local_state.table import Note
 from evershard._local_state.team import Team
 from evershard._run.loop import automatic
 from evershard._run.loop.progress import OpenSteps
@@ -19,7 +19,10 @@ from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.peers import Peers
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.start import arguments, stages, tables
+from evershard._run.start.conversions import conversions_of
+from evershard._run.start.drafts import Drafts
 from evershard._run.start.fresh import starts_afresh
+from evershard._run.start.migration import Migration
 from evershard._run.start.warm_start import WarmStart
 from evershard._run.stored import attempt, description, layers
 from evershard._run.stored.differences import Differences
@@ -48,6 +51,7 @@ class Parts:
         job = cluster.job(name, workers, given.staleness, on_dead_worker="wait", **options)
         launch_id = given.launch_id or (None if seat is None else seat.launch_id)
         member = self.member = Membership(job, rank, launch_id, given.stage, "lease" in given.job)
+        self.migration = Migration(name, given.stage, given.migrate)
         self.differences = Differences(name, given.accept, self.say)
         if seat is not None and not seat.is_known_to(cluster._connection(), cluster.namespace):
             self.say(
@@ -60,22 +64,26 @@ class Parts:
         has_ranks = given.is_distributed and workers > 1 and not member.is_alone
         team = self.team = Team(torch.distributed.group.WORLD if has_ranks else None, self.device)
         watching = start_watch.ending_on_error() if has_ranks else contextlib.nullcontext()
-        with tables.leaving_nothing(member, given.is_distributed), member.closing_on_error(), watching:
+        self.drafts = Drafts(member, module, self.migration, given.is_distributed, self.device)
+        with tables.leaving_nothing(member, given.is_distributed, self.drafts), member.closing_on_error(), watching:
             if has_ranks and not self.owns_group:
                 launch.watch_start(team, member.lease)
             elif given.rank is None and not world_size():
                 member.require_only_task()
-            self._move_weights()
+            warm = self._move_weights()
             self.model, self.optimizer = self._assemble(has_ranks) if given.driver is None else given.driver.assemble()
             self.local = self.optimizer.local_optimizer
             self.optimizer.worker = member.join() if member.is_rank_unused else member.worker
-            if member.worker is not None:
+            if member.worker is not None and not member.has_trained:
                 member.identify(is_new=True)
                 member.describe(description.describe(name, module))
-        self.weights = Weights(member, module, self.optimizer, given.is_distributed)
-        self.weights.plain_files = given.plain_files
-        if given.driver is None:
-            self.weights.preload()
+            if warm is not None and warm.seed_names:
+                member.describe({"seed_names": warm.seed_names})
+            fit = functools.partial(self.migration.fit, module)
+            self.weights = Weights(member, module, self.optimizer, given.is_distributed, fit, self.drafts.begins_stage)
+            self.weights.plain_files = given.plain_files
+            if given.driver is None:
+                self.weights.preload()
         self.peers: Peers | None = None
         self.agreement: Agreement | None = None
         if has_ranks:
@@ -96,30 +104,35 @@ class Parts:
         local = None if given.local is None else given.local(list(module.parameters()))
         return model, Optimizer(model, local=local, distributed=given.averaging)
 
-    def _move_weights(self) -> None:
+    def _move_weights(self) -> WarmStart | None:
         """Moves the model's weights to the cluster, and its layers to their device."""
         member, model, given = self.member, self.module, self.given
         fresh = given.fresh and starts_afresh(member, given.launch_id is not None, self.device)
         if member.found and not fresh:
-            stages.require_open(member.name, given.stage, member.table.read(Note.DESCRIPTION).get("stages", []))
+            stages.require_open(member.name, given.stage, self.drafts.described.get("stages", []))
         own = member.found if given.is_distributed else member.found[member.rank :][:1] or member.found
         is_new = fresh or not any(worker["clock"] for worker in own)
         warm = None
         if given.start_from is not None and is_new:
-            warm = WarmStart(member.cluster, given.start_from, model, bool((given.convert or {}).get("unbounded")))
+            conversions = conversions_of(model, given.rule, given.convert)
+            unbounded = {one for each in conversions if each.options.get("unbounded") for one in each.embeddings}
+            warm = WarmStart(member, given.start_from, model, unbounded, given.is_distributed or member.size == 1)
         if member.is_rank_unused and given.is_distributed and not fresh:
             # If the job is refused, no table is left, even for a token that cannot drop one.
             member.join()
         if given.rule is not None:
-            tables.open_tables(member, model, given, fresh)
+            tables.open_tables(member, model, given, fresh, self.drafts, warm)
         if warm is not None:
             tables.start_warm(member, warm, given.is_distributed, self.device)
         if given.device is not None:
             model.to(self.device)
         if given.dense is not None:
+            self.drafts.require_same_dense_layers()
             rule = given.dense if given.stage is None else Retunable(given.dense)
             DenseParameters(model, member.cluster, f"{member.name}.dense", optimizer=rule)
+        self.drafts.adopt()
         for one in find_members(model):
             one.list_handles()
         if not given.has_local_optimizer:
             arguments.require_trained(model, not given.is_distributed, is_converted=True)
+        return warm

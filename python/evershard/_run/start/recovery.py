@@ -11,9 +11,9 @@ from evershard._run.loop.checkpoint_waits import CheckpointWaits
 from evershard._run.loop.observer import Observer
 from evershard._run.start.parts import Parts
 from evershard._run.stored import description
+from evershard._temporary import is_temporary
 from evershard.errors import Unavailable
 from evershard.job import step_of
-from evershard.local import is_temporary
 
 #: For a point that the run lacks. The servers wait only if its tables are small.
 WAIT_SECONDS = 3.0
@@ -67,7 +67,9 @@ class RecoveryPoints(Observer):
         """Independent workers must agree on them, so the stored description counts too."""
         described = self._parts.member.table.read(Note.DESCRIPTION)
         self._read_only = {*described.get("read_only", ())}
-        return sorted({*tables_of(self._parts), *described.get("tables", ())} - self._read_only)
+        # A draft joins them with the first commit.
+        present = tables_of(self._parts) - self._parts.drafts.numbers.keys()
+        return sorted({*present, *described.get("tables", ())} - self._read_only)
 
     def _check(self, may_wait: bool) -> None:
         # With overlap, the commit may still be in flight.

@@ -8,12 +8,14 @@ import time
 from evershard._run.start import fresh
 from evershard._run.start.parts import Parts
 from evershard._run.start.recovery import tables_of
-from evershard._run.stored import ownership, saved
+from evershard._run.stored import description, ownership, saved
 from evershard._run.stored.cursor import decode, label_of
 from evershard._run.stored.membership import Membership
 from evershard._torch.tables import rules
-from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, Unavailable
+from evershard.catalog import Retunable
+from evershard.errors import Conflict, EvershardError, InvalidArgument, LocalStateLost, Unavailable
 from evershard.job import step_of
+from evershard.table import Table
 
 _RETRY_SECONDS, _TURN_SECONDS_MAX = 0.5, 300.0
 #: Servers below this cluster version may not tell whether a return would undo an operator's restore.
@@ -61,7 +63,25 @@ def restore(parts: Parts, loss: str) -> str:
     if not worker.clock:
         # This start has skipped what only a new run does, such as start_from.
         raise LocalStateLost(f"run {job.name!r} {what}: start it again to train from the beginning")
+    if restored is not None and restored.label != label_of(job.stage) and not _has_same_tables(parts):
+        raise LocalStateLost(
+            f"run {job.name!r} {what}. That is from before stage {job.stage!r} changed its tables: start the "
+            "checkpoint's stage again, or this one to skip the steps between them"
+        )
     return what
+
+
+def _has_same_tables(parts: Parts) -> bool:
+    """Whether the restored tables are those of the script, apart from the options of their rules."""
+    cluster = parts.member.cluster
+    for table in (weight.table for weight in parts.optimizer.table_weights):
+        rule, initializer, layout = cluster._catalog.get(table.name)
+        if layout and isinstance(table, Table):
+            try:
+                cluster.create_table(table.name, layout[0], Retunable(rule), initializer, *layout[1:])  # type: ignore[arg-type]
+            except Conflict:
+                return False
+    return {*description.stored(cluster, parts.member.name).get("tables", ())} <= tables_of(parts)
 
 
 def _go_back(parts: Parts) -> str:

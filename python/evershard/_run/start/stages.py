@@ -3,17 +3,32 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Collection, Sequence, Sized
+from typing import Any, NamedTuple
 
 import torch
 
 from evershard._run.loop.progress import Progress
+from evershard._run.start import slots
+from evershard._run.start.migration import Migration, Misfit
 from evershard._torch.optim import own_state
 from evershard.errors import Conflict
 
 #: Stands for the state of an object that the script has begun to keep.
 NEW = object()
+#: The roles of kept objects: a module with parameters, one without, and an optimizer.
+TRAINED, MODULE, OPTIMIZER = "trained", "module", "optimizer"
+
+
+class Script(NamedTuple):
+    """What this start keeps."""
+
+    run: str
+    stage: str | None
+    progress: Progress
+    objects: Sequence[Any]
+    #: Of each object, in ``migrate=``. That of the model is empty.
+    names: Sequence[str]
 
 
 def require_open(name: str, stage: str | None, history: Sequence[str | None]) -> None:
@@ -41,17 +56,39 @@ def require_position(name: str, progress: Progress, states: list[Any]) -> dict[s
     return stored
 
 
-def fit(
-    name: str, stage: str | None, progress: Progress, objects: Sequence[Any], stored: dict[str, Any], states: list[Any]
-) -> list[Any]:
-    """Pairs of an object and the state to load into it. `stored` is that of `progress`, and `states` are the others."""
+def role_of(kept: object) -> str:
+    """A stored format."""
+    if isinstance(kept, torch.nn.Module):
+        return TRAINED if next(kept.parameters(), None) is not None else MODULE
+    return OPTIMIZER if isinstance(kept, torch.optim.Optimizer) else ""
+
+
+def forget(stored: dict[str, Any], roles: Sequence[str], dropped: Collection[int]) -> None:
+    """Takes these objects out of the stored names of the optimizers' parameters, which number the modules."""
+    modules = [at for at, role in enumerate(roles) if role in (TRAINED, MODULE)]
+    staying = [at for at in modules if at not in dropped]
+    numbers = {str(old): str(staying.index(at)) if at in staying else "" for old, at in enumerate(modules)}
+
+    def renumbered(name: str) -> str:
+        number, dot, key = name.partition(".")
+        return numbers.get(number, number) + dot + key
+
+    optimizers = zip((at for at, role in enumerate(roles) if role == OPTIMIZER), json.loads(stored["extras"]["groups"]))
+    kept = [[list(map(renumbered, group)) for group in groups] for at, groups in optimizers if at not in dropped]
+    stored["extras"]["groups"] = json.dumps(kept)
+
+
+def fit(script: Script, migration: Migration, stored: dict[str, Any], states: list[Any]) -> list[Any]:
+    """Pairs of an object and the state to load into it. `stored` is the progress's, and `states` are the others."""
+    progress = script.progress
+    objects = script.objects
     history = json.loads(stored.setdefault("stages", "[null]"))
-    require_open(name, stage, history)
-    if stage != history[-1]:
+    require_open(script.run, script.stage, history)
+    if script.stage != history[-1]:
         progress.values.load_state_dict(stored.get("script", {}), is_same_stage=False)
-        progress.at.begin_stage(stored, [*history, stage])
-        return _for_new_stage(name, progress, objects, stored, states)
-    _require_count(name, objects, states)
+        progress.at.begin_stage(stored, [*history, script.stage])
+        return _for_new_stage(script, migration, stored, states)
+    _require_count(script.run, objects, states, "create the same ones, or pass a new stage=")
     if "extras" in stored:
         progress.changes.add_groups(stored["extras"])
         names = zip(json.loads(stored["extras"]["groups"]), json.loads(progress.changes.groups()))
@@ -61,60 +98,46 @@ def fit(
     return [(progress, stored), *((one, state) for one, state in zip(objects, states) if state is not NEW)]
 
 
-def _for_new_stage(
-    name: str, progress: Progress, objects: Sequence[Any], stored: dict[str, Any], states: list[Any]
-) -> list[Any]:
+def _for_new_stage(script: Script, migration: Migration, stored: dict[str, Any], states: list[Any]) -> list[Any]:
+    progress = script.progress
     # Release 0.4.0 did not record which objects are schedulers.
     guessed = [at for at, one in enumerate(states) if isinstance(one, dict) and {"last_epoch", "_last_lr"} & {*one}]
     states = [one for at, one in enumerate(states) if at not in stored.get("schedulers", guessed)]
-    objects = [one for one in objects if not is_scheduler(one)]
-    _require_count(name, objects, states)
+    named = [(one, name) for one, name in zip(script.objects, script.names) if not is_scheduler(one)]
+    remedy = "release 0.9.0 did not store their names, so train a step with the same objects before you change them"
+    _require_count(script.run, named, states, remedy)
+    for at, (one, name) in enumerate(named):
+        if isinstance(one, torch.nn.Module) and states[at] is not NEW:
+            states[at] = migration.fit_unless_loadable(one, states[at], name and f"{name}.")
     now = progress.changes.groups()
     names = zip(json.loads(stored.get("extras", {}).get("groups", now)), json.loads(now))
     both = (stored.get("settings", progress.at.settings), progress.at.settings)
     is_same = len({json.loads(settings)["the local optimizer"] for settings in both}) == 1
     pairs = []
-    for one, state in zip(objects, states):
+    for (one, name), state in zip(named, states):
         if state is NEW:
             continue
         if isinstance(one, torch.optim.Optimizer):
-            state = _with_slots(own_state.save(one), state, *next(names))
-        if is_same or one is not progress.changes.optimizers[0]:
-            pairs.append((one, state))
+            old, new = next(names)
+            if not is_same and one is progress.changes.optimizers[0]:
+                continue
+            if (state := slots.carried_over(one, state, old, new, migration.reshaped)) is None:
+                _require_reset(script, migration, name)
+                continue
+        pairs.append((one, state))
     return pairs
 
 
-def _with_slots(own: dict[str, Any], saved: dict[str, Any], old: list[list[str]], new: list[list[str]]) -> Any:
-    """The script's parameter groups, with the saved state of each parameter."""
-    if "local" in own or "param_groups" not in own or "options" in own:
-        # This is a layout of the optimizer's own, which fits only the same parameters.
-        if old != new:
-            raise ValueError(
-                "an optimizer would start the new stage without its state, because that has a layout of its own and "
-                "the parameter groups have changed: build the groups that the last stage ended with"
-            )
-        return _with_options(own, saved)
-
-    def keys(state: dict[str, Any], names: list[list[str]]) -> dict[str, Any]:
-        return {of: key for some, group in zip(names, state["param_groups"]) for of, key in zip(some, group["params"])}
-
-    slots = {of: saved["state"][key] for of, key in keys(saved, old).items() if key in saved["state"]}
-    entries = {**own["state"], **{key: slots[of] for of, key in keys(own, new).items() if of in slots}}
-    extras = {"local_extras": saved["local_extras"]} if "local_extras" in saved and old == new else {}
-    return {**own, "state": entries, **extras}
-
-
-def _with_options(own: dict[str, Any], saved: dict[str, Any]) -> dict[str, Any]:
-    """The saved state with the script's rates and other options, wherever it has those."""
-    options: dict[str, Any] = {key: own[key] for key in ("param_groups", "options", "history") if key in own}
-    if isinstance(own.get("local"), dict) and isinstance(saved.get("local"), dict):
-        options["local"] = _with_options(own["local"], saved["local"])
-    return {**saved, **options}
-
-
-def _require_count(name: str, objects: Sequence[Any], states: list[Any]) -> None:
-    if len(objects) != len(states):
+def _require_reset(script: Script, migration: Migration, name: str) -> None:
+    if not migration.allows(Misfit(name)):
         raise ValueError(
-            f"run {name!r} had other schedulers or kept objects: create the same ones, or start again with "
-            "fresh=True. A new stage= can change the schedulers"
+            f"{name} would start stage {script.stage!r} without its state, because that has a layout of its own and "
+            "the parameter groups have changed: build the groups that the last stage ended with, or pass "
+            f"migrate={{{name!r}: None}}"
         )
+    migration.note("Reset", name)
+
+
+def _require_count(name: str, objects: Sized, states: Sized, remedy: str) -> None:
+    if len(objects) != len(states):
+        raise ValueError(f"run {name!r} had other schedulers or kept objects: {remedy}")

@@ -23,9 +23,11 @@ from evershard._run.loop.other_optimizers import OtherOptimizers
 from evershard._run.loop.progress import Progress
 from evershard._run.start import catching_up, restoring, settings, watching
 from evershard._run.start.contents import Contents
+from evershard._run.start.model_change import ModelChange
 from evershard._run.start.parts import Parts
 from evershard._run.start.recovery import RecoveryPoints
 from evershard._run.stored import description, ownership
+from evershard._run.stored.lineage import Lineage
 from evershard._run.stored.saved import is_live
 from evershard._run.values.counts import Counts
 from evershard._run.values.keeping import Values
@@ -72,6 +74,9 @@ class Start:
         worker = parts.optimizer.worker
         if parts.peers is not None:
             parts.peers.note_joined()
+        # A start with drafts has done this before it made them.
+        if not parts.drafts.numbers:
+            member.settle()
 
         # 2. List what the run keeps. The load pairs the stored states with these objects, also in a new stage.
         contents = Contents(parts, self.kept, values, self.after_step, self._thread, self.counts)
@@ -95,7 +100,10 @@ class Start:
 
         # 5. Reconcile it with the tables, which may have later steps or the weights of a finished load.
         catching_up.catch_up(parts, progress)
-        has_loaded = parts.weights.start(progress, tracker)
+        has_loaded = parts.weights.start(progress, tracker, parts.migration.changes_model)
+        if parts.optimizer.tables_to_reset:
+            lineage = Lineage(member.cluster, member.name)
+            parts.optimizer.tables_to_reset = list(map(lineage.present_name, parts.optimizer.tables_to_reset))
 
         # 6. Copy it. The script repeats some code on its way to the position, and a second load undoes that.
         progress.hold()
@@ -133,6 +141,7 @@ class Start:
             observer.close()
         if self._waits is not None:
             self._waits.close()
+        self._parts.drafts.discard()
         self._parts.member.close()
 
     def _track(self, kept: Objects, attached: Any, may_restore: bool) -> Tracker | None:
@@ -144,7 +153,8 @@ class Start:
         try:
             return call.start(worker, kept, attached, if_lost, given.directory, replaces_live, given.mirror)
         except LocalStateLost as error:
-            if not may_restore or if_lost != "restore":
+            # Drafts have the rows from before a restore.
+            if not may_restore or if_lost != "restore" or self._parts.drafts.numbers:
                 raise
             self._loss = str(error)
         return None
@@ -179,13 +189,17 @@ class Start:
                 agreement.inform(measured)
         loaders = Loaders(progress.generators, progress.at.carried, member, self.replays, parts.differences)
         others = OtherOptimizers(member.name, parts.optimizer, objects)
-        observers = self._observers = [watching.ScriptChecks(parts, others)]
+        changes_model = parts.migration.changes_model
+        observers: list[Observer] = [ModelChange(parts, progress)] if changes_model else []
+        self._observers = observers
+        observers.append(watching.ScriptChecks(parts, others))
         observers += Start.make_observers(watching.LoadedRun(parts, progress, objects, others, contents.values.lost))
         tables = description.describe(member.name, parts.module)["tables"]
         writes = ownership.Writes(member.cluster, member.name, tables)
         committer = Committer(
             member, progress, parts.steps, agreement, parts.weights, marks, writes, others, observers, parts.differences
         )
+        committer.must_commit = changes_model
         self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, agreement)
         return Started(progress, committer, observers, marks, loaders, EpochData(progress, loaders), self._waits)
 
@@ -193,7 +207,8 @@ class Start:
         """Records this start on the cluster, and prints where it continues."""
         parts, member = self._parts, self._parts.member
         member.identify(is_new=False)
-        member.describe(description.describe(member.name, parts.module))
+        if not parts.migration.changes_model:
+            member.describe(description.describe(member.name, parts.module))
         # The first step then gives these tables the script's rule.
         catalog, tables = member.cluster._catalog, [weight.table for weight in parts.optimizer.table_weights]
         catalog.mark_scheduled([one for one in tables if one.name in catalog.retuned])
@@ -201,6 +216,6 @@ class Start:
         if self.is_resumed:
             parts.say(f"continues at {progress.at.describe()}" + ", with loaded weights" * has_loaded)
         elif member.join().clock and parts.given.stage is not None:
-            parts.say(f"starts stage {parts.given.stage!r} at step {progress.at.steps}")
+            parts.say(f"starts stage {parts.given.stage!r} at step {progress.at.steps}{parts.migration.describe()}")
         if parts.weights.has_loaded_early:
             parts.say("keeps its trained weights, and ignores those that the script loaded before the first loop")

@@ -14,10 +14,13 @@ from torch import nn
 from evershard._local_state.table import Note
 from evershard._run.ranks import launch
 from evershard._run.start.arguments import Arguments
+from evershard._run.start.conversions import conversions_of
+from evershard._run.start.drafts import Drafts
 from evershard._run.start.fresh import discard, undo
 from evershard._run.start.warm_start import WarmStart
-from evershard._run.stored import saved
+from evershard._run.stored import description, saved
 from evershard._run.stored.membership import Membership
+from evershard._torch.layers import Rows
 from evershard._torch.model import CONVERT_AGAIN, Caller, convert_for
 from evershard._torch.ranks import on_first_rank
 from evershard.errors import Conflict, EvershardError, Unavailable
@@ -30,7 +33,7 @@ def meet_ranks(job: Membership, stage: str | None, fresh: bool, device: torch.de
     # torchrun starts all ranks or none.
     has_ended = "TORCHELASTIC_RUN_ID" not in os.environ and job.has_trained and (not fresh or job.is_own_restart())
     has_ended &= any(one["state"] == "done" for one in job.found[: job.size] if one["rank"] != job.rank)
-    has_ended = has_ended and job.table.read(Note.DESCRIPTION).get("stage") == stage
+    has_ended = has_ended and description.stored(job.cluster, job.name).get("stage") == stage
     # Otherwise this may be a new launch with more epochs, whose other ranks are slow to start.
     may_be_alone = has_ended and (job.is_own_restart() if job.launch_id else not job.had_finished)
     if has_ended:
@@ -41,23 +44,29 @@ def meet_ranks(job: Membership, stage: str | None, fresh: bool, device: torch.de
     return not job.is_alone
 
 
-def open_tables(job: Membership, model: nn.Module, given: Arguments, fresh: bool) -> None:
+def open_tables(
+    job: Membership, model: nn.Module, given: Arguments, fresh: bool, drafts: Drafts, warm: WarmStart | None
+) -> None:
     """Converts the model. With `fresh`, it discards the run once `convert` has accepted the model."""
     if not fresh and job.has_trained and not _tables_of(job):
         raise Conflict(
             f"job {job.name!r} has trained, but its tables do not exist: restore a checkpoint, use another name, or "
             "start again with fresh=True"
         )
-    rule, options = given.rule, given.convert or {}
     before_replacing = functools.partial(discard, job, model)
-    caller = Caller(before_replacing, may_retune=given.stage is not None)
+    caller = Caller(before_replacing, given.stage is not None, drafts.prepare if warm is None else warm.seed)
     if_exists = "replace" if fresh else "resume"
     try:
-        convert_for(caller, model, job.cluster, rule, name=job.name, if_exists=if_exists, **options)
+        for conversion in conversions_of(model, given.rule, given.convert):
+            convert_for(caller, model, job.cluster, name=job.name, if_exists=if_exists, **conversion.options)
+            if any(isinstance(embedding, Rows) for embedding in conversion.embeddings):
+                # The earlier run is set aside once.
+                caller = caller._replace(before_replacing=lambda *_: None)
     except Conflict as error:
+        changes = "them" if given.is_distributed else "the rule's options (and table.set_rules() admission or eviction)"
         remedy = (
-            "Give Run the table's settings, another name or fresh=True. A new stage= can change the rule's options, "
-            "but starts the data and the schedulers again: to change only a rate, set it inside the loop"
+            f"Give Run the table's settings, another name or fresh=True. A new stage= can change {changes}, but "
+            "starts the data and the schedulers again: to change only a rate, set it inside the loop"
         )
         raise Conflict(str(error).replace(CONVERT_AGAIN, remedy)) from None
     if fresh and job.has_trained:
@@ -83,12 +92,17 @@ def start_warm(job: Membership, warm: WarmStart, is_distributed: bool, device: t
 
 
 @contextlib.contextmanager
-def leaving_nothing(job: Membership, is_distributed: bool) -> Iterator[None]:
+def leaving_nothing(job: Membership, is_distributed: bool, drafts: Drafts) -> Iterator[None]:
     """If a new run is refused, this removes the job and the tables that it has made, and undoes its discard."""
     try:
         yield
     except BaseException as error:
-        if job.worker is not None:
+        drafts.discard()
+        if job.worker is not None and job.has_trained and job.had_finished and isinstance(error, Exception):
+            # The run stays finished.
+            with contextlib.suppress(EvershardError):
+                job.worker.leave()
+        if job.worker is not None and not step_of(job.worker).has_left:
             step_of(job.worker).abandon()
         if job.is_rank_unused and isinstance(error, Exception) and not isinstance(error, Unavailable):
             with contextlib.suppress(EvershardError):

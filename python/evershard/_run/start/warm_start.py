@@ -2,29 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 from torch import nn
 
+from evershard import rewriting
 from evershard._run.stored import description, layers, saved
+from evershard._run.stored.lineage import Lineage
+from evershard._run.stored.membership import Membership
 from evershard._torch.layers import DenseParameters, Rows, counters, find_members
+from evershard._torch.model import Settings, Wanted
 from evershard._torch.tables import keyed_rows, made_up, upload
-from evershard.cluster import Cluster
 from evershard.errors import Conflict
+from evershard.table import Table
 
 _FETCH_SECONDS = 60.0
+_SAMPLE_ROWS = 16
 
 
 class WarmStart:
     """Reads the source and compares it with the model. That precedes any change to the cluster.
 
-    `unbounded` is the option of the conversion that follows.
+    Args:
+        unbounded: the embeddings that the following conversion makes unbounded.
+        may_seed: whether the first rank records `seed_names` before any rank trains.
     """
 
-    def __init__(self, cluster: Cluster, source: str | Mapping[str, Any], model: nn.Module, unbounded: bool):
+    def __init__(
+        self,
+        member: Membership,
+        source: str | Mapping[str, Any],
+        model: nn.Module,
+        unbounded: Collection[nn.Module],
+        may_seed: bool,
+    ):
+        cluster = member.cluster
         self._cluster, self._source, self._model = cluster, source, model
+        self._run = member.name
+        self._may_seed = may_seed
+        #: For the run's description. See stored/lineage.py.
+        self.seed_names: dict[str, str] = {}
         if any(isinstance(one, DenseParameters) for one in find_members(model)):
             raise ValueError("start_from= cannot fill the model's own DenseParameters: use dense= instead")
         #: The source's tables, by the key of their weight.
@@ -51,7 +70,7 @@ class WarmStart:
                     raise ValueError(f"start_from= has a random {key!r}, because {found.problem}: pass its run's name")
             for path, module in model.named_modules(remove_duplicate=False):
                 is_plain = isinstance(module, (nn.Embedding, nn.EmbeddingBag))
-                if module.num_embeddings is None if isinstance(module, Rows) else is_plain and unbounded:
+                if module.num_embeddings is None if isinstance(module, Rows) else is_plain and module in unbounded:
                     self._take_keyed(layers.key_of(path, "weight"), module.embedding_dim)
             given = dict.fromkeys(self._keyed)
         layers.require_fit(own, {**given, **layers.shapes_of(self._state)}, "start_from")
@@ -68,6 +87,21 @@ class WarmStart:
             for name in keyed_rows.KEYS:
                 del self._state[prefix + name]
 
+    def seed(self, wanted: list[Wanted], settings: Settings) -> list[Wanted]:
+        """A bounded table from the meta device generates the rows of its source, so only trained ones need a copy."""
+        if not (isinstance(self._source, str) and self._may_seed and settings.dynamic is None):
+            return wanted
+        lineage = Lineage(self._cluster, self._source)
+        keys = {module: layers.key_of(path, "weight") for path, module in self._model.named_modules()}
+        seeded = []
+        for one in wanted:
+            source = self._tables.get(keys[one.module])
+            if source is not None and one.module.weight.is_meta:
+                one = one._replace(seeded_as=lineage.seed_name(source.name))
+                self.seed_names[one.name.removeprefix(self._run)] = one.seeded_as
+            seeded.append(one)
+        return seeded
+
     def load_layers(self) -> None:
         """Follows the conversion. An embedding may be local here, and a table in the source."""
         if bounded := self._keyed.keys() - {key for key, one in self._embeddings() if one.num_embeddings is None}:
@@ -80,25 +114,21 @@ class WarmStart:
         for key, module in {one.table.name: (key, one) for key, one in self._embeddings()}.values():
             # A handle that has written does not follow a restore by another rank.
             target = self._cluster.table(module.table.name)
+            if key in self._tables:
+                _copy(self._tables[key], target, module)
+                continue
             for ids, rows in self._pieces(key, module):
                 target.assign(ids, rows)
         self._require_stopped()
 
     def _pieces(self, key: str, module: Any) -> Iterator[tuple[Any, Any]]:
-        source, dim = self._tables.get(key), module.table.dim
         if key in self._keyed:
             yield from self._keyed[key].pieces()
-        elif source is None:
+        else:
             weight = self._state[key]
             upload.refuse_sharded(weight, module.table.name)
-            for chunk in upload.chunks(len(weight), dim):
+            for chunk in upload.chunks(len(weight), module.table.dim):
                 yield np.r_[chunk], weight[chunk].detach().clone()
-        elif module.stores_padding():
-            # Rows that the source has never written have initial values of their own.
-            for chunk in upload.chunks(module.num_embeddings, dim):
-                yield np.r_[chunk], source.pull(np.r_[chunk])
-        else:
-            yield from source.scan()
 
     def _embeddings(self) -> Iterator[tuple[str, Any]]:
         modules = self._model.named_modules(remove_duplicate=False)
@@ -112,3 +142,29 @@ class WarmStart:
                     f"run {self._source!r} has live workers, so a copy would mix its steps: stop them, and wait for "
                     "their leases to end"
                 )
+
+
+def _copy(source: Table, target: Table, module: Rows) -> None:
+    """Afterwards a bounded table reads like its source, also at the ids that the source has never written."""
+    if source.number == target.number:
+        return
+    count = module.num_embeddings if module.stores_padding() else None
+    if count is not None and (target.size() >= count or not _generate_alike(source, target)):
+        for chunk in upload.chunks(count, target.dim):
+            target.assign(np.r_[chunk], source.pull(np.r_[chunk]))
+        return
+    # The servers skip the rows that the conversion, or an interrupted copy, has written.
+    for ids, _ in target.scan():
+        target.remove(ids if count is not None else ids[source.pull(ids, return_exists=True)[1]])
+    rewriting.copy_rows(source, target, with_state=False)
+    if count is not None:
+        # A reader expects the padding row, and in a table of zeros the last one.
+        marks = [] if module.padding_idx is None else [module.padding_idx]
+        marks += [] if np.any(target.pull([-1])) else [count - 1]
+        target.assign(marks, source.pull(marks))
+
+
+def _generate_alike(source: Table, target: Table) -> bool:
+    """No bounded embedding has these ids."""
+    ids = np.arange(-_SAMPLE_ROWS, 0)
+    return source.dtype == target.dtype and np.array_equal(source.pull(ids), target.pull(ids))

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from evershard import ctl
 from evershard._local_state.table import Note, StateTable
+from evershard._run.stored import description
 from evershard._torch.tables import KeyedRows, checkpoint_rows
 from evershard.cluster import Cluster, connect
 from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, UnknownJob
@@ -75,7 +76,7 @@ def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Ch
             raise UnknownJob(f"{where} has no run {name!r} in namespace {namespace!r}: check the name and namespace=")
         opened = Checkpointed(scratch, url, checkpoint, found)
         opened.restore([state.name])
-        if not state.read(Note.DESCRIPTION).get("tables"):
+        if not description.stored(scratch, name).get("tables"):
             raise InvalidArgument(
                 f"job {name!r} in {where} was not trained by Run of release 0.5.0 or later: restore the checkpoint "
                 "into es.local(), and read it there"

@@ -8,6 +8,7 @@ from typing import Any
 from torch import nn
 
 from evershard._local_state.table import Note, StateTable
+from evershard._run.stored import saved
 from evershard._run.stored.layers import key_of, plain_key
 from evershard._torch.layers import DenseParameters, Rows, counters, find_members
 from evershard._torch.tables import plain_integer
@@ -25,17 +26,29 @@ def describe(name: str, model: nn.Module) -> dict[str, Any]:
     for one in find_members(model):
         if isinstance(one, DenseParameters) and one.module in paths:
             dense[paths[one.module]] = one.name
-            stored = {key: f"{one.name}.{plain_key(key)}" for key in one.shared_buffers.names}
-            excess |= {of + counters.SUFFIX for of in stored.values()} & {*one.cluster.tables()}
-            stored.update({key: tensor.name for key, tensor in one.tensors.items()})
-            tensors.update({key_of(paths[one.module], key): tensor for key, tensor in stored.items()})
+            names = {key: f"{one.name}.{plain_key(key)}" for key in one.shared_buffers.names}
+            excess |= {of + counters.SUFFIX for of in names.values()} & {*one.cluster.tables()}
+            names.update({key: tensor.name for key, tensor in one.tensors.items()})
+            tensors.update({key_of(paths[one.module], key): tensor for key, tensor in names.items()})
     tables = sorted({*(one["table"] for one in embeddings.values()), *tensors.values(), *excess})
     return {"name": name, "tables": tables, "embeddings": embeddings, "dense": dense, "tensors": tensors}
 
 
+def stored(cluster: Cluster, name: str) -> dict[str, Any]:
+    """The one that belongs to the run's last commit. A process may have died before it could move that to its note."""
+    table = StateTable(cluster, name)
+    following = table.read(Note.NEXT)
+    if "description" in following:
+        # A following cluster has no jobs.
+        workers = saved.workers_of(cluster, name) or [table.read(Note.INDEX)]
+        if workers[0].get("clock", 0) >= following["clock"]:
+            return dict(following["description"])
+    return table.read(Note.DESCRIPTION)
+
+
 def read(cluster: Cluster, name: str, model: nn.Module, layers: Mapping[str, Any]) -> dict[str, Any]:
     """Release 0.4.0 stored none, so that of its runs follows from `model` and the default names."""
-    if found := StateTable(cluster, name).read(Note.DESCRIPTION):
+    if found := stored(cluster, name):
         return found
     embeddings = {
         plain_key(path): {"table": key_of(name, path).rstrip("."), "rows": _rows_of(one), "is_dynamic": False}

@@ -16,6 +16,7 @@ import numpy as np
 
 from evershard._local_state.snapshot import pack, unpack
 from evershard._local_state.table import ATTACHED, Note, StateTable, Stored
+from evershard._run.stored.lineage import Lineage
 from evershard._torch.tables import upload
 from evershard.cluster import Cluster
 from evershard.errors import LocalStateLost
@@ -43,6 +44,15 @@ class Journal:
     def attached(self) -> list[Stored]:
         """What remains after `undo`."""
         return self._entries["final"] + (self._entries["pending"] if self.has_ending else [])
+
+    def attached_until_adoption(self) -> list[Stored]:
+        """All attachments, which a start of the previous stage would still need."""
+        chunks = [Stored(*one) for chunks in self._saved_rows().values() for one in chunks]
+        return [*chunks, *(one for entry in self._entries.values() for one in entry)]
+
+    def lasts_into(self, stage: str | None) -> bool:
+        """Whether a start keeps the pending layers. A new stage does not repeat the code that has led to them."""
+        return (self.has_ending or self.is_paused) and self.stage != stage
 
     @property
     def has_ending(self) -> bool:
@@ -118,7 +128,11 @@ class Journal:
                 self._table.remove(ATTACHED, unused)
 
     def _saved_rows(self) -> dict[str, list[Any]]:
-        return dict(self._read(self._entries["undo"][0])) if self._entries["undo"] else {}
+        if not self._entries["undo"]:
+            return {}
+        # A fork has the journal of its source, and must not write to that run's tables.
+        lineage = Lineage(self._cluster, self._name)
+        return {lineage.present_name(name): chunks for name, chunks in self._read(self._entries["undo"][0]).items()}
 
     def _attach(self, value: Any) -> Stored:
         return self._table.put(ATTACHED, secrets.token_hex(4), self.clock, pack(value))

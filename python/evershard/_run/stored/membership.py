@@ -11,9 +11,18 @@ from typing import Any
 
 from evershard import _seat
 from evershard._local_state.table import Note, StateTable
-from evershard._run.stored import attempt, opened, ownership, saved, slurm_tasks
+from evershard._run.stored import attempt, description, opened, ownership, saved, slurm_tasks
 from evershard.errors import EvershardError, Fenced, PartialPush, SessionExpired, UnknownTable
-from evershard.job import Job, Worker, fenced_writes, lease_of, set_lease_rule, silence_seconds, step_of
+from evershard.job import (
+    Job,
+    Worker,
+    fenced_writes,
+    lease_of,
+    require_current,
+    set_lease_rule,
+    silence_seconds,
+    step_of,
+)
 from evershard.launch import from_environment
 
 #: This many digests fit into a note that is written atomically.
@@ -164,7 +173,7 @@ class Membership:
             slurm_tasks.record(self.table, self.join().epoch)
         if not self.rank:
             known = self.table.read(Note.IDENTITY)
-            for note in (Note.LOADS, Note.INDEX, Note.DESCRIPTION) if is_new and known else ():
+            for note in (Note.LOADS, Note.INDEX, Note.NEXT, Note.DESCRIPTION) if is_new and known else ():
                 self.table.write(note, {})
             identity = {"id": secrets.token_hex(8) if is_new or not known else known["id"], "launch": self._launch}
             if ids := list(filter(None, dict.fromkeys([*self._launch_ids, self.launch_id]))):
@@ -192,10 +201,31 @@ class Membership:
     def describe(self, fields: dict[str, Any]) -> None:
         if not self.rank:
             known = self.table.read(Note.DESCRIPTION)
-            if "tables" in fields:
-                # Release 0.4.0 stored no description, so its runs may have trained any table.
-                earlier = known.get("tables", fields["tables"] if self.has_trained else ())
-                listed = ownership.read_only(self.name, fields["tables"], earlier, known.get("read_only", ()))
-                fields = {**fields, "read_only": listed}
-            if {**known, **fields} != known:
-                self.table.write(Note.DESCRIPTION, {**known, **fields})
+            if (updated := self._updated(known, fields)) != known:
+                self.table.write(Note.DESCRIPTION, updated)
+
+    def describe_next(self, fields: dict[str, Any], drafts: Collection[str]) -> None:
+        """As `describe`, but the fields hold only once the next tick has succeeded. `settle` follows that."""
+        updated = self._updated(self.table.read(Note.DESCRIPTION), fields)
+        with self.writing():
+            self.table.write(Note.NEXT, {"clock": self.join().clock + 1, "drafts": [*drafts], "description": updated})
+
+    def settle(self) -> None:
+        """Follows a join. Completes a committed change of the model, and removes what any other has left."""
+        following = {} if self.rank else self.table.read(Note.NEXT)
+        if not following:
+            return
+        require_current(self.join())
+        with self.writing():
+            self.table.write(Note.DESCRIPTION, description.stored(self.cluster, self.name))
+            for draft in {*following.get("drafts", ())} & {*self.cluster.tables()}:
+                self.cluster.drop_table(draft)
+            self.table.write(Note.NEXT, {})
+
+    def _updated(self, known: dict[str, Any], fields: dict[str, Any]) -> dict[str, Any]:
+        if "tables" not in fields:
+            return {**known, **fields}
+        # Release 0.4.0 stored no description, so its runs may have trained any table.
+        earlier = known.get("tables", fields["tables"] if self.has_trained else ())
+        listed = ownership.read_only(self.name, fields["tables"], earlier, known.get("read_only", ()))
+        return {**known, **fields, "read_only": listed}

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from evershard import _evershard
 from evershard._local_state.table import Note, StateTable
+from evershard._run.stored import description
 from evershard.cluster import Cluster
 from evershard.errors import InvalidArgument
 
@@ -63,7 +64,7 @@ def own_tables(cluster: Cluster, run: str, tables: Iterable[str]) -> list[str]:
 
 def _trained_by(cluster: Cluster, job: str, has_committed: bool) -> list[str] | None:
     """None unless the job is a run. Before its first commit, it may train any of its tables."""
-    described = StateTable(cluster, job).read(Note.DESCRIPTION)
+    described = description.stored(cluster, job)
     if "tables" not in described:
         return None
     return sorted({*described["tables"]} - {*(described.get("read_only", ()) if has_committed else ())})

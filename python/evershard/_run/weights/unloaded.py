@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -24,13 +25,16 @@ from evershard._torch.compat.private import eager
 from evershard._torch.grad import Remote
 from evershard.errors import EvershardError, LocalStateLost
 
+#: Turns the layers of the previous stage into a state for today's model.
+Fit = Callable[[dict[str, Any]], dict[str, Any]]
 _FETCH_SECONDS = 120.0
 
 
 class Unloaded:
     """Those of one start."""
 
-    def __init__(self, job: Membership, model: nn.Module, is_lacking: bool):
+    def __init__(self, job: Membership, model: nn.Module, is_lacking: bool, fit: Fit | None):
+        self._fit = fit
         self._job = job
         self._model = model
         self.is_lacking = is_lacking
@@ -85,8 +89,10 @@ class Unloaded:
         job = self._job
         own = list(self._model.parameters())
         state = self._fetched or saved.fetch_layers(job.cluster, job.name, _FETCH_SECONDS, job.rank, own)
-        layers.require_fit(layers.shapes_of(layers.state_of(self._model)), layers.shapes_of(state), f"run {job.name!r}")
-        layers.put(self._model, state)
+        fitted = state if self._fit is None else self._fit(state)
+        shapes = layers.shapes_of(layers.state_of(self._model))
+        layers.require_fit(shapes, layers.shapes_of(fitted), f"run {job.name!r}")
+        layers.put(self._model, fitted)
         return state
 
     def _fetch(self, copies: dict[int, Any]) -> None:

@@ -21,7 +21,7 @@ from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
 from evershard._run.weights import from_files, independent
 from evershard._run.weights.ending import Ending, differ
-from evershard._run.weights.unloaded import Unloaded
+from evershard._run.weights.unloaded import Fit, Unloaded
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
 from evershard._torch.layers import state as module_state
@@ -35,7 +35,15 @@ from evershard.job import require_current, step_of
 class Weights(local_layers.Listener):
     """The `TableRun` of a run's optimizer."""
 
-    def __init__(self, job: Membership, model: nn.Module, optimizer: Optimizer, is_distributed: bool):
+    def __init__(
+        self,
+        job: Membership,
+        model: nn.Module,
+        optimizer: Optimizer,
+        is_distributed: bool,
+        fit: Fit,
+        is_new_stage: bool,
+    ):
         self._job, self._model, self._optimizer, self._is_distributed = job, model, optimizer, is_distributed
         #: Whether no other independent worker trains the same tables.
         self.is_exclusive = is_distributed or job.size == 1
@@ -43,7 +51,10 @@ class Weights(local_layers.Listener):
         #: The argument of `Run`.
         self.plain_files: bool | None = None
         self._has_layers = bool(layers.shapes_of(layers.state_of(model)))
-        self._unloaded = Unloaded(job, model, job.has_trained and self._has_layers)
+        self._unloaded = Unloaded(job, model, job.has_trained and self._has_layers, fit if is_new_stage else None)
+        self._fit = fit
+        #: Whether the stage has another model than the last commit.
+        self._awaits_model_change = False
         self._is_sharded = layers.is_sharded(model)
         self._progress: Progress | None = None
         self._tracker: Tracker | None = None
@@ -114,21 +125,25 @@ class Weights(local_layers.Listener):
         """Precedes the load of the local state. Returns the attachments that are still needed."""
         journal = self._journal = Journal(self._job.cluster, self._job.name, clock)
         self._stage = stage
-        # A new stage does not repeat the code that has led to the ending.
-        if (journal.has_ending or journal.is_paused) and journal.stage != stage:
-            journal.adopt_ending(writes=not self._job.rank)
+        if journal.lasts_into(stage):
+            return journal.attached_until_adoption()
         if not self._job.rank:
             with self._job.writing():
                 journal.undo()
         return journal.attached
 
-    def start(self, progress: Progress, tracker: Tracker | None) -> bool:
+    def start(self, progress: Progress, tracker: Tracker | None, changes_model: bool) -> bool:
         """Follows it. Returns whether the weights are those of a load."""
         self._progress, self._tracker = progress, tracker
         self._unloaded.note_loaded()
-        final = None if self._journal is None else self._journal.layers()
+        self._awaits_model_change = changes_model
+        journal = self._journal
+        final = None if journal is None else journal.layers(with_pending=journal.lasts_into(self._stage))
+        # The commit that changes the model adopts them. Until then the previous stage can continue.
+        if journal is not None and journal.lasts_into(self._stage) and not changes_model:
+            journal.adopt_ending(writes=not self._job.rank)
         if final is not None:
-            layers.put(self._model, final)
+            layers.put(self._model, self._fit(final) if changes_model else final)
             self._rewritten_at = self._steps_by_table()
         elif tracker is not None and not tracker.clock:
             self._initial = layers.copy_of(self._model)
@@ -138,9 +153,9 @@ class Weights(local_layers.Listener):
         journal, has_loaded = self._journal, self.loads > 0
         self._journal, self._initial, self.loads = None, None, 0
         self._ending = None
-        self._has_loaded_layers = False
+        self._has_loaded_layers = self._awaits_model_change = False
         self.changes += 1
-        if journal is not None and not self._job.rank and (has_loaded or journal.attached):
+        if journal is not None and not self._job.rank and (has_loaded or journal.attached or journal.is_paused):
             step_of(self._job.join()).drain()
             journal.clear()
 
@@ -251,6 +266,11 @@ class Weights(local_layers.Listener):
             raise RuntimeError(
                 "load_state_dict() cannot run between step() and its commit, because that step would still change the "
                 "loaded rows: load at the top of the loop's body, in a function of run.after_step(), or after the loop"
+            )
+        if self._awaits_model_change:
+            raise RuntimeError(
+                f"load_state_dict() cannot run before stage {self._stage!r} has committed its changed model: load "
+                "once its first epoch or loop has begun"
             )
         if job.is_alone and job.rank:
             return

@@ -55,6 +55,8 @@ class Caller(NamedTuple):
     before_replacing: Callable[[dict[str, torch.Tensor], torch.device], None] | None = None
     #: Whether existing tables may have other options of the update rule.
     may_retune: bool = False
+    #: Runs on all ranks before tables are opened, and may give them other sources.
+    prepare: Callable[[list[Wanted], Settings], list[Wanted]] = lambda wanted, settings: wanted
 
 
 class _Converted:
@@ -306,7 +308,7 @@ def move(
     sharing = {modules[0]: modules for _, modules in movable}
     wanted = [Wanted(name, module, configs.get(module)) for name, module in zip(names, sharing)]
     shared = Settings(cluster, rule, seed, dtype, dynamic, initializer)
-    for (name, first, _), (table, is_uploaded, kind) in open_tables(wanted, shared, kept):
+    for (name, first, *_), (table, is_uploaded, kind) in open_tables(caller.prepare(wanted, shared), shared, kept):
         modules, path, weight = sharing[first], paths[first], first.weight
         is_generated = weight.is_meta or kind is not None
         is_new = table.size() <= (kind is None and modules[0].padding_idx is not None) if is_generated else is_uploaded

@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -16,14 +17,17 @@ from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
 from evershard._torch.layers import find_table
 from evershard._torch.tables import plain_integer, rules, upload
-from evershard.catalog import Retunable
+from evershard.catalog import Catalog, Retunable
 from evershard.cluster import Cluster
 from evershard.definitions import Constant, Initializer, Normal, Optimizer, Uniform
 from evershard.errors import Conflict
 from evershard.hashing import hash_ids
 from evershard.table import Table
 
-CONVERT_AGAIN = "Convert with the table's settings to keep it. Otherwise use another name=, or if_exists='replace'"
+CONVERT_AGAIN = (
+    "Convert with the table's settings to keep it. A Run that gets them in convert={'modules': ...} can change them at "
+    "a new stage. Otherwise use another name=, or if_exists='replace'"
+)
 _SAMPLE_ROWS = 1024
 
 
@@ -56,6 +60,9 @@ class Wanted(NamedTuple):
     module: nn.Embedding | nn.EmbeddingBag
     #: TorchRec's config of the table, or None.
     config: object
+    #: If they differ from `name`: the table that it opens, and the name from which a new table's seed derives.
+    stored_as: str = ""
+    seeded_as: str = ""
 
 
 class _Found(NamedTuple):
@@ -131,7 +138,7 @@ def open_tables(
     # The rules of a dynamic table act per shard, and its number decides the shard of each row.
     is_ordered = settings.dynamic is not None and settings.optimizer is not None
     together: dict[bool, list[Wanted]] = {True: [], False: []}
-    alone = []
+    alone: list[Wanted] = []
     for one in wanted:
         is_alone = is_ordered or _needs_own_weight(one, settings)
         (alone if is_alone else together[one.name in existing]).append(one)
@@ -148,10 +155,7 @@ def _needs_own_weight(one: Wanted, settings: Settings) -> bool:
 
 def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
     cluster, is_writer = settings.cluster, settings.optimizer is not None
-    weights = [
-        _run_initializer(one.module, one.config) if _needs_own_weight(one, settings) else one.module.weight
-        for one in group
-    ]
+    weights = [initial_weight(one, settings) for one in group]
     paddings = [plain_integer(one.module.padding_idx) for one in group]
     calls = [
         functools.partial(_create if is_writer else _find, one, settings, weight.shape[1], padding, weight.is_meta)
@@ -167,7 +171,7 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
             zeros = torch.zeros(1, table.dim, device="cpu")
             if padding is not None:
                 padding_rows.append(upload.Upload(table, zeros, padding))
-            if is_writer and not table.pull([-1]).any():
+            if is_writer and not np.any(table.pull([-1])):
                 # Without its last row, a reader would take a table of zeros for an incomplete upload.
                 last_rows.append(upload.Upload(table, zeros, len(weight) - 1))
         elif is_writer and not weight.is_meta:
@@ -198,31 +202,53 @@ def _find(one: Wanted, settings: Settings, dim: int, padding: int | None, is_met
 
 
 def _create(one: Wanted, settings: Settings, dim: int, padding: int | None, is_meta: bool) -> _Found:
-    name, seed, dynamic = one.name, settings.seed, settings.dynamic
-    create = functools.partial(settings.cluster.create_table, name, dim, settings.optimizer, dtype=settings.dtype)
-    initializer = _initializer(one.module, one.config, _seed(seed, name))
-    if dynamic is not None:
-        initializer = _dynamic_initializer(name, dynamic.initializer, initializer, seed)
+    conflicts = []
+    for initializer in initializers(one, settings):
         try:
-            return _Found(create(initializer, admission=dynamic.admission, eviction=dynamic.eviction), True, dynamic)
-        except Conflict as error:
-            raise _explain(error) from None
-    if settings.initializer is not None:
-        initializer = _dynamic_initializer(name, settings.initializer, None, seed)
-    try:
-        return _Found(create(initializer if is_meta else None), is_meta)
-    except Conflict as first:
-        # One process may build the model on the meta device and another with weights.
-        try:
-            table = create(None if is_meta else initializer)
-        except Conflict as second:
-            raise _explain(first, second) from None
-    if not is_meta and table.size() <= (padding is not None):
-        raise Conflict(
-            f"table {name!r} was created from the meta device and would ignore these weights: "
-            "drop it, and convert the model that has the weights first"
-        )
-    return _Found(table, not is_meta)
+            table = create_as(one.stored_as or one.name, one, settings, initializer)
+        except Conflict as conflict:
+            conflicts.append(conflict)
+            continue
+        ignores_weights = settings.dynamic is None and initializer is not None and not is_meta
+        if ignores_weights and table.size() <= (padding is not None):
+            raise Conflict(
+                f"table {one.name!r} was created from the meta device and would ignore these weights: "
+                "drop it, and convert the model that has the weights first"
+            )
+        return _Found(table, initializer is not None, settings.dynamic)
+    raise _explain(*conflicts)
+
+
+def create_as(name: str, one: Wanted, settings: Settings, initializer: Initializer | None) -> Table:
+    """Creates or finds a table with the embedding's definition, and writes no row."""
+    admission, eviction, *_ = settings.dynamic or Dynamic()
+    create = functools.partial(settings.cluster.create_table, admission=admission, eviction=eviction)
+    return create(name, one.module.weight.shape[1], settings.optimizer, initializer, dtype=settings.dtype)  # type: ignore[arg-type]
+
+
+def initializers(one: Wanted, settings: Settings) -> Iterator[Initializer | None]:
+    """That of a new table, and then the others that an existing one may have. None stands for uploaded rows.
+
+    One process may build the model on the meta device and another with weights.
+    """
+
+    def generating(name: str) -> Initializer | None:
+        given = settings.initializer if settings.dynamic is None else settings.dynamic.initializer
+        default = _initializer(one.module, one.config, _seed(settings.seed, name))
+        return _dynamic_initializer(name, given, default, settings.seed)  # type: ignore[no-any-return]
+
+    first = generating(one.seeded_as or one.name)
+    if settings.dynamic is not None:
+        yield first
+    else:
+        yield from (first, None) if one.module.weight.is_meta else (None, first)
+    others = map(generating, [one.name, *Catalog.origin_of(settings.cluster, one.name).names])
+    yield from (other for other in dict.fromkeys(others) if other != first)
+
+
+def initial_weight(one: Wanted, settings: Settings) -> torch.Tensor:
+    """It is on the meta device only if the servers can generate it."""
+    return _run_initializer(one.module, one.config) if _needs_own_weight(one, settings) else one.module.weight
 
 
 def _seed(*parts: Any) -> int:

@@ -1,0 +1,288 @@
+"""The tables that a new stage adds, rewrites or drops.
+
+The run's tables stay as they are while the stage starts. The model gets *drafts* in their place, which take over their
+names with the stage's first commit (model_change.py). So a start that is refused or killed before it changes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import zlib
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import nn
+
+from evershard import rewriting
+from evershard._local_state.table import Note
+from evershard._run.start.migration import Migration, Misfit, misfits_of
+from evershard._run.stored import description, layers, saved
+from evershard._run.stored.cursor import decode, label_of
+from evershard._run.stored.journal import Journal
+from evershard._run.stored.lineage import Lineage, suffix_of
+from evershard._run.stored.membership import Membership
+from evershard._torch.layers import Rows
+from evershard._torch.model import Settings, Wanted, create_as, initial_weight, initializers
+from evershard._torch.ranks import on_first_rank
+from evershard._torch.tables import plain_integer
+from evershard.definitions import Initializer
+from evershard.errors import Conflict, EvershardError
+from evershard.table import Table
+
+_VERSION_MIN = 15
+_FETCH_SECONDS = 120.0
+_EMBEDDINGS = (Rows, nn.Embedding, nn.EmbeddingBag)
+
+
+class _Plan(NamedTuple):
+    """How one draft is made."""
+
+    wanted: Wanted
+    path: str
+    initializer: Initializer | None
+    #: The table that it replaces, and the fields of that definition which change.
+    source: Table | None = None
+    fields: Sequence[str] = ()
+
+    @property
+    def misfit(self) -> Misfit | None:
+        dim = self.wanted.module.weight.shape[1]
+        if self.source is None or self.source.dim == dim:
+            return None
+        return Misfit(layers.key_of(self.path, "weight"), f"width {self.source.dim} to {dim}")
+
+
+class Drafts:
+    """Those of one start of a run that has trained. All ranks make the same calls."""
+
+    def __init__(
+        self, member: Membership, model: nn.Module, migration: Migration, is_distributed: bool, device: torch.device
+    ):
+        self._member = member
+        self._model = model
+        self._migration = migration
+        self._is_distributed = is_distributed
+        self._device = device
+        #: The run as this start has found it.
+        self.described = description.stored(member.cluster, member.name) if member.found else {}
+        #: The number of each draft, by the name that it will have.
+        self.numbers: dict[str, int] = {}
+        self.dropped: list[str] = []
+        #: Whether the servers were asked to replace the tables.
+        self.is_submitted = False
+
+    @property
+    def begins_stage(self) -> bool:
+        member = self._member
+        own = [] if self._is_distributed else member.found[member.rank :][:1]
+        return member.has_trained and self._is_other_stage((own or member.found)[0]["cursor"])
+
+    def prepare(self, wanted: list[Wanted], settings: Settings) -> list[Wanted]:
+        """Precedes the opening of these tables. Returns them with the drafts that take their places."""
+        member = self._member
+        if not self.described.get("tables") or not (self._is_distributed and member.has_trained):
+            return wanted
+        existing = set(member.cluster.tables())
+        if not self.begins_stage:
+            self._require_known({one.name for one in wanted} - existing)
+            return wanted
+        lineage = Lineage(member.cluster, member.name)
+        paths = {module: layers.plain_key(path) for path, module in self._model.named_modules()}
+        seeded = [one._replace(seeded_as=lineage.seed_name(one.name)) for one in wanted]
+        plans = [plan for one in seeded if (plan := _plan(one, paths[one.module], settings, one.name in existing))]
+        if plans:
+            self._check(plans)
+            # That ends the steps of the previous stage, which a copy would miss.
+            member.join()
+            on_first_rank(lambda: self._create(plans, settings), self._device)
+        for plan in plans:
+            self._record(plan)
+        drafts = {name: rewriting.draft_name(name) for name in self.numbers}
+        return [one._replace(stored_as=drafts.get(one.name, "")) for one in seeded]
+
+    def adopt(self) -> None:
+        """Follows the conversion. From now on the model's drafts go by the names that they will have."""
+        member = self._member
+        catalog = member.cluster._catalog
+        final = {rewriting.draft_name(name): name for name in self.numbers}
+        for module in self._model.modules():
+            if isinstance(module, Rows) and (name := final.get(module.table.name)) is not None:
+                catalog.rename(module.table.name, name)
+                module.table.name = name
+        if not self.begins_stage:
+            return
+        now = description.describe(member.name, self._model)
+        paths = {path for path, one in now["embeddings"].items() if one["table"] not in self.numbers}
+        gone = {path: table for path, table in self._tables_outside(paths).items() if table not in now["tables"]}
+        tensors = [key for key, tensor in self.described.get("tensors", {}).items() if tensor not in now["tables"]]
+        self._migration.require(map(Misfit, [*(layers.key_of(path, "weight") for path in gone), *tensors]))
+        if self._is_distributed:
+            own = {table for table in gone.values() if suffix_of(table, member.name) is not None}
+            self.dropped = sorted(own & {*member.cluster.tables()}) if own else []
+            self._require_unshared(self.dropped, self.dropped)
+        self._migration.changes_model |= bool(self.numbers or self.dropped)
+
+    def require_same_dense_layers(self) -> None:
+        """Precedes the creation of their tensors, of which a new one would begin as zeros."""
+        trained = (layers.plain_key(key) for key, one in self._model.named_parameters() if one.requires_grad)
+        known = {*self.described.get("tensors", ())}
+        known |= {layers.key_of(path, "weight") for path, one in self._model.named_modules() if isinstance(one, Rows)}
+        if self._member.has_trained and self.described.get("tensors") and (new := sorted({*trained} - known)):
+            raise Conflict(
+                f"run {self._member.name!r} cannot add {new[0]!r} to the layers of dense=: give the model another "
+                "name, and its weights as a state dict in start_from="
+            )
+
+    def discard(self) -> None:
+        """Follows the end of the start. A successor may have drafts of the same names."""
+        cluster = self._member.cluster
+        for name, number in () if self._member.rank or self.is_submitted else self.numbers.items():
+            with contextlib.suppress(EvershardError):
+                if cluster.table(rewriting.draft_name(name)).number == number:
+                    cluster.drop_table(rewriting.draft_name(name))
+
+    def _is_other_stage(self, cursor: bytes) -> bool:
+        """Releases up to 0.6.0 stored no cursor."""
+        if (decoded := decode(cursor)) is None:
+            return self.described.get("stage") != self._member.stage
+        return decoded.label != label_of(self._member.stage)
+
+    def _require_known(self, missing: Collection[str]) -> None:
+        if unknown := sorted({*missing} - {*self.described["tables"]}):
+            raise Conflict(
+                f"run {self._member.name!r} is unchanged, because it has trained without the tables {unknown}: pass a "
+                "new stage= to change its model"
+            )
+
+    def _tables_outside(self, paths: Collection[str]) -> dict[str, str]:
+        """By path: the tables that the run has trained, except at these paths."""
+        read_only = self.described.get("read_only", ())
+        stored = self.described.get("embeddings", {}).items()
+        return {path: one["table"] for path, one in stored if path not in paths and one["table"] not in read_only}
+
+    def _check(self, plans: Sequence[_Plan]) -> None:
+        """Finds most refusals before any row is copied. `adopt` and the load of the layers find the others."""
+        require_version(self._member)
+        modules = self._model.named_modules(remove_duplicate=False)
+        paths = {layers.plain_key(path) for path, one in modules if isinstance(one, _EMBEDDINGS)}
+        kept = {one["table"] for path, one in self.described["embeddings"].items() if path in paths}
+        outside = self._tables_outside(paths)
+        gone = [layers.key_of(path, "weight") for path, table in outside.items() if table not in kept]
+        widths = [misfit for plan in plans if (misfit := plan.misfit)]
+        self._migration.require([*widths, *map(Misfit, gone), *self._misfits_of_layers()])
+        rewritten = [plan.wanted.name for plan in plans if plan.source is not None]
+        self._require_unshared(rewritten, [plan.wanted.name for plan in plans if plan.misfit])
+
+    def _misfits_of_layers(self) -> list[Misfit]:
+        """Only a finished run is sure to have them on the cluster. A module may resize its own buffers in a load."""
+        member = self._member
+        if not all(worker["state"] == "done" for worker in member.found) or layers.is_sharded(self._model):
+            return []
+        try:
+            stored = saved.fetch_layers(member.cluster, member.name, _FETCH_SECONDS, 0, [*self._model.parameters()])
+        except EvershardError:
+            return []
+        buffers = {layers.plain_key(key) for key, _ in self._model.named_buffers(remove_duplicate=False)}
+        return [misfit for misfit in misfits_of(layers.state_of(self._model), stored) if misfit.key not in buffers]
+
+    def _require_unshared(self, replaced: Collection[str], unreadable: Collection[str]) -> None:
+        """Another run cannot train a table that is `replaced`, and cannot even read one that becomes `unreadable`."""
+        member = self._member
+        for job in member.cluster.jobs() if replaced else ():
+            other = {} if job["name"] == member.name else description.stored(member.cluster, job["name"])
+            used = {*other.get("tables", ())}
+            if shared := (used - {*other.get("read_only", ())}) & {*replaced} | used & {*unreadable}:
+                raise Conflict(
+                    f"run {member.name!r} is unchanged, because run {job['name']!r} also uses its table "
+                    f"{min(shared)!r}: leave that table as it is, or remove the other run"
+                )
+
+    def _create(self, plans: Sequence[_Plan], settings: Settings) -> None:
+        member = self._member
+        worker = member.join()
+        if not self._is_other_stage(worker.cursor):
+            raise Conflict(f"another process has begun stage {member.stage!r} of run {member.name!r}: start again")
+        if not self.numbers:
+            member.settle()
+        journal = Journal(member.cluster, member.name, worker.clock)
+        names = [*self.numbers, *(plan.wanted.name for plan in plans)]
+        with member.writing():
+            if not journal.lasts_into(member.stage):
+                journal.undo()
+            member.table.write(Note.NEXT, {"drafts": list(map(rewriting.draft_name, names))})
+        existing = set(member.cluster.tables())
+        for plan in plans:
+            name = rewriting.draft_name(plan.wanted.name)
+            # A restore may have brought back a note that does not list it.
+            if name in existing:
+                member.cluster.drop_table(name)
+            draft = create_as(name, plan.wanted, settings, plan.initializer)
+            self.numbers[plan.wanted.name] = draft.number
+            self._fill(plan, settings, draft, worker.clock)
+
+    def _fill(self, plan: _Plan, settings: Settings, draft: Table, clock: int) -> None:
+        """The conversion then uploads the rows that are still missing."""
+        if plan.source is None:
+            return
+        if (misfit := plan.misfit) is None:
+            return rewriting.copy_rows(plan.source, draft, step=clock)
+        if self._migration.function_for(misfit.key) is None:
+            return
+        with torch.random.fork_rng(devices=[]):
+            weight = None if plan.initializer is not None else initial_weight(plan.wanted, settings).detach()
+        padding = plain_integer(plan.wanted.module.padding_idx)
+
+        def reshape(ids: np.ndarray, rows: np.ndarray) -> np.ndarray:
+            if weight is None:
+                initial = torch.from_numpy(np.asarray(draft.pull(ids)))
+                if padding is not None:
+                    initial[torch.from_numpy(ids.view(np.int64) == padding)] = 0
+            else:
+                # An earlier model may have had more rows.
+                is_known = ids.view(np.uint64) < len(weight)
+                initial = weight[torch.from_numpy(np.where(is_known, ids.view(np.int64), 0))].cpu().float()
+            stored = torch.from_numpy(rows if rows.flags.writeable else rows.copy())
+            values = self._migration.apply(misfit.key, stored, initial, zlib.crc32(ids[:1].tobytes()))
+            return values.cpu().float().numpy()
+
+        rewriting.copy_rows(plan.source, draft, reshape, step=clock)
+
+    def _record(self, plan: _Plan) -> None:
+        name = plan.wanted.name
+        self.numbers[name] = self._member.cluster.table(rewriting.draft_name(name)).number
+        if (misfit := plan.misfit) is not None:
+            is_kept = self._migration.function_for(misfit.key) is not None
+            self._migration.note("Reshaped" if is_kept else "Reset", f"{misfit.key} from {misfit.shapes}")
+        if others := [field for field in plan.fields if field != "dim"]:
+            self._migration.note("Rewritten", f"{plan.path} for its {' and '.join(others)}")
+
+
+def require_version(member: Membership) -> None:
+    if member.cluster.routing()["cluster_version"] < _VERSION_MIN:
+        raise Conflict(
+            f"run {member.name!r} is unchanged, because a stage that changes the model needs cluster version "
+            f"{_VERSION_MIN}: upgrade the servers, and run `evershardctl cluster raise-version`"
+        )
+
+
+def _plan(one: Wanted, path: str, settings: Settings, exists: bool) -> _Plan | None:
+    """None if the table has the script's definition. A draft keeps the initializer if the script allows that."""
+    tried: list[tuple[Initializer | None, list[str]]] = []
+    for initializer in initializers(one, settings):
+        if not exists:
+            return _Plan(one, path, initializer)
+        try:
+            create_as(one.name, one, settings, initializer)
+            return None
+        except Conflict as conflict:
+            fields = re.findall(r"[:;] (\w+) is ", str(conflict))
+            if not fields or "kind" in fields:
+                raise
+            # A weight on the meta device has no rows to upload.
+            if not tried or initializer is not None or not one.module.weight.is_meta:
+                tried.append((initializer, fields))
+    initializer, fields = min(tried, key=lambda attempt: "initializer" in attempt[1])
+    return _Plan(one, path, initializer, settings.cluster.table(one.name), fields)
