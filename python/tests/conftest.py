@@ -82,6 +82,13 @@ def quick_loader_shutdown():
         module.MP_STATUS_CHECK_INTERVAL = 0.5
 
 
+@pytest.fixture(autouse=True)
+def tiny_batches_count_as_large(monkeypatch):
+    """They then take the path of real ones. Scripts in other processes take that of small batches."""
+    if module := sys.modules.get("evershard._torch.pull.ahead"):
+        monkeypatch.setattr(module, "AHEAD_FLOATS_MIN", 0)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def private_ports():
     """Confines `es.local` to a block of ports, so that no parallel test takes the port of a starting or killed node.

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from test_run import team  # noqa: F401
-from test_torch_overlap import ROW, add_one, patient  # noqa: F401
+from test_torch_overlap import ROW, add_one, patient, waits  # noqa: F401
 from test_torch_pipeline import counter
 from torch import nn
 from torch_models import on_ranks
@@ -15,6 +15,8 @@ from torch_models import on_ranks
 import evershard as es
 import evershard.torch as est
 from evershard._local_state.mirror import Mirror
+from evershard._torch.pull import ahead
+from evershard._torch.pull.ahead import AHEAD_FLOATS_MIN
 from evershard.job import step_of
 
 pytestmark = pytest.mark.usefixtures("patient")
@@ -145,3 +147,34 @@ def test_an_exception_between_steps_leaves_the_layers_alone(team, name, tmp_path
         nn.init.constant_(model[1].bias, 7)
         raise KeyError
     assert run.materialize()[1].bias.item() == 7
+
+
+def test_only_large_batches_are_pulled_ahead(team, name, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(ahead, "AHEAD_FLOATS_MIN", AHEAD_FLOATS_MIN)
+    sizes, are_ahead = [4] * 4 + [1000] * 3 + [4] * 3, []
+    expected = torch.zeros(1000, 1)
+    with est.Run(team, name, counter(team, name), directory=tmp_path) as run:
+        for ids in run.batches([torch.arange(size) for size in sizes]):
+            are_ahead.append(ahead.engine_of(team).current.task is not None)
+            rows = run.model(ids)
+            assert torch.equal(rows, expected[ids])
+            (-rows).sum().backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+            expected[ids] += 1
+    assert are_ahead == [False] * 5 + [True] * 4 + [False]
+    assert waits() == 1
+
+
+def test_an_exception_undoes_a_load_after_an_overlapped_step(team, name, tmp_path):  # noqa: F811
+    model = nn.Sequential(nn.Embedding(1, 1), nn.Linear(1, 1))
+    initial = {key: value.clone() for key, value in model.state_dict().items()}
+    run = est.Run(team, name, model, es.SGD(lr=1), local=torch.optim.SGD, directory=tmp_path)
+    with pytest.raises(KeyError), run:
+        for ids in run.batches([ROW] * 4):
+            if run.step == 3:
+                committed = run.materialize().state_dict()
+                model.load_state_dict(initial)
+                raise KeyError
+            add_one(run.model, run.optimizer, ids)
+    torch.testing.assert_close(run.materialize().state_dict(), committed, rtol=0, atol=0)

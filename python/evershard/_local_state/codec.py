@@ -21,7 +21,9 @@ from evershard._torch.compat.private import is_dtensor
 
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
+_SEQUENCE_KINDS = set(_SEQUENCES.values())
 _PLAIN, _DICT, _TEXT = {type(None), bool, int, float, str}, {dict}, {str}
+_BYTE = np.dtype(np.uint8)
 #: Stands for rendered text while the rest is dumped. No string of a state equals it.
 _MARK = secrets.token_hex(16)
 
@@ -93,23 +95,28 @@ class Encoder:
         kind = type(value)
         if kind in _PLAIN:
             return value
+        if kind in _SEQUENCE_KINDS:
+            is_plain = not value or _PLAIN.issuperset(map(type, value))
+            return [kind.__name__, list(value) if is_plain else self._entries(None, list(value))]
+        if isinstance(value, dict):
+            if kind is dict and not value:
+                return value
+            kinds = {*map(type, value.values())}
+            if kind is dict and kinds <= _PLAIN and _TEXT.issuperset(map(type, value)):
+                return value
+            name = kind.__name__ if kind in _MAPPINGS.values() else "dict"
+            is_plain = kinds <= _DICT and _has_plain_dicts(value)
+            items = [*value.items()] if is_plain else self._entries([*value], [*value.values()])
+            return [name, items, None if kind is dict else self.encode(getattr(value, local_state.METADATA, None))]
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
         if kind is Reference:
             return ["frozen", *value]
-        if kind is dict and _PLAIN.issuperset(map(type, value.values())) and _TEXT.issuperset(map(type, value)):
-            return value
-        if isinstance(value, dict):
-            name = kind.__name__ if kind in _MAPPINGS.values() else "dict"
-            items = [*value.items()] if _has_plain_dicts(value) else self._entries([*value], [*value.values()])
-            return [name, items, self.encode(getattr(value, local_state.METADATA, None))]
-        if kind in _SEQUENCES.values():
-            is_plain = _PLAIN.issuperset(map(type, value))
-            return [kind.__name__, list(value) if is_plain else self._entries(None, list(value))]
         if kind is collections.deque:
             return ["deque", [self.encode(one) for one in value], value.maxlen]
         if kind is bytes:
-            return ["bytes", self.encode(np.frombuffer(value, np.uint8))]
+            array = np.frombuffer(value, _BYTE)
+            return ["bytes", self.sections[1].add(array, len(value), ["array", _BYTE.str, array.shape, 0])]
         if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufcSUMm":
             array = np.asarray(value)
             name = "array" if isinstance(value, np.ndarray) else "scalar"
@@ -141,7 +148,7 @@ class Encoder:
 
     def _entries(self, keys: list[Any] | None, values: list[Any]) -> list[Any]:
         """The items of a dict, or without keys those of a list."""
-        if self._earlier is None:
+        if self._earlier is None or not any(map(belongs_to_run, values)):
             return self._each(keys, values)
         entries, start = [], 0
         for is_run, flags in itertools.groupby(map(belongs_to_run, values)):
@@ -154,7 +161,7 @@ class Encoder:
             return [self.encode(one) for one in values]
         # Schedulers of older PyTorch list their methods, which the loading object has already.
         return [
-            (key, one) if type(key) in _PLAIN and type(one) in _PLAIN else (self.encode(key), self.encode(one))
+            (key if type(key) in _PLAIN else self.encode(key), one if type(one) in _PLAIN else self.encode(one))
             for key, one in zip(keys, values)
             if not (callable(one) and hasattr(one, "__name__"))
         ]
@@ -214,13 +221,10 @@ def dumps(encoded: Any) -> str:
 
 
 def _has_plain_dicts(mapping: dict[Any, Any]) -> bool:
-    """Whether its items are their own encoding, as those of a module's metadata are."""
+    """For a mapping of dicts: whether its items are their own encoding, as those of a module's metadata are."""
     flat, values = itertools.chain.from_iterable, mapping.values()
-    return (
-        _DICT.issuperset(map(type, values))
-        and _PLAIN.issuperset(map(type, itertools.chain(mapping, flat(map(dict.values, values)))))
-        and _TEXT.issuperset(map(type, flat(values)))
-    )
+    are_plain = _PLAIN.issuperset(map(type, itertools.chain(mapping, flat(map(dict.values, values)))))
+    return are_plain and _TEXT.issuperset(map(type, flat(values)))
 
 
 def decode(
@@ -315,6 +319,8 @@ def _is_viewable(tensor: torch.Tensor) -> bool:
 
 def _bytes_of(part: np.ndarray | torch.Tensor) -> np.ndarray:
     if isinstance(part, np.ndarray):
+        if part.dtype == _BYTE and part.strides == (1,):
+            return part
         return np.ascontiguousarray(part).reshape(-1).view(np.uint8)
     if not part.numel():
         return np.empty(0, np.uint8)

@@ -107,8 +107,10 @@ class Copies:
         plain = str(slot).removesuffix(_PARTIAL)
         # The state may have become sharded, or whole again.
         other = self._name(run, f"{partial(plain) if plain == str(slot) else plain}{_SEALED}")
-        self._delete([path for path in list(self._maps) if path.name == other])
-        path = next((path for path in list(self._maps) if path.name == name), None)
+        by_name = {path.name: path for path in reversed(list(self._maps))}
+        if other in by_name:
+            self._delete([path for path in list(self._maps) if path.name == other])
+        path = by_name.get(name)
         spare = -1 if path is None else len(self._maps[path]) - (_HEADER.size + size + SEAL_BYTES)
         if path is None or not 0 <= spare <= size + _SPARE_BYTES or not path.exists():
             self._delete([directory / name for directory in self._directories])

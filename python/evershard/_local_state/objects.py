@@ -190,7 +190,7 @@ class Objects:
             return State()
         version = [np.frombuffer(framed(tree), np.uint8), *encoder.sections[1].buffers()]
         division = _divide(team, writers, of_ranks, common.size, sum(map(len, version)))
-        header = framed({"ranks": of_ranks, "differ": differ, "sizes": [common.size, *division.sizes]})
+        header = _header(tuple(of_ranks), differ, (common.size, *division.sizes))
         if division.is_sharded:
             header = partial_prefix(division.kept_by(writers[team.rank]), len(division.sizes)) + header
             shards = Shards(division, version, len(header) + common.size)
@@ -309,6 +309,11 @@ def is_transparent(one: Any) -> bool:
         is_plain = kind.state_dict is nn.Module.state_dict and kind.get_extra_state is nn.Module.get_extra_state
         return is_plain or kind.__module__.startswith(("torch", "evershard"))
     return hasattr(one, "last_epoch") or type(one).__module__.startswith(("torch", "evershard"))
+
+
+@functools.lru_cache(maxsize=16)
+def _header(of_ranks: tuple[int, ...], differ: bool, sizes: tuple[int, ...]) -> bytes:
+    return framed({"ranks": of_ranks, "differ": differ, "sizes": sizes})
 
 
 def _divide(team: Team, writers: Sequence[int], of_ranks: list[int], common_size: int, own_size: int) -> Division:

@@ -5,6 +5,7 @@ zlib's CRC32 takes four times as long as the copy. So each block is first folded
 
 from __future__ import annotations
 
+import struct
 import zlib
 from collections.abc import Callable, Sequence
 from concurrent import futures
@@ -37,7 +38,7 @@ def sum_of(block: np.ndarray) -> int:
 
 
 def seal_of(header: bytes, sums: Sequence[int]) -> bytes:
-    return b"crc:" + zlib.crc32(header + np.array(sums, "<u4").tobytes()).to_bytes(4, "little")
+    return b"crc:" + zlib.crc32(header + struct.pack(f"<{len(sums)}I", *sums)).to_bytes(4, "little")
 
 
 class Sealer:

@@ -17,11 +17,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Container, Sequence
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -62,7 +64,13 @@ class StepQueue:
         self.early_step: EarlyStep | None = None
         #: Whether `announce` has made `early_step` for the open step.
         self._is_announced = False
-        self._may_commit, self._has_pulled = threading.Event(), threading.Event()
+        #: While the last tick is held back: when its head start ends, and how much longer it waits for the first rows.
+        self._held_until: float | None = None
+        self._pull_seconds = 0.0
+        #: When the thread wakes by itself, if it does.
+        self._wakes_at = math.inf
+        self._has_quick_steps = False
+        self._ticked_at = -math.inf
         #: Of the open step, while a pipeline reads early.
         self._pushed_bytes = 0
         #: While they do, from their first tick on: the clock once all ticks are over.
@@ -78,7 +86,9 @@ class StepQueue:
         self._holds: list[threading.Event] = []
         self._is_over = self._is_abandoned = self._has_ended = self._has_raised = False
         self._error: BaseException | None = None
-        self._changed = threading.Condition()
+        lock = threading.RLock()
+        #: Only the queue's thread waits for the second one.
+        self._changed, self._has_work = threading.Condition(lock), threading.Condition(lock)
         if steps_in_flight:
             self._start()
 
@@ -90,9 +100,10 @@ class StepQueue:
     @property
     def is_committing(self) -> bool:
         """Whether an exact tick is in flight, or has failed without the program knowing."""
-        with self._changed:
-            has_failed = self._error is not None and not self._has_raised and not self._is_abandoned
-            return self.is_exact and (has_failed or (self._ticks_in_flight > 0 and not self._is_over))
+        # `_run` stores an error first, so this order needs no lock.
+        is_in_flight = self._ticks_in_flight > 0 and not self._is_over
+        has_failed = self._error is not None and not self._has_raised and not self._is_abandoned
+        return self.is_exact and (is_in_flight or has_failed)
 
     @property
     def is_idle(self) -> bool:
@@ -140,9 +151,10 @@ class StepQueue:
     def prepare_tick(self, backlog: Backlog) -> None:
         """Waits for the calls that must be over before the hooks of the next tick run."""
         if self.clock_ahead is not None:
-            self.release_commit()
-            # The copy of the local state replaces that of the clock before.
-            self._wait(lambda: not self._ticks_in_flight)
+            if not self.is_idle:
+                self.release_commit()
+                # The copy of the local state replaces that of the clock before.
+                self._wait(lambda: not self._ticks_in_flight)
             backlog.add_queue(self)
         elif not self._is_always_behind:
             self.drain(goes_on=True)
@@ -178,12 +190,8 @@ class StepQueue:
             _independent.discard(weakref.ref(self))
         if self.is_exact and announced is None:
             early = self.handle.early_step()
-        may_commit = self._may_commit = threading.Event()
-        has_pulled = self._has_pulled = threading.Event()
 
         def send(handle: WorkerHandle) -> None:
-            if early is not None and not may_commit.wait(HEAD_START_SECONDS):
-                has_pulled.wait(pull_seconds)
             for call in calls:
                 call()
             handle.tick(cursor, progress)
@@ -191,11 +199,12 @@ class StepQueue:
                 early.confirm()
 
         self._release_holds()
-        if self._add(send, cursor) and early is not None and announced is None:
+        if self._add(send, cursor, None if early is None else pull_seconds) and early is not None and announced is None:
             # Only now is it certain that the step gets no more pushes.
             self.early_step = early
             early.announce()
-        self._wait(lambda: self._ticks_in_flight <= self.limit)
+        if self._ticks_in_flight > self.limit or self._error is not None:
+            self._wait(lambda: self._ticks_in_flight <= self.limit)
         self._unreported = None
         if self.clock_ahead is not None:
             self.clock_ahead += 1
@@ -203,12 +212,16 @@ class StepQueue:
 
     def release_commit(self) -> None:
         """Ends the head start of the next lookup."""
-        self._may_commit.set()
-        self._has_pulled.set()
+        if self._held_until is not None:
+            with self._has_work:
+                self._has_work.notify()
+                self._held_until = None
 
     def after_early_pull(self) -> None:
         """Cuts the head start to `HEAD_START_SECONDS`, because the model may compute before its other lookups."""
-        self._has_pulled.set()
+        self._pull_seconds = 0.0
+        if (until := self._held_until) is not None and monotonic() >= until:
+            self.release_commit()
 
     def let_commit(self, seconds: float | None) -> None:
         """Gives an exact step some time to become durable. It raises no error."""
@@ -248,26 +261,29 @@ class StepQueue:
         """Waits for all calls, and raises their error. With `goes_on`, a tick after this is a new one."""
         if self.thread is not None:
             self._release_holds()
-            self.release_commit()
-            self._wait(lambda: self._done == self._added)
+            if not self.is_idle:
+                self.release_commit()
+                self._wait(lambda: self._done == self._added)
             if goes_on:
                 self._unreported = None
 
     def wait(self) -> None:
         """As `drain`, but leaves errors to the worker's next call, unless a read would then miss an exact step."""
+        self._release_holds()
+        if self.is_idle:
+            return
+        self.release_commit()
         with self._changed:
-            self._release_holds()
-            self.release_commit()
             self._changed.wait_for(lambda: self._done == self._added or self._is_over)
             if self.is_committing:
                 self._raise()
 
     def stop(self) -> None:
         """The thread ends after its current call, and drops the others."""
-        self._has_pulled.set()
         with self._changed:
             self._is_over = True
             self._changed.notify_all()
+            self._has_work.notify()
 
     def finish(self) -> None:
         """Stops the thread and waits for it."""
@@ -275,12 +291,18 @@ class StepQueue:
             self.stop()
             self.thread.finish()
 
+    def finish_if_idle(self) -> None:
+        """If all calls have succeeded, the worker can end like one that never had a thread."""
+        if self.is_idle:
+            self.finish()
+            self.thread = None
+
     def abandon(self) -> None:
         """Stops the thread and ends the lease, without waiting. A call that waits for other workers ends soon."""
-        self._has_pulled.set()
         with self._changed:
             self._is_over = self._is_abandoned = True
             self._changed.notify_all()
+            self._has_work.notify()
             if self.thread is not None and not self._has_ended:
                 self.handle.stop_waiting()
                 return
@@ -300,26 +322,33 @@ class StepQueue:
             self.abandon()
 
     def _release_holds(self) -> None:
+        if not self._holds:
+            return
         with self._changed:
             if self._holds and not self._is_over:
                 self._calls.extend((_waiting_for(pulled), False) for pulled in self._holds)
                 self._added += len(self._holds)
-                self._changed.notify_all()
+                self._has_work.notify()
             self._holds = []
 
-    def _add(self, call: Call, cursor: bytes | None = None) -> bool:
-        """Only a tick has a `cursor`. Returns whether the call is new."""
+    def _add(self, call: Call, cursor: bytes | None = None, pull_seconds: float | None = None) -> bool:
+        """Only a tick has a `cursor`. With `pull_seconds`, it is held back. Returns whether the call is new."""
         with self._changed:
             self._raise()
             if self._is_over:
                 raise AlreadyClosed("the worker has left its job: rejoin with job.worker()")
             # An interrupted tick is queued already.
             if is_new := cursor is None or cursor != self._unreported:
+                if pull_seconds is not None:
+                    now = monotonic()
+                    self._held_until, self._pull_seconds = now + HEAD_START_SECONDS, pull_seconds
+                    self._has_quick_steps, self._ticked_at = now < self._ticked_at + HEAD_START_SECONDS, now
                 self._calls.append((call, cursor is not None))
                 self._added += 1
                 self._ticks_in_flight += cursor is not None
                 self._unreported = cursor
-            self._changed.notify_all()
+            if self._held_until is None or self._held_until < self._wakes_at:
+                self._has_work.notify()
         return is_new
 
     def _wait(self, condition: Callable[[], bool]) -> None:
@@ -344,9 +373,9 @@ class StepQueue:
             except BaseException as failed:
                 error = failed
             with self._changed:
+                self._error = error
                 self._done += 1
                 self._ticks_in_flight -= call[1]
-                self._error = error
                 self._is_over = self._is_over or error is not None
                 self._changed.notify_all()
             # This frees the gradients.
@@ -357,10 +386,25 @@ class StepQueue:
             self.handle.abandon()
 
     def _next(self) -> tuple[Call, bool] | None:
-        with self._changed:
-            self._changed.wait_for(lambda: self._calls or self._is_over)
-            self._has_ended = self._is_over
-            return None if self._is_over else self._calls.popleft()
+        with self._has_work:
+            while not self._is_over and (wakes_at := self._next_due()) > (now := monotonic()):
+                self._wakes_at = wakes_at
+                self._has_work.wait(None if wakes_at == math.inf else wakes_at - now)
+            self._wakes_at = math.inf
+            # A tick that was only held back counts as begun.
+            self._has_ended = self._is_over and (self._held_until is None or self._error is not None)
+            self._held_until = None
+            return None if self._has_ended else self._calls.popleft()
+
+    def _next_due(self) -> float:
+        """Between quick steps the thread wakes in time by itself, so that a tick need not wake it only to wait."""
+        now, until = monotonic(), self._held_until
+        if not self._calls:
+            expected = self._ticked_at + 2 * HEAD_START_SECONDS
+            return now + HEAD_START_SECONDS if self._has_quick_steps and now < expected else math.inf
+        if until is None:
+            return now
+        return until if now < until else until + self._pull_seconds
 
 
 def await_exact_ticks(but: Container[StepQueue | None] = ()) -> None:

@@ -159,6 +159,7 @@ class Step:
         if not self._is_ending:
             self._is_ending = True
             self.queue.let_commit(EXIT_SECONDS if isinstance(cause, SystemExit) else FAILURE_SECONDS)
+            self.queue.finish_if_idle()
 
     def abandon(self, cause: BaseException | None = None) -> None:
         """Ends the lease without leaving the job."""

@@ -14,6 +14,7 @@ import torch
 
 from evershard._run.loaders.kept_iterator import ItemCount
 from evershard._run.stored.position import Draws
+from evershard._torch.compat import twisters
 from evershard._torch.device import DeviceGenerator, generators_of
 
 KINDS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random, ItemCount)
@@ -67,6 +68,8 @@ class Generators:
         self._initial = {at: state_of(one) for at, one in self._by_number.items()}
         #: The initial states of those that the loops have drawn from. A script without a seed starts with others.
         self.drawn: Draws = {}
+        #: The latest stamp and state of each.
+        self._known: dict[int, tuple[object, object]] = {}
 
     def has(self, generator: Any) -> bool:
         return any(generator is one for one in self.all) or any(one.stands_for(generator) for one in self._of_devices)
@@ -81,9 +84,13 @@ class Generators:
 
     def get(self) -> Draws:
         """Leaves out those that the loops have not drawn from, which usually differ between the ranks."""
-        states = ((at, state_of(one)) for at, one in self._by_number.items())
-        changed = {at: state for at, state in states if state != self._initial[at]}
-        self.drawn.update({at: self._initial[at] for at in changed})
+        changed = {}
+        for at, generator in self._by_number.items():
+            stamp, known = twisters.stamp_of(generator), self._known.get(at)
+            if stamp is None or known is None or stamp != known[0]:
+                known = self._known[at] = (stamp, state_of(generator))
+            if known[1] != self._initial[at]:
+                changed[at], self.drawn[at] = known[1], self._initial[at]
         return changed
 
     def get_random(self) -> Draws:

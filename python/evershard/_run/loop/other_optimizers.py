@@ -33,15 +33,16 @@ class OtherOptimizers:
 
     def after_batch(self, has_stepped: bool) -> None:
         """`has_stepped` tells whether the run's own optimizer has."""
-        for optimizer in list(self._stepped):
+        for optimizer in list(self._stepped) if self._stepped else ():
             if not has_stepped:
                 self._refuse_replacement(optimizer)
             self._earlier.add(optimizer)
         self.between_batches()
 
     def between_batches(self) -> None:
-        self.steps += bool(self._stepped)
-        self._stepped.clear()
+        if self._stepped:
+            self.steps += 1
+            self._stepped.clear()
         for optimizer in local_optimizers.existing():
             if optimizer not in self._seen:
                 self._seen.add(optimizer)

@@ -6,6 +6,7 @@ spaces, and defaults are left out. The servers and ``evershardctl`` read only th
 
 from __future__ import annotations
 
+import functools
 import json
 import zlib
 from collections.abc import Sequence
@@ -64,27 +65,35 @@ class Cursor(NamedTuple):
         return text + (f" of the script's loop {self.outer}" if self.outer else "")
 
     def encode(self) -> bytes:
-        given = ((key, one) for key, one in zip(self._fields, self) if one != self._field_defaults.get(key))
-        return " ".join([_PREFIX, *(f"{key}={one}".replace(" ", "") for key, one in given)]).encode()
+        default = self._field_defaults.get
+        words = [f"{key}={one}".replace(" ", "") for key, one in zip(self._fields, self) if one != default(key)]
+        return " ".join([_PREFIX, *words]).encode()
 
 
 def label_of(stage: str | None) -> int:
     return 0 if stage is None else zlib.crc32(json.dumps(stage).encode())
 
 
+@functools.lru_cache(maxsize=16)
+def _stage_of(stages: str) -> tuple[int, int]:
+    """The fields `stage` and `label`."""
+    *earlier, stage = json.loads(stages)
+    return len(earlier), label_of(stage)
+
+
 def cursor_of(at: Position, item_counts: dict[int, int]) -> Cursor:
-    start, (*earlier, stage) = at.start or {}, json.loads(at.stages)
+    start, (stage, label) = at.start or {}, _stage_of(at.stages)
     first, last = start.get("first"), start.get("last")
     states = (at.loader, *(state for _, state in at.carried.get("loaders", {}).values()))
     return Cursor(
         step=at.steps,
         epoch=at.epoch,
         batch=0 if at.moment == BEFORE else at.batches,
-        stage=len(earlier),
+        stage=stage,
         outer=at.place[0],
         loop=at.place[2],
         when=_MOMENTS.index(at.moment),
-        label=label_of(stage),
+        label=label,
         leased_epochs=at.leased_epochs,
         ranks=start.get("ranks", 0),
         first=first[1] if first else None,

@@ -185,7 +185,8 @@ class Member:
 
     def after_table_push(self, worker: Worker | None) -> None:
         """Called when the member's gradients have been sent."""
-        self.matches_loaded_rows = False
+        if self.matches_loaded_rows:
+            self.matches_loaded_rows = False
         if self.earlier_model is not None and worker is None:
             self.earlier_model.step_refusal = (
                 "another model of this process has trained the same tables: give each model its own convert(name=...)"

@@ -23,7 +23,8 @@ def _wrap_other_constructors() -> None:
 
 def of(optimizer: Any) -> list[Any]:
     """The live schedulers of the optimizer, oldest first."""
-    return [one for one in list(_known.values()) if getattr(one, "optimizer", None) is optimizer]
+    known = (reference() for reference in _known.valuerefs())
+    return [one for one in known if one is not None and getattr(one, "optimizer", None) is optimizer]
 
 
 def _remember(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:

@@ -4,7 +4,8 @@ One thread finds the next batch's distinct ids, and pulls and pools their rows. 
 pushes. A stale pull of a BSP job runs after one tick and before the next, so it lacks exactly one step.
 With ``overlap=True`` the moment of that pull changes no result: its rows carry their log indexes, and the lookup pulls
 what has changed since, including a step that is still committing (early.py). Between the micro-batches of a step,
-other writes are rare, so the lookup first checks the shards' logs for any. Only one batch's rows are held ahead.
+other writes are rare, so the lookup first checks the shards' logs for any. Only one batch's rows are held ahead. An
+overlapped step with few ids pulls nothing ahead, because its lookup needs a round trip in any case.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ from evershard.timing import Span
 
 #: A smaller push takes no longer than its first stage would.
 STAGED_BYTES_MIN = 256 << 10
+#: For fewer floats, a second thread and two more requests cost an overlapped step more than they hide. Each id counts
+#: at least as the second number, because its row may be on a disk.
+AHEAD_FLOATS_MIN, _FLOATS_PER_ID = 16 << 10, 32
 #: The engines of the pipelines that this thread is iterating over, outermost first.
 state = Local(engines=list)
 os.register_at_fork(after_in_child=lambda: state.engines.clear())
@@ -71,7 +75,10 @@ class Batch:
         self.prediction, self.is_known = Prediction(inputs, plan or Plan()), plan is not None
         self.carried: dict[Key, _Carried] = {}
         self.task: Task | None = None
-        self.has_begun = threading.Event()
+        #: Exists once a pull waits for a tick.
+        self.has_begun: threading.Event | None = None
+        #: The size of its lookups so far, as for `AHEAD_FLOATS_MIN`.
+        self.floats = 0
         self._found: dict[Key, Distinct] | None = None
 
     @property
@@ -103,6 +110,7 @@ class Engine:
         self.workers: dict[Any, bool | None] = {}
         #: Their clocks at the start of the last three batches.
         self._clocks: collections.deque[tuple] = collections.deque(maxlen=3)
+        self._floats_before = 0
         self._reader = Lane("evershard-reader")
         self.writer = Lane("evershard-writer")
 
@@ -114,12 +122,14 @@ class Engine:
 
     def begin(self, batch: Batch) -> None:
         """Makes a batch the current one."""
+        self._floats_before = self.current.floats
         self.current, self.upcoming = batch, None
         queues = [step_of(worker).queue for worker in self.workers]
         self._clocks.append(tuple(queue.clock_ahead for queue in queues))
-        batch.has_begun.set()
-        for queue in queues:
-            queue.wake_markers()
+        if batch.has_begun is not None:
+            batch.has_begun.set()
+            for queue in queues:
+                queue.wake_markers()
 
     @property
     def accumulates(self) -> bool:
@@ -145,6 +155,7 @@ class Engine:
             if key[0] in self.members:
                 started = started or self.current.found
                 learn(key)
+                self.current.floats += len(key[1]) // 8 * max(key[0].table.dim, _FLOATS_PER_ID)
                 found = self._take_carried(key) if carried and key in carried else started.pop(key, None)
             claimed.append(found if found is not None and found.table is key[0].table else None)
         return claimed
@@ -193,6 +204,9 @@ class Engine:
         batch = self.upcoming
         if batch is None or batch.task is not None or batch.prediction.is_empty:
             return
+        is_small = max(self._floats_before, self.current.floats) < AHEAD_FLOATS_MIN
+        if is_small and any(self.workers.values()) and not self.accumulates:
+            return
         ticks = self._ticks_before(batch)
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
@@ -216,8 +230,10 @@ class Engine:
             return [queue.marker(self._reader.closed) for queue in queues]
         # If every batch is a step, the push waits for the last tick anyway, and a later pull leaves fewer rows for the
         # lookup. Should this batch end without a step after all, the next one does not wait, and pulls its own rows.
-        is_step_expected = len(set(self._clocks)) == self._clocks.maxlen
-        return [queue.marker(self._reader.closed, batch.has_begun) for queue in queues if is_step_expected]
+        if not queues or len(set(self._clocks)) != self._clocks.maxlen:
+            return []
+        has_begun = batch.has_begun = threading.Event()
+        return [queue.marker(self._reader.closed, has_begun) for queue in queues]
 
     def push(self, cluster: Any, items: list[tuple]) -> None:
         """Starts a push. The rows that the next batch reads go first, so that its lookups wait only for those."""
