@@ -7,9 +7,10 @@ In `speed`, `habits` and `shapes`, the sides run in alternating turns. A ratio i
 
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
-`speed` runs the `--cases`. Those named `run` use `est.Run`: by default, with `overlap=True`, or one step stale. With
+`speed` runs the `--cases`. Those named `run` use `est.Run`: without overlap, with it, or one step stale. With
 `-state` they also keep `--state-mb` of unmirrored state. Those named `usual` have Adam, small dense layers, a scheduler
-and clipping. The others use the lower layer.
+and clipping. In `new-ids`, a fifth of each batch's ids have no row yet. `known-ids` has the same batches, but their
+rows exist, so the difference is the cost of new rows. The others use the lower layer.
 
 `habits` compares tiny steps with those of plain PyTorch, less the sleep, as a loop gains a scheduler and clipping.
 
@@ -78,7 +79,8 @@ LOOPS = {
 }
 RUNS = [f"run{mode}{state}" for mode in ("", "-overlap", "-stale") for state in ("", "-state")]
 USUAL = ["usual", "usual-overlap"]
-SPEED_CASES = ["fbgemm", "torchrec", *USUAL, *RUNS, *LOOPS]
+GROWING = ["new-ids", "known-ids"]
+SPEED_CASES = ["fbgemm", "torchrec", *USUAL, *RUNS, *GROWING, *LOOPS]
 #: A model, its batches, and the calls after each backward pass.
 Training = tuple[Any, Iterable[torch.Tensor], list[Any]]
 
@@ -207,9 +209,30 @@ def usual_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Arg
         yield job.model, job.batches(loader), endings
 
 
+def with_new_ids(loader: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Every fifth sample gets ids that no other sample has."""
+    changed = torch.stack(loader)
+    samples = changed[:, ::5]
+    samples[:] = torch.tensor(SIZES) + torch.arange(samples[..., 0].numel()).view(len(loader), -1, 1)
+    return list(changed)
+
+
+@contextmanager
+def growing_run(case: str, cluster: es.Cluster, loader: list[torch.Tensor], args: cli.Args) -> Iterator[Training]:
+    """The servers generate each row at its first pull, and store it at its first push."""
+    model, rule, own = Model(layers=0), es.Adagrad(lr=RATE), with_new_ids(loader)
+    with est.Run(cluster, case, model, rule, device=args.device, convert={"unbounded": True}) as job:
+        known = torch.cat(own if case == "known-ids" else loader)
+        for module, column in zip(model.tables, known.T):
+            ids = column.unique()
+            cluster.table(module.table.name).assign(ids, torch.randn(len(ids), DIM))
+        yield job.model, job.batches(own), [job.optimizer.step, job.optimizer.zero_grad]
+
+
 def started(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> AbstractContextManager[Training]:
-    """The `est.Run` of a case in `RUNS` or `USUAL`."""
-    return (plain_run if case in RUNS else usual_run)(case, cluster, loader, args)
+    """The `est.Run` of a case in `RUNS`, `GROWING` or `USUAL`."""
+    begin = plain_run if case in RUNS else growing_run if case in GROWING else usual_run
+    return begin(case, cluster, loader, args)
 
 
 def speed_of(case: str, loader: list[torch.Tensor], args: cli.Args) -> Times:
@@ -218,7 +241,7 @@ def speed_of(case: str, loader: list[torch.Tensor], args: cli.Args) -> Times:
     if case == "torchrec":
         return torchrec_step(loader, args)
     with system.local(3) as cluster:
-        if case in RUNS or case in USUAL:
+        if case in (*RUNS, *GROWING, *USUAL):
             with started(case, cluster, loader, args) as training:
                 return measure(*training, monitor.pids(cluster), args)
         return train(converted(cluster, args), cluster, LOOPS[case], loader, args)
@@ -251,11 +274,12 @@ def speed(args: cli.Args) -> None:
         recording.add_ratios(f"tables {case} ratio", (run.step for run in runs), (run.step for run in peer or ()))
     for case, run in found.items():
         bare = found.get(case.removesuffix("-state")) if "state" in case else None
+        has_overlap = "overlap" in case or case in GROWING
         row = [case, *(f"{one:.1f}" if one else "" for one in run[:4])]
         row.append(f"{args.accelerator_ms / run.step:.2f}")
-        # The peers have Adagrad and no dense layers.
-        row += over_peer(measured[case], peer) if peer and case not in (*USUAL, "fbgemm") else ["", ""]
-        rows.append([*row, f"{run.step / bare.step:.2f}" if bare else "", f"{run.waits:g}" * ("overlap" in case)])
+        # The peers have Adagrad, no dense layers and fixed ids.
+        row += over_peer(measured[case], peer) if peer and case not in (*USUAL, *GROWING, "fbgemm") else ["", ""]
+        rows.append([*row, f"{run.step / bare.step:.2f}" if bare else "", f"{run.waits:g}" * has_overlap])
     times = ["step ms", "thread CPU ms", "worker CPU ms", "server CPU ms", "accelerator's share"]
     print(report.table(["case", *times, "speed ratio", "thread ratio", "step over stateless", "wait_for_commit"], rows))
 
