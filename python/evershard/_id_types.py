@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from evershard.errors import AccessDenied, DeadlineExceeded, Unavailable, UnknownTable
+from evershard.errors import AccessDenied, DeadlineExceeded, InvalidArgument, Unavailable, UnknownTable
 
 if TYPE_CHECKING:
+    from numpy.typing import DTypeLike
+
     from evershard._evershard import Connection, TableHandle
 
 #: Names of the package's own tables begin with this.
@@ -26,6 +28,18 @@ class IdType(enum.IntEnum):
     UNKNOWN = 0
     SIGNED = 1
     UNSIGNED = 2
+
+
+def declared(name: str, id_dtype: DTypeLike | None) -> IdType:
+    """That of a table at its creation."""
+    if name.startswith(OWN_TABLES):
+        return IdType.UNSIGNED
+    if id_dtype is None:
+        return IdType.UNKNOWN
+    text = id_dtype.__name__ if isinstance(id_dtype, type) else str(id_dtype).removeprefix("torch.")
+    if text not in ("int64", "uint64"):
+        raise InvalidArgument(f"id_dtype of table {name!r} must be 'int64' or 'uint64', not {id_dtype!r}")
+    return IdType.SIGNED if text == "int64" else IdType.UNSIGNED
 
 
 def typed(ids: np.ndarray, is_signed: bool) -> np.ndarray:

@@ -22,7 +22,7 @@ from typing import Any, Dict, List, Mapping, Optional, Sequence, Tuple, Union
 
 import numpy as np
 
-from evershard import _evershard, _seat, ctl
+from evershard import _evershard, _id_types, _seat, ctl
 from evershard._async_pushes import AsyncPushes
 from evershard._sandbox import sandbox
 from evershard._temporary import is_temporary
@@ -124,6 +124,7 @@ class Cluster:
         admission: Optional[Admission] = None,
         eviction: Optional[Eviction] = None,
         dtype: Any = "f32",
+        id_dtype: Any = None,
     ) -> Table:
         """Creates a sparse table with a row for any 64-bit id, or opens it if it exists with this definition.
 
@@ -139,15 +140,18 @@ class Cluster:
             admission, eviction: rules for creating and deleting rows. By default every pushed id gets a row for good.
             dtype: how weights are stored: ``"f32"``, ``"bf16"``, ``"f16"``, or such a dtype of NumPy or PyTorch.
                 Pulls always return ``float32``.
+            id_dtype: ``"int64"`` or ``"uint64"``, the type in which scans, searches and exports return its ids. By
+                default the writes decide. It also applies to an existing table, but ``"uint64"`` is final.
 
         Raises:
             Conflict: the name exists with another definition, also after ``set_optimizer`` or ``set_rules``.
         """
-        options = (non_finite, admission, eviction, dtype)
+        options = (non_finite, admission, eviction, dtype, _id_types.declared(name, id_dtype))
         return with_own_seed(self, name, initializer, lambda seeded: self._create_table(name, dim, optimizer, seeded, *options))
 
     def _create_table(
-        self, name: str, dim: int, optimizer: Any, initializer: Any, non_finite: str, admission: Any, eviction: Any, dtype: Any
+        self, name: str, dim: int, optimizer: Any, initializer: Any, non_finite: str, admission: Any, eviction: Any, dtype: Any,
+        id_type: int,
     ) -> Table:
         native = self._connection()
         may_retune, optimizer = isinstance(optimizer, Retunable), rule_in(optimizer)
@@ -156,7 +160,7 @@ class Cluster:
         dtype = table_dtype_name(dtype)
         definition = Definition(optimizer, initializer, (dim, non_finite, admission, eviction, dtype))
         try:
-            handle = native.create_table(name, dim, kinds, rules, non_finite, dtype)
+            handle = native.create_table(name, dim, kinds, rules, non_finite, dtype, id_type)
         except Conflict as conflict:
             if not self._catalog.accept_scheduled(self, conflict, name, definition):
                 if not (may_retune and self._catalog.accept_options(conflict, [name])):
@@ -263,6 +267,7 @@ class Cluster:
         self._connection().drop_table(name)
         self._deferred.forget_rates([name])
         self._catalog.forget(name)
+        _id_types.of(self).of_modules.discard(name)
 
     # --- several tables at once -------------------------------------------------------------------------------------
 

@@ -78,9 +78,7 @@ def test_each_write_records_the_type(team, write):
 
 
 def test_only_a_large_unsigned_id_changes_a_signed_table_and_that_is_final(team, other):
-    table = team.create_table("t", 2)
-    table.assign([-1], [[1, 1]])
-    table.clear()
+    table = team.create_table("t", 2, id_dtype=np.int64)
     earlier = other.table("t")
     assert earlier.export()[0].dtype == np.int64 and earlier.top_k([1, 1], 1)[0].tolist() == [-1]
     table.assign(np.uint64([5]), [[1, 1]])
@@ -89,6 +87,9 @@ def test_only_a_large_unsigned_id_changes_a_signed_table_and_that_is_final(team,
     table.assign(np.uint64([2**63]), [[1, 1]])
     earlier.assign([-1], [[1, 1]])
     assert_ids(earlier, np.uint64([5, 2**63, 2**64 - 1]))
+    assert team.create_table("t", 2, id_dtype="int64").export()[0].dtype == np.uint64
+    with pytest.raises(es.InvalidArgument, match="id_dtype"):
+        team.create_table("u", 2, id_dtype="int32")
 
 
 @pytest.mark.parametrize("overlap", [False, True])
@@ -109,6 +110,16 @@ def test_an_export_of_a_run_joins_with_the_hashes_of_all_users(team, other, tmp_
     ctl.run(team, "checkpoint", "export", "day", f"--from={url}", f"--out={tmp_path}", "--format=parquet")
     exported = pq.read_table(tmp_path / "run.parquet").select(["id"])
     assert len(exported.join(pa.table({"id": USERS}), "id", join_type="inner")) == len(USERS)
+
+
+def test_the_tables_of_pytorch_are_signed_before_their_first_write(team):
+    converted = est.convert(nn.Embedding(1, 2), team, SGD, unbounded=True)
+    built = est.Embedding(None, 2, table="t", cluster=team, optimizer=SGD)
+    assert converted.table.export()[0].dtype == built.table.export()[0].dtype == np.int64
+    team.drop_table("t")
+    table = team.create_table("t", 2)
+    table.assign([2**63], [[1, 1]])
+    assert_ids(table, np.uint64([2**63]))
 
 
 def test_a_module_makes_a_table_that_it_was_given_signed(team):

@@ -61,7 +61,7 @@ def find_table(table, cluster, dim, optimizer, initializer):
 
 def _create(cluster: Any, name: str, dim: int, optimizer: Any, initializer: Any) -> Any:
     """Without an initializer, a new table gets PyTorch's distribution. An existing one may start from zeros."""
-    create = partial(cluster.create_table, name, dim, optimizer)
+    create = partial(cluster.create_table, name, dim, optimizer, id_dtype="int64")
     if initializer is None and not isinstance(optimizer, FTRL):
         try:
             return create(Normal(std=1.0))
@@ -161,7 +161,7 @@ class Rows(Member, private.OwnWeights):
             raise ValueError(f"embeddings must have the shape [rows, dim], not {list(embeddings.shape)}")
         rows, dim = embeddings.shape
         if freeze and optimizer is None and isinstance(table, str) and cluster is not None and table not in cluster.tables():
-            cluster.create_table(table, dim)
+            cluster.create_table(table, dim, id_dtype="int64")
         table = find_table(table, cluster, dim, optimizer, options.pop("initializer", None))
         upload.upload_rows([upload.Upload(table, embeddings)])
         sample = np.linspace(0, rows - 1, min(rows, 1024), dtype=np.int64)

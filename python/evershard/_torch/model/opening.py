@@ -222,7 +222,7 @@ def _create(one: Wanted, settings: Settings, dim: int, padding: int | None, is_m
 def create_as(name: str, one: Wanted, settings: Settings, initializer: Initializer | None) -> Table:
     """Creates or finds a table with the embedding's definition, and writes no row."""
     admission, eviction, *_ = settings.dynamic or Dynamic()
-    create = functools.partial(settings.cluster.create_table, admission=admission, eviction=eviction)
+    create = functools.partial(settings.cluster.create_table, admission=admission, eviction=eviction, id_dtype="int64")
     return create(name, one.module.weight.shape[1], settings.optimizer, initializer, dtype=settings.dtype)  # type: ignore[arg-type]
 
 
