@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from test_run import Crash, team  # noqa: F401
+from test_torch_resume import crash
 from torch import nn
 from torch.optim.lr_scheduler import CyclicLR, LambdaLR, ReduceLROnPlateau, StepLR
 from torch_models import ADAGRAD, DIM, ROWS, Net, adagrad, assert_same, batch
@@ -199,18 +200,40 @@ def test_a_finished_run_has_its_layers_at_their_first_use(team):
     assert torch.equal(again.module.first.weight, trained.first.weight)
 
 
-def test_an_unfinished_run_raises_unless_a_loop_follows_the_use(team):
+@pytest.mark.parametrize("host", ["same", "new"])
+def test_an_unfinished_run_has_its_layers_at_their_first_use(team, tmp_path, host):
+    """Without a mirror, only the host has the layers of a killed run."""
+    options = {"directory": tmp_path / "same", "mirror": host == "new", "lease": 1}
+    with contextlib.suppress(Crash), open_run(team, seeded(0, Towers), **options) as run:
+        train(run, 2)
+        trained = run.materialize()
+        crash(run.optimizer.worker)
+        raise Crash
+    for use in list(USES.values())[1:]:
+        again = open_run(team, seeded(1, Towers), directory=tmp_path / host)
+        with pytest.raises(RuntimeError, match=r"ended without a loop.*torch\.load"), again:
+            torch.testing.assert_close(use(again.module), use(trained))
+
+
+def test_layers_that_are_cloned_after_an_early_call_keep_their_initial_values(team):
+    for crash_at in (2, None):
+        with contextlib.suppress(Crash), est.Run(team, "run", seeded(), ADAGRAD, local=local) as run:
+            run.model(batch(9))
+            initial = run.module.head.weight.detach().clone()
+            train(run, 4, crash_at)
+            assert torch.equal(initial, seeded().head.weight)
+
+
+def test_a_state_from_before_the_first_loop_of_a_restart_does_not_load(team):
     with contextlib.suppress(Crash), open_run(team) as run:
         train(run, 4, crash_at=2)
-    with pytest.raises(RuntimeError, match=r"ended without a loop.*torch\.load"), open_run(team) as run:
-        run.materialize()
     with open_run(team) as run:
         pass
     assert_same(run.module, undisturbed(2))
     with open_run(team) as run:
         early = saved(run.module.state_dict())
         train(run, 4)
-        with pytest.raises(RuntimeError, match="trained rows and untrained layers"):
+        with pytest.raises(RuntimeError, match="not of the initial model"):
             run.module.user.load_state_dict({key[5:]: one for key, one in early.items() if key.startswith("user.")})
     assert_same(run.module, undisturbed(4))
 
@@ -244,9 +267,9 @@ def test_a_copy_from_before_the_first_loop_keeps_the_initial_model(team, how):
     assert_same(with_early_copy(team, EARLY[how], 6, accept=["data"]), seeded(4))
 
 
-def test_a_new_copy_of_trained_rows_and_untrained_layers_stops_the_restart(team):
+def test_a_new_copy_of_the_trained_model_stops_the_restart(team):
     with_early_copy(team, lambda model: None, 4, crash_at=2)
-    with pytest.raises(es.InexactRestart, match=r"early.*untrained layers.*before Run"):
+    with pytest.raises(es.InexactRestart, match=r"early.*trained already.*before Run"):
         with_early_copy(team, copy.deepcopy, 4)
     with_early_copy(team, copy.deepcopy, 4, harmless=["early"])
 

@@ -37,6 +37,7 @@ from evershard._local_state.tracker import Tracker
 from evershard._step.hooks import Slot
 from evershard._torch.compat import local_state
 from evershard._torch.ranks import pace, world_size
+from evershard.cluster import Cluster
 from evershard.errors import InvalidArgument, LocalStateLost, StateWarning
 from evershard.job import Worker, step_of
 
@@ -66,8 +67,7 @@ def start(
     store = Store(cluster, worker.job.name, step.handle.local_states(), 0 if is_shared else worker.rank, is_shared)
     store.attached = attached
     try:
-        identity = [cluster.routing()["cluster_id"], cluster.namespace, worker.job.name, store.rank]
-        copies = Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
+        copies = copies_of(cluster, worker.job.name, store.rank, directory)
         wait = LIVE_HANDOVER_SECONDS if replaces_live else HANDOVER_SECONDS
         run, before, copier = _begin(worker, kept, team, store, copies, if_lost, wait)
         store.outlast_fencing()
@@ -91,6 +91,12 @@ def start(
         # This may take minutes, so the keeper must already serve checkpoints and signals.
         kept.frozen.start(kept.module_states())
     return tracker
+
+
+def copies_of(cluster: Cluster, job: str, rank: int, directory: str | os.PathLike | None) -> Copies:
+    """Those of a worker on this host. Ranks that step together share those of rank 0."""
+    identity = [cluster.routing()["cluster_id"], cluster.namespace, job, rank]
+    return Copies(hashlib.blake2b(json.dumps(identity).encode(), digest_size=12).hexdigest(), directory)
 
 
 def load_alone(worker: Worker, kept: Objects) -> None:

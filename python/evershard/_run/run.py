@@ -255,8 +255,7 @@ class Run:
     def materialize(self) -> nn.Module:
         """An independent PyTorch copy of the model, without DDP. After ``device=``, it is on the CPU.
 
-        It raises ``RuntimeError`` between ``step()`` and its commit. Before the first loop of a run that has trained,
-        it has the trained layers only if the run has finished.
+        It raises ``RuntimeError`` between ``step()`` and its commit.
         """
         if not isinstance(self._loops.error, AlreadyClosed):
             self._loops.raise_pending()

@@ -76,6 +76,7 @@ class Contents:
             is_driven=is_driven,
             has_copied=parts.weights.has_copied_early and not is_driven,
             has_copied_unloaded=parts.weights.has_copied_unloaded,
+            has_called=parts.weights.has_called_early and not is_driven,
             harmless=parts.given.harmless,
             differences=parts.differences,
             counts=counts,

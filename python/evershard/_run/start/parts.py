@@ -83,7 +83,7 @@ class Parts:
             self.weights = Weights(member, module, self.optimizer, given.is_distributed, fit, self.drafts.begins_stage)
             self.weights.plain_files = given.plain_files
             if given.driver is None:
-                self.weights.preload()
+                self.weights.preload(given.directory)
         self.peers: Peers | None = None
         self.agreement: Agreement | None = None
         if has_ranks:

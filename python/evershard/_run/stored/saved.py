@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 
 from evershard._local_state.codec import decode, layouts_of
+from evershard._local_state.copies import Copies
 from evershard._local_state.frozen.fetching import Fetcher
 from evershard._local_state.snapshot import Snapshot, part_for
 from evershard._local_state.store import Record, unstored
@@ -54,8 +56,10 @@ def fetch_layers(
         # A restore can set the clock back.
         wanted = min(wanted or clock, clock)
         newest = max((one for one in states if wanted <= one.clock <= clock), key=lambda one: one.clock, default=None)
-        if newest is not None and (layers := _layers(cluster, name, newest, rank, own)) is not None:
-            return {plain_key(key): one for key, one in layers.items()}
+        if newest is not None:
+            download = functools.partial(_download, StateTable(cluster, name), newest, rank)
+            if (layers := _layers(cluster, name, newest.clock, download, rank, own)) is not None:
+                return {plain_key(key): one for key, one in layers.items()}
         is_stopped = bool(workers) and not is_live(workers)
         if is_stopped and may_be_mirrored:
             while (error := cluster._connection().mirrored(name, 0)) is not None:
@@ -74,6 +78,19 @@ def fetch_layers(
             source = "its first rank" if workers else "`evershardctl checkpoint follow`"
             raise DeadlineExceeded(f"the layers of run {name!r} did not arrive within {timeout:g} s: check {source}")
         pause(began, _POLL_SECONDS)
+
+
+def layers_on_host(
+    cluster: Cluster, name: str, copies: Copies, rank: int, own: Sequence[torch.Tensor]
+) -> dict[str, Any] | None:
+    """Those of the last commit, if this host has a copy of it."""
+    clock, record = cluster._connection().local_state(name, 0)
+    run = Record.parse(record).run_of(clock) if record else None
+
+    def read() -> bytes | None:
+        return None if run is None else copies.read(run, clock) or copies.read(run, clock, is_partial=True)
+
+    return _layers(cluster, name, clock, read, rank, own)
 
 
 def _is_withheld(cluster: Cluster, name: str) -> bool:
@@ -96,17 +113,17 @@ def _indexed(cluster: Cluster, name: str) -> tuple[int, list[Stored]]:
 
 
 def _layers(
-    cluster: Cluster, name: str, stored: Stored, rank: int, own: Sequence[torch.Tensor]
+    cluster: Cluster, name: str, clock: int, read: Callable[[], bytes | None], rank: int, own: Sequence[torch.Tensor]
 ) -> dict[str, Any] | None:
-    """None if they are being replaced."""
-    journal = Journal(cluster, name, stored.clock)
+    """None if they are being replaced. `read` returns the local state of that clock."""
+    journal = Journal(cluster, name, clock)
     try:
         loaded = journal.layers(with_pending=True)
     except LocalStateLost:
         return None
     if journal.is_loading or loaded is not None:
         return None if journal.is_loading else loaded
-    data = _download(StateTable(cluster, name), stored, rank)
+    data = read()
     if data is None:
         return None
     snapshot = Snapshot(data)

@@ -1,7 +1,8 @@
 """Finds the copies of the model that a script has made between opening its run and the first loop.
 
-A restart makes such a copy again, but from trained rows. So the run keeps it from the first commit on, even if it never
-changes, as a teacher does not. Tensors are recognized by shape and value, because a copy may have been copied again.
+A restart makes such a copy again, but from trained weights. So the run keeps it from the first commit on, even if it
+never changes, as a teacher does not. Tensors are recognized by shape and value, because a copy may have been copied
+again.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ class Copies(NamedTuple):
             if is_new and upload.has_values(module.table, tensor.detach()):
                 differences.stop(
                     "values",
-                    f"has copied its model to {slot.title} with trained rows and untrained layers",
+                    f"has copied its model to {slot.title} before its first loop, where it is trained already",
                     "copy the initial model before Run(...), or the trained one inside a loop",
                 )
 
 
-def keep(model: nn.Module, owners: Sequence[tuple[Slot, Any]]) -> Copies:
+def keep(model: nn.Module, owners: Sequence[tuple[Slot, Any]], has_read_rows: bool) -> Copies:
     """Makes the commits store the copies among `owners`, which are the slots of a search with their values."""
-    tables = [one for one in model.modules() if isinstance(one, Rows)]
+    tables = [one for one in model.modules() if isinstance(one, Rows) and has_read_rows]
     tensors = {slot: _dense(tensors_in(value) or ()) for slot, value in owners}
     rows = [
         (slot, tensor, module)
@@ -58,7 +59,7 @@ def keep(model: nn.Module, owners: Sequence[tuple[Slot, Any]]) -> Copies:
     for layer in _dense([*(one for one in model.parameters() if one.requires_grad), *model.buffers()]):
         layers.setdefault(layer.shape, []).append(layer)
     kept = []
-    for slot, found in tensors.items() if rows else ():
+    for slot, found in tensors.items():
         is_record = slot.owner in holders and slot.name.endswith("_extra_state")
         is_layer = any(_is_copy(one, layer) for one in found for layer in layers.get(one.shape, ()))
         if (slot in with_rows or is_record or is_layer) and sum(one.nbytes for one in found) < WEIGHT_MAX:

@@ -64,6 +64,8 @@ class Subject(NamedTuple):
     #: Whether the script has copied the model since it opened the run, and whether that lacked its trained layers.
     has_copied: bool
     has_copied_unloaded: bool
+    #: Whether it has called the model, after which a restart copies trained layers.
+    has_called: bool
     harmless: Collection[str]
     differences: Differences
     counts: Counts
@@ -319,8 +321,8 @@ class Values(ScriptValues):
                         slot.is_survivor = is_outside and self._survivors.has(value, slot.stamp)
                         self._lasting[slot] = slot.stamp
                 self._compare_start()
-                if subject.has_copied:
-                    self._keep_copies(copies.keep(subject.model, search.owners))
+                if subject.has_copied or subject.has_called:
+                    self._keep_copies(copies.keep(subject.model, search.owners, subject.has_copied))
         finally:
             watcher.detach()
         self._set_fact("rank", subject.member.rank)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -77,6 +78,7 @@ class Weights(local_layers.Listener):
         #: Whether the script has copied or saved the model before its first loop, and also while it lacked its layers.
         self.has_copied_early = False
         self.has_copied_unloaded = False
+        self._has_looked_up = False
         self.is_over = self._is_discarding = self._is_mixed = False
         #: Whether a trainer has ended with a pause. The start that follows undoes the loads since then.
         self.is_paused = False
@@ -86,6 +88,13 @@ class Weights(local_layers.Listener):
     @property
     def lacks_layers(self) -> bool:
         return self._unloaded.is_lacking
+
+    @property
+    def has_called_early(self) -> bool:
+        """Ask before the first loop. At a restart, such a call has set the trained layers."""
+        worker = self._job.worker
+        has_lookups = self._has_looked_up or (worker is not None and any(step_of(worker).lookups.values()))
+        return has_lookups or self._unloaded.was_used
 
     @property
     def had_finished(self) -> bool:
@@ -114,8 +123,9 @@ class Weights(local_layers.Listener):
     def _steps_by_table(self) -> dict[str, int]:
         return {weight.table.name: weight.handle.steps for weight in self._optimizer.table_weights}
 
-    def preload(self) -> None:
-        self._unloaded.preload()
+    def preload(self, directory: str | os.PathLike | None) -> None:
+        if self._is_distributed or self._job.had_finished:
+            self._unloaded.preload(directory)
 
     def join(self) -> None:
         if self._job.worker is None and not self.is_over:
@@ -160,6 +170,7 @@ class Weights(local_layers.Listener):
             journal.clear()
 
     def before_lookup(self) -> None:
+        self._has_looked_up = True
         self._unloaded.use(self.is_over)
 
     def before_average(self) -> None:
@@ -220,8 +231,8 @@ class Weights(local_layers.Listener):
             return
         if lacks_layers:
             raise RuntimeError(
-                f"this state was saved before the first loop of the restarted run {job.name!r}, so it has trained rows "
-                "and untrained layers: save states inside a loop, to a file or in run.state"
+                f"this state was saved before the first loop of the restarted run {job.name!r}, so it is not of the "
+                "initial model: save states inside a loop, to a file or in run.state"
             )
 
         def write(_: bool) -> None:
