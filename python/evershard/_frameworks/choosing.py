@@ -19,7 +19,7 @@ _OPTIONS = (
 def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **options: Any) -> None:
     """Makes the ``Trainer`` of Lightning or transformers train in a `Run`, so it continues exactly after a restart::
 
-        est.run_trainer(cluster, "ranking", trainer, es.Adagrad(lr=0.05), overlap=True)
+        est.run_trainer(cluster, "ranking", trainer, es.Adagrad(lr=0.05))
         trainer.fit(model, train_loader, val_loader)  # or trainer.train()
 
     The run keeps the changing attributes of the model, the trainer and the callbacks, as `Run` keeps a script's values.
