@@ -295,6 +295,28 @@ def test_a_killed_follower_continues_and_a_pruned_one_catches_up(source, serving
         assert len(source.checkpoints(copies.url)) == 1 and copies.follow() == expected
 
 
+def test_readers_of_a_copy_continue_while_its_table_is_replaced(source, serving, copies):
+    def create(rule, value):
+        source.create_table("items", 2, rule).assign(IDS, np.full((len(IDS), 2), value, np.float32))
+        copies.checkpoint()
+
+    create(es.SGD(lr=1), 1)
+    copies.follow()
+    reader = serving.table("items")
+    source.drop_table("items")
+    create(es.Adagrad(lr=1), 2)
+    seen = set()
+
+    def has_new_rows():
+        seen.update(reader.pull(IDS)[:, 0].tolist())
+        return 2 in seen
+
+    with copies.follower():
+        eventually(has_new_rows)
+    assert seen <= {1, 2}
+    assert contents(serving) == contents(source)
+
+
 def test_only_copies_are_overwritten_unless_forced(source, serving, copies):
     filled(source)
     copies.checkpoint()

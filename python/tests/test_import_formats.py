@@ -214,3 +214,11 @@ def test_a_vocabulary_file(ctl):
 
 def test_stray_quotes_do_not_swallow_rows(ctl):
     ctl.refuses(write("a.tsv", lines("{}\t{}\t{}\t{}\t{}", ["a", "b", '"', "c", '"d', "e"])), "--hash-ids")
+
+
+@pytest.mark.parametrize(("large", "dtype"), [(-5, np.int64), (2**64 - 5, np.uint64)])
+def test_imported_ids_come_back_as_they_were_written(ctl, large, dtype):
+    ctl.load("--optimizer", "sgd", write("a.csv", f"id,x,y\n1,0.5,1.5\n{large},2.5,3.5\n"))
+    ids, _ = ctl.cluster.table(ctl.name).export()
+    assert ids.dtype == dtype
+    assert sorted(ids.tolist()) == sorted([1, large])

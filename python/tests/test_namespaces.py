@@ -192,6 +192,17 @@ def test_quotas_refuse_their_namespace_until_it_frees_something(shared, connect,
     assert table.pull([0, 1])[:, 0].tolist() == [-2, -1]
 
 
+def test_ids_that_are_not_admitted_count_in_the_quota(shared, connect, name):
+    table = connect("own").create_table("rows", 256, es.SGD(lr=1), admission=es.Admission(filter_freq=3))
+    ctl.run(shared, "namespace", "set-quota", f"{name}-own", "--bytes=100000")
+    gradients = np.ones((500, 256), np.float32)
+    with pytest.raises((es.TooLarge, es.PartialPush), match="exceeds its quota"):
+        for first in range(0, 10**6, 500):
+            table.push(first + np.arange(500), gradients)
+    assert table.size() == 0
+    assert first >= 100_000 // 64
+
+
 def test_rows_can_be_removed_on_a_low_disk(binary, tmp_path):
     with es.local(1, 2, str(tmp_path)) as cluster:
         items(cluster).push(IDS, np.ones((len(IDS), DIM)))

@@ -98,6 +98,10 @@ impl<RT: Runtime> Endpoint<RT> {
         self.activity.signal(|a| &a.was_contacted, true);
     }
 
+    pub(crate) fn may_sleep(&self) -> bool {
+        self.activity.may_sleep.get()
+    }
+
     pub(crate) fn contacted_at(&self) -> RT::Instant {
         *self.led_at.lock()
     }

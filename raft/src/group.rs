@@ -181,6 +181,7 @@ impl<RT: Runtime> Group<RT> {
         if inner.stop.is_cancelled() || inner.state.is_halted() {
             return Err(stopped(&inner.state));
         }
+        inner.router.liveness().rouse();
         let exhausted = || ProposeError::Exhausted { in_flight_bytes: inner.budget.bytes() };
         let held = inner.budget.take(payload.len() as u64).ok_or_else(exhausted)?;
         let (proposal, answer) = Proposal::pair(payload, facts, sender, held, &inner.state);

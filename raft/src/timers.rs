@@ -152,7 +152,13 @@ impl<RT: Runtime> Timers<RT> {
             return Next::WaitUntil(self.heartbeat_at);
         }
         activity.wants_lease.set(false);
-        self.heartbeat_at = now + group.options.timing.heartbeat;
+        if activity.may_sleep.get() {
+            liveness.rouse();
+        }
+        let timing = &group.options.timing;
+        // The lease of a group that never sleeps must outlast a late heartbeat.
+        let resting = (timing.election_max.saturating_sub(timing.lease_margin) / 2).max(timing.heartbeat);
+        self.heartbeat_at = now + if liveness.is_resting() { resting } else { timing.heartbeat };
         Next::Heartbeat
     }
 

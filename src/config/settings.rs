@@ -110,7 +110,8 @@ settings! { |host|
     /// When to acknowledge a push: once a quorum has it on disk, or in memory.
     #[arg(long, value_enum)]
     durability: Durability = Durability::Fsync,
-    /// Interval between node pings, and between Raft heartbeats while a group needs them.
+    /// Interval between node pings, and between Raft heartbeats while a group needs them. An idle node pings
+    /// at a fifth of that rate.
     #[arg(long, value_name = "MS")]
     heartbeat_ms: u64 = 30,
     /// Approximate time without a ping reply before a node is suspected to have failed. At least three

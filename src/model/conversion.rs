@@ -4,6 +4,7 @@ use evershard_storage::table::{RowHeader, RowRef};
 
 use crate::{RowNotes, RowUse, TableSchema};
 
+/// Converts the records of `source` for `target`.
 #[derive(Debug)]
 pub struct Conversion<'a> {
     source: &'a TableSchema,

@@ -2,10 +2,14 @@
 //!
 //! Each node pings its peers once per heartbeat interval. The transport answers with the node's roster, without involving a
 //! Raft core or the disk. Pings only decide when to campaign and when to send heartbeats. They never extend a lease.
+//!
+//! A node without requests *rests*: it pings less often, and its first missed ping counts for those that it skipped. A failure
+//! is then detected after the same time on average.
 
 mod roster;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -17,10 +21,16 @@ use tokio::sync::futures::Notified;
 
 pub(crate) use self::roster::Claim;
 use self::roster::Roster;
+use crate::activity::Flag;
 use crate::options::RaftTiming;
 use crate::stretch;
 use crate::transport::{Body, FrameKind, Lane, Refusal, Target, Transport};
 use crate::type_config::{Peer, Runtime};
+
+/// A node rests after this many rounds of pings without a request, a missed reply or a change.
+const CALM_ROUNDS: u32 = 32;
+/// Heartbeat intervals between the pings of a resting node.
+const RESTING_INTERVAL: u32 = 5;
 
 /// Whether a node answers pings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -51,6 +61,10 @@ pub struct NodeLiveness {
     own: Mutex<Roster>,
     peers: RwLock<BTreeMap<u64, Watched>>,
     changed: Notify,
+    /// Replies since the last call of [`Self::rouse`].
+    calm_pings: AtomicU32,
+    is_resting: Flag,
+    roused: Notify,
 }
 
 impl NodeLiveness {
@@ -82,6 +96,18 @@ impl NodeLiveness {
 
     pub(crate) fn publish(&self, replica: u64, claim: Option<Claim>) {
         self.own.lock().set(replica, claim);
+    }
+
+    pub(crate) fn is_resting(&self) -> bool {
+        self.is_resting.get()
+    }
+
+    /// Ends or puts off the node's rest.
+    pub(crate) fn rouse(&self) {
+        self.calm_pings.store(0, Ordering::Relaxed);
+        if self.is_resting.set(false) {
+            self.roused.notify_waiters();
+        }
     }
 
     /// Whether `node` is up and its `replica` makes this claim.
@@ -144,7 +170,14 @@ impl NodeLiveness {
             has_changed |= peer.roster != roster;
             peer.roster = roster;
         }
+        let is_calm = peer.missed.is_zero() && !has_changed && stretch::timer_stretch() == 1.0;
+        let needed = CALM_ROUNDS * peers.len() as u32;
         drop(peers);
+        if !is_calm {
+            self.rouse();
+        } else if self.calm_pings.fetch_add(1, Ordering::Relaxed) >= needed {
+            self.is_resting.set(true);
+        }
         if has_changed {
             self.changed.notify_waiters();
         }
@@ -157,6 +190,8 @@ async fn ping<RT: Runtime>(
     transport: Arc<dyn Transport>,
     timing: RaftTiming,
 ) -> Option<()> {
+    // The intervals by which the next ping is late.
+    let mut skipped = 0;
     loop {
         let sent_at = RT::Instant::now();
         let (peer, body) = liveness
@@ -181,8 +216,10 @@ async fn ping<RT: Runtime>(
                 // A slow reply is weaker evidence than a broken connection.
                 Err(_) => Err(timing.heartbeat * 2 / 3),
             };
+            // On average, a peer that is silent now has failed in the middle of those intervals.
+            let weight = 1 + std::mem::take(&mut skipped) / 2;
             let liveness = liveness.upgrade()?;
-            liveness.record(node, outcome, &timing);
+            liveness.record(node, outcome.map_err(|missed| missed * weight), &timing);
             if is_answered {
                 // One long pause, such as that of a frozen process, is not a slow machine.
                 let took = stretch::real_elapsed(sent_at).min(stretch::stretched(timing.election_max));
@@ -194,5 +231,12 @@ async fn ping<RT: Runtime>(
         }
         // Not stretched, so that the timers recover quickly.
         RT::sleep_until(sent_at + timing.heartbeat.div_f64(stretch::timer_stretch().into())).await;
+        let liveness = liveness.upgrade()?;
+        let roused = liveness.roused.notified();
+        if liveness.is_resting() {
+            let _ = RT::timeout_at(sent_at + timing.heartbeat * RESTING_INTERVAL, roused).await;
+            let intervals = sent_at.elapsed().div_duration_f32(timing.heartbeat).round() as u32;
+            skipped = intervals.clamp(1, RESTING_INTERVAL) - 1;
+        }
     }
 }

@@ -195,6 +195,10 @@ impl<RT: Runtime> Connection<RT> {
         };
         if frame.kind == FrameKind::Append {
             endpoint.note_leader();
+            // Only the heartbeats of a group that never sleeps are no sign of a request.
+            if self.lane == Lane::Log || endpoint.may_sleep() {
+                self.router.liveness.rouse();
+            }
         }
         let in_order = match (self.lane, frame.kind) {
             (Lane::Log, FrameKind::Append) => true,

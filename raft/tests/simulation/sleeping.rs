@@ -61,6 +61,62 @@ fn an_idle_group_sends_nothing_and_wakes_on_demand() {
 }
 
 #[test]
+fn an_idle_node_pings_less_often_until_a_request_comes() {
+    asleep(async |world, _, leader| {
+        let pings_in_a_second = async || {
+            let before = world.net.pings();
+            wait(1_000).await;
+            world.net.pings() - before
+        };
+        wait(2_000).await;
+        let resting = pings_in_a_second().await;
+        leader.propose(COMMAND).unwrap().await.unwrap();
+        let roused = pings_in_a_second().await;
+        assert!(resting > 0 && roused >= 4 * resting, "{resting} pings at rest, {roused} after a request");
+    });
+}
+
+/// The simulated milliseconds from the failure of a leader that has been idle for `idle_ms` to its successor, on average.
+fn mean_failover_ms(idle_ms: u64, freezes: bool) -> u128 {
+    const ROUNDS: u64 = 25;
+    let failover = |seed: u64| {
+        SimRuntime::with_seed(seed).block_on(async {
+            let mut world = World::new(seed);
+            world.may_sleep = true;
+            world.start_all().await;
+            let old = world.settled_leader(1).await;
+            let leader = world.nodes[old].live.as_ref().unwrap().group.clone();
+            leader.propose(COMMAND).unwrap().await.unwrap();
+            // The failures are spread evenly between two pings.
+            wait(idle_ms + 10 * seed).await;
+            let term = leader.leadership().term;
+            drop(leader);
+            let failed_at = now();
+            if freezes {
+                world.net.stand_still(world.nodes[old].id, true);
+            } else {
+                world.crash(old).await;
+            }
+            successor(&world, term, 2_000).await;
+            let took = now() - failed_at;
+            world.mend_all().await;
+            world.settle().await;
+            took
+        })
+    };
+    (1..=ROUNDS).map(failover).sum::<Duration>().as_millis() / u128::from(ROUNDS)
+}
+
+#[test]
+fn resting_does_not_delay_failover_on_average() {
+    for freezes in [false, true] {
+        let awake = mean_failover_ms(800, freezes);
+        let resting = mean_failover_ms(4_000, freezes);
+        assert!(resting <= awake + 25, "{resting} ms at rest, otherwise {awake} ms; frozen: {freezes}");
+    }
+}
+
+#[test]
 fn a_sleeping_leader_serves_nothing_without_its_followers() {
     asleep(async |world, old, leader| {
         let term = leader.leadership().term;

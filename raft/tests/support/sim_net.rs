@@ -80,6 +80,7 @@ struct State {
     still: BTreeSet<u64>,
     /// Frames other than pings.
     sent: u64,
+    pings: u64,
     filter: Option<Filter>,
     links: BTreeMap<(u64, u64, Lane), Link>,
 }
@@ -184,6 +185,10 @@ impl SimNet {
         self.state.lock().cut.contains(&(from, to))
     }
 
+    pub fn pings(&self) -> u64 {
+        self.state.lock().pings
+    }
+
     pub fn sent(&self) -> u64 {
         self.state.lock().sent
     }
@@ -220,6 +225,7 @@ impl SimNet {
         let fate = state.filter.as_mut().map_or(Fate::Passes, |filter| filter(seen));
         let is_cut = state.cut.contains(&(from, to)) || fate == Fate::Lost;
         state.sent += u64::from(frame.kind != FrameKind::Ping);
+        state.pings += u64::from(frame.kind == FrameKind::Ping);
         if self.dice.chance(400) {
             state.break_links(|f, t| (f, t) == (from, to));
         }

@@ -9,9 +9,11 @@
 //! Counter-based: column c needs no other column. These formulas are part of the format: golden values in the tests.
 //! The id enters, not the key: a table's values do not depend on its number.
 
+use std::ops::RangeInclusive;
+
 use evershard_proto::key::mix64;
 
-use super::normal;
+use super::normal::{self, unit};
 
 const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -63,6 +65,8 @@ pub(crate) enum Distribution {
 
 /// Tries of a truncated normal. A third of them and more fall inside: that none does has a chance of 1e-22.
 const TRIES: u64 = 128;
+/// Normal pairs that are computed at once.
+const LANES: usize = 8;
 
 impl Initializer {
     /// Writes the initial weights of `id`.
@@ -70,26 +74,10 @@ impl Initializer {
         match self.distribution {
             Distribution::Zeros => weights.fill(0.0),
             Distribution::Constant { value } => weights.fill(value),
-            Distribution::Uniform { low, high } => {
-                let row = self.row(id);
-                for (column, weight) in weights.iter_mut().enumerate() {
-                    *weight = uniform(bits(row, column as u64), low, high);
-                }
-            }
-            Distribution::Normal { mean, std } => {
-                let row = self.row(id);
-                for (pair, weights) in weights.chunks_mut(2).enumerate() {
-                    let values = normal::pair(bits(row, pair as u64));
-                    for (weight, value) in weights.iter_mut().zip(values) {
-                        *weight = mean + std * value;
-                    }
-                }
-            }
+            Distribution::Uniform { low, high } => fill_uniform(self.row(id), low, high, weights),
+            Distribution::Normal { mean, std } => fill_normal(self.row(id), mean, std, weights),
             Distribution::TruncatedNormal { mean, std, low, high } => {
-                let row = self.row(id);
-                for (column, weight) in weights.iter_mut().enumerate() {
-                    *weight = mean + std * truncated(bits(row, column as u64), low, high);
-                }
+                fill_truncated(self.row(id), (mean, std), low..=high, weights);
             }
         }
     }
@@ -99,23 +87,59 @@ impl Initializer {
     }
 }
 
+#[inline(always)]
 fn bits(row: u64, counter: u64) -> u64 {
     mix64(row ^ mix64((counter + 1).wrapping_mul(GOLDEN_GAMMA)))
 }
 
-/// The first try that falls inside: try `t` of a column is the first of the pair of `mix64(bits_c + t G)`.
-fn truncated(bits: u64, low: f32, high: f32) -> f32 {
-    let tries = (0..TRIES).map(|t| normal::pair(mix64(bits.wrapping_add(t.wrapping_mul(GOLDEN_GAMMA))))[0]);
-    let inside = tries.into_iter().find(|value| (low..=high).contains(value));
-    inside.unwrap_or(0.0)
+#[multiversion::multiversion(targets("x86_64+avx512f+avx512dq+avx512vl", "x86_64+avx2"))]
+fn fill_uniform(row: u64, low: f32, high: f32, weights: &mut [f32]) {
+    for (column, weight) in weights.iter_mut().enumerate() {
+        *weight = uniform(bits(row, column as u64), low, high);
+    }
 }
 
-/// 24 random bits as a float in `[0, 1)`, exact.
-pub(super) fn unit(bits: u64) -> f32 {
-    const STEP: f32 = 1.0 / (1u32 << 24) as f32;
-    (bits >> 40) as f32 * STEP
+/// The normal pairs of [`LANES`] values of `bits_of`: first the first of each pair, then the second.
+#[inline(always)]
+fn normal_pairs(bits_of: impl Fn(u64) -> u64) -> [[f32; LANES]; 2] {
+    let mut firsts = [0.0; LANES];
+    let mut seconds = [0.0; LANES];
+    for lane in 0..LANES {
+        [firsts[lane], seconds[lane]] = normal::pair(bits_of(lane as u64));
+    }
+    [firsts, seconds]
 }
 
+#[multiversion::multiversion(targets("x86_64+avx512f+avx512dq+avx512vl", "x86_64+avx2"))]
+fn fill_normal(row: u64, mean: f32, std: f32, weights: &mut [f32]) {
+    for (first, weights) in (0..).step_by(LANES).zip(weights.chunks_mut(2 * LANES)) {
+        let values = normal_pairs(|lane| bits(row, first + lane));
+        let block: [f32; 2 * LANES] =
+            std::array::from_fn(|column| mean + std * values[column % 2][column / 2]);
+        match <&mut [f32; 2 * LANES]>::try_from(&mut *weights) {
+            Ok(whole) => *whole = block,
+            Err(_) => weights.copy_from_slice(&block[..weights.len()]),
+        }
+    }
+}
+
+/// A column has its first try that falls inside. Try `t` is the first of the pair of `mix64(bits_c + t G)`.
+#[multiversion::multiversion(targets("x86_64+avx512f+avx512dq+avx512vl", "x86_64+avx2"))]
+fn fill_truncated(row: u64, (mean, std): (f32, f32), inside: RangeInclusive<f32>, weights: &mut [f32]) {
+    let try_of = |column: u64, t: u64| mix64(bits(row, column).wrapping_add(t.wrapping_mul(GOLDEN_GAMMA)));
+    for (first, weights) in (0..).step_by(LANES).zip(weights.chunks_mut(LANES)) {
+        let [first_tries, _] = normal_pairs(|lane| try_of(first + lane, 0));
+        for ((column, weight), mut value) in (first..).zip(weights).zip(first_tries) {
+            if !inside.contains(&value) {
+                let mut tries = (1..TRIES).map(|t| normal::pair(try_of(column, t))[0]);
+                value = tries.find(|value| inside.contains(value)).unwrap_or(0.0);
+            }
+            *weight = mean + std * value;
+        }
+    }
+}
+
+#[inline(always)]
 fn uniform(bits: u64, low: f32, high: f32) -> f32 {
     let value = low + unit(bits) * (high - low);
     // Rounding can reach the end that is not included.

@@ -31,7 +31,7 @@ const REMEMBER: Duration = Duration::from_secs(60);
 const REMEMBER_REST: u32 = 100;
 /// How often the thread looks who is due.
 const LOOK: Duration = Duration::from_millis(50);
-/// The same while all replicas are flushed. Their cycles then only reclaim space.
+/// The same while all replicas are flushed, or have applied nothing for this long.
 const IDLE_LOOK: Duration = Duration::from_secs(1);
 /// A node with more replicas looks proportionally less often.
 const REPLICAS_PER_LOOK: u32 = 16;
@@ -228,6 +228,8 @@ impl Drop for Flusher {
 
 fn run(shared: &Shared) {
     let mut looked_at = Instant::now();
+    let mut applied_at = Instant::now();
+    let mut applied = 0;
     loop {
         let replicas = {
             let mut state = shared.state.lock();
@@ -237,9 +239,14 @@ fn run(shared: &Shared) {
             state.replicas.clone()
         };
         let waited = looked_at.elapsed();
+        let applied_now = replicas.iter().map(|replica| replica.machine.rows().applied()).sum::<u64>();
+        if std::mem::replace(&mut applied, applied_now) != applied_now {
+            applied_at = Instant::now();
+        }
         let is_time = waited >= IDLE_LOOK.min(shared.limits.interval)
             || replicas.iter().any(|replica| replica.machine.waits_for_flush())
             || (waited >= LOOK * (replicas.len() as u32 / REPLICAS_PER_LOOK)
+                && applied_at.elapsed() < IDLE_LOOK
                 && replicas.iter().any(|replica| replica.has_work()));
         if !is_time && !shared.is_stopping() {
             continue;

@@ -3,36 +3,39 @@
 //! An f32 matrix product bounds each row's score, rounding errors included. Only rows whose bound reaches a query's k-th
 //! score are scored in f64, in a fixed order. So the result does not depend on the CPU or on the order of the rows.
 
-use std::collections::HashSet;
+use std::ops::{Add, Mul};
 
 use evershard_proto::v1::{Matches, Metric, TopKQuery, TopKReply};
 use ndarray::linalg::general_mat_mul;
 use ndarray::{Array2, ArrayView2, s};
+use rustc_hash::FxHashSet;
 
 /// With a squared norm outside this range, f32 may overflow or underflow, so a row has no bound.
 const BOUNDED_SQUARES: std::ops::Range<f32> = 1e-30..1e30;
+/// For up to this many queries, dot products are cheaper than packing the rows for a matrix product.
+const FEW_QUERIES: usize = 4;
 
 pub(super) struct Ranking {
     metric: Metric,
     k: usize,
     queries: Vec<Query>,
-    excluded: Vec<HashSet<u64>>,
-    /// The queries at unit length, as columns.
+    excluded: Vec<FxHashSet<u64>>,
+    /// The queries at unit length, as rows.
     directions: Array2<f32>,
     /// By query: what a row's squared norm takes from its bound, which is 0 except for L2.
     slopes: Vec<f32>,
     /// By query: rows with a lower bound cannot be among the best.
     thresholds: Vec<f32>,
     products: Array2<f32>,
+    /// Scratch space of [`Ranking::cut`].
+    seen: FxHashSet<u64>,
 }
 
 struct Query {
     vector: Vec<f32>,
     norm: f64,
-    /// At most 2 k.
+    /// At most 2 k. A row that is removed and written again during a scan can be here twice.
     candidates: Vec<(u64, f64)>,
-    /// A row that is removed and written again during a scan can come twice.
-    ids: HashSet<u64>,
 }
 
 impl Ranking {
@@ -40,24 +43,24 @@ impl Ranking {
     pub(super) fn new(query: &TopKQuery, dim: usize) -> Self {
         let of_vector = |vector: &[f32]| Query {
             vector: vector.to_vec(),
-            norm: sum(vector, vector, |a, b| a * b).sqrt(),
+            norm: dot::<f64>(vector, vector).sqrt(),
             candidates: Vec::new(),
-            ids: HashSet::new(),
         };
         let queries: Vec<_> = query.vectors.chunks(dim).map(of_vector).collect();
         let (metric, count) = (query.metric(), queries.len());
         let unit =
-            |(column, at): (usize, usize)| (f64::from(queries[at].vector[column]) / queries[at].norm) as f32;
+            |(at, column): (usize, usize)| (f64::from(queries[at].vector[column]) / queries[at].norm) as f32;
         let slope = |query: &Query| if metric == Metric::L2 { (0.5 / query.norm) as f32 } else { 0.0 };
         Ranking {
             metric,
             k: query.k as usize,
             excluded: query.exclude.iter().map(|list| list.ids.iter().copied().collect()).collect(),
-            directions: Array2::from_shape_fn((dim, count), unit),
+            directions: Array2::from_shape_fn((count, dim), unit),
             slopes: queries.iter().map(slope).collect(),
             thresholds: vec![f32::NEG_INFINITY; count],
             // A block's rows and products stay in the L2 cache.
             products: Array2::zeros((((32 << 10) / dim.max(count)).clamp(16, 512), count)),
+            seen: FxHashSet::default(),
             queries,
         }
     }
@@ -68,31 +71,42 @@ impl Ranking {
     }
 
     pub(super) fn add(&mut self, ids: &[u64], rows: &[f32]) {
-        let dim = self.directions.nrows();
-        let matrix = ArrayView2::from_shape((ids.len(), dim), rows).expect("one row per id");
+        let dim = self.directions.ncols();
         let mut products = std::mem::take(&mut self.products);
-        general_mat_mul(1.0, &matrix, &self.directions, 0.0, &mut products.slice_mut(s![..ids.len(), ..]));
-        let by_row = products.as_slice().expect("row-major").chunks(self.queries.len().max(1));
-        filter(self, ids, rows, by_row);
+        if self.queries.len() > FEW_QUERIES {
+            let matrix = ArrayView2::from_shape((ids.len(), dim), rows).expect("one row per id");
+            let mut used = products.slice_mut(s![..ids.len(), ..]);
+            general_mat_mul(1.0, &matrix, &self.directions.t(), 0.0, &mut used);
+        }
+        filter(self, ids, rows, products.as_slice_mut().expect("row-major"));
         self.products = products;
     }
 
+    #[inline(always)]
     fn offer(&mut self, at: usize, id: u64, row: &[f32]) {
         let query = &mut self.queries[at];
         let score = query.score(self.metric, row);
         let is_excluded =
             self.excluded.get(at).or(self.excluded.first()).is_some_and(|ids| ids.contains(&id));
-        if is_excluded || !score.is_finite() || !query.ids.insert(id) {
+        if is_excluded || !score.is_finite() {
             return;
         }
         query.candidates.push((id, score));
-        if query.candidates.len() < 2 * self.k {
+        if query.candidates.len() == 2 * self.k {
+            self.cut(at);
+        }
+    }
+
+    /// Keeps the best k distinct candidates of a query, and raises its threshold to the worst of them.
+    fn cut(&mut self, at: usize) {
+        let query = &mut self.queries[at];
+        self.seen.clear();
+        query.candidates.retain(|(id, _)| self.seen.insert(*id));
+        if query.candidates.len() < self.k {
             return;
         }
         let worst = query.candidates.select_nth_unstable_by(self.k - 1, |a, b| self.metric.order(*a, *b)).1.1;
-        for (id, _) in query.candidates.drain(self.k..) {
-            query.ids.remove(&id);
-        }
+        query.candidates.truncate(self.k);
         if BOUNDED_SQUARES.contains(&((query.norm * query.norm) as f32)) {
             let threshold = match self.metric {
                 Metric::Dot => worst / query.norm,
@@ -103,10 +117,13 @@ impl Ranking {
         }
     }
 
-    pub(super) fn finish(self) -> TopKReply {
+    pub(super) fn finish(mut self) -> TopKReply {
+        for at in 0..self.queries.len() {
+            self.cut(at);
+        }
         let best = |mut query: Query| {
-            query.candidates.sort_by(|a, b| self.metric.order(*a, *b));
-            let (ids, scores) = query.candidates.into_iter().take(self.k).unzip();
+            query.candidates.sort_unstable_by(|a, b| self.metric.order(*a, *b));
+            let (ids, scores) = query.candidates.into_iter().unzip();
             Matches { ids, scores }
         };
         TopKReply { matches: self.queries.into_iter().map(best).collect() }
@@ -114,34 +131,54 @@ impl Ranking {
 }
 
 impl Query {
+    #[inline(always)]
     fn score(&self, metric: Metric, row: &[f32]) -> f64 {
-        let dot = |other| sum(row, other, |a, b| a * b);
         match metric {
-            Metric::Dot => dot(&self.vector),
-            Metric::Cosine => dot(&self.vector) / (self.norm * dot(row).sqrt()).max(f64::MIN_POSITIVE),
-            Metric::L2 => sum(row, &self.vector, |a, b| (a - b) * (a - b)).sqrt(),
+            Metric::Dot => dot::<f64>(row, &self.vector),
+            Metric::Cosine => {
+                let norms = self.norm * dot::<f64>(row, row).sqrt();
+                dot::<f64>(row, &self.vector) / norms.max(f64::MIN_POSITIVE)
+            }
+            Metric::L2 => sum(row, &self.vector, |a: f64, b| (a - b) * (a - b)).sqrt(),
         }
     }
 }
 
-fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
-    a.iter().zip(b).fold(0.0, |sum, (a, b)| sum + term(f64::from(*a), f64::from(*b)))
+/// Sums in eight lanes and a fixed order, which gives the same bits with any vector instructions.
+#[inline(always)]
+fn sum<T: Copy + From<f32> + Add<Output = T>>(a: &[f32], b: &[f32], term: impl Fn(T, T) -> T) -> T {
+    let (whole_a, rest_a) = a.as_chunks::<8>();
+    let (whole_b, rest_b) = b.as_chunks::<8>();
+    let mut lanes = [T::from(0.0); 8];
+    for (a, b) in whole_a.iter().zip(whole_b) {
+        for lane in 0..8 {
+            lanes[lane] = lanes[lane] + term(a[lane].into(), b[lane].into());
+        }
+    }
+    let total = lanes.into_iter().fold(T::from(0.0), T::add);
+    rest_a.iter().zip(rest_b).fold(total, |total, (a, b)| total + term(T::from(*a), T::from(*b)))
 }
 
-/// Offers each row to the queries that its bound does not rule out.
+#[inline(always)]
+fn dot<T: Copy + From<f32> + Add<Output = T> + Mul<Output = T>>(a: &[f32], b: &[f32]) -> T {
+    sum(a, b, T::mul)
+}
+
+/// Offers each row to the queries that its bound does not rule out. For few queries, it also computes the `products`.
 #[multiversion::multiversion(targets("x86_64+avx2"))]
-fn filter(ranking: &mut Ranking, ids: &[u64], rows: &[f32], products: std::slice::Chunks<'_, f32>) {
-    let dim = ranking.directions.nrows();
+fn filter(ranking: &mut Ranking, ids: &[u64], rows: &[f32], products: &mut [f32]) {
+    let (count, dim) = ranking.directions.dim();
     // At least twice the relative error of an f32 sum of `dim` products.
     let error = (dim + 16) as f32 * f32::EPSILON;
-    for ((id, row), products) in ids.iter().zip(rows.chunks_exact(dim)).zip(products) {
-        let (mut lanes, (whole, rest)) = ([0.0f32; 8], row.as_chunks::<8>());
-        for values in whole {
-            for (lane, value) in lanes.iter_mut().zip(values) {
-                *lane += value * value;
+    for ((id, row), products) in ids.iter().zip(rows.chunks_exact(dim)).zip(products.chunks_mut(count.max(1)))
+    {
+        if count <= FEW_QUERIES {
+            let directions = ranking.directions.as_slice().expect("row-major");
+            for (at, product) in products.iter_mut().enumerate() {
+                *product = dot(row, &directions[at * dim..][..dim]);
             }
         }
-        let square = lanes.iter().sum::<f32>() + rest.iter().map(|value| value * value).sum::<f32>();
+        let square: f32 = dot(row, row);
         let (scale, slack) = match ranking.metric {
             _ if !BOUNDED_SQUARES.contains(&square) => (f32::NAN, 0.0),
             Metric::Cosine => (square.sqrt().recip(), error),
@@ -191,7 +228,8 @@ mod tests {
                 values
             };
             let (ids, rows) = (Vec::from_iter((0..200).rev()), draw(200));
-            let query = TopKQuery { vectors: draw(5), k, metric: (seed % 3) as i32, exclude: Vec::new() };
+            let vectors = draw(1 + seed as usize / 6 % 8);
+            let query = TopKQuery { vectors, k, metric: (seed % 3) as i32, exclude: Vec::new() };
             let mut ranking = Ranking::new(&query, dim);
             let best_of_all = |one: &Query| {
                 let scores = rows.chunks(dim).map(|row| one.score(query.metric(), row));

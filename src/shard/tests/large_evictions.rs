@@ -10,7 +10,7 @@ use super::harness::{Replica, apply, command, flush};
 use super::rules::{TABLE, filter, push, replica, weight};
 use crate::eviction::{CutOff, Found, Outlook, look};
 
-const START: CutOff = CutOff { clock_ms: 0, step: 0 };
+const START: CutOff = CutOff { clock_ms: 0, step: 0, expired_below: 0 };
 
 fn push_all(replica: &Replica, ids: std::ops::Range<u64>) {
     for ids in Vec::from_iter(ids).chunks(10_000) {
@@ -77,7 +77,11 @@ fn the_second_scan_evicts_most_of_a_large_excess_of_counted_ids() {
 fn expired_rows_go_during_the_scan() {
     let replica = replica(None, Some(Eviction { expire_seconds: 5, ..Default::default() }));
     push_all(&replica, 0..10_000);
-    scan(&replica, (CutOff { clock_ms: replica.machine().clock_ms() + 6000, step: 0 }, 0), usize::MAX);
+    scan(
+        &replica,
+        (CutOff { clock_ms: replica.machine().clock_ms() + 6000, step: 0, expired_below: 0 }, 0),
+        usize::MAX,
+    );
     assert_eq!(size(&replica), 0);
 }
 
@@ -96,7 +100,7 @@ fn a_table_is_scanned_again_only_when_a_row_can_go() {
         let (rows, written_ms) = (replica.machine().rows(), replica.machine().clock_ms());
         let (schema, after) = (&rows.schemas()[&TABLE], |seconds: u64| CutOff {
             clock_ms: written_ms + 1000 * seconds,
-            step: 0,
+            ..START
         });
         let outlook =
             Outlook::begin(rows, schema, after(50)).finish(&scan(&replica, (after(50), 0), 1).unwrap());

@@ -7,6 +7,7 @@ mod concurrent;
 mod crash;
 mod cut;
 mod cut_given_up;
+mod expiry;
 mod harness;
 mod hostile;
 mod hot;

@@ -35,8 +35,16 @@ fn a_preview_gives_up_once_its_step_has_changed_a_row_in_memory_or_on_disk() {
     let sum = StepParts::new(vec![sum.indexed()], KeyRange::ALL, false);
     let preview = |machine: &ShardMachine, index, may_read_disk| {
         let (rows, arithmetic, mut changed) = (machine.rows(), Arithmetic::LongRun, Vec::new());
-        let preview =
-            Preview { rows, sum: &sum, step: 0, index, applied_parts: (0, 1), arithmetic, may_read_disk };
+        let preview = Preview {
+            rows,
+            sum: &sum,
+            step: 0,
+            index,
+            applied_parts: (0, 1),
+            arithmetic,
+            may_read_disk,
+            expired_below: &|_| 0,
+        };
         preview.changed_rows(&schemas[&TABLE], keys.into_iter(), |at, row| changed.push((at, row[0])))?;
         Some(changed)
     };
@@ -83,6 +91,7 @@ fn a_preview_and_the_applied_parts_of_its_step_change_each_row_once() {
             applied_parts: (applied, PARTS),
             arithmetic: Arithmetic::LongRun,
             may_read_disk: false,
+            expired_below: &|_| 0,
         };
         let mut rows = Vec::from_iter((0..64).map(|id| pull(machine, TABLE, id).0[0]));
         preview.changed_rows(&schemas[&TABLE], keys.iter().copied(), |at, row| rows[at] = row[0]).unwrap();

@@ -16,7 +16,7 @@ use crate::{ShardStatus, own_scans};
 pub(super) const TABLE: u32 = 1;
 
 /// SGD with lr = 1 from zero: weights are the negated sums of gradients.
-fn definition(admission: Option<Admission>, eviction: Option<Eviction>) -> v1::TableDefinition {
+pub(super) fn definition(admission: Option<Admission>, eviction: Option<Eviction>) -> v1::TableDefinition {
     let sgd = v1::optimizer::Kind::Sgd(v1::Sgd { lr: 1.0 });
     let optimizer = Some(v1::Optimizer { kind: Some(sgd), ..Default::default() });
     v1::TableDefinition { name: "t".into(), dim: 1, optimizer, admission, eviction, ..Default::default() }
@@ -223,7 +223,8 @@ fn a_look_finds_what_is_in_memory_and_what_is_on_disk_only() {
     let looked = |replica: &Replica, clock_ms| {
         let machine = replica.machine();
         let schema = machine.rows().schemas()[&TABLE].clone();
-        let found = look(machine.rows(), &schema, (CutOff { clock_ms, step: 0 }, 0), &mut |_| true);
+        let found =
+            look(machine.rows(), &schema, (CutOff { clock_ms, step: 0, expired_below: 0 }, 0), &mut |_| true);
         found.expect("read").expect("looked to the end").rows
     };
     assert!(looked(&replica, 105_000).is_empty());
@@ -248,7 +249,7 @@ fn a_look_finds_what_is_in_memory_and_what_is_on_disk_only() {
 
 /// What a look over the table finds, with `between` called between its slices.
 fn going(replica: &Replica, mut between: impl FnMut()) -> Vec<EvictedRow> {
-    let (rows, cut_off) = (replica.machine().rows(), CutOff { clock_ms: 0, step: 0 });
+    let (rows, cut_off) = (replica.machine().rows(), CutOff { clock_ms: 0, step: 0, expired_below: 0 });
     let found = look(rows, &rows.schemas()[&TABLE], (cut_off, 0), &mut |_| {
         between();
         true
@@ -307,7 +308,7 @@ fn the_step_of_a_table_is_the_highest_clock_of_its_pushes() {
     replica.crash();
     assert_eq!(replica.machine().table_step(TABLE), 9);
     let schema = replica.machine().rows().schemas()[&TABLE].clone();
-    let cut_off = CutOff { clock_ms: 0, step: 9 };
+    let cut_off = CutOff { clock_ms: 0, step: 9, expired_below: 6 };
     let found =
         look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| true).expect("read").expect("whole");
     assert_eq!(found.rows.len(), 5, "those of clocks 1 to 5");
@@ -334,7 +335,7 @@ fn a_second_job_continues_the_step_of_the_table() {
     }
     assert_eq!(replica.machine().table_step(TABLE), 25);
     let schema = replica.machine().rows().schemas()[&TABLE].clone();
-    let cut_off = CutOff { clock_ms: 0, step: 25 };
+    let cut_off = CutOff { clock_ms: 0, step: 25, expired_below: 22 };
     let found =
         look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| true).expect("read").expect("whole");
     let mut evicted: Vec<u64> = found.rows.iter().map(|row| row.version).collect();
@@ -347,7 +348,7 @@ fn a_look_that_is_told_to_stop_finds_nothing() {
     let replica = replica(None, Some(Eviction { min_l2: 5.0, ..Default::default() }));
     push(&replica, 2, &(0..100).collect::<Vec<_>>());
     let schema = replica.machine().rows().schemas()[&TABLE].clone();
-    let cut_off = CutOff { clock_ms: 0, step: 0 };
+    let cut_off = CutOff { clock_ms: 0, step: 0, expired_below: 0 };
     assert_eq!(look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| false).expect("read"), None);
     let found =
         look(replica.machine().rows(), &schema, (cut_off, 0), &mut |_| true).expect("read").expect("whole");

@@ -24,6 +24,22 @@ fn a_row_costs_at_most_32_bytes_beside_its_floats() {
     }
 }
 
+#[test]
+fn a_count_costs_at_most_64_bytes_at_any_width() {
+    // All rules together need five notes.
+    for (dim, notes, limit) in [(4, 0, 40), (1024, 0, 40), (1024, 5, 64)] {
+        let mut table = Table::new(RowShape { dim, state: dim, notes }).with_small_records();
+        for count in 1..=100_000_u64 {
+            let slot = table.insert(count.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+            table.set_header(slot, RowHeader { version: 1, steps: 1, flags: RowHeader::COUNTING });
+            if count >= 50_000 && count % 5_000 == 0 {
+                let bytes = table.memory_bytes() as u64 / count;
+                assert!(bytes <= limit, "{bytes} bytes each for {count} counts of dim {dim}");
+            }
+        }
+    }
+}
+
 /// Rows come and go at the bound of a budget: what is free is room for others, not what a row costs.
 #[test]
 fn a_row_costs_no_more_when_others_have_left() {

@@ -81,9 +81,10 @@ struct World {
 }
 
 impl World {
-    fn new() -> Self {
+    fn new(has_small_records: bool) -> Self {
+        let table = Table::new(SHAPE);
         Self {
-            table: Table::new(SHAPE),
+            table: if has_small_records { table.with_small_records() } else { table },
             rows: HashMap::new(),
             disk: HashMap::new(),
             current: HashSet::new(),
@@ -103,8 +104,13 @@ impl World {
         };
         let mut row = self.table.row_mut(slot);
         change(&mut row);
-        let content = (row.header(), row.floats_mut().to_vec());
+        let mut content = (row.header(), row.floats_mut().to_vec());
         drop(row);
+        if !content.0.is_live() {
+            content.1[..SHAPE.notes_at()].fill(0.0);
+            self.table.row_mut(slot).floats_mut().copy_from_slice(&content.1);
+            self.table.set_header(slot, content.0);
+        }
         let is_live = i64::from(content.0.is_live());
         let was = self.rows.insert(key, content);
         self.live_changes += is_live - was.map_or(0, |(header, _)| i64::from(header.is_live()));
@@ -117,6 +123,7 @@ impl World {
         match step {
             Step::Insert(key) => {
                 let slot = self.table.insert(key);
+                self.table.set_header(slot, self.table.row(slot).header());
                 self.current.insert(key);
                 let fresh = (RowHeader::default(), vec![0.0; SHAPE.floats()]);
                 self.live_changes += i64::from(!self.rows.contains_key(&key));
@@ -163,7 +170,7 @@ impl World {
                 let expected = !self.rows.contains_key(&key);
                 assert_eq!(self.table.load(key, header, &floats), expected);
                 if expected {
-                    let content = (header, in_memory(header, &floats));
+                    let content = (header, in_memory(&floats));
                     self.rows.insert(key, content.clone());
                     self.disk.insert(key, content);
                 }
@@ -190,11 +197,8 @@ impl World {
                 let mut seen = Vec::new();
                 self.table.flush_rows(&batch, |key, header, floats| {
                     seen.push(key);
-                    assert_eq!(
-                        floats.len(),
-                        if header.is_tombstone() { SHAPE.floats() } else { SHAPE.stored_floats(header) }
-                    );
-                    self.copied.insert(key, (header, in_memory(header, floats)));
+                    assert!(header.is_tombstone() || floats.len() == SHAPE.stored_floats(header));
+                    self.copied.insert(key, (header, in_memory(floats)));
                 });
                 let expected: Vec<u64> =
                     batch.iter().map(|row| row.key).filter(|key| self.flushing.contains(key)).collect();
@@ -299,9 +303,9 @@ impl World {
 }
 
 fn content(row: &RowRef<'_>) -> Content {
-    assert_eq!((row.weights().len(), row.state().len()), (3, 2));
+    assert!(!row.is_live() || (row.weights().len(), row.state().len()) == (3, 2));
     assert_eq!(row.notes().len(), 1);
-    (row.header(), row.floats().to_vec())
+    (row.header(), in_memory(row.floats()))
 }
 
 /// To compare NaNs as well.
@@ -310,10 +314,9 @@ fn bits(content: &Content) -> (RowHeader, Vec<u32>) {
 }
 
 /// What is in memory of what is stored.
-fn in_memory(header: RowHeader, stored: &[f32]) -> Vec<f32> {
-    let first = if header.is_counting() { SHAPE.notes_at() } else { 0 };
+fn in_memory(stored: &[f32]) -> Vec<f32> {
     let mut floats = vec![0.0; SHAPE.floats()];
-    floats[first..first + stored.len()].copy_from_slice(stored);
+    floats[SHAPE.floats() - stored.len()..].copy_from_slice(stored);
     floats
 }
 
@@ -329,8 +332,8 @@ proptest! {
     })]
 
     #[test]
-    fn the_table_is_its_model(steps in steps()) {
-        let mut world = World::new();
+    fn the_table_is_its_model(steps in steps(), has_small_records in any::<bool>()) {
+        let mut world = World::new(has_small_records);
         for step in steps {
             world.step(step);
         }

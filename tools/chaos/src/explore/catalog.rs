@@ -62,7 +62,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 28] = [
+pub(super) const SIMULATED: [&str; 30] = [
     "corrupt-block",
     "crash",
     "power-cut",
@@ -91,6 +91,8 @@ pub(super) const SIMULATED: [&str; 28] = [
     "share-target",
     "fenced-write",
     "come-back",
+    "fork",
+    "new-stage",
 ];
 
 pub(super) const KINDS: &[Kind] = &[
@@ -305,6 +307,11 @@ pub(super) const KINDS: &[Kind] = &[
     kind("share-target", |_| Operation::Operator(Action::ShareTarget)),
     kind("fenced-write", |_| Operation::Unattended { recovery: Recovery::FencedWrite, expires: false }),
     kind("come-back", |_| Operation::Unattended { recovery: Recovery::ComeBack, expires: false }),
+    kind("fork", |_| Operation::Unattended { recovery: Recovery::Fork, expires: false }),
+    kind("new-stage", |dice| Operation::Unattended {
+        recovery: Recovery::NewStage(dice.random.random()),
+        expires: false,
+    }),
 ];
 
 /// Draws the arguments of operations.

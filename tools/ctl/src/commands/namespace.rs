@@ -29,8 +29,8 @@ pub(crate) enum NamespaceCommand {
 A limit of 0 is unlimited. Limits that you leave out stay as they are.
 
 Bytes are the weights and optimizer state of one replica, which each node extrapolates from the row counts of
-its own shards. The log, checkpoints, counts of unadmitted ids and the second copy during a restore do not
-count. The package's own evershard.* tables and jobs do, including each job's local state.
+its own shards. The log, checkpoints and the second copy during a restore do not count. The package's own
+evershard.* tables and jobs do, including each job's local state. So do the counts of unadmitted ids in memory.
 
 Pushes are refused once the bytes are above the quota, so those in flight, and a BSP step whose pushes were
 accepted, can exceed it. If only some shards refuse, the client gets PartialPush. Pushes under '*' are not

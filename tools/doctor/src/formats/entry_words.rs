@@ -104,6 +104,9 @@ fn shard_command(payload: &[u8]) -> Words {
         Ok(ShardCommand::Load(body)) => {
             words("load", format!("{} rows of table {} from a checkpoint", body.len(), body.table))
         }
+        Ok(ShardCommand::Copy(body)) => {
+            words("load", format!("{} rows of table {} from another table", body.len(), body.table))
+        }
         Ok(ShardCommand::LoadState(_)) => words("load", "clocks and steps from a checkpoint"),
         Ok(ShardCommand::Age(_)) => words("clocks", "how the rows of a table age"),
         Ok(ShardCommand::Saturating) => words("arithmetic", "16-bit weights saturate"),
@@ -139,6 +142,9 @@ fn meta_command(payload: &[u8]) -> Words {
         Err(error) => return words("unknown", error.to_string()),
     };
     match command {
+        Command::ReplaceTables(plan) => {
+            words("replace-tables", format!("{:?} at clock {}", plan.names, plan.clock))
+        }
         Command::Attempted(attempted) => match attempted.command {
             Some(command) => meta_command(&command.encode_to_vec()),
             None => words("attempt", "earlier attempts of its call are refused".to_owned()),

@@ -47,6 +47,21 @@ fn runs_come_back_beside_a_split_and_a_failover() {
 }
 
 #[test]
+fn runs_are_forked_and_change_their_tables_beside_a_split_and_a_failover() {
+    let beside =
+        |spans, recovery| step(spans, json!({"unattended": {"recovery": recovery, "expires": false}}));
+    let steps = [
+        beside(2, json!("fork")),
+        beside(1, json!({"new-stage": 1})),
+        step(0, json!({"split": {"shard": 0}})),
+        beside(2, json!("fork")),
+        beside(1, json!({"new-stage": 2})),
+        step(0, json!({"fault": {"fault": "kill", "target": "meta-leader", "shard": 0, "millis": 500}})),
+    ];
+    assert_eq!(Run::of(&history(1, 3, 2, &steps)).expect_valid()["operations"]["unattended"], 4);
+}
+
+#[test]
 fn runs_are_rewound_and_lose_their_hosts_beside_a_split() {
     let recover = |span, recovery, expires| {
         step(span, json!({"unattended": {"recovery": recovery, "expires": expires}}))

@@ -3,7 +3,6 @@
 use evershard::ErrorKind;
 use evershard::local_state::LocalStates;
 use evershard::runs::{self, SwapRunRequest};
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 
 use super::project::{MODEL, Project};
 use super::{Attempt, Failure};
@@ -11,7 +10,7 @@ use crate::explore::operations::backups::is_in_the_way;
 use crate::mirrored_run::MirroredRun;
 
 pub(super) async fn run(project: &Project<'_>) -> Attempt {
-    if project.client.admin().confirmed_routing().await?.cluster_version < CLUSTER_VERSION_SAFE_DEFAULTS {
+    if !project.has_safe_defaults().await? {
         return Ok(());
     }
     let neighbor = project.start("neighbor", 2).await?;

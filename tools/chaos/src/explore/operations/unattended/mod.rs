@@ -7,9 +7,11 @@ mod cluster_schedule;
 mod come_back;
 mod fenced_upload;
 mod fenced_write;
+mod fork;
 mod going_back;
 mod launch;
 mod lose_host;
+mod new_stage;
 mod project;
 mod restore_job;
 mod rewind;
@@ -37,6 +39,9 @@ pub(crate) enum Recovery {
     /// With the seed of its actions.
     GoBack(u64),
     Launch,
+    Fork,
+    /// With the seed of its ids.
+    NewStage(u64),
 }
 
 enum Failure {
@@ -85,6 +90,8 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
         Recovery::LoseHost => Box::pin(lose_host::run(&project)).await,
         Recovery::Rewind => Box::pin(rewind::run(&project)).await,
         Recovery::GoBack(seed) => Box::pin(going_back::run(&project, seed)).await,
+        Recovery::Fork => Box::pin(fork::run(&project)).await,
+        Recovery::NewStage(seed) => Box::pin(new_stage::run(&project, seed)).await,
         Recovery::Launch => Box::pin(launch::run(&project)).await,
         Recovery::ClusterSchedule => Box::pin(cluster_schedule::run(&project)).await,
     };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use evershard::local_state::LocalStates;
 use evershard::{Client, Error, ErrorKind, Job, JobOptions, RestoreOptions, definition};
+use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::v1::WorkerState;
 use tokio::time::sleep;
 
@@ -81,9 +82,17 @@ impl<'a> Project<'a> {
         Ok(states)
     }
 
+    pub(super) async fn has_safe_defaults(&self) -> Result<bool, Error> {
+        Ok(self.client.admin().confirmed_routing().await?.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS)
+    }
+
     pub(super) async fn start_run(&self, gain: u16) -> Attempt<MirroredRun> {
+        self.start_named_run(MODEL, gain).await
+    }
+
+    pub(super) async fn start_named_run(&self, name: &str, gain: u16) -> Attempt<MirroredRun> {
         let client = self.turn.world.connect_to(&self.namespace).await?;
-        let started = MirroredRun::start(&client, &self.job(&client, MODEL).await?, gain).await;
+        let started = MirroredRun::start(&client, &self.job(&client, name).await?, gain).await;
         self.turn.progress();
         match started {
             Ok(run) => Ok(run),
