@@ -15,6 +15,7 @@ nav:
   - Train:
       - guide/pytorch.md
       - guide/training-loop.md
+      - guide/daily.md
       - guide/restarts.md
       - guide/many-ranks.md
       - guide/hosts.md

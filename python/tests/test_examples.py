@@ -125,3 +125,21 @@ def test_the_ranker_serves_the_best_epoch_of_each_day(small, name, movielens, tm
     done = attempt("ranker", "train", "tuesday", "--endpoints", ",".join(small.endpoints), *flags)
     assert done.stderr == f"run '{name}' starts stage 'tuesday' at step 36\n" and "ends at step 72" in done.stdout
     assert figure("RMSE", run("ranker", small, "evaluate", "tuesday", *flags)) == figure("RMSE", done.stdout) < 1.05
+
+
+def test_the_daily_model_changes_and_repeats_its_days_after_a_fork_and_a_rewind(small, name, tmp_path, monkeypatch):
+    def daily(*words):
+        done = attempt("daily", *words, "--endpoints", ",".join(small.endpoints), "--checkpoints", tmp_path.as_uri())
+        assert done.returncode == 0, done.stderr
+        return done.stdout.partition(": ")[2]
+
+    monkeypatch.setenv("EVERSHARD_NAMESPACE", name)
+    days = [daily("train", day) for day in "123"]
+    assert figure("loss", days[2]) < figure("loss", days[1]) < figure("loss", days[0])
+    assert days[2].startswith("step 120, 500 users"), "the users who came only on day 1 have expired"
+    assert daily("try", "3") == days[2]
+    daily("rewind", "2")
+    assert daily("train", "3") == days[2]
+    tried = daily("try", "4", "--rate", "0.02")
+    daily("promote"), daily("forget", "user-400")
+    assert daily("train", "4", "--rate", "0.02") == tried.replace("500 users", "499 users")

@@ -133,3 +133,17 @@ def test_start_from_writes_the_other_rows_only_if_it_cannot_generate_them(team, 
     assert team.table("copy.0").size() == size
     trained = start("copy", device, [torch.arange(5)], start_from="source", convert={"seed": seed})
     assert np.array_equal(start("copy", device, [torch.arange(5)], convert={"seed": seed}), trained)
+
+
+def usage(table):
+    pieces = (zip(ids.tolist(), rows.tolist(), used.frequency.tolist()) for ids, rows, used in table.scan(usage=True))
+    return sorted(row for piece in pieces for row in piece)
+
+
+def test_start_from_copies_frequencies(team):
+    day = Day(1, convert={**FIRST.convert, "eviction": es.Eviction(max_rows=1000)})
+    train(team, day)
+    with open_run(team, day, "copy", start_from="daily"):
+        pass
+    source, copy = (usage(team.table(f"{name}.tables.user")) for name in ("daily", "copy"))
+    assert source == copy and len({frequency for _, _, frequency in source}) > 1

@@ -32,7 +32,8 @@ def days_of(seed):
             [{}, {"table_dtype": "bf16"}, *({**dynamic, "eviction": es.Eviction(steps_to_live=n)} for n in (2, 5))]
         )
 
-    days = [Day(1, convert=rules(), is_meta=dice.random() < 0.5, migrate={"": resize})]
+    rule = es.SparseAdam(lr=0.01) if seed % 4 == 3 else RULE
+    days = [Day(1, rule=rule, convert=rules(), is_meta=dice.random() < 0.5, migrate={"": resize})]
     while len(days) < DAYS:
         day, new = days[-1], f"of{len(days)}"
         tables = {
@@ -46,7 +47,7 @@ def days_of(seed):
         changes = {"migrate": {"": resize, **dict.fromkeys(gone)}}
         changes["tables"] = {**tables, new: 2} if dice.random() < 0.6 else tables
         changes["heads"] = (*heads, new) if dice.random() < 0.4 else heads
-        changes["rule"] = dice.choice([day.rule, day.rule, RULE, es.SGD(lr=0.05), es.SparseAdam(lr=0.01)])
+        changes["rule"] = dice.choice([day.rule, day.rule, RULE, es.SGD(lr=0.05), es.RMSprop(lr=0.01)])
         changes["convert"] = rules() if dice.random() < 0.4 else day.convert
         days.append(day.next(**changes))
     return days
