@@ -167,6 +167,12 @@ def run_copies(size: int) -> Iterator[Pair]:
             source.checkpoint(url, "first")
         restore = partial(on_new_cluster, lambda cluster: cluster.restore(url, "first"))
         sides = {
+            "fork": on_restored(lambda cluster: partial(cluster.fork, RUN, "copy")),
+            "fork of a checkpoint": on_restored(
+                lambda cluster: partial(cluster.fork, RUN, "copy", checkpoint="first", url=url)
+            ),
+            "stage that widens a table": script(dim=48, stage="second", migrate={"": widen}),
+            "stage that changes a table's dtype": script(stage="second", convert={"table_dtype": "bf16"}),
             "rewind": on_restored(lambda cluster: partial(cluster.rewind, RUN, checkpoint="first", url=url)),
             "start_from a run": script(name="copy", start_from=RUN),
             "stage that changes nothing": script(stage="second"),

@@ -8,14 +8,29 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from evershard.arrays import as_ids
-from evershard.cluster import Cluster
+from evershard.catalog import Definition
+from evershard.cluster import Cluster, native_definition
 from evershard.table import Table
 
 
 def find(cluster: Cluster, names: Sequence[str]) -> list[Table | None]:
     """As ``cluster.table`` for each name, with None where that would raise."""
     native = cluster._connection()
-    return [None if handle is None else Table(cluster, handle, native) for handle in native.tables(names)]
+    handles = native.tables(names) if names else []
+    return [None if handle is None else Table(cluster, handle, native) for handle in handles]
+
+
+def create(cluster: Cluster, tables: Sequence[tuple[str, Definition]], id_type: int) -> list[Table | None]:
+    """Creates or finds tables with exactly these definitions. Their numbers may have another order.
+
+    One that the servers refuse is None. ``cluster.create_table`` then accepts a scheduled rate, or raises the reason.
+    """
+    native = cluster._connection()
+    handles = native.create_tables([native_definition(name, definition, id_type) for name, definition in tables])
+    for (name, definition), handle in zip(tables, handles):
+        if handle is not None:
+            cluster._catalog.add(name, definition)
+    return [None if handle is None else Table(cluster, handle, native) for handle in handles]
 
 
 def existing(requests: Sequence[tuple[Table, ArrayLike]]) -> list[NDArray[np.bool_]]:

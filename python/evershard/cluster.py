@@ -154,13 +154,10 @@ class Cluster:
         id_type: int,
     ) -> Table:
         native = self._connection()
-        may_retune, optimizer = isinstance(optimizer, Retunable), rule_in(optimizer)
-        kinds = (_definition(optimizer), _definition(initializer))
-        rules = (_definition(admission), _definition(eviction))
-        dtype = table_dtype_name(dtype)
-        definition = Definition(optimizer, initializer, (dim, non_finite, admission, eviction, dtype))
+        may_retune = isinstance(optimizer, Retunable)
+        definition = Definition(rule_in(optimizer), initializer, (dim, non_finite, admission, eviction, table_dtype_name(dtype)))
         try:
-            handle = native.create_table(name, dim, kinds, rules, non_finite, dtype, id_type)
+            handle = native.create_table(*native_definition(name, definition, id_type))
         except Conflict as conflict:
             if not self._catalog.accept_scheduled(self, conflict, name, definition):
                 if not (may_retune and self._catalog.accept_options(conflict, [name])):
@@ -734,6 +731,13 @@ def _joined(handle: _evershard.TableHandle, parts: list) -> tuple:
         return (handle, *parts[0][:2])
     ids, rows, _ = zip(*parts)
     return handle, np.concatenate(ids), np.concatenate(rows)
+
+
+def native_definition(name: str, definition: Definition, id_type: int) -> tuple:
+    """The arguments with which the native module creates a sparse table."""
+    dim, non_finite, admission, eviction, dtype = definition.layout
+    kinds = (_definition(definition.optimizer), _definition(definition.initializer))
+    return name, dim, kinds, (_definition(admission), _definition(eviction)), non_finite, dtype, id_type
 
 
 def _definition(value: Any) -> Optional[Tuple[str, Dict[str, float]]]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -36,11 +35,14 @@ def existing() -> list[Any]:
     return list(_known.values())
 
 
-def holding(parameter: torch.Tensor) -> Iterator[Any]:
-    """The optimizers that were given this parameter."""
-    for optimizer in existing():
-        if any(one is parameter for group in getattr(optimizer, "param_groups", ()) for one in group["params"]):
-            yield optimizer
+def holding(*weights: torch.Tensor) -> list[Any]:
+    """The optimizers that were given one of these parameters."""
+    wanted = set(map(id, weights))
+    return [
+        optimizer
+        for optimizer in existing()
+        if any(not wanted.isdisjoint(map(id, group["params"])) for group in getattr(optimizer, "param_groups", ()))
+    ]
 
 
 def parameters() -> list[list[torch.Tensor]]:

@@ -18,6 +18,7 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard import _many_tables
 from evershard._torch.compat import patches, private
 from evershard._torch.grad import MAX_PULL_BYTES, Handle, local_layers, local_optimizers
 from evershard._torch.layers import (
@@ -219,16 +220,20 @@ def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], ter
     """Converts the embeddings at these paths. Each has its ``table``, its ``rows`` and whether it ``is_dynamic``."""
     modules = {plain_path(model, path): module for path, module in model.named_modules(remove_duplicate=False)}
     kinds: dict[Dynamic | None, set] = {}
+    opened = []
     for path, one in tables.items():
         module = modules.get(path)
         if isinstance(module, Rows):
             if (module.table.name, module.table.cluster.namespace) != (one["table"], cluster.namespace):
                 raise ValueError(f"{path!r} has table {module.table.name!r}, not {one['table']!r}: pass a new model")
-            module.reopen_tables()
+            opened.append(module)
         elif isinstance(module, (nn.Embedding, nn.EmbeddingBag)):
             kinds.setdefault(Dynamic(unbounded=one["rows"] is None) if one["is_dynamic"] else None, set()).add(module)
         else:
             raise ValueError(f"the model has no embedding {path!r} for table {one['table']!r}: build the same model")
+    for module, current in zip(opened, _many_tables.find(cluster, [module.table.name for module in opened])):
+        if current is None or (current.cluster, current.number) != (module.table.cluster, module.table.number):
+            module.reopen_tables()
 
     def name_of(path: str) -> str:
         return str((tables.get(path) or tables[plain_path(model, path)])["table"])
@@ -349,10 +354,13 @@ def move(
             "difference with sparse=True. Rows also decay less often, so weight_decay may need raising",
             OptimizerWarning,
         )
+    holders = local_optimizers.holding(*(modules[0].weight for _, modules, _ in opened))
     for table, modules, attributes in opened:
         _take_over(modules, table, attributes, is_reader=optimizer is None)
         if optimizer is not None:
             _converted[cluster, table.number] = modules[0]
+    for holder in holders:
+        local_optimizers.remove_handles(holder)
     for module in model.modules():
         if isinstance(module, Rows):
             module.list_handles()
@@ -450,7 +458,7 @@ def _make_room(cluster: Any, names: list[str], if_exists: str | None) -> None:
 def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_reader: bool) -> None:
     """Turns the modules that share a weight, and the weight itself, into their counterparts on the cluster."""
     weight = modules[0].weight
-    grad, optimizers = weight.grad, list(local_optimizers.holding(weight))
+    grad = weight.grad
     handle = Handle.take_over(weight)
     handle.source = TableWeight(modules[0], handle)
     for module in modules:
@@ -469,8 +477,6 @@ def _take_over(modules: list[Any], table: Any, attributes: dict[str, Any], is_re
             module.num_embeddings = None
     # The gradient of a weight that was not uploaded is discarded with it.
     handle.grad = grad if modules[0].dynamic_rows is None else None
-    for optimizer in optimizers:
-        local_optimizers.remove_handles(optimizer)
 
 
 def _converted_class(module: nn.Module) -> type[nn.Module]:

@@ -8,16 +8,16 @@ import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import nn
 
-from evershard._concurrent import concurrently
+from evershard import _many_tables
+from evershard._id_types import IdType
 from evershard._torch.compat import private
 from evershard._torch.grad import local_optimizers
 from evershard._torch.layers import find_table
 from evershard._torch.tables import plain_integer, rules, upload
-from evershard.catalog import Catalog, Retunable
+from evershard.catalog import Catalog, Definition, Retunable, rule_in
 from evershard.cluster import Cluster
 from evershard.definitions import Constant, Initializer, Normal, Optimizer, Uniform
 from evershard.errors import Conflict
@@ -140,10 +140,11 @@ def open_tables(
     together: dict[bool, list[Wanted]] = {True: [], False: []}
     alone: list[Wanted] = []
     for one in wanted:
-        is_alone = is_ordered or _needs_own_weight(one, settings)
+        is_new = (one.stored_as or one.name) not in existing
+        is_alone = (is_ordered and is_new) or _needs_own_weight(one, settings)
         (alone if is_alone else together[one.name in existing]).append(one)
     for group in (together[True], *([one] for one in alone), together[False]):
-        yield from zip(group, _open(group, settings))
+        yield from zip(group, _open(group, settings) if group else ())
 
 
 def _needs_own_weight(one: Wanted, settings: Settings) -> bool:
@@ -157,11 +158,10 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
     cluster, is_writer = settings.cluster, settings.optimizer is not None
     weights = [initial_weight(one, settings) for one in group]
     paddings = [plain_integer(one.module.padding_idx) for one in group]
-    calls = [
-        functools.partial(_create if is_writer else _find, one, settings, weight.shape[1], padding, weight.is_meta)
-        for one, weight, padding in zip(group, weights, paddings)
-    ]
-    found = concurrently(lambda call: call(), calls)
+    found = _create_all(group, settings, weights) if is_writer else _find_all(group, settings, paddings)
+    generated = [table for table, is_generated, dynamic in found if is_writer and is_generated and dynamic is None]
+    blank = {table for table, has_values in zip(generated, _generate_values(generated)) if not has_values}
+    required: list[tuple[Table, list[int]]] = []
     uploads: dict[nn.Module, upload.Upload] = {}
     padding_rows, last_rows = [], []
     for one, weight, padding, (table, is_generated, dynamic) in zip(group, weights, paddings, found):
@@ -171,37 +171,69 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
             zeros = torch.zeros(1, table.dim, device="cpu")
             if padding is not None:
                 padding_rows.append(upload.Upload(table, zeros, padding))
-            if is_writer and not np.any(table.pull([-1])):
+            if table in blank:
                 # Without its last row, a reader would take a table of zeros for an incomplete upload.
                 last_rows.append(upload.Upload(table, zeros, len(weight) - 1))
         elif is_writer and not weight.is_meta:
             uploads[one.module] = upload.Upload(table, weight, finish=_state_carrier(table, one.module.weight))
-        elif not upload.has_row(table, len(weight) - 1):
+        else:
+            required.append((table, [len(weight) - 1]))
+    for (table, (last,)), exists in zip(required, _many_tables.existing(required)):
+        if not exists[0]:
             raise Conflict(
-                f"table {one.name!r} lacks some of its {len(weight)} rows: convert the model with the weights first, "
+                f"table {table.name!r} lacks some of its {last + 1} rows: convert the model with the weights first, "
                 "or pass the admission=, eviction= or unbounded= that the table was converted with"
             )
     upload.upload_rows([*uploads.values(), *padding_rows])
     upload.upload_rows(last_rows)
-    written = {one.table.name for one in (*uploads.values(), *padding_rows, *last_rows) if one.written}
+    written = [one.table.name for one in (*uploads.values(), *padding_rows, *last_rows) if one.written]
     uploaded = {module for module, one in uploads.items() if one.has_written_all}
     # A handle that has written does not follow a restore by another rank.
+    reopened = {name: table or cluster.table(name) for name, table in zip(written, _many_tables.find(cluster, written))}
     return [
-        Opened(cluster.table(table.name) if table.name in written else table, one.module in uploaded, dynamic)
+        Opened(reopened.get(table.name, table), one.module in uploaded, dynamic)
         for one, (table, _, dynamic) in zip(group, found)
     ]
 
 
-def _find(one: Wanted, settings: Settings, dim: int, padding: int | None, is_meta: bool) -> _Found:
-    table, dynamic = find_table(one.name, settings.cluster, dim, None, None), settings.dynamic
-    is_generated = dynamic is None and bool(table.pull([-1]).any())
+def _generate_values(tables: Sequence[Table]) -> list[bool]:
+    """Whether each has other initial rows than zeros."""
+    return [bool(row.any()) for row in tables[0].cluster.pull_many([(one, [-1]) for one in tables])] if tables else []
+
+
+def _find_all(group: Sequence[Wanted], settings: Settings, paddings: Sequence[int | None]) -> list[_Found]:
+    cluster = settings.cluster
+    tables = [
+        find_table(table or one.name, cluster, one.module.weight.shape[1], None, None)
+        for one, table in zip(group, _many_tables.find(cluster, [one.name for one in group]))
+    ]
+    if settings.dynamic is not None:
+        return [_Found(table, False, settings.dynamic) for table in tables]
+    found = [_Found(*pair) for pair in zip(tables, _generate_values(tables))]
     # Only a dynamic table lacks this row, and a reader must not add it.
-    if is_generated and padding is not None and not upload.has_row(table, padding):
-        dynamic = Dynamic()
-    return _Found(table, is_generated, dynamic)
+    padded = [(one.table, [row]) for one, row in zip(found, paddings) if one.is_generated and row is not None]
+    lacking = {table for (table, _), exists in zip(padded, _many_tables.existing(padded)) if not exists[0]}
+    return [one._replace(dynamic=Dynamic()) if one.table in lacking else one for one in found]
 
 
-def _create(one: Wanted, settings: Settings, dim: int, padding: int | None, is_meta: bool) -> _Found:
+def _create_all(group: Sequence[Wanted], settings: Settings, weights: Sequence[torch.Tensor]) -> list[_Found]:
+    admission, eviction, *_ = settings.dynamic or Dynamic()
+    layouts = [(weight.shape[1], "reject", admission, eviction, settings.dtype) for weight in weights]
+    definitions = [
+        (one.stored_as or one.name, Definition(rule_in(settings.optimizer), next(initializers(one, settings)), layout))
+        for one, layout in zip(group, layouts)
+    ]
+    tables = _many_tables.create(settings.cluster, definitions, IdType.SIGNED)
+    return [
+        _Found(table, definition.initializer is not None, settings.dynamic)
+        if table is not None
+        else _create(one, settings, weight.is_meta)
+        for one, weight, (_, definition), table in zip(group, weights, definitions, tables)
+    ]
+
+
+def _create(one: Wanted, settings: Settings, is_meta: bool) -> _Found:
+    """For a table that the servers have refused with its first definition."""
     conflicts = []
     for initializer in initializers(one, settings):
         try:
@@ -210,7 +242,7 @@ def _create(one: Wanted, settings: Settings, dim: int, padding: int | None, is_m
             conflicts.append(conflict)
             continue
         ignores_weights = settings.dynamic is None and initializer is not None and not is_meta
-        if ignores_weights and table.size() <= (padding is not None):
+        if ignores_weights and table.size() <= (one.module.padding_idx is not None):
             raise Conflict(
                 f"table {one.name!r} was created from the meta device and would ignore these weights: "
                 "drop it, and convert the model that has the weights first"

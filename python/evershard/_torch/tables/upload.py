@@ -35,11 +35,6 @@ def refuse_sharded(values: torch.Tensor, name: str) -> None:
         )
 
 
-def has_row(table: Any, row: int) -> bool:
-    """Whether the row was ever written."""
-    return bool(table.pull([row], return_exists=True)[1][0])
-
-
 def read_rows(table: Any, rows: int) -> torch.Tensor:
     """The first rows of a table, in float32."""
     values = np.empty((rows, table.dim), np.float32)
