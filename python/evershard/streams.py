@@ -1,4 +1,4 @@
-"""Batches from an endless stream, whose partitions a job spreads over its workers (docs/guide/streams.md)."""
+"""Batches from an endless stream, whose partitions a job spreads over its workers (docs/guide/leased-data.md)."""
 
 from __future__ import annotations
 

@@ -412,7 +412,7 @@ def test_what_cannot_continue_exactly_is_refused_and_leaves_nothing(small, name,
 
 
 def test_the_port_in_the_guide_saves_the_model_of_the_plain_script(small, tmp_path, monkeypatch):
-    (diff,) = blocks(GUIDES / "transformers.md", "diff")
+    (diff,) = blocks(GUIDES / "frameworks.md", "diff")
     saved = []
     for other in "+-":
         monkeypatch.chdir(tmp_path)
