@@ -35,7 +35,6 @@ nav:
       - operations/security.md
       - operations/namespaces.md
       - operations/sizing.md
-      - operations/scaling.md
       - operations/monitoring.md
       - operations/backup-restore.md
       - operations/copies.md
@@ -64,13 +63,10 @@ nav:
       - CONTRIBUTING.md
       - internals/architecture.md
       - internals/pytorch-step.md
-      - internals/inferences.md
-      - internals/invariants.md
       - internals/decisions.md
       - internals/formats.md
       - internals/testing.md
       - internals/fault-matrix.md
-      - internals/benchmarks.md
 
 validation:
   omitted_files: warn

@@ -12,7 +12,7 @@ from pathlib import Path
 import turns
 from runner import Result
 
-INSTALL_PEERS = "see docs/internals/benchmarks.md#install-the-peers"
+INSTALL_PEERS = "see docs/internals/testing.md#install-the-peers"
 RATE = "batches_per_s"
 #: Label, field, "system case" of the numerator and of the denominator (if any).
 SUMMARY = [

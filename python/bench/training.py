@@ -1,7 +1,7 @@
 """Step time of a click model with 26 tables, beside FBGEMM and TorchRec: `make bench-training`.
 
 A sleep stands for the accelerator. The peers run in the worker's process and are neither replicated nor durable;
-docs/internals/benchmarks.md says how to install them. Evershard has three replicas with fsync.
+docs/internals/testing.md#benchmarks says how to install them. Evershard has three replicas with fsync.
 
 In `speed`, `habits` and `shapes`, the sides run in alternating turns. A ratio is the median over them, with its range.
 
