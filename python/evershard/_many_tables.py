@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from evershard.arrays import as_ids
-from evershard.catalog import Definition
+from evershard.catalog import SCHEDULED, Definition
 from evershard.cluster import Cluster, native_definition
 from evershard.table import Table
 
@@ -31,6 +32,17 @@ def create(cluster: Cluster, tables: Sequence[tuple[str, Definition]], id_type: 
         if handle is not None:
             cluster._catalog.add(name, definition)
     return [None if handle is None else Table(cluster, handle, native) for handle in handles]
+
+
+@contextlib.contextmanager
+def looking_up(cluster: Cluster, refused: Sequence[str]) -> Iterator[None]:
+    """Surrounds ``cluster.create_table`` for each of the tables that `create` has left, and serves its lookups."""
+    names = [SCHEDULED, *refused] if refused else []
+    cluster._catalog.looked_up = dict(zip(names, find(cluster, names)))
+    try:
+        yield
+    finally:
+        cluster._catalog.looked_up = {}
 
 
 def existing(requests: Sequence[tuple[Table, ArrayLike]]) -> list[NDArray[np.bool_]]:

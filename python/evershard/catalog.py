@@ -81,6 +81,8 @@ class Catalog:
         #: Each open run adds a context in which checkpoints are made.
         self.checkpoint_pauses: list[Callable[[], contextlib.AbstractContextManager[None]]] = []
         self._warned: set[str] = set()
+        #: Tables by name that were just looked up together, because each is about to be refused for its rate.
+        self.looked_up: dict[str, Any] = {}
 
     def get(self, name: str) -> Definition:
         """The table's definition; an empty one if it is unknown."""
@@ -138,12 +140,16 @@ class Catalog:
         self.scheduled.add(name)
         return True
 
+    def table(self, cluster: Any, name: str) -> Any:
+        """As ``cluster.table``, which fetches the descriptions of all tables each time."""
+        return self.looked_up.get(name) or cluster.table(name)
+
     def _was_marked(self, cluster: Any, name: str, definition: Definition) -> bool:
         try:
-            records = cluster.table(SCHEDULED)
+            records = self.table(cluster, SCHEDULED)
         except UnknownTable:
             return False
-        table = cluster.tensor(name) if isinstance(definition.layout[0], list) else cluster.table(name)
+        table = cluster.tensor(name) if isinstance(definition.layout[0], list) else self.table(cluster, name)
         rows = records.pull(_fingerprints(table, definition)).reshape(-1, 2)
         # No table has the origin 0.
         is_restored = table._in(cluster, cluster._unsettled()).continues(0, False)

@@ -157,14 +157,14 @@ class Cluster:
         may_retune = isinstance(optimizer, Retunable)
         definition = Definition(rule_in(optimizer), initializer, (dim, non_finite, admission, eviction, table_dtype_name(dtype)))
         try:
-            handle = native.create_table(*native_definition(name, definition, id_type))
+            table = Table(self, native.create_table(*native_definition(name, definition, id_type)), native)
         except Conflict as conflict:
             if not self._catalog.accept_scheduled(self, conflict, name, definition):
                 if not (may_retune and self._catalog.accept_options(conflict, [name])):
                     raise
-            handle = native.table(name)
+            table = self._catalog.table(self, name)
         self._catalog.add(name, definition)
-        return Table(self, handle, native)
+        return table
 
     def table(self, name: str) -> Table:
         """The existing table of that name.

@@ -192,6 +192,24 @@ def test_an_upload_reads_only_a_table_that_has_rows(small, name, monkeypatch, ha
     assert any(3 in ids for _, ids in pulled) == has_row
 
 
+def test_no_start_or_refresh_looks_up_each_table(small, name, monkeypatch):
+    """Each such lookup fetches the descriptions of all tables."""
+    looked_up, look_up = [], es.Cluster.table
+    monkeypatch.setattr(es.Cluster, "table", lambda cluster, table: looked_up.append(table) or look_up(cluster, table))
+    for steps in (2, 3):
+        with es.connect(small.endpoints) as cluster, est.Run(cluster, name, many_tables(1), es.SGD(lr=1.0)) as run:
+            scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.5)
+            for _ in run.epochs(steps):
+                for ids in run.batches([torch.arange(ROWS)]):
+                    sum(table(ids).sum() for table in run.model).backward()
+                    run.optimizer.step()
+                    run.optimizer.zero_grad()
+                    scheduler.step()
+    est.load(small, name, est.load(small, name, many_tables(0)))
+    assert not [table for table in looked_up if table.startswith(f"{name}.")]
+    assert values_in(small, name) == [[-0.75]] * 6
+
+
 def test_a_conflict_is_found_before_a_table_is_created(small, name):
     small.create_table(f"{name}.4", DIM + 1)
     with pytest.raises(es.Conflict):

@@ -224,12 +224,14 @@ def _create_all(group: Sequence[Wanted], settings: Settings, weights: Sequence[t
         for one, layout in zip(group, layouts)
     ]
     tables = _many_tables.create(settings.cluster, definitions, IdType.SIGNED)
-    return [
-        _Found(table, definition.initializer is not None, settings.dynamic)
-        if table is not None
-        else _create(one, settings, weight.is_meta)
-        for one, weight, (_, definition), table in zip(group, weights, definitions, tables)
-    ]
+    refused = [name for (name, _), table in zip(definitions, tables) if table is None]
+    with _many_tables.looking_up(settings.cluster, refused):
+        return [
+            _Found(table, definition.initializer is not None, settings.dynamic)
+            if table is not None
+            else _create(one, settings, weight.is_meta)
+            for one, weight, (_, definition), table in zip(group, weights, definitions, tables)
+        ]
 
 
 def _create(one: Wanted, settings: Settings, is_meta: bool) -> _Found:
