@@ -15,11 +15,8 @@ nav:
   - Train:
       - guide/pytorch.md
       - guide/training-loop.md
-      - guide/daily.md
       - guide/restarts.md
-      - guide/many-ranks.md
-      - guide/slurm.md
-      - guide/ray.md
+      - guide/daily.md
       - guide/gpu.md
       - guide/pipelining.md
       - guide/frameworks.md
@@ -29,6 +26,12 @@ nav:
       - guide/training-modes.md
       - guide/serving.md
       - guide/import-export.md
+  - Launch:
+      - guide/long-run.md
+      - guide/many-ranks.md
+      - guide/slurm.md
+      - guide/ray.md
+      - guide/kubernetes-jobs.md
   - Operate:
       - operations/deploy.md
       - operations/kubernetes.md

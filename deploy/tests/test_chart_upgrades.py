@@ -90,7 +90,7 @@ def test_another_spelling_of_the_volume_size_is_accepted(stored: str, written: s
 
 
 def test_the_manual_passes_the_values_file_to_every_install_and_upgrade() -> None:
-    page = (ROOT / "docs/operations/kubernetes.md").read_text()
+    page = (ROOT / "docs/operations/kubernetes.md").read_text() + (ROOT / "docs/guide/kubernetes-jobs.md").read_text()
     commands = re.findall(r"(?m)^helm (?:install|upgrade) .*", page)
     assert {command.split()[1] for command in commands} == {"install", "upgrade"}
     assert all("--values" in command and "--set" not in command for command in commands)

@@ -15,7 +15,7 @@ import evershard.torch as est
 ROOT = Path(__file__).resolve().parents[2]
 GUIDES = ROOT / "docs/guide"
 # These have tests of their own.
-ELSEWHERE = {"pytorch", "tutorial", "gpu", "grpc"}
+ELSEWHERE = {"pytorch", "tutorial", "gpu", "grpc", "long-run"}
 # Importing one of these would change the later tests of this process.
 TRAINERS = {"accelerate", "pytorch_lightning", "transformers"}
 PAGES = [page for page in sorted(GUIDES.glob("*.md")) if page.stem not in ELSEWHERE and "```python" in page.read_text()]
@@ -62,13 +62,21 @@ def without_the_spike(batches, rule, adam, **names):
     return model.state_dict()
 
 
+def borrowed_names(page: Path) -> list[str]:
+    """The names that the page says it takes from the porting guide."""
+    sentence = re.search(r"takes? the imports([^.]*)\(pytorch\.md#a-whole-script\)", page.read_text())
+    return ["torch", "nn", "es", "est", *re.findall(r"`(\w+)`", sentence[1])] if sentence else []
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_a_guide_needs_only_the_ported_model(page, ported, binary, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(binary).parent), prepend=os.pathsep)
-    names = dict(ported)
+    names = {name: ported[name] for name in borrowed_names(page)}
     run_blocks(blocks(page), names)
 
+    if page.stem == "tables":
+        names["cluster"].close()
     if page.stem == "training-loop":
         torch.testing.assert_close(names["repaired"].state_dict(), without_the_spike(**names), atol=1e-4, rtol=0)
     if page.stem == "restarts":
@@ -77,6 +85,20 @@ def test_a_guide_needs_only_the_ported_model(page, ported, binary, tmp_path, mon
         subprocess.run(["sh", "-ec", script], check=True, timeout=120)
         with es.connect(names["cluster"].endpoints, namespace="team") as team:
             assert not torch.equal(est.load(team, "saved", names["Model"]()).user.weight, names["weights"])
+
+
+def test_the_script_for_a_long_run_trains_and_schedules_backups(ported, binary, tmp_path, monkeypatch):
+    url = f"file://{tmp_path}"
+    monkeypatch.setenv("EVERSHARD_ENDPOINTS", ",".join(ported["cluster"].endpoints))
+    monkeypatch.setenv("EVERSHARD_NAMESPACE", "long-run")
+    monkeypatch.setenv("BACKUPS", url)
+    (code,) = blocks(GUIDES / "long-run.md")
+    names = {}
+    exec(code, names)
+    names["cluster"].close()
+    assert names["run"].step == 60
+    shown = subprocess.check_output([Path(binary).with_name("evershardctl"), "job", "show", "ranking"], timeout=60)
+    assert f"checkpoints every 600 s to {url}" in shown.decode()
 
 
 def test_the_readme_of_the_package(binary):

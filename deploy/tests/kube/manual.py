@@ -1,4 +1,4 @@
-"""Runs the commands of docs/operations/kubernetes.md as they are written there."""
+"""Runs the commands of the manual's two Kubernetes pages as they are written there."""
 
 import json
 import re
@@ -7,7 +7,7 @@ from support import ROOT, run
 
 from .rig import images
 
-PAGE = (ROOT / "docs/operations/kubernetes.md").read_text()
+PAGE = (ROOT / "docs/operations/kubernetes.md").read_text() + (ROOT / "docs/guide/kubernetes-jobs.md").read_text()
 BLOCKS = re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
 #: What the reader's shell still has from earlier blocks.
 DEFINITIONS = re.findall(r"(?ms)^(?:certs|names)=[^\n]*|^\w+\(\) \{$.*?^\}$", PAGE)
