@@ -2,7 +2,7 @@
 # Removes what builds left in the checkout; with --cache also the build cache of this machine.
 source "$(dirname "$0")/common.sh"
 
-rm -rf bin dist site "$VENV" evershard-demo demo/cluster demo/data demo/report.json demo/report.png chaos-report
+rm -rf bin dist site "$VENV" evershard-demo chaos-report
 find . -name __pycache__ -not -path './.git/*' -type d -prune -exec rm -rf {} +
 if [ "${1:-}" = --cache ]; then
     say "removing $EVERSHARD_CACHE"

@@ -10,4 +10,4 @@ nice -n 19 scripts/setup-python.sh demo >&2 | build_programs
 package="$(mktemp -d)"
 trap 'rm -rf "$package"' EXIT
 use_development_package "$package"
-"$VENV/bin/python" -m evershard.demo --out demo "$@"
+"$VENV/bin/python" -m evershard.demo "$@"

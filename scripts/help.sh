@@ -64,7 +64,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make clean-cache  also remove the build cache (RocksDB is then built again: 5-8 minutes on 2 cores)
 
 Each installs what it misses (Debian, Ubuntu and the like; others are told what to install).
-The first run compiles all dependencies; README.md has measured times.
+The first run compiles all dependencies; docs/install.md has measured times.
 Builds go to \${EVERSHARD_CACHE:-~/.cache/evershard}, shared by every checkout on this machine.
 
 After 'make build':

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# ruff on every Python file that ruff.toml does not exclude; mypy on the same files, except tests.
+# ruff on every Python file that pyproject.toml does not exclude; mypy on the same files, except tests.
 source "$(dirname "$0")/common.sh"
 
 "$VENV/bin/python" -m ruff check --no-cache

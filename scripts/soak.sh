@@ -14,10 +14,10 @@ hours="${HOURS:-8}" # also when it is empty
 scripts/build.sh demo
 bits=chaos-report/undisturbed.bits
 say "one training undisturbed, to compare with (a minute or two)"
-"$VENV/bin/python" demo/soak.py --reference --bits "$bits"
+"$VENV/bin/python" -m evershard.demo.soak --reference --bits "$bits"
 say "$hours hours; Ctrl-C ends them early, and what happened until then is judged"
 # The servers have this machine first, as they would have their own.
 # One slow moment of a busy machine must not end hours; of an option that is given twice the later one counts.
 exec bin/evershard-chaos run --minutes "$(awk "BEGIN { print $hours * 60 }")" --out chaos-report \
     --push-seconds 60 --leader-seconds 60 --converge-seconds 120 \
-    --train "nice -n 5 '$VENV/bin/python' demo/soak.py --bits $bits" "$@"
+    --train "nice -n 5 '$VENV/bin/python' -m evershard.demo.soak --bits $bits" "$@"

@@ -62,42 +62,29 @@ def write_json(report: dict[str, Any], path: pathlib.Path) -> None:
 
 
 def write_picture(report: dict[str, Any], path: pathlib.Path) -> None:
-    """Loss by step and throughput by second, with kills and returns marked."""
+    """The loss by step, with the kills marked."""
     import matplotlib
 
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    figure, (above, below) = pyplot.subplots(2, 1, figsize=(10, 5.5), layout="constrained")
+    figure, axis = pyplot.subplots(figsize=(10, 2.9), layout="constrained")
     # The undisturbed run's line is wider, so that it shows behind an identical one.
     runs = [("undisturbed", "0.75", 4.0, report["undisturbed"]), ("with kills", "tab:blue", 1.0, report["with_kills"])]
     for label, colour, width, run in runs:
         if run is None:
             continue
-        series = run["series"]
-        above.plot(run["loss_by_step"], color=colour, linewidth=width, label=f"{label}: test AUC {run['auc']:.4f}")
-        below.plot(
-            series["second"],
-            [rate / 1000 for rate in series["rows_per_s"]],
-            color=colour,
-            label=f"{label}: mean {run['rows_per_s'] / 1000:.0f} k rows/s",
-        )
+        axis.plot(run["loss_by_step"], color=colour, linewidth=width, label=f"{label}: test AUC {run['auc']:.4f}")
 
-    def note(axis: Any, x: float, y: float, text: str, colour: str) -> None:
+    def note(x: float, y: float, text: str, colour: str) -> None:
         axis.annotate(text, (x, y), xycoords=("data", "axes fraction"), fontsize=8, color=colour)
 
     for kill in report["kills"]:
-        above.axvline(kill["step"], color="tab:red", linewidth=1)
-        note(above, kill["step"], 0.03, f" kill -9 node {kill['node']} ({kill['led']} leaders)", "tab:red")
-        below.axvline(kill["at_s"], color="tab:red", linewidth=1)
-        note(below, kill["at_s"], 0.03, f" gap {kill['gap_max_ms']:.0f} ms", "tab:red")
-        if kill["caught_up_at_s"] is not None:
-            below.axvline(kill["caught_up_at_s"], color="tab:green", linewidth=1, linestyle=":")
+        axis.axvline(kill["step"], color="tab:red", linewidth=1)
+        note(kill["step"], 0.03, f" kill -9 node {kill['node']} ({kill['led']} leaders)", "tab:red")
     for kill in report["rank_kills"]:
-        above.axvline(kill["resumed_step"], color="tab:orange", linewidth=1)
-        note(above, kill["resumed_step"], 0.92, f" kill -9 rank {kill['rank']}", "tab:orange")
-        below.axvspan(kill["at_s"], kill["resumed_at_s"], color="tab:orange", alpha=0.2, linewidth=0)
-        note(below, kill["at_s"], 0.5, " all ranks restart", "tab:orange")
+        axis.axvline(kill["resumed_step"], color="tab:orange", linewidth=1)
+        note(kill["resumed_step"], 0.92, f" kill -9 rank {kill['rank']}", "tab:orange")
     killed = f"{len(report['kills'])} leaders"
     if ranks := len(report["rank_kills"]):
         killed += f" and {ranks} rank{'s' * (ranks > 1)}"
@@ -106,15 +93,11 @@ def write_picture(report: dict[str, Any], path: pathlib.Path) -> None:
         f"MovieLens 100k, {workers_of(report)}, {report['nodes']} servers, {report['shards']} shards: "
         f"{killed} killed, {lost} lost, {doubled} doubled" + (", identical models" if same_bits(report) else "")
     )
-    above.set_ylabel("training loss")
-    above.set_xlabel("step")
-    above.margins(y=0.15)  # Room for the notes.
-    below.set_ylabel("thousand rows/s\n(pulled + pushed)")
-    below.set_xlabel("seconds (red: kill, green: node back and caught up)")
-    below.set_ylim(0, below.get_ylim()[1] * 1.4)  # Room for the legend.
-    for axis in (above, below):
-        axis.grid(alpha=0.25)
-        axis.legend(loc="upper right", fontsize=8)
+    axis.set_ylabel("training loss")
+    axis.set_xlabel("step")
+    axis.margins(y=0.15)  # Room for the notes.
+    axis.grid(alpha=0.25)
+    axis.legend(loc="upper right", fontsize=8)
     figure.savefig(path, dpi=120)
     pyplot.close(figure)
 
