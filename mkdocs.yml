@@ -7,11 +7,13 @@ hooks:
 
 nav:
   - Home: index.md
+  - contents.md
   - Start:
       - install.md
       - guide/tutorial.md
       - concepts.md
       - comparison.md
+      - examples/README.md
   - Train:
       - guide/pytorch.md
       - guide/training-loop.md
@@ -39,22 +41,16 @@ nav:
       - operations/namespaces.md
       - operations/sizing.md
       - operations/monitoring.md
+      - operations/troubleshooting.md
       - operations/backup-restore.md
-      - operations/copies.md
       - operations/disaster-recovery.md
+      - operations/copies.md
+      - operations/chaos-testing.md
       - operations/upgrade.md
-  - Look up:
+  - Reference:
       - guarantees.md
       - limitations.md
-      - operations/troubleshooting.md
       - reference/performance.md
-      - reference/stability.md
-      - guide/rust.md
-      - guide/grpc.md
-      - operations/chaos-testing.md
-      - CHANGELOG.md
-      - CHANGELOG-older.md
-  - Reference:
       - reference/python-torch.md
       - reference/run-details.md
       - reference/building-blocks.md
@@ -62,14 +58,17 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/metrics.md
+      - guide/rust.md
+      - guide/grpc.md
+      - CHANGELOG.md
   - Contribute:
       - CONTRIBUTING.md
       - internals/architecture.md
-      - internals/pytorch-step.md
       - internals/decisions.md
+      - internals/pytorch-step.md
+      - internals/fault-matrix.md
       - internals/formats.md
       - internals/testing.md
-      - internals/fault-matrix.md
 
 validation:
   omitted_files: warn

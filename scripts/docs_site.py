@@ -1,6 +1,7 @@
 """MkDocs hooks that build the site from pages written to be read in the repository.
 
-README.md becomes the home page. Files outside docs/ that a page links to are copied into the site.
+README.md becomes the home page, so docs/README.md gets another name. Files outside docs/ that a page links to are
+copied into the site.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from mkdocs.structure.files import File  # type: ignore[import-not-found]
 ROOT = Path(__file__).resolve().parents[1]
 # Code is matched first, so that links inside it are skipped. Group 1 is the path of a relative link.
 LINK = re.compile(r"```.*?```|`[^`]*`|\]\(([^):#]+)(?=[)#])", re.DOTALL)
+RENAMED = {"README.md": "index.md", "docs/README.md": "contents.md"}
 
 
 def site_path(path: str) -> str:
-    return "index.md" if path == "README.md" else path.removeprefix("docs/")
+    return RENAMED.get(path, path.removeprefix("docs/"))
 
 
 def repository_path(file: Any) -> str:
@@ -31,6 +33,7 @@ def target(page: str, link: str) -> str:
 
 def on_files(files: Any, config: Any) -> None:
     pending = ["README.md", *map(repository_path, files.documentation_pages())]
+    files.remove(files.get_file_from_path("README.md"))
     seen = set()
     while pending:
         path = pending.pop()
@@ -38,7 +41,7 @@ def on_files(files: Any, config: Any) -> None:
         if path in seen or not (ROOT / path).is_file():
             continue
         seen.add(path)
-        if not path.startswith("docs/"):
+        if path in RENAMED or not path.startswith("docs/"):
             files.append(File.generated(config, site_path(path), abs_src_path=str(ROOT / path)))
         if path.endswith(".md"):
             links = LINK.findall((ROOT / path).read_text(encoding="utf-8"))

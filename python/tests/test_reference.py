@@ -13,7 +13,7 @@ import reference  # noqa: E402
 import reference_server  # noqa: E402
 from reference_commands import PROGRAMS, help_of, subcommands  # noqa: E402
 
-PAGES = [ROOT / "README.md", *sorted(ROOT.glob("CHANGELOG*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "examples/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def read(path):
@@ -95,3 +95,9 @@ def test_links_resolve():
             if not target.exists() or (anchor and anchor not in anchors(target)):
                 broken.append(f"{page.relative_to(ROOT)}: {link}")
     assert broken == []
+
+
+@pytest.mark.parametrize(("folder", "patterns"), [("docs", ["**/*.md"]), ("examples", ["*.py", "*.sbatch"])])
+def test_an_index_lists_every_file(folder, patterns):
+    files = {path.relative_to(ROOT / folder).as_posix() for one in patterns for path in (ROOT / folder).glob(one)}
+    assert files - set(re.findall(r"\]\(([^)]+)\)", read(f"{folder}/README.md"))) == {"README.md"} & files
