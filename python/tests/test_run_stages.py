@@ -261,6 +261,58 @@ def test_a_module_that_resizes_itself_needs_no_function(team):
     assert day(FIRST) == day(FIRST.next()) == day(SECOND.next()) == [1.0] * 3
 
 
+class Nested(torch.optim.Adagrad):
+    def state_dict(self):
+        return {"inner": super().state_dict()}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state["inner"])
+
+
+def test_an_optimizer_with_its_own_layout_is_reset_only_on_request(team):
+    def day(of):
+        with open_run(team, of, local=Nested) as run:
+            for ids in run.batches(of.batches()):
+                step(run.model, [run.optimizer], ids)
+        return int(run.optimizer.state[run.module.heads.first.bias]["step"])
+
+    second = Day(2, rule=es.SGD(lr=0.1))
+    third = second.next(heads=("first", "second"))
+    assert [day(Day(1)), day(second)] == [STEPS, 2 * STEPS]
+    with pytest.raises(ValueError, match="has a layout of its own"):
+        day(third)
+    assert day(dataclasses.replace(third, migrate={"run.optimizer": None})) == STEPS
+
+
+def test_a_large_frozen_layer_stays_and_can_be_dropped(team):
+    def day(of, has_base, **options):
+        model = Model(of)
+        model.base = nn.Linear(1100, 1000).requires_grad_(False) if has_base else None
+        with open_run(team, of, model=model, **options) as run:
+            for ids in run.batches(of.batches()):
+                step(run.model, [run.optimizer], ids)
+        return model.base
+
+    assert torch.equal(day(FIRST, True).weight, day(SECOND, True).weight)
+    size = team.table("evershard.state.daily").size()
+    day(SECOND.next(), False, migrate={"base": None})
+    assert team.table("evershard.state.daily").size() < size / 10
+
+
+def test_an_independent_worker_adds_and_drops_a_table(team):
+    def day(number, keys, **options):
+        model = nn.ModuleDict({key: nn.Embedding(ROWS, 1) for key in keys})
+        with est.Run(team, "apart", model, RULE, staleness=2, stage=str(number), **options) as run:
+            for ids in run.batches([torch.arange(4)]):
+                step(lambda ids: sum(table(ids) for table in model.values()), [run.optimizer], ids)
+        return run.step
+
+    assert [day(1, "a"), day(2, "ab")] == [1, 2]
+    with pytest.raises(es.Conflict, match=r"'a\.weight' is gone"):
+        day(3, "b")
+    assert day(3, "b", migrate={"a": None}) == 3 and sorted(tables_of(team)) == ["apart.a", "apart.b"]
+
+
 def test_a_table_that_another_run_trains_stays(team):
     train(team, FIRST)
     other = nn.Sequential(est.Embedding(ROWS, 2, table=team.table("daily.tables.item")), nn.Linear(2, 1))

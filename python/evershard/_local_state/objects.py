@@ -95,7 +95,7 @@ class Objects:
     def reorder(self, objects: Sequence[Any]) -> None:
         """Sets the order in which the constructor's objects are saved. Only `fit` may change it."""
         # The state of a `DenseParameters` is on the cluster.
-        self._objects = [_unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
+        self._objects = [placement.unwrapped(one) for one in objects if not isinstance(one, DenseParameters)]
 
     def check(self) -> None:
         """Raises if a model, optimizer or scheduler cannot be saved.
@@ -236,7 +236,8 @@ class Objects:
         with only_local():
             for one, state in zip(self._objects, states) if self.fit is None else self.fit(list(states)):
                 if not isinstance(one, torch.Generator):
-                    placement.load(_unwrapped(one), places.for_loading(_unwrapped(one), state))
+                    inner = placement.unwrapped(one)
+                    placement.load(inner, places.for_loading(inner, state))
                     local_state.spare_generators(one, generators)
         for one, encoded in zip(self._objects, tree):
             if isinstance(one, torch.Generator):
@@ -327,15 +328,6 @@ def _exchange(team: Team, division: Division, own: list[np.ndarray], is_receiver
     targets = {division.of_ranks.index(number): one for number, one in enumerate(versions)}
     team.collect(own, max(division.sizes), targets, division.transfer_bytes)
     return versions
-
-
-def _unwrapped(one: Any) -> Any:
-    """Wrappers change the keys of a state, and may differ between runs."""
-    if isinstance(one, DistributedDataParallel):
-        return _unwrapped(one.module)
-    if isinstance(one, nn.Module) and private.COMPILED in private.children_of(one):
-        return _unwrapped(getattr(one, private.COMPILED))
-    return one
 
 
 def _of_modules(objects: Sequence[Any], states: Sequence[Any]) -> States:
