@@ -166,6 +166,9 @@ class LocalCluster(Cluster):
         self._endpoints = tuple((self.dir / "endpoints").read_text().strip().split(","))
         return node
 
+    def __enter__(self) -> "LocalCluster":
+        return self
+
     def close(self) -> None:
         """Disconnects and ends the servers; a temporary directory is removed."""
         try:

@@ -31,7 +31,7 @@ def _at_module(parent: nn.Module, name: str, child: nn.Module | None) -> None:
 
 
 def _is_meta(parameter: torch.Tensor | None) -> bool:
-    return type(parameter) is nn.Parameter and parameter.is_meta
+    return parameter is not None and type(parameter) is nn.Parameter and parameter.is_meta
 
 
 def _get_data(parameter: nn.Parameter) -> torch.Tensor:
