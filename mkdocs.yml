@@ -101,3 +101,5 @@ markdown_extensions:
   - pymdownx.superfences
   - toc:
       permalink: true
+      # GitHub's anchors, which the pages link to.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
