@@ -1,6 +1,7 @@
 """A worker's steps carry the scheduled learning rate, with the results of writing it into the tables' definitions."""
 
 import contextlib
+import functools
 
 import pytest
 import torch
@@ -41,7 +42,8 @@ def halving(optimizer, steps=1000):
 @pytest.mark.parametrize("loop", LOOPS)
 def test_every_optimizer_keeps_its_bits(team, monkeypatch, patient, loop):  # noqa: F811
     def train(label):
-        tables = [team.create_table(f"{label}{at}", 3, rule, es.Normal(seed=at)) for at, rule in enumerate(OPTIMIZERS)]
+        create = functools.partial(team.create_table, id_dtype="int64")
+        tables = [create(f"{label}{at}", 3, rule, es.Normal(seed=at)) for at, rule in enumerate(OPTIMIZERS)]
         group = Tables({str(at): est.Embedding(table=one) for at, one in enumerate(tables)})
         with team.job(label, 1, **job).worker(0, **joining) as worker:
             optimizer, data = est.Optimizer(group, worker), batches()[:7]
@@ -167,4 +169,5 @@ def test_a_replaced_worker_leaves_the_definition_to_its_successor(team, name):  
         optimizer.worker.tick()
     with team._another() as other, other.job(name, 1).worker(0):
         team.routing()
-    assert defined(team, name) == (1, 0)
+    # The first push has changed the definition once, to record the type of its ids.
+    assert defined(team, name) == (1, 1)
