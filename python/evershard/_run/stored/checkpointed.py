@@ -63,7 +63,7 @@ def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Ch
     with contextlib.ExitStack() as stack:
         # Under check_resume, the connection goes to the cluster that the script trains on.
         own = f"load-{secrets.token_hex(8)}"
-        scratch = stack.enter_context(local(nodes=1, shards=1, durability="memory", namespace=own))
+        scratch: Cluster = stack.enter_context(local(nodes=1, shards=1, durability="memory", namespace=own))
         found = _find(scratch, url, checkpoint, namespace)
         where = f"checkpoint {checkpoint!r} at {url}"
         if found.source != namespace:
