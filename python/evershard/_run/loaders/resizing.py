@@ -22,9 +22,10 @@ def order_of(loader: Any, ranks: int) -> list[Any] | None:
         return None
     if libraries.is_prepared(loader):
         sampler = loader.get_sampler() if hasattr(loader, "get_sampler") else None
-        if type(sampler).__name__ not in ("SeedableRandomSampler", "SequentialSampler"):
+        total = libraries.total_batch_size(loader)
+        if total is None or type(sampler).__name__ not in ("SeedableRandomSampler", "SequentialSampler"):
             return None
-        return ["batches", len(loader.dataset), getattr(sampler, "initial_seed", None), loader.total_batch_size]
+        return ["batches", len(loader.dataset), getattr(sampler, "initial_seed", None), total]
     if not loader_passes.has_plain_passes(loader) or type(loader.batch_sampler) is not BatchSampler:
         return None
     sampler = loader.batch_sampler.sampler

@@ -265,6 +265,7 @@ class Search:
         holder.is_kept = is_kept
         holder.is_in_model |= is_kept
         holder.skipped |= variables.MODULE_ATTRIBUTES.union(*map(variables.members_of, traits.ours))
+        holder.skipped.update(libraries.derived_attributes(module))
         # `DenseParameters` turns parameters into attributes, and pulls them for each step.
         for layer in traits.attributes.of(module).get("_cluster_layers", ()):
             holder.skipped.update(layer.numbers)

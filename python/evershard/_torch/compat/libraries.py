@@ -37,6 +37,14 @@ def receives_batches(loader: Any) -> bool:
     return _is_instance(loader, "accelerate.data_loader", "DataLoaderDispatcher") and loader.state.process_index > 0
 
 
+def total_batch_size(loader: Any) -> int | None:
+    """The samples of all ranks in one batch of a prepared loader. accelerate's property fails for a dispatching one."""
+    if not _is_instance(loader, "accelerate.data_loader", "DataLoaderDispatcher"):
+        return getattr(loader, "total_batch_size", None)
+    size: int | None = getattr(base_of(loader).batch_sampler, "batch_size", None)
+    return size if size is None or loader.split_batches else size * int(loader.state.num_processes)
+
+
 def has_started_early(loader: Any) -> bool:
     """Whether its first pass has begun in its constructor, and so draws no seed."""
     return is_prepared(loader) and bool(loader.use_stateful_dataloader)
@@ -45,6 +53,14 @@ def has_started_early(loader: Any) -> bool:
 def ends_pass(loader: Any, state: Any) -> bool:
     """A prepared loader marks the state after its last batch as finished, and would start another pass from it."""
     return is_prepared(loader) and bool(state.get("_iterator_finished"))
+
+
+# bitsandbytes.
+
+
+def derived_attributes(module: object) -> tuple[str, ...]:
+    """At its first call, an 8-bit layer moves references to its weight and scales there. ``state_dict()`` has both."""
+    return ("state",) if _is_instance(module, "bitsandbytes.nn.modules", "Linear8bitLt") else ()
 
 
 # TRL.
