@@ -43,13 +43,15 @@ if "child" in habits:
 options.update(local=torch.optim.Adam, overlap=True, fresh="fresh" in habits)
 if "kept" not in habits:
     options["harmless"] = ["count", "best", "data"]
+if "accepts" in habits:
+    options["accept"] = ["data", "ids"]
 if "evicts" in habits:
     options["convert"] = {"eviction": es.Eviction(min_l2=1e-6, steps_to_live=100)}
 others = itertools.cycle([1.0, 2.0, 3.0])
 with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
     for epoch in run.epochs(2 if "ends" in habits else 3 if "best" in habits else 1000):
         seen = count
-        for ids in itertools.islice(run.batches(data * 2), 3) if "islice" in habits else run.batches(data):
+        for ids in run.batches(data * 2 if "breaks" in habits else data):
             count += 1
             if "stuck" in habits and run.step == 1:
                 time.sleep(600)
@@ -67,6 +69,8 @@ with est.Run(cluster, "run", model, es.SGD(lr=0.1), **options) as run:
             (scale * run.model(ids).square().mean()).backward()
             run.optimizer.step()
             run.optimizer.zero_grad()
+            if "breaks" in habits and count - seen == 3:
+                break
         if "mean" in habits:
             print(1 / (count - seen))
         if "decays" in habits:

@@ -32,7 +32,7 @@ check = test_check_resume.check
 @pytest.mark.parametrize(
     ("habits", "step", "words"),
     [
-        ("shuffle", 3, "the batch differs"),
+        ("shuffle accepts", 3, "the batch differs"),
         ("layers", 1, "the layers differ"),
         ("moments", 1, "the optimizer's state differs"),
         ("rows", 1, "the rows differ"),
@@ -54,13 +54,13 @@ def test_noise_alone_is_no_difference(check):
 
 
 def test_batches_that_never_repeat_give_no_verdict(check):
-    status, output = check("unseeded")
+    status, output = check("unseeded", "accepts")
     assert status == 2 and "Seed all generators" in output and "even without a restart" in output, output
 
 
 def test_a_script_that_ends_must_end_at_the_same_step(check):
     assert check("ends", flags=())[0] == 0
-    status, output = check("ends", "islice", flags=())
+    status, output = check("ends", "breaks", flags=())
     assert status == 1 and "the counts of steps and batches differ" in output, output
 
 
