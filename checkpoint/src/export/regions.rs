@@ -43,8 +43,16 @@ impl Region {
         Ok(())
     }
 
+    fn append(&mut self, floats: &[f32]) {
+        let start = self.buffer.len();
+        self.buffer.resize(start + size_of_val(floats), 0);
+        for (raw, float) in self.buffer[start..].as_chunks_mut().0.iter_mut().zip(floats) {
+            *raw = float.to_le_bytes();
+        }
+    }
+
     fn floats(&mut self, floats: &[f32]) -> Result<(), ExportError> {
-        self.buffer.extend(floats.iter().flat_map(|float| float.to_bits().to_le_bytes()));
+        self.append(floats);
         self.flush_from(BUFFER_BYTES)
     }
 
@@ -55,7 +63,7 @@ impl Region {
 
     fn floats_at(&mut self, element: u64, floats: &[f32]) -> Result<(), ExportError> {
         self.buffer.clear();
-        self.buffer.extend(floats.iter().flat_map(|float| float.to_bits().to_le_bytes()));
+        self.append(floats);
         self.write(4 * element, &self.buffer)
     }
 }

@@ -26,8 +26,7 @@ pub struct StoredRow<'a> {
 impl StoredRow<'_> {
     /// Writes its floats behind those in `floats`.
     pub fn read_floats(&self, floats: &mut Vec<f32>) {
-        let float = |raw: &[u8]| f32::from_bits(le_u32(raw, 0));
-        floats.extend(self.floats.chunks_exact(4).map(float));
+        floats.extend(self.floats.as_chunks().0.iter().map(|raw| f32::from_le_bytes(*raw)));
     }
 
     /// Whether it is the same, to the bit.

@@ -9,7 +9,7 @@ use super::layout::{AddedNode, Layout, Settings};
 use super::node_process::{self, Tie};
 use super::{DevError, boot, control, say, supervisor};
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(10);
 
 /// Adds a node through the parent, or directly if there is none, and prints its id.
 pub(crate) async fn add_node(layout: &Layout, zone: Option<String>, seconds: u64) -> Result<(), DevError> {

@@ -12,7 +12,7 @@ use tonic::transport::Endpoint;
 use super::DevError;
 use super::layout::{Layout, Settings};
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(10);
 const CALL_MAX: Duration = Duration::from_secs(10);
 
 /// Creates the cluster when the directory never held one, waits until every shard has a leader, and raises

@@ -106,6 +106,7 @@ impl Reference {
                 }
             }
             ShardCommand::Load(_)
+            | ShardCommand::Copy(_)
             | ShardCommand::LoadState(_)
             | ShardCommand::Age(_)
             | ShardCommand::Seal

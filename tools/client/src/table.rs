@@ -189,7 +189,7 @@ impl Table {
     /// # Errors
     /// [`Error::Unavailable`] on a timeout.
     pub async fn id_type(&self) -> Result<IdType, Error> {
-        let routing = self.bound.inner.admin.routing().await?;
+        let routing = self.client().routing_with(&[self.name().to_owned()]).await?;
         let listed = routing.tables.iter().find(|table| table.number == self.number());
         let now = listed.and_then(|table| table.definition.as_ref()).map(TableDefinition::id_type);
         Ok(now.unwrap_or_default().max(self.definition().id_type()))

@@ -27,7 +27,7 @@ use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{
-    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, ShardCut, WritePartRequest,
+    CreateCheckpointRequest, ErrorKind, GroupPlacement, MetaState, MetaTable, ShardCut, WritePartRequest,
 };
 use evershard_shard::checkpoint::{builds_upon, to_merge};
 use evershard_storage::mutants::Mutant;
@@ -281,6 +281,11 @@ impl Cutter {
         if wanted.iter().any(|group| split_of(&held_state, group.group).is_some()) {
             // Workers would stay paused until the cut of a removed group times out.
             return Err(Missed::Changed(SPLIT));
+        }
+        let is_untold = |table: &MetaTable| table.active && table.told_version < table.definition_version;
+        if scope.only().is_some() && held_state.tables.iter().any(is_untold) {
+            // A shard selects these tables by the names that it knows.
+            return Err(Missed::Changed("the new name of a table had not reached every shard"));
         }
         let arrived_at = Instant::now();
         let held_at = places(&held_state);

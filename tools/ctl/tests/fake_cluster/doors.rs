@@ -311,6 +311,7 @@ impl CheckpointService for FakeNode {
         let jobs = vec!["ml".to_owned()];
         let plan = pb::RestorePlan {
             incomplete: Vec::new(),
+            dropped_tables: Vec::new(),
             rows: 100,
             bytes: 4096,
             shards: 1,

@@ -6,11 +6,15 @@ use std::process::ExitCode;
 use evershard_checkpoint::manifest::Content;
 use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
+use evershard_proto::v1::TableDefinition;
+use prost::Message;
 use serde::Serialize;
+use serde_json::Value;
 
 use super::{patience, when};
 use crate::cli::{Global, Output};
 use crate::commands::status::bytes;
+use crate::commands::table::definition_of;
 use crate::error::CtlError;
 use crate::output;
 
@@ -38,6 +42,8 @@ struct TableView<'a> {
     number: u32,
     rows: u64,
     digest: &'a str,
+    /// As in `table show`.
+    definition: Option<Value>,
 }
 
 #[derive(Debug, Serialize)]
@@ -76,6 +82,7 @@ fn view(content: &Content) -> ShowView<'_> {
                 number: table.number,
                 rows: table.rows,
                 digest: &table.digest,
+                definition: TableDefinition::decode(&table.definition[..]).ok().as_ref().map(definition_of),
             })
             .collect(),
         shards: content
