@@ -269,7 +269,7 @@ class Table:
         while (piece := pieces.next_piece_with_usage() if usage else pieces.next_piece()) is not None:
             (ids, values), counts = piece if usage else (piece, None)
             # A writer records the type before its rows. All chunks get one type, so that they can be joined.
-            is_signed = self._has_signed_ids(consistency) if is_signed is None else is_signed
+            is_signed = self._has_signed_ids() if is_signed is None else is_signed
             rows = typed(ids, is_signed), values.reshape(len(ids), self.dim)
             yield rows if counts is None else (*rows, _usage_of(counts, *handle.records))
 
@@ -317,7 +317,7 @@ class Table:
         ids, scores = _top_k(self._in(self.cluster, native), vectors, k, metric, lists, terms)
         # A change to unsigned would not change these values, which saves a round trip.
         is_settled = self._id_type == IdType.SIGNED and ids.view(np.int64).min(initial=0) >= 0
-        ids = typed(ids, is_settled or self._has_signed_ids(consistency))
+        ids = typed(ids, is_settled or self._has_signed_ids())
         return ids.reshape(*shape[:-1], k), scores.reshape(*shape[:-1], k)
 
     def export(self, **options: Any) -> Tuple[np.ndarray, np.ndarray]:
@@ -329,8 +329,7 @@ class Table:
             raise TypeError("export() takes no usage=: use scan(usage=True)")
         pieces = list(self.scan(**options))
         if not pieces:
-            is_signed = self._has_signed_ids(options.get("consistency", "leader"))
-            return typed(np.empty(0, np.uint64), is_signed), np.empty((0, self.dim), np.float32)
+            return typed(np.empty(0, np.uint64), self._has_signed_ids()), np.empty((0, self.dim), np.float32)
         ids, values = zip(*pieces)
         return np.concatenate(ids), np.concatenate(values)
 
@@ -505,14 +504,13 @@ class Table:
         _id_types.of(self.cluster).note_write(native, self._in(self.cluster, native), ids, id_array)
         return id_array, rows
 
-    def _has_signed_ids(self, consistency: str) -> bool:
-        """Another client may have recorded the type since this handle was opened, and any node but a leader may lag."""
+    def _has_signed_ids(self) -> bool:
+        """Another client may have recorded the type since this handle was opened."""
         native = self.cluster._unsettled()
         handle = self._in(self.cluster, native)
         if IdType.UNSIGNED in (self._id_type, handle.id_type):
             return False
-        may_lag = consistency in ("any", "bounded")
-        self._id_type = native.id_type(handle) if may_lag else native.table(self.name).id_type
+        self._id_type = native.id_type(handle)
         return self._id_type == IdType.SIGNED
 
     def _check_out(self, out: np.ndarray, shape: Tuple[int, ...]) -> None:

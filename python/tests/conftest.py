@@ -69,6 +69,14 @@ def pytest_collection_finish():
     gc.freeze()
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node, error):
+    """xdist does not say how a worker has died. A negative status is a signal, such as -9 from the OOM killer."""
+    if error:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            print(f"\n{node.gateway.id} has ended with status {node.gateway._io.popen.wait(5)}", file=sys.stderr)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def interruptible():
     """A shell's background job starts with SIGINT ignored, and child processes would inherit that."""

@@ -91,6 +91,25 @@ def test_a_checkpoint_loads_with_the_rows_of_its_export(binary, tmp_path, monkey
         assert model.user.weight[-2:].tolist() == initial[-2:].tolist() and model.item.weight is model.history.weight
 
 
+def test_rows_that_were_never_written_load_with_their_initial_values(team, tmp_path):
+    kinds = [es.Zeros(), es.Constant(0.1), es.Uniform(-0.3, 0.7), es.Normal(0.1, 0.3, seed=2**64 - 3)]
+    kinds += [es.TruncatedNormal(low=-1.0), es.Glorot(9, gain=0.3), es.Glorot(9, 2, normal=True)]
+    tables = [
+        team.create_table(f"run.{dtype}.{at}", 3, es.SGD(), kind, dtype=dtype)
+        for at, kind in enumerate(kinds)
+        for dtype in ("f32", "bf16")
+    ]
+    model = nn.ModuleList(est.Embedding(5, table=table) for table in tables)
+    with est.Run(team, "run", model) as run:
+        for ids in run.batches([torch.tensor([1])]):
+            sum(one(ids).sum() for one in model).backward()
+            run.optimizer.step()
+    team.checkpoint(tmp_path.as_uri(), "day")
+    loaded = nn.ModuleList(nn.Embedding(5, 3, device="meta") for _ in tables)
+    est.load(tmp_path.as_uri(), "run", loaded, checkpoint="day", namespace=team.namespace)
+    assert [one.weight.tolist() for one in loaded] == [table.pull(range(5)).tolist() for table in tables]
+
+
 def test_a_checkpoint_fills_tied_dense_layers_and_their_buffers(team, tmp_path):
     def build():
         model = new_model(dim=3).insert(1, nn.BatchNorm1d(3)).insert(2, nn.Linear(3, 3)).insert(3, nn.Linear(3, 3))

@@ -49,19 +49,17 @@ def fill(model: nn.Module, url: str, checkpoint: str, namespace: str, name: str)
         with opened.exporting(one.table for one in weights) as exported:
             for weight in weights:
                 _require_width(weight, exported[weight.table], name)
-            partial = {
-                one.table
+            empty = {
+                one.table: opened.empty_table(one.table)
                 for one in weights
                 if one.size is not None and not checkpoint_rows.is_complete(exported[one.table], one.size)
             }
-            opened.restore(partial)
             for weight in weights:
                 modules = list(dict.fromkeys(weight.modules.values()))
                 if weight.size is None:
                     filling.fill_unbounded(modules, exported[weight.table])
                 else:
-                    restored = cluster.table(weight.table) if weight.table in partial else None
-                    rows = checkpoint_rows.assemble(exported[weight.table], weight.size, restored)
+                    rows = checkpoint_rows.assemble(exported[weight.table], weight.size, empty.get(weight.table))
                     filling.fill_bounded(modules, rows, stores_padding=not weight.is_dynamic)
     # The model's hooks see the loaded rows.
     layers.put(model, stored)

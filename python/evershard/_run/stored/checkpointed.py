@@ -17,6 +17,7 @@ from evershard._torch.tables import KeyedRows, checkpoint_rows
 from evershard.cluster import Cluster, connect
 from evershard.errors import EvershardError, InvalidArgument, LocalStateLost, UnknownJob
 from evershard.local import local
+from evershard.table import Table
 
 _WHOLE_CLUSTER = "*"
 _REMEDY = "This process needs access to it, and free space for those rows in TMPDIR"
@@ -29,6 +30,7 @@ class _Found(NamedTuple):
     source: str
     #: The name of each table in the checkpoint.
     tables: dict[str, str]
+    definitions: dict[str, checkpoint_rows.Definition]
     #: The step and the first worker's clock, by job.
     clocks: dict[str, list[int]]
     incomplete: list[str]
@@ -41,6 +43,7 @@ class Checkpointed:
         self.cluster = cluster
         self._place = checkpoint_rows.Place(url, found.source, checkpoint)
         self._names = found.tables
+        self._definitions = found.definitions
 
     def restore(self, tables: Iterable[str]) -> None:
         """Adds tables or dense tensors to `cluster`."""
@@ -48,6 +51,10 @@ class Checkpointed:
         if names := sorted(set(tables)):
             url, source, checkpoint = self._place
             self.cluster.restore(url, checkpoint, tables=names, from_namespace=source)
+
+    def empty_table(self, table: str) -> Table:
+        """Adds it to `cluster` without its rows, to compute initial values."""
+        return checkpoint_rows.empty_table(self.cluster, table, self._definitions[table])
 
     @contextlib.contextmanager
     def exporting(self, tables: Iterable[str]) -> Iterator[dict[str, KeyedRows]]:
@@ -114,6 +121,7 @@ def _read(scratch: Cluster, url: str, checkpoint: str, source: str, prefix: str)
     return _Found(
         source=source,
         tables={within(table["name"]): table["name"] for table in shown["tables"]},
+        definitions={within(table["name"]): table["definition"] for table in shown["tables"]},
         clocks={within(job["name"]): [job["step"], *job["clocks"][:1]] for job in shown["jobs"]},
         incomplete=[within(job) for job in shown.get("incomplete", ())],
     )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import secrets
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict
 
 import numpy as np
 import torch
@@ -16,11 +17,31 @@ import torch
 from evershard import ctl
 from evershard._torch.tables import upload
 from evershard._torch.tables.keyed_rows import KeyedRows
+from evershard.cluster import Cluster
+from evershard.definitions import Constant, Glorot, Initializer, Normal, TruncatedNormal, Uniform, Zeros
 from evershard.errors import EvershardError
 from evershard.local import local
 from evershard.table import Table
 
 _OF_LIGHTNING = "This process needs access to it, and it is deleted when Lightning removes the original file"
+#: By the kind that ``evershardctl`` shows.
+_INITIALIZERS: dict[str, Callable[..., Initializer]] = {
+    "zeros": Zeros,
+    "constant": Constant,
+    "uniform": Uniform,
+    "normal": Normal,
+    "truncated_normal": TruncatedNormal,
+    "glorot_uniform": Glorot,
+    "glorot_normal": functools.partial(Glorot, normal=True),
+}
+
+
+class Definition(TypedDict, total=False):
+    """Part of a table's, from ``checkpoint show``. Only a 16-bit table has a `dtype`."""
+
+    dim: int
+    dtype: str
+    initializer: dict[str, str | float]
 
 
 class Place(NamedTuple):
@@ -53,15 +74,21 @@ def as_weight(place: Place, table: str, exported: KeyedRows, size: int) -> torch
     if is_complete(exported, size):
         return assemble(exported, size, None)
     with local(nodes=1, shards=1, durability="memory", namespace=f"load-{secrets.token_hex(8)}") as cluster:
-        cluster.restore(place.url, place.checkpoint, tables=[table], from_namespace=place.namespace)
-        return assemble(exported, size, cluster.table(table))
+        words = ("checkpoint", "show", f"--from={place.url}", "--", place.checkpoint)
+        shown = ctl.run(cluster, *words, namespace=place.namespace)["tables"]
+        (definition,) = (one["definition"] for one in shown if one["name"] == table)
+        return assemble(exported, size, empty_table(cluster, table, definition))
 
 
-def assemble(exported: KeyedRows, size: int, restored: Table | None) -> torch.Tensor:
-    """The first `size` rows. Unless they are complete, the `restored` table gives the initial values of the rest.
+def empty_table(cluster: Cluster, name: str, definition: Definition) -> Table:
+    """Creates a table without rows, which has the initial values of that definition."""
+    options = dict(definition["initializer"])
+    initializer = _INITIALIZERS[str(options.pop("kind"))](**options)
+    return cluster.create_table(name, definition["dim"], None, initializer, dtype=definition.get("dtype", "f32"))
 
-    It gives no other row, because its server may have evicted some.
-    """
+
+def assemble(exported: KeyedRows, size: int, empty: Table | None) -> torch.Tensor:
+    """The first `size` rows. Unless they are complete, an `empty_table` gives the initial values of the rest."""
     weight = np.empty((size, exported.rows.shape[1]), np.float32)
     is_missing = np.ones(size, bool)
     for ids, rows in exported.pieces():
@@ -71,8 +98,8 @@ def assemble(exported: KeyedRows, size: int, restored: Table | None) -> torch.Te
         is_missing[ids] = False
     for chunk in upload.chunks(*weight.shape):
         if len(ids := chunk.start + np.flatnonzero(is_missing[chunk])):
-            assert restored is not None
-            weight[ids] = restored.pull(ids)
+            assert empty is not None
+            weight[ids] = empty.pull(ids)
     return torch.from_numpy(weight)
 
 
