@@ -115,7 +115,8 @@ mod tests {
         }
         let units = radius_unit(0).to_bits()..=radius_unit(u32::MAX).to_bits();
         for unit in units.rev().step_by(stride).map(f32::from_bits) {
-            let expected = (-2.0 * libm::logf(unit)).max(0.0).sqrt();
+            // The sign of zero is lost when the mean is added.
+            let expected = (-2.0 * libm::logf(unit)).sqrt().abs();
             assert_eq!(radius(unit).to_bits(), expected.to_bits(), "unit {unit}");
         }
     }

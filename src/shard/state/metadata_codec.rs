@@ -628,6 +628,7 @@ mod tests {
     fn version_11_is_stable() {
         let mut state = ShardMetadata { arithmetic: Arithmetic::Saturating, ..sample_with_ages() };
         state.sessions.record_checksum(3, 0xc0ff_ee00);
+        state.ages.entry(9).or_default().expired_below = 77;
         assert_eq!(ShardMetadata::decode(&server_golden("small-state-11.bin", &state.encode())), Ok(state));
     }
 
