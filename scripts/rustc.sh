@@ -61,7 +61,9 @@ if [[ "${CARGO_PKG_NAME:-}" = evershard* && " $* " != *" --crate-type lib "* && 
         rm -f "$later"
         exec clippy-driver "$rustc" "$@"
     fi
-    check=(clippy-driver "$rustc" --emit=metadata --deny=warnings)
+    # The shell cannot export a name with a hyphen, such as CARGO_BIN_EXE_evershard-doctor.
+    mapfile -t programs < <(env | grep '^CARGO_BIN_EXE_')
+    check=(env "${programs[@]}" clippy-driver "$rustc" --emit=metadata --deny=warnings)
     for argument in "$@"; do
         case "$argument" in
             --emit=* | --error-format=* | --json=*) ;;

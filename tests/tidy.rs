@@ -416,7 +416,6 @@ fn named_paths(text: &str) -> BTreeSet<String> {
             "tests/",
             "docs/",
             "scripts/",
-            "demo/",
             "examples/",
         ]
         .iter()

@@ -12,7 +12,7 @@ use evershard::launch::{Seating, check_seating, set_seating};
 use evershard::{
     Absent, CheckpointOptions, Credentials, PullOptions, PushOptions, RestoreOptions, ScanOptions,
 };
-use numpy::{PyArray1, PyArrayMethods, PyReadwriteArray1};
+use numpy::{PyArray1, PyArrayMethods};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
@@ -29,7 +29,7 @@ use crate::table_handle::TableHandle;
 use crate::tensor_handle::{TensorHandle, TensorVersionHandle};
 use crate::timeouts::seconds;
 use crate::worker::{self, WorkerHandle};
-use crate::{checkpoints, connecting, counters, launch, many_tables, optimizers, routing, runs};
+use crate::{batches, checkpoints, connecting, counters, launch, many_tables, optimizers, routing, runs};
 
 type Dict<'py> = Bound<'py, PyDict>;
 type Exists<'py> = Bound<'py, PyArray1<bool>>;
@@ -213,23 +213,7 @@ impl Connection {
 
     /// Rows of several tables and tensors; all requests travel at the same time.
     fn pull_many<'py>(&self, py: Python<'py>, requests: Vec<OwnedPull<'py>>) -> PyResult<Vec<Rows<'py>>> {
-        let client = self.client.get()?;
-        let results: Vec<Rows<'py>> =
-            requests.iter().map(|request| request.target(py)).collect::<PyResult<_>>()?;
-        let mut targets: Vec<PyReadwriteArray1<'py, f32>> =
-            results.iter().map(PyArrayMethods::try_readwrite).collect::<Result<_, _>>()?;
-        // A tensor is copied out block by block, between I/O events, whatever its size.
-        let sparse =
-            requests.iter().zip(&targets).filter(|(request, _)| matches!(request, OwnedPull::Rows(..)));
-        let floats = sparse.map(|(_, target)| target.as_array().len()).sum();
-        let mut parts = Vec::with_capacity(requests.len());
-        for (request, target) in requests.iter().zip(&mut targets) {
-            parts.push(request.part(target.as_slice_mut()?)?);
-        }
-        self.transfer(py, floats, client.pull_parts(&mut parts))?;
-        drop(parts);
-        drop(targets);
-        Ok(results)
+        batches::pull(py, self, &requests)
     }
 
     /// Brings an array that holds a tensor as of `version` up to date.
@@ -267,16 +251,7 @@ impl Connection {
         groups: Vec<(Vec<OwnedPush<'py>>, Option<f32>)>,
         urgent: Vec<(u32, Ids<'py>)>,
     ) -> PyResult<PendingPush> {
-        let mut first = std::collections::BTreeMap::<_, Vec<_>>::new();
-        for (table, ids) in &urgent {
-            first.entry(*table).or_default().extend(ids.as_slice()?);
-        }
-        let client = self.client.get()?;
-        let mut parts = Vec::with_capacity(groups.len());
-        for (items, lr) in &groups {
-            parts.push((push_parts(items)?, PushOptions { lr: *lr, ..PushOptions::default() }));
-        }
-        PendingPush::new(self.run(py, client.push_staged_begin(&parts, &first))?)
+        batches::begin_push(py, self, &groups, &urgent)
     }
 
     /// The rows as they were, then the push; or, with `updated`, the push and then the rows.

@@ -7,6 +7,7 @@
 //!
 //! Not here: retries, routing, sessions (tools/client).
 
+mod batches;
 mod checkpoints;
 mod connecting;
 mod connection;

@@ -105,17 +105,21 @@ def test_repeated_rewinds_leave_one_copy(team, url):
         eventually(lambda newest=newest: listed() == [*originals, newest])
 
 
-def test_a_checkpoint_from_before_the_first_step_is_of_the_first_stage(team, url):
-    for stage in ("first", "second"):
+def test_a_rewind_reaches_a_checkpoint_from_before_the_first_step(team, url):
+    def train(stage, checkpoint=None):
+        torch.manual_seed(0)
         with est.Run(team, "ml", new_model(), RULE, local=torch.optim.Adam, stage=stage) as run:
-            if stage == "first":
-                team.checkpoint(url, "baseline")
+            if checkpoint:
+                team.checkpoint(url, checkpoint)
             for ids in run.batches([torch.arange(4)]):
                 run.model(ids).sum().backward()
                 run.optimizer.step()
                 run.optimizer.zero_grad()
-    with pytest.raises(es.EvershardError, match="no complete checkpoint of its current stage"):
-        team.rewind("ml", before_step=2, url=url)
+        return run.step, [weight.tolist() for weight in run.materialize().parameters()]
+
+    expected = [train("first", "baseline"), train("second")]
+    team.rewind("ml", before_step=2, url=url)
+    assert [train("first"), train("second")] == expected
 
 
 def test_run_show_names_no_deleted_checkpoint(team, url, tmp_path):

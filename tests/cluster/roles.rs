@@ -29,7 +29,7 @@ const READ: &str = "AdminService/GetRouting AdminService/GetNodeStatus AdminServ
     NamespaceService/ListNamespaces RunService/ListKept SearchService/SearchShard TableService/TopK TableService/Pull ServerReflection/ServerReflectionInfo";
 const ADMIN: &str = "AdminService/InitCluster AdminService/DropTable AdminService/Scrub AdminService/TransferLeader
     AdminService/RaiseVersion AdminService/UnsafeRecover CheckpointService/RestoreCheckpoint CheckpointService/ReplayCheckpoint
-    CheckpointService/GetReach CheckpointService/ClusterSchedule CheckpointService/RewindJob
+    CheckpointService/GetReach CheckpointService/ClusterSchedule CheckpointService/RewindJob CheckpointService/ForkJob
     ClusterService/ChangePlacement NamespaceService/SetQuota RunService/SwapRun RunService/RemoveDiscardedRun";
 /// What the admin of a namespace may not call.
 const CLUSTER_WIDE: &str = "AdminService/InitCluster AdminService/Scrub AdminService/TransferLeader AdminService/RaiseVersion

@@ -65,7 +65,8 @@ def train(cluster, name, device, tables, options, directory=None, wrap=lambda mo
         if "resume" in options:
             est.resume(worker, wrapped, optimizer, directory=directory)
         if "pipeline" in options:
-            loader = est.pipeline(wrapped, loader, staleness=int("stale" in options))
+            # The traffic of a commit in the background would count for whichever step it meets.
+            loader = est.pipeline(wrapped, loader, staleness=int("stale" in options), overlap=False)
         for step, ids in enumerate(loader):
             totals.append(copy.copy(traffic))
             loss = wrapped(ids.to(device, non_blocking=True) if "moved" in options else ids)

@@ -68,8 +68,11 @@ fn an_idle_node_pings_less_often_until_a_request_comes() {
             wait(1_000).await;
             world.net.pings() - before
         };
-        wait(2_000).await;
-        let resting = pings_in_a_second().await;
+        // The network breaks a connection now and then, which ends a rest too.
+        let mut resting = u64::MAX;
+        for _ in 0..10 {
+            resting = resting.min(pings_in_a_second().await);
+        }
         leader.propose(COMMAND).unwrap().await.unwrap();
         let roused = pings_in_a_second().await;
         assert!(resting > 0 && roused >= 4 * resting, "{resting} pings at rest, {roused} after a request");

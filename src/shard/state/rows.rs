@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use evershard_model::{KeyRange, TableSchema};
+use evershard_model::TableSchema;
 use evershard_storage::mutants::Mutant;
 use evershard_storage::rocks::{ReplicaStore, StoreError};
 use evershard_storage::table::{RowShape, Table};
@@ -33,6 +33,7 @@ use super::footprint::Footprint;
 use super::saved_counts::SavedCounts;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::{Scans, ScrubResults};
+use super::scope::ShardScope;
 use super::table_entry::TableEntry;
 use super::unflushed_order::UnflushedOrders;
 use crate::memory::{Account, MemoryBudget};
@@ -493,13 +494,4 @@ impl Rows {
     pub(crate) fn scan_result(&self, id: ScanId) -> Option<ScrubResult> {
         self.scrubs.lock().get(id)
     }
-}
-
-/// The shard that checks: its number, for messages, and what it owns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShardScope {
-    /// The shard's number.
-    pub shard: u32,
-    /// The keys it owns.
-    pub range: KeyRange,
 }

@@ -17,9 +17,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use evershard_proto::checksum;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
-use evershard_proto::limits::PUSH_TABLES_MAX;
-use evershard_proto::push_body::{Encoding, Operation, PushBody, PushBodyBuilder, checksum_of, renumbered};
+use evershard_proto::push_body::{PushBody, PushBodyBuilder, checksum_of, renumbered};
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{
@@ -32,12 +30,13 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use crate::Error;
 use crate::context::Inner;
 use crate::group_call::{GroupCall, To};
+use crate::parts::Prepared;
 use crate::push::{Content, PushOptions, PushReceipt, pack_for_step};
 use crate::rates::Rates;
 use crate::routing_cache::{META_GROUP, RoutingCache, RoutingTable};
+use crate::{Error, step_marks};
 
 /// How long a leader is asked to wait until a step is applied.
 const WAIT_MS: u32 = 500;
@@ -181,8 +180,7 @@ impl Contribution {
         Contribution { worker, window, kept: Arc::new(Mutex::new(Kept { step, ..Kept::default() })) }
     }
 
-    /// Keeps a push as part of the step. Every shard gets an empty section of each `stepped` table, so that its rows expire at the
-    /// same step on all of them.
+    /// Keeps a push as part of the step. `contents` are those of `parts`.
     ///
     /// # Errors
     /// As a push that is refused before it is sent.
@@ -190,22 +188,12 @@ impl Contribution {
         &'a self,
         inner: &'a Arc<Inner>,
         contents: &'a [Content<'_>],
-        stepped: &'a [(u32, u32)],
+        parts: &'a [Prepared<'_>],
         options: PushOptions,
     ) -> BoxFuture<'a, Result<Begun, Error>> {
         Box::pin(async move {
             let (mut messages, receipt) = pack_for_step(inner, contents, options).await?;
-            for tables in stepped.chunks(PUSH_TABLES_MAX) {
-                let routing = inner.routing.table(inner.deadline()).await?;
-                let is_known = routing.routing.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
-                for shard in routing.shards.iter().filter(|_| is_known) {
-                    let mut body = PushBodyBuilder::new(0);
-                    for (table, dim) in tables {
-                        body.section(*table, Operation::Gradient, Encoding::F32, *dim, None, &[]);
-                    }
-                    messages.push((shard.group, body));
-                }
-            }
+            messages.extend(step_marks::of(inner, parts).await?);
             let push = self.kept.lock().add(messages);
             Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
         })
@@ -507,6 +495,7 @@ impl Begun {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use evershard_proto::push_body::{Encoding, Operation};
     use evershard_proto::v1::{Routing, ShardDescription};
 
     fn body(key: u64) -> PushBodyBuilder {

@@ -94,6 +94,7 @@ mod seat;
 pub mod services;
 mod session;
 mod stats;
+mod step_marks;
 #[doc(hidden)]
 pub mod step_rates;
 #[doc(hidden)]

@@ -4,8 +4,7 @@
 //! Invariants:
 //! - a step ends only when all pushes of it are acknowledged: who is allowed to read them by the staleness reads them;
 //! - the clock here is that of the last tick that was answered: a tick whose answer was lost is made again as it was;
-//! - in a job that sums its steps (staleness 0), what is pushed is kept until its step is over, and sent again to leaders that
-//!   lost it.
+//! - a BSP worker keeps its pushes until their step is over, and sends them again to a leader that has lost them.
 
 mod meeting;
 mod renewal;
@@ -23,7 +22,7 @@ use evershard_proto::v1::{
     JoinJobReply, LeasePartitionReply, LeasePartitionRequest, LeaveJobRequest, PartitionProgress,
     RenewWorkerRequest, WorkerIdentity,
 };
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::DropGuard;
@@ -190,12 +189,8 @@ impl Worker {
             let inner = &self.client.inner;
             match &self.contribution {
                 Some(contribution) => {
-                    let stepped = Prepared::stepped_tables(&prepared);
-                    contribution
-                        .begin(inner, &contents, &stepped, self.options())
-                        .await?
-                        .wait(inner.clone())
-                        .await
+                    let begun = contribution.begin(inner, &contents, &prepared, self.options()).await?;
+                    begun.wait(inner.clone()).await
                 }
                 None => push::begin(inner, &contents, self.options()).await?.wait().await,
             }
@@ -231,16 +226,15 @@ impl Worker {
         let contents = self.contents(&prepared).await?;
         let ids: Vec<u64> = contents.iter().flat_map(|content| content.ids.iter().copied()).collect();
         let inner = &self.client.inner;
-        // A task settles it, so that a tick that is given up half-way loses nothing of what it waited for.
-        let settled = if let Some(contribution) = &self.contribution {
-            let stepped = Prepared::stepped_tables(&prepared);
-            let settling =
-                contribution.begin(inner, &contents, &stepped, self.options()).await?.wait(inner.clone());
-            inner.tasks.spawn(async move { settling.await.map_err(|error| error.of_begun_push(ids)) })
+        let settling = if let Some(contribution) = &self.contribution {
+            let begun = contribution.begin(inner, &contents, &prepared, self.options()).await?;
+            Either::Left(begun.wait(inner.clone()))
         } else {
-            let settling = push::begin(inner, &contents, self.options()).await?.wait();
-            inner.tasks.spawn(async move { settling.await.map_err(|error| error.of_begun_push(ids)) })
+            Either::Right(push::begin(inner, &contents, self.options()).await?.wait())
         };
+        // A task settles it, so that a tick that is given up half-way loses nothing of what it waited for.
+        let settled =
+            inner.tasks.spawn(async move { settling.await.map_err(|error| error.of_begun_push(ids)) });
         self.begun.push_back(settled);
         Ok(())
     }

@@ -107,7 +107,8 @@ impl World {
         let mut content = (row.header(), row.floats_mut().to_vec());
         drop(row);
         if !content.0.is_live() {
-            content.1[..SHAPE.notes_at()].fill(0.0);
+            let cleared = if content.0.is_counting() { SHAPE.notes_at() } else { SHAPE.floats() };
+            content.1[..cleared].fill(0.0);
             self.table.row_mut(slot).floats_mut().copy_from_slice(&content.1);
             self.table.set_header(slot, content.0);
         }
