@@ -192,6 +192,7 @@ impl Applier {
             }
             ShardCommand::Saturating => {
                 target.state.lock().metadata.arithmetic = Arithmetic::Saturating;
+                target.rows.schemas().keys().for_each(|table| target.expire(*table));
                 Ok(CommandOutcome::Done)
             }
             ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),

@@ -40,8 +40,13 @@ fn create_or_change(target: &Target<'_>, table: &v1::TableDescription) -> Comman
         }
         // Also when it says the same: one that lies between the two may still come.
         if schema.version() > known.version() {
+            let has_other_life = schema.rules().steps_to_live != known.rules().steps_to_live;
             Arc::make_mut(&mut metadata.schemas).insert(number, Arc::new(schema));
             target.rows.set_schemas(&metadata.schemas);
+            drop(state);
+            if has_other_life {
+                target.expire(number);
+            }
         }
         return CommandOutcome::Done;
     }

@@ -139,3 +139,19 @@ fn a_longer_life_brings_no_expired_row_back() {
     apply_step(&replica, 4, &sum_of(&replica, 4, &[1]), 1);
     assert_eq!([0, 1, 2, 3].map(|id| weight(&replica, id)), [None, Some(1.0), Some(1.0), Some(1.0)]);
 }
+
+#[test]
+fn rows_expire_without_another_step_after_an_upgrade_or_a_shorter_life() {
+    let replica = replica(None, living(2));
+    append(&replica, ShardCommand::RelativeClocks.encode());
+    for step in 0..4 {
+        apply_step(&replica, step, &sum_of(&replica, step, &[step]), 1);
+    }
+    let existing = || [0, 1, 2, 3].map(|id| weight(&replica, id).is_some());
+    append(&replica, ShardCommand::Saturating.encode());
+    assert_eq!(existing(), [false, true, true, true]);
+    let definition = Some(definition(None, living(1)));
+    let table = TableDescription { number: TABLE, definition, definition_version: 1, ..Default::default() };
+    append(&replica, ShardCommand::Schema { table, dropped: false }.encode());
+    assert_eq!(existing(), [false, false, true, true]);
+}
