@@ -185,7 +185,10 @@ impl Rows {
                 if found.is_some() && old.value() == found {
                     kept.push(Candidate { from: read.from, evictable_from: NEVER, ..*old });
                 }
-                old.until = read.to;
+                // Sizes and exports include a row that reads as expired until a scan deletes it.
+                if self.family != Family::StepsToLive || found.is_some() || old.value().is_none() {
+                    old.until = read.to;
+                }
             }
             kept.extend(found.is_none().then_some(Candidate { from: read.from, ..Candidate::ABSENT }));
             candidates.extend(kept);
