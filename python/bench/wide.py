@@ -81,7 +81,7 @@ def figures_of(results: list[Result]) -> recording.Figures:
 
 
 def with_section(document: str, figures: recording.Figures) -> str:
-    """The performance page, with only this benchmark's section written anew."""
+    """The performance page, with this benchmark's section replaced."""
     template = (page.HERE / "templates/performance.md").read_text()
     start = template.index(SECTION)
     end = template.index("\n## ", start)
