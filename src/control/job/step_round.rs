@@ -18,15 +18,14 @@
 //!   sums. From here on the step needs no worker and no buffer.
 //! - `Apply`: each shard logs its returned sum, or one short entry per prepared key range, and applies it. The workers then
 //!   get their answers.
-//! - `Finish`: a meta entry advances clocks and cursors. Calls that depend on them wait for it (`StepDriver::settle`). Below
-//!   cluster version 8 another leader would not wait, so the answers follow this phase.
+//! - `Finish`: a meta entry advances clocks and cursors. Calls that depend on them wait for it (`StepDriver::settle`).
 //! - `Observe` derives each next phase from the meta state, so a new leader continues a decided step without its workers.
 //!
 //! After any failure the round ends. The workers then resend what the shards lack, and start another. Each attempt has a
 //! *ballot* from the meta log, and only a job's latest can be decided. A leader keeps its ballot from step to step, so `Claim` runs
 //! only at first and after a failure. Shards replace or discard sums of older ballots. `meta::decisions` has the commands.
 //!
-//! Below cluster version 7, `Record` logs all arrivals, the last one publishes the step, and `ApplyPublished` follows.
+//! Data stored at cluster version 5 or 6 can hold a step that was published without a decision. `ApplyPublished` ends it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
