@@ -44,7 +44,6 @@ nav:
       - operations/troubleshooting.md
       - operations/backup-restore.md
       - operations/disaster-recovery.md
-      - operations/copies.md
       - operations/chaos-testing.md
       - operations/upgrade.md
   - Reference:

@@ -18,7 +18,7 @@ from conftest import CALM
 import evershard as es
 
 IDS = np.arange(64)
-RUNBOOK = pathlib.Path(__file__).parents[2] / "docs/operations/copies.md"
+RUNBOOK = pathlib.Path(__file__).parents[2] / "docs/operations/disaster-recovery.md"
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def test_copied_disks_are_refused_rebuilt_or_cloned(binary, ctl, tmp_path):
         until(lambda: "a copy of node 2" in ctl(cluster, "health", check=False))
         until(lambda: before.isdisjoint(replicas()))
 
-        script = re.search(r"```sh\n(.*?)```", RUNBOOK.read_text(), re.S)[1]
+        script = re.search(r"### A staging cluster\n.*?```sh\n(.*?)```", RUNBOOK.read_text(), re.S)[1]
         path = f"{pathlib.Path(binary).parent}:{os.environ['PATH']}"
         variables = dict(os.environ, COPY=str(tmp_path), PORT=str(port), PATH=path)
         shell = subprocess.Popen(["bash", "-ec", script], env=variables, start_new_session=True)

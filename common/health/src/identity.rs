@@ -36,7 +36,7 @@ fn finding(problem: &IdentityProblem) -> Finding {
         Kind::Diverged => Finding::new(
             Verdict::Degraded,
             format!("{rolled_back}, and the node is refused: no intact majority is left to rebuild it"),
-            "choose the history to keep: see docs/operations/copies.md",
+            "choose the history to keep: see docs/operations/disaster-recovery.md",
         ),
     }
 }

@@ -82,7 +82,7 @@ pub enum NodeError {
     #[error(
         "{path} is a copy of node {node}, or was replaced: that node was running at {original}. To use it \
          in a separate cluster, run `evershard-doctor clone`. If the other server is gone for good, delete the \
-         file `refused-copy` there (docs/operations/copies.md)"
+         file `refused-copy` there (docs/operations/disaster-recovery.md)"
     )]
     Copy {
         /// The data directory.
@@ -95,7 +95,7 @@ pub enum NodeError {
     /// The disk has gone back in time, and cannot be rebuilt.
     #[error(
         "node {witness} remembers a later state of {path}, and no intact majority is left to rebuild it. \
-         Choose the history to keep (docs/operations/copies.md)"
+         Choose the history to keep (docs/operations/disaster-recovery.md)"
     )]
     Diverged {
         /// The data directory.
