@@ -23,6 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from evershard._local_state.table import MARKS, StateTable
+from evershard._run.values import watching
 
 # ruff: noqa: F811
 BATCHES = IDS.split(8)
@@ -366,6 +367,13 @@ def test_large_values_are_stored_once_and_removed_when_they_change(team, tmp_pat
     assert [train(team, tmp_path, "run", large_values, at, **options) for at in (46, 20)] == [None, None]
     assert 800_000 > sum(one.size for one in live) > 720_000, "each of the three values is stored once"
     assert train(team, tmp_path, "run", large_values, **options) == expected
+
+
+def test_a_slow_process_still_finds_a_small_change_between_loops(team, tmp_path, monkeypatch):
+    expected = train(team, tmp_path, "calm", large_values)
+    monkeypatch.setattr(watching, "perf_counter", itertools.count(step=0.05).__next__)
+    assert train(team, tmp_path, "run", large_values, 46) is None
+    assert train(team, tmp_path, "run", large_values) == expected
 
 
 def test_a_new_stage_starts_the_values_again(team, tmp_path):

@@ -20,6 +20,8 @@ _THOROUGH_COMMITS = (1, 2, 4)
 _THOROUGH_INTERVAL = 16
 _TIME_SHARE = 0.005
 _CHEAP_SECONDS = 0.01
+#: Between loops, thorough looks may take this much longer in all, so that one pause of the process does not end them.
+_SPARE_SECONDS = 5.0
 
 
 def check_option(harmless: object) -> None:
@@ -119,8 +121,10 @@ class Watcher:
         """For the commit of a step with this number in the start, or else for a look between loops."""
         if commit is not None and commit % _THOROUGH_INTERVAL:
             return commit in _THOROUGH_COMMITS
-        is_cheap = commit is None and self._last_seconds < _CHEAP_SECONDS
-        return is_cheap or self._thorough_seconds <= _TIME_SHARE * (perf_counter() - self._began)
+        excess = self._thorough_seconds - _TIME_SHARE * (perf_counter() - self._began)
+        if commit is not None:
+            return excess <= 0
+        return excess <= _SPARE_SECONDS or self._last_seconds < _CHEAP_SECONDS
 
     def returned(self) -> Iterator[Slot | None]:
         """The slots of the functions that are not running."""
