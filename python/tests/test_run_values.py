@@ -273,9 +273,22 @@ def flag_of_the_last_step(run, point):
     return count
 
 
+def parameter_group(run, point):
+    """The variable of the loop over the groups lasts, as it does in a notebook."""
+    for epoch in run.epochs(3):
+        if epoch == 1:
+            for group in run.optimizer.param_groups:
+                group["lr"] /= 2
+        for ids in run.batches(BATCHES):
+            if epoch == 2:
+                group["lr"] *= 0.9
+            learn(run, ids), point()
+    return group["lr"]
+
+
 SCRIPTS = [counters, reports, best_model, further_optimizer, attributes_of_the_first_step, data_with_a_state]
 SCRIPTS += [data_of_each_epoch, another_object, plain_epochs, two_loops_in_an_epoch, counts_of_wrappers]
-SCRIPTS += [slices_of_one_loop, flag_of_the_last_step, views_that_are_replaced]
+SCRIPTS += [slices_of_one_loop, flag_of_the_last_step, views_that_are_replaced, parameter_group]
 
 
 def with_weights(script):

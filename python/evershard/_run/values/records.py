@@ -214,7 +214,9 @@ class Records:
             if slot.log is not None:
                 return slot.log.record(value, lambda: Encoder(self._context, slot.path, limit), look.quick, self._blobs)
             encoder = Encoder(self._context, slot.path, limit)
-            tree = encoder.encode(value, is_owner=slot.is_watched)
+            # A parameter group belongs to its optimizer, also after the script has given it a name.
+            may_be_group = slot.is_rebound and slot.traits.container is dict and dict.__contains__(value, "params")
+            tree = encoder.encode(value, is_owner=slot.is_watched and not may_be_group)
             if (
                 slot.first_order is not None
                 and tree[0] == "list"
