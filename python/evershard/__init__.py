@@ -17,6 +17,8 @@ pickled. After a fork or unpickling they reconnect with a new session.
 docs/reference/cli.md, docs/reference/configuration.md and docs/reference/metrics.md.
 """
 
+import typing
+
 from evershard import errors
 from evershard._evershard import PendingPush, TensorVersion, __version__
 from evershard.changes import Change, FollowProgress, RowsChanged, TableDropped, TableReset, TensorChanged
@@ -103,3 +105,15 @@ __all__ = [
     "local",
     *errors.__all__,
 ]
+
+# Type checkers would accept every name of a module that has this function.
+if not typing.TYPE_CHECKING:
+
+    def __getattr__(name: str) -> typing.NoReturn:
+        if name == "DataWarning":
+            # ``from evershard import ...`` would drop the message of an AttributeError.
+            raise ImportError(
+                "evershard.DataWarning was removed: delete the filters that name it. Other data at a restart now "
+                "raises InexactRestart, unless Run gets accept=['data']"
+            )
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -16,6 +16,12 @@ def test_the_server_help_shows_every_default(binary):
     assert {name for name, about in options.items() if "default:" not in about} == {"config", "print-config"}
 
 
+def test_the_removed_warning_class_names_its_successor():
+    with pytest.raises(ImportError, match=r"DataWarning was removed: delete the filters.*InexactRestart"):
+        from evershard import DataWarning  # noqa: F401
+    assert not hasattr(es, "OtherWarning")
+
+
 def test_a_shard_without_a_majority_is_named_with_its_nodes():
     with es.local(nodes=3, shards=1) as cluster:
         cluster.create_table("t", 1, es.SGD(lr=1.0))
