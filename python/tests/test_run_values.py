@@ -20,7 +20,7 @@ import pytest
 import torch
 from test_run import IDS, step, team, train, weights  # noqa: F401
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Dataset, Sampler, TensorDataset
 
 from evershard._local_state.table import MARKS, StateTable
 from evershard._run.values import watching
@@ -315,6 +315,23 @@ def test_a_restart_names_what_it_has_restored_in_one_line(team, tmp_path, capsys
     (line,) = [line for line in capsys.readouterr().err.splitlines() if "restored" in line]
     names = {"seen", "has_decayed", "options['rate']", "options['step']", "model[2].scale"}
     assert set(line.removeprefix("run 'run' has restored ").split(", ")) == names
+
+
+def test_data_that_only_moves_to_shared_memory_is_not_stored(team, tmp_path, capsys):
+    """A loader moves its dataset there when it starts workers without a fork, which is the default from Python 3.14."""
+
+    def script(run, point):
+        data = TensorDataset(torch.arange(4000)[1:], torch.ones(3999, dtype=torch.uint8))
+        counts = torch.zeros(4000)
+        for ids in run.batches(BATCHES):
+            for one in (*data.tensors, counts):
+                one.share_memory_()
+            learn(run, ids), point()
+            counts.data[0] += 1
+        return counts[0].item()
+
+    assert [train(team, tmp_path, "run", script, at) for at in (2, None)] == [None, 3]
+    assert "run 'run' has restored counts\n" in capsys.readouterr().err
 
 
 def test_an_edited_script_keeps_its_settings_and_hears_of_values_without_a_place(team, tmp_path, capsys):

@@ -138,6 +138,8 @@ class Known:
         self.memory: dict[int, str] = {}
         #: The address and size of storages that PyTorch has allocated.
         self.allocated: set[tuple[int, int]] = set()
+        #: The addresses of the storages that the search has met, by their ``id()`` and size.
+        self.first_starts: dict[tuple[int, int], int] = {}
         self.is_searching = True
         #: The script's classes that the search has met, by `Traits.name`.
         self.classes: dict[str, type] = {}

@@ -123,7 +123,9 @@ class Stamper:
         if address in self._known.memory:
             return address
         if tensor.is_cpu:
-            return address, version, self._content_of(tensor, address)
+            storage = tensor.untyped_storage()
+            start = self._start_of(storage)
+            return start, tensor.storage_offset(), version, self._content_of(tensor, address, storage, start)
         if not (self._is_thorough and tensor.numel()):
             return address, version
         with private.no_dispatch():
@@ -133,11 +135,18 @@ class Stamper:
             some = flat[:: len(flat) // _SAMPLED_ELEMENTS | 1].resolve_conj().contiguous().cpu()
             return address, version, zlib.crc32(ctypes.string_at(some.data_ptr(), some.nbytes))
 
-    def _content_of(self, tensor: torch.Tensor, address: int) -> object:
+    def _start_of(self, storage: torch.UntypedStorage) -> int:
+        """Its address, or its first one if it has moved to shared memory, as a dataset does for a loader's workers."""
+        start: int = storage.data_ptr()
+        starts = self._known.first_starts
+        if self._known.is_searching and len(starts) < _SPANS_MAX:
+            starts[id(storage), storage.nbytes()] = start
+        return starts.get((id(storage), storage.nbytes()), start) if storage.is_shared() else start
+
+    def _content_of(self, tensor: torch.Tensor, address: int, storage: torch.UntypedStorage, start: int) -> object:
         size = tensor.nbytes
-        storage = tensor.untyped_storage()
         # Only memory that PyTorch has allocated is certain to exist. A view through NumPy hides that later.
-        span = (storage.data_ptr(), storage.nbytes())
+        span = (start, storage.nbytes())
         is_allocated = span in self._known.allocated
         if not is_allocated and storage.resizable():
             is_allocated = True
