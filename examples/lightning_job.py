@@ -69,7 +69,7 @@ def main() -> None:
     est.run_trainer(es.connect(options.endpoints), options.name, trainer, es.Adagrad(lr=0.1))  # 4
     trainer.fit(model, DataLoader(train, BATCH, shuffle=True), DataLoader(held_out, BATCH))
     if trainer.is_global_zero:
-        weights = b"".join(one.cpu().numpy().tobytes() for one in model.state_dict().values())
+        weights = b"".join(one.detach().cpu().numpy().tobytes() for one in model.parameters())
         print(f"done after {trainer.global_step} steps, with the weights {hashlib.sha256(weights).hexdigest()[:16]}")
         print(f"the best validation loss, {best.best_model_score:.4f}, is that of {best.best_model_path}")
 

@@ -5,8 +5,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forks
 import test_guides
-from test_guides import GUIDES, blocks
+from test_guides import GUIDES, ROOT, blocks
 
 ported = test_guides.ported
 
@@ -17,6 +18,12 @@ def test_the_guide_to_frameworks(ported, tmp_path, monkeypatch):
     for code in blocks(GUIDES / "frameworks.md"):
         exec(code, names)
     assert names["run"].step == 8
+
+
+def test_the_lightning_example_prints_the_same_digest_after_a_restart(small, tmp_path):
+    command = [ROOT / "examples/lightning_job.py", "--endpoints", small.endpoints[0], "--steps", 33]
+    first, second = (re.findall("done after .*", forks.run(*command, cwd=tmp_path).stdout) for _ in range(2))
+    assert first and first == second
 
 
 def test_the_tutorials_script_passes_its_check(binary, tmp_path, monkeypatch):
