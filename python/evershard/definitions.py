@@ -287,8 +287,8 @@ class Eviction:
     """When the servers delete a row. One rule is enough, and 0 turns a rule off.
 
     Leaders scan every ``eviction_interval_ms``, at up to a million rows per second, and spare rows that change
-    meanwhile. ``max_rows`` evicts at most 65,536 rows per shard and scan, and none from a shard within its share. Like
-    ``expire_seconds``, it records the time of each write, so ``checkpoint diff`` finds two equal runs different.
+    meanwhile. ``max_rows`` evicts nothing from a shard within its share. Like ``expire_seconds``, it records the time
+    of each write, so ``checkpoint diff`` finds two equal runs different.
 
     The steps are those of the table's fastest worker, and a later job continues from them. Pushes outside a job do not
     advance them.

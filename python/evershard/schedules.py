@@ -1,6 +1,6 @@
 """Factors for an optimizer's ``lr``, as functions of the worker's clock. Pass one as its ``schedule=``.
 
-Outside a job the clock is 0, so a warm-up stays at its first step. A push with an ``lr`` of its own is not scheduled.
+A push with an ``lr`` of its own is not scheduled. Outside a job there is no clock, so a push without one raises.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@
 //! files/<hash>.state              a shard's metadata
 //! writing/<name>-<nonce>.json     a checkpoint in the making
 //! pruning/<nonce>.json            files are being collected
+//! restoring/<name>-<nonce>.json   a checkpoint is being restored
 //! schedules/<hash>.json           the jobs whose schedules a cluster runs here
 //! branches/<hash>.json            a job's latest restore
 //! evershard-hints/<period>        the name of the last checkpoint, once there are many
@@ -18,7 +19,7 @@
 //!
 //! Invariants:
 //! - a manifest is created once, never changed, and only after every file that it names is there and durable;
-//! - a file has the bytes that its name is the hash of: putting it again repairs it;
+//! - a file's name follows from its bytes, as `crate::hash` describes: putting it again repairs it;
 //! - only files with Evershard's names, directly in these folders, are listed or removed;
 //! - who writes and who collects files see each other: each makes its mark first and looks for the other's then;
 //! - credentials come from the environment, and are in no text that leaves here.

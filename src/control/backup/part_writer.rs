@@ -3,10 +3,10 @@
 //! Invariants:
 //! - whoever asked hears that this replica waits before the cut is proposed, so the cut cannot go by unseen;
 //! - a replica that lags writes nothing: workers would have been held for a cut that it does not come to in time;
-//! - files are put under the marker of the coordinator, which holds it for as long as it listens (`checkpoints`): no prune takes them
+//! - files are put under the marker of the coordinator, which holds it for as long as it listens (`create`): no prune takes them
 //!   meanwhile. A part whose asker is gone is given up.
 //!
-//! Not here: the part itself (`evershard_shard::checkpoint`), who is asked (`checkpoints`).
+//! Not here: the part itself (`evershard_shard::checkpoint`), who is asked (`create`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -4,7 +4,7 @@
 //! flush of every table -> copy dirty rows out, whole, into a sorted run -> wait for the log to be durable up to the
 //! highest version, commit the run with `replay_from = s`. Then the snapshot mark moves, and the log may be purged.
 //!
-//! The [`Flusher`] is one thread per node over all its replicas.
+//! The [`Flusher`] runs these cycles for all replicas of a node.
 //!
 //! Invariants:
 //! - no version in a run, no `complete_at` and no `replay_from` exceeds the locally durable log: otherwise a power cut could

@@ -3,8 +3,8 @@
 //! If all rows of a replica are in memory, the flush can write all of them and discard the older files. This *rewrite*
 //! is chosen when a third of the rows is dirty, or when the store is due for compaction. No other flush runs beside it,
 //! so it needs less disk space than a compaction under load. All other stores rely on RocksDB's compaction, which is
-//! started here when half of a store is obsolete, or 40 % if the disk is short, and down to 3 % as it fills. If the store is that
-//! obsolete again before the compaction ends, pushes are slowed until then. A compaction that fails is started again.
+//! started here when 40 % of a store is obsolete: 52 % for a large store with free space, and down to 3 % as the disk fills. If
+//! the store is that obsolete again before the compaction ends, pushes are slowed until then. A failed compaction is repeated.
 //!
 //! A dropped table needs neither: its files are deleted, and RocksDB merges those that it shares with other tables.
 

@@ -6,7 +6,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{clone, log, row, set_aside};
 
-/// Inspect the data directory of a stopped node. Only `set-aside` modifies it, after confirmation.
+/// Inspect the data directory of a stopped node. Only `set-aside` and `clone` modify it.
 #[derive(Debug, Parser)]
 #[command(
     name = "evershard-doctor",

@@ -1,7 +1,7 @@
 //! Keeps the jobs' histories on the meta leader, and stores them in the meta group. Nothing but monitoring depends on them.
 //!
 //! Only the history of a job with local state is stored and shown. That of another job serves to notice a stall, and starts over
-//! under a new leader, as all do below cluster version 12.
+//! under a new leader.
 
 mod ledger;
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::output;
 #[command(after_help = "\
 Run it on the copy of each node, with the same --cluster-id and --peers, and never on the original. The clone
 keeps all tables and jobs. Its sessions end, and its checkpoint schedules pause until they get other targets.
-Its cluster version becomes at least 10. See docs/operations/disaster-recovery.md.
+See docs/operations/disaster-recovery.md.
 
 A node that --peers leaves out is down in the clone. The clone's archive goes to a folder with the new id.
 
