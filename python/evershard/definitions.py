@@ -135,9 +135,10 @@ class Adam:
 @_takes_betas
 @dataclasses.dataclass(frozen=True)
 class SparseAdam:
-    """``torch.optim.SparseAdam``. Steps are counted by the job, or else by an ``evershard.torch.Optimizer``.
+    """``torch.optim.SparseAdam``. An ``evershard.torch.Optimizer`` counts each table's steps, as PyTorch does.
 
-    Outside a job, Rust and gRPC clients set the push's ``clock``.
+    The job's clock stands for that count with several independent workers, for direct pushes, and in a job that
+    continues without the optimizer's state. Outside a job, Rust and gRPC clients set the push's ``clock``.
     """
 
     lr: float = 0.001

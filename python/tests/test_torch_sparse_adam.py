@@ -75,3 +75,65 @@ def test_a_push_without_a_step_count_is_refused(small, name):
         for handle in (table, other.table(name)):
             with pytest.raises(es.InvalidArgument, match="step count"):
                 handle.push([1], [[1.0]])
+
+
+class Tasks(nn.Module):
+    """One table has a gradient in every third step, and one only from step 7 on."""
+
+    def __init__(self, dim=DIM):
+        torch.manual_seed(0)
+        super().__init__()
+        self.always, self.rare = make(), make()
+        self.late = nn.Embedding(ROWS, dim, sparse=True)
+
+    def forward(self, step):
+        used = [self.always, *[self.rare] * (step % 3 == 0), *[self.late] * (step >= 7)]
+        return sum(table(batch(step)[0]).square().sum() for table in used)
+
+
+def take_steps(model, optimizer, steps):
+    for step in steps:
+        model(step).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+@pytest.mark.parametrize("overlap", [False, True])
+def test_tables_that_skip_steps_count_their_own_through_restarts(private, tmp_path, overlap):
+    for limit in (5, 9, 12):
+        with est.Run(private, "run", Tasks(), RULE, directory=tmp_path, overlap=overlap) as run:
+            take_steps(run.model, run.optimizer, run.batches(range(limit)))
+    plain = Tasks()
+    take_steps(plain, plain_optimizer(plain), range(12))
+    torch.testing.assert_close(run.materialize().state_dict(), plain.state_dict())
+
+
+def test_a_reshaped_table_and_a_rebuilt_optimizer_count_from_zero(private, tmp_path):
+    with est.Run(private, "run", Tasks(), RULE, directory=tmp_path) as run:
+        take_steps(run.model, run.optimizer, run.batches(range(9)))
+    options = {"stage": "wider", "migrate": {"late": None}, "directory": tmp_path}
+    with est.Run(private, "run", Tasks(DIM + 1), RULE, **options) as run:
+        take_steps(run.model, run.optimizer, run.batches(range(9, 12)))
+        run.rebuild_optimizer()
+        take_steps(run.model, run.optimizer, run.batches(range(12, 16)))
+    plain = Tasks()
+    optimizer = plain_optimizer(plain)
+    take_steps(plain, optimizer, range(9))
+    plain.late = Tasks(DIM + 1).late
+    optimizer.param_groups[0]["params"][-1] = plain.late.weight
+    take_steps(plain, optimizer, range(9, 12))
+    take_steps(plain, plain_optimizer(plain), range(12, 16))
+    torch.testing.assert_close(run.materialize().state_dict(), plain.state_dict())
+
+
+def test_a_step_that_a_new_worker_repeats_counts_once(small, name):
+    ours, plain = pair(small, name, make, RULE)
+    job = small.job(name, 1)
+    optimizer = est.Optimizer(ours, job.worker(0))
+    train(ours, optimizer, range(2), optimizer.worker)
+    train(ours, optimizer, [2])
+    with job.worker(0) as optimizer.worker:
+        train(ours, optimizer, range(2, 5), optimizer.worker)
+    train(plain, plain_optimizer(plain), range(5))
+    assert_same(ours, plain)

@@ -229,8 +229,8 @@ class Run:
         rows through ``TMPDIR``, which `step_timeout` does not count. The state of FTRL stays.
 
         Args:
-            keep_table_state: the tables keep their optimizer state. Without it, this raises ``RuntimeError`` for
-                ``SparseAdam``, for a table that was opened without its rule, and with several independent workers.
+            keep_table_state: the tables keep their optimizer state. Without it, this raises ``RuntimeError`` for a
+                table that was opened without its rule, and with several independent workers.
             options: such as ``lr``. They are set in every parameter group that has them, also those of the tables.
         """
         parts = self._parts
@@ -268,7 +268,7 @@ class Run:
         Without it, the run can only sample a dataset or list that the script has in a variable before its first loop.
 
         The end of an epoch is not committed while gradients are accumulated across it, or if a table has
-        ``SparseAdam`` or a ``schedule``, which count commits. A restart then repeats the code since the last step.
+        ``SparseAdam`` or a ``schedule``. A restart then repeats the code since the last step.
         It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
 
         In any case, `load` and a new stage get the layers with which a finished run's last loop has ended, except

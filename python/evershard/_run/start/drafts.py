@@ -71,6 +71,8 @@ class Drafts:
         #: The number of each draft, by the name that it will have.
         self.numbers: dict[str, int] = {}
         self.dropped: list[str] = []
+        #: The drafts that begin without the state and the count of steps of a SparseAdam.
+        self.uncounted: set[str] = set()
         #: Whether the servers were asked to replace the tables.
         self.is_submitted = False
 
@@ -253,6 +255,9 @@ class Drafts:
     def _record(self, plan: _Plan) -> None:
         name = plan.wanted.name
         self.numbers[name] = self._member.cluster.table(rewriting.draft_name(name)).number
+        cluster = self._member.cluster
+        if plan.source is None or plan.misfit or not plan.source._in(cluster, cluster._unsettled()).needs_steps:
+            self.uncounted.add(name)
         if (misfit := plan.misfit) is not None:
             is_kept = self._migration.function_for(misfit.key) is not None
             self._migration.note("Reshaped" if is_kept else "Reset", f"{misfit.key} from {misfit.shapes}")

@@ -34,9 +34,8 @@ class ModelChange(Observer):
         drafts = parts.drafts
         worker = member.join()
         for weight in parts.optimizer.table_weights:
-            # The servers count this commit as one of the rule's steps.
-            if rules.counts_steps(weight.table) and weight.handle.steps == worker.clock:
-                weight.handle.steps += 1
+            if weight.table.name in drafts.uncounted and rules.counts_steps(weight.table):
+                weight.handle.steps = 0
         if member.rank:
             return
         names = {name: rewriting.draft_name(name) for name in drafts.numbers}

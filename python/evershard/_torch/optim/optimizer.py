@@ -37,7 +37,6 @@ from evershard._torch.ranks import Ranks, pace, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
-from evershard.errors import OptimizerWarning
 from evershard.job import require_current, step_of
 from evershard.timing import OTHER, SET_OPTIONS, Span, timed
 
@@ -114,6 +113,8 @@ class Optimizer(torch.optim.Optimizer):
     """
 
     table_run: TableRun | None = None
+    #: Whether a load or a reset has set the tables' counts of steps, so that 0 is true in a job that continues.
+    has_step_counts = False
     #: Whether ``step()`` has pushed, and has not finished with the local parameters.
     is_half_stepped = False
     #: A run's check at the end of each backward pass that reaches the tables.
@@ -254,6 +255,8 @@ class Optimizer(torch.optim.Optimizer):
     @worker.setter
     def worker(self, worker: Any) -> None:
         is_rejoining = any(member.worker not in (None, worker) for member in self.table_members)
+        jobs = {member.worker.job.name for member in self.table_members if member.worker is not None}
+        is_same_job = is_rejoining and worker is not None and worker.job.name in jobs
         if any(member.worker is not worker for member in self.table_members):
             self.tables_to_reset = []
         for member in self.table_members:
@@ -265,6 +268,8 @@ class Optimizer(torch.optim.Optimizer):
         # The new worker repeats the unfinished step.
         for weight in self.table_weights:
             weight.handle.grad = None
+            if is_same_job and rules.counts_steps(weight.table):
+                weight.handle.steps = min(weight.handle.steps, worker.clock)
         if is_rejoining:
             self.has_unpushed_gradients, self.last_job_step = False, None
             if self._local is not None:
@@ -502,8 +507,8 @@ class Optimizer(torch.optim.Optimizer):
             handle = weight.handle
             handle.is_applied, handle.occurrences = True, no_lookups
             if handle.stored_gradient is not None and not handle.is_blank:
-                follows_clock = worker is not None and rules.counts_steps(weight.table)
-                handle.steps = (step_of(worker).open_clock if follows_clock else handle.steps) + 1
+                counts_steps = worker is not None and rules.counts_steps(weight.table)
+                handle.steps = (self._steps_of(handle, worker) if counts_steps else handle.steps) + 1
         self.unrestored_members = []
         for member in self.table_members:
             member.after_table_push(worker)
@@ -571,9 +576,11 @@ class Optimizer(torch.optim.Optimizer):
             changes = changes_of.get(kind)
             if changes is None:
                 changes = changes_of[kind] = rules.changes_in(group, weight.options, table)
+            correction = self._correction(weight, group, worker) if isinstance(rule, SparseAdam) else 1.0
             # Schedulers add "initial_lr".
-            if "lr" in group and (group["lr"] != weight.table_lr or "initial_lr" in group or is_scheduled or changes):
-                rate = float(group["lr"])
+            has_own_rate = "initial_lr" in group or is_scheduled or changes or correction != 1
+            if "lr" in group and (group["lr"] != weight.table_lr or has_own_rate):
+                rate = float(group["lr"]) * correction
                 if not rate >= 0:
                     raise ValueError(f"the learning rate of {table.name!r} must be at least 0, not {rate}")
                 if rate == 0 and isinstance(rule, FTRL):
@@ -586,7 +593,7 @@ class Optimizer(torch.optim.Optimizer):
             pending = pending_of(handle)
             if pending is not None:
                 if isinstance(rule, SparseAdam):
-                    rate = self._rate_at_step(weight, group, worker)
+                    rate = CorrectedRate(float(group["lr"]) * correction)
                 ids, rows = pending if factor == 1 else (pending[0], pending[1] * np.float32(factor))
                 if any(occurrences := handle.occurrences):
                     ids = with_counts(ids, combined(*occurrences))
@@ -595,19 +602,23 @@ class Optimizer(torch.optim.Optimizer):
             start.before_push(self.table_members[0], worker)
         return items, changed
 
-    def _rate_at_step(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float | None:
-        """For SparseAdam. The servers correct the rate by the push's clock, which outside a job is that of step 1."""
+    def _correction(self, weight: _Weight, group: dict[str, Any], worker: Any) -> float:
+        """The factor of a SparseAdam rate. The servers correct the bias by the clock, which outside a job is 0."""
+        clock = 0 if worker is None else step_of(worker).open_clock
+        steps = self._steps_of(weight.handle, worker)
+        if steps == clock or weight.handle.stored_gradient is None:
+            return 1.0
+        betas = group.get("betas", weight.options["betas"])
+        return rules.bias_correction(betas, steps + 1) / rules.bias_correction(betas, clock + 1)
+
+    def _steps_of(self, handle: Handle, worker: Any) -> int:
+        """The earlier steps of a table. The job's clock stands for those that this process cannot know."""
         if worker is None:
-            betas, step = group.get("betas", weight.options["betas"]), weight.handle.steps + 1
-            factor = rules.bias_correction(betas, step) / rules.bias_correction(betas, 1)
-            return CorrectedRate(float(group["lr"]) * factor)
-        if weight.handle.steps and weight.handle.steps != step_of(worker).open_clock:
-            self._cluster._catalog.warn_once(
-                f"SparseAdam corrects {weight.table.name!r} by the job's clock, which differs from the number of "
-                "steps in which it had a gradient: train without a worker for PyTorch's result",
-                OptimizerWarning,
-            )
-        return None
+            return handle.steps
+        step = step_of(worker)
+        sees_all = worker.job.workers == 1 or self.table_ranks() is not None
+        is_counted = handle.steps or self.has_step_counts or not step.first_clock
+        return handle.steps if sees_all and is_counted else int(step.open_clock)
 
     def _publish(self, worker: Any, changed: list[tuple[_Weight, tuple]], writes: bool = True) -> None:
         """Puts the groups' changed options into effect. Without `writes`, another rank writes the definitions."""

@@ -87,6 +87,7 @@ def load(optimizer: Any, saved: dict[str, Any]) -> None:
         # Otherwise the count only shows that the table is trained, which a load does not undo.
         is_exact = state.local_only.get() or rules.counts_steps(handle.source.table)
         handle.steps = int(loaded.get("step", 0 if is_exact else handle.steps))
+    optimizer.has_step_counts = True
     if state.local_only.get():
         optimizer.step_history = saved.get("history", optimizer.step_history)
         optimizer.tables_to_reset = list(saved.get("history", {}).get("reset", ()))

@@ -53,7 +53,7 @@ def restart_in_place(optimizer: Any, fresh: Any, options: dict[str, Any], resets
     """Gives the local optimizer the state and options of `fresh`, if there is one, and then all groups `options`."""
     stateful = [one for one in optimizer.table_weights if resets_tables and rules.has_state(one.table)]
     for weight in (one for one in stateful if one.handle.is_trained or one.handle.steps):
-        _require_reset(weight.table, is_shared=not optimizer.table_run.is_exclusive, has_clock=True)
+        _require_reset(weight.table, is_shared=not optimizer.table_run.is_exclusive)
     groups, local = optimizer.param_groups, optimizer._local
     if unknown := [key for key in options if key == "params" or not any(key in group for group in groups)]:
         raise TypeError(f"no parameter group has the options {unknown}")
@@ -90,7 +90,7 @@ def reset_tables(optimizer: Any, worker: Worker | None, ranks: Ranks | None) -> 
     """Precedes a push. All ranks must call this."""
     weights = [weight for weight in optimizer.table_weights if weight.table.name in optimizer.tables_to_reset]
     for weight in weights:
-        _require_reset(weight.table, worker is not None and optimizer.table_run is None, worker is not None)
+        _require_reset(weight.table, worker is not None and optimizer.table_run is None)
 
     def reset() -> None:
         with contextlib.ExitStack() as stack:
@@ -107,14 +107,14 @@ def reset_tables(optimizer: Any, worker: Worker | None, ranks: Ranks | None) -> 
         reset()
     for weight in (one for one in weights if rules.counts_steps(one.table)):
         weight.handle.steps = 0
+        optimizer.has_step_counts = True
     optimizer.tables_to_reset = []
 
 
-def _require_reset(table: Any, is_shared: bool, has_clock: bool) -> None:
+def _require_reset(table: Any, is_shared: bool) -> None:
     for is_refused, reason in (
         (is_shared, "the other workers of its job may be training it"),
         (rules.rule_of(table) is None, "it was opened without its update rule"),
-        (has_clock and rules.counts_steps(table), "SparseAdam corrects its bias by the job's clock"),
     ):
         if is_refused:
             raise RuntimeError(
