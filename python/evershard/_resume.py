@@ -25,12 +25,15 @@ def resume(
     Call it on every rank, after the objects are built and before the first step. Returns the clock.
     It discards the gradients of an interrupted step, and from then on raises ``RuntimeError`` for a loop that a
     restart would change, such as one that ticks between the passes of a step, or does not keep its optimizer.
+    If the script changes a parameter or a scheduler between a tick and the next step, a start at that clock raises
+    unless it repeats the change.
 
     Under DDP, the job must sum or average its BSP steps, with one worker for each rank. The ranks must tick equally
     often, and ``on_dead_worker="continue"`` acts as ``"wait"``. With three or more ranks, DDP's buckets are fixed in
     parameter order, which makes sums reproducible and delays their all-reduce. Buffers and generators return to their
-    own rank. After a resize from n ranks whose states differed, rank r gets that of rank r mod n, with a warning. In a
-    job without a process group, an added worker starts with the state of worker 0.
+    own rank. After a resize from n ranks whose states differed, rank r gets that of rank r mod n, with a warning.
+    The optimizer state of ZeRO moves with its parameters. In a job without a process group, an added worker starts with
+    the state of worker 0.
 
     With a ``StatefulDataLoader``, keep the epoch too, and restart in that epoch. After an epoch's last tick, the loaded
     loader yields nothing once.

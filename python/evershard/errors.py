@@ -249,15 +249,17 @@ class EvershardWarning(UserWarning):
 class LoopWarning(EvershardWarning):
     """A training loop does what it says, which may not be what it means.
 
-    For example, it takes no step, or under ``resume`` it changes a parameter or a scheduler after its tick.
+    For example, it takes no step. Or under ``resume`` it changes a parameter or a scheduler after its tick, so that a
+    restart may have to stop.
     """
 
 
 class StateWarning(EvershardWarning):
     """State is kept elsewhere than the script may expect, or could not be uploaded or deleted.
 
-    For example, a buffer stays local, an exported model names a checkpoint in place of its rows, or a run has followed
-    its ``if_lost=``. In that last case, the message names the batches that are trained twice.
+    For example, a buffer stays local, an exported model names a checkpoint in place of its rows, a resize has copied a
+    rank's state, or a run has followed its ``if_lost=``. In that last case, the message names the batches that are
+    trained twice.
     """
 
 

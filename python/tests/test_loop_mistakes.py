@@ -145,3 +145,73 @@ def test_a_rejoin_discards_local_gradients(small, name, tmp_path, how):
         if how == "resume":
             est.resume(worker, model, local, directory=tmp_path)
         assert [one.grad for one in model.parameters()] == [None] * 3
+
+
+def late_loop(cluster, directory, how, until, crashes=True, makes_up=False, **options):
+    """Changes a scheduler or a layer between a tick and the next lookup. Returns the rate and the bias."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(64, 2), nn.Linear(2, 1))
+    est.convert(model, cluster, es.SGD(lr=0.1), if_exists="resume")
+    with contextlib.suppress(KeyboardInterrupt), cluster.job("job", 1).worker(0) as worker:
+        optimizer = est.Optimizer(model, worker, local=torch.optim.SGD(model.parameters(), lr=0.1))
+        scheduler = LambdaLR(optimizer, lambda step: 0.9**step)
+        first = est.resume(worker, model, optimizer, scheduler, directory=directory, **options)
+        if makes_up:
+            scheduler.step()
+        for step in range(first, until + crashes):
+            if how == "first" or (how == "first, rarely" and step % 4 == 0 and step):
+                with torch.no_grad():
+                    model[1].bias.mul_(0.5)
+            model(BATCHES[step]).pow(2).mean().backward()
+            if step == until:
+                raise KeyboardInterrupt
+            optimizer.step()
+            optimizer.zero_grad()
+            worker.tick()
+            if how == "last" or (how == "last, rarely" and step % 4 == 3):
+                scheduler.step()
+            with torch.no_grad():
+                for _ in range({"negates": 1, "swaps": 2}.get(how, 0) * (step == 3)):
+                    model[1].bias.neg_()
+    return optimizer.param_groups[0]["lr"], model[1].bias.item()
+
+
+@pytest.mark.filterwarnings("ignore:.*between worker.tick", "ignore:.*lr_scheduler.step")
+@pytest.mark.parametrize(
+    "how, at, crashes, is_lost",
+    [
+        ("last", 3, True, True),
+        ("last", 3, False, True),
+        ("last, rarely", 4, True, True),
+        ("last, rarely", 4, False, True),
+        ("last, rarely", 5, True, False),
+        ("swaps", 4, True, False),
+        ("first", 3, True, False),
+        ("first", 3, False, False),
+        ("first, rarely", 4, True, False),
+    ],
+)
+def test_a_start_repeats_a_change_after_the_tick_or_stops(small, name, tmp_path, how, at, crashes, is_lost):
+    with es.connect(small.endpoints, namespace=f"{name}-calm") as cluster:
+        expected = late_loop(cluster, tmp_path, how, 9, crashes=False)
+    with es.connect(small.endpoints, namespace=name) as cluster:
+        late_loop(cluster, tmp_path, how, at, crashes)
+        for _ in range(2 * is_lost):
+            with pytest.raises(RuntimeError, match=f"its LambdaLR after the tick of clock {at}"):
+                late_loop(cluster, tmp_path, how, 9)
+        assert late_loop(cluster, tmp_path, how, 9, crashes=False, makes_up=is_lost) == expected
+
+
+@pytest.mark.filterwarnings("ignore:.*between worker.tick")
+def test_a_start_stops_without_a_late_change_to_a_layer(small, name, tmp_path):
+    with es.connect(small.endpoints, namespace=name) as cluster:
+        late_loop(cluster, tmp_path, "negates", 4)
+        with pytest.raises(RuntimeError, match="its parameters after the tick of clock 4"):
+            late_loop(cluster, tmp_path, "negates", 9)
+
+
+def test_a_script_hears_of_a_late_change_and_may_accept_its_loss(small, name, tmp_path):
+    with es.connect(small.endpoints, namespace=name) as cluster:
+        for until in (2, 4):
+            with pytest.warns(es.LoopWarning, match="LambdaLR between worker.tick"):
+                late_loop(cluster, tmp_path, "last", until, if_lost="continue")

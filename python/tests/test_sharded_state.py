@@ -3,12 +3,14 @@
 import os
 import shutil
 import tracemalloc
+import warnings
 
 import pytest
 import torch
 import torch.distributed as dist
 from test_preemption import exit_codes, start, team  # noqa: F401
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 
 import evershard as es
@@ -156,3 +158,32 @@ def test_a_rank_that_fails_returns_to_its_commit_without_reading_all_shards_into
 def test_each_host_keeps_all_of_a_state_that_is_mostly_equal_or_small(common, version):
     division = Division(range(256), [common, *[version] * 256], [rank // 8 * 8 for rank in range(256)])
     assert division.kept_by(8) == list(range(256))
+
+
+def train_with_zero(job, rank, home, until):
+    def build():
+        torch.manual_seed(0)
+        return nn.Sequential(*(nn.Linear(200, 200) for _ in range(3)))
+
+    def step(model, optimizer):
+        model(torch.ones(200)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    warnings.simplefilter("ignore", es.StateWarning)
+    ours, plain = build(), build()
+    zero, adam = ZeroRedundancyOptimizer(ours.parameters(), torch.optim.Adam), torch.optim.Adam(plain.parameters())
+    with job.worker(rank) as worker:
+        for _ in range(est.resume(worker, ours, zero, directory=home / str(rank)), until):
+            step(ours, zero)
+            worker.tick()
+        dist.barrier()
+    for _ in range(until):
+        step(plain, adam)
+    torch.testing.assert_close(ours.state_dict(), plain.state_dict())
+    os._exit(0)
+
+
+def test_a_resize_moves_the_optimizer_state_of_zero_with_its_parameters(start):
+    for ranks, until in ((2, 2), (3, 4), (2, 6)):
+        assert exit_codes(start(train_with_zero, ranks, until)) == [0] * ranks

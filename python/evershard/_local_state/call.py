@@ -25,6 +25,7 @@ from evershard._local_state.frozen.fetching import Fetcher
 from evershard._local_state.frozen.uploads import Uploads
 from evershard._local_state.handout import hand_out
 from evershard._local_state.keeper import Keeper
+from evershard._local_state.late_changes import LateChanges
 from evershard._local_state.mirror import Mirror
 from evershard._local_state.objects import Objects
 from evershard._local_state.rescue import Rescue
@@ -81,7 +82,7 @@ def start(
         raise
     keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates, sender)
     slots = worker.steps_in_flight + 2
-    tracker = Tracker(kept, team, copier, keeper, clock, slots, attached is None)
+    tracker = Tracker(kept, team, copier, keeper, clock, slots)
     step.hooks.add(Slot.STATE, tracker)
     step.tick_ranks = TickRanks(team) if is_shared else None
     if is_shared:
@@ -90,6 +91,8 @@ def start(
     if kept.frozen is not None:
         # This may take minutes, so the keeper must already serve checkpoints and signals.
         kept.frozen.start(kept.module_states())
+    if attached is None and not team.rank:
+        tracker.late_changes = LateChanges(store, kept, clock, if_lost == "continue")
     return tracker
 
 
@@ -169,8 +172,12 @@ def _begin(
         references = found.references(team.rank)
         # Some ranks may have to download frozen tensors.
         waiting = team.patiently() if references else contextlib.nullcontext()
+        loaded = found
+        if found.ranks != team.size > 1 and kept.has_optimizer_shards():
+            # The first rank's host has the whole state.
+            loaded = hand_out(team, copier.writers, None if team.rank else bytes(found.data), whole=True) or found
         with waiting, Fetcher(worker.job.cluster, worker.job.name, kept.parameters) as fetch:
-            kept.load(found, team.rank, team.size, fetch)
+            kept.load(loaded, team.rank, team.size, fetch)
     kept.check()
     if clock and found is None:
         copier.write(before, _LOADED, clock, kept.save(team, copier.writers), is_behind=False)

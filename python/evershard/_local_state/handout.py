@@ -12,10 +12,11 @@ from evershard._local_state.snapshot import Snapshot, header_of, partial_prefix
 from evershard._local_state.team import Team
 
 
-def hand_out(team: Team, writers: Sequence[int], data: bytes | None) -> Snapshot | None:
+def hand_out(team: Team, writers: Sequence[int], data: bytes | None, whole: bool = False) -> Snapshot | None:
     """All ranks call this, each with the copy that it has found of one state. None if some part is in no copy.
 
-    A writer gets its host's copy. Another rank gets only the common part and its own version.
+    A writer gets its host's copy. Another rank gets only the common part and its own version. With `whole`, each
+    rank gets all versions.
     """
     found = None if data is None else Snapshot(data)
     offer = json.dumps(None if found is None else list(found.versions)).encode()
@@ -30,6 +31,7 @@ def hand_out(team: Team, writers: Sequence[int], data: bytes | None) -> Snapshot
     if len(sources) < len(division.sizes):
         return None
     needs = [division.kept_by(rank) if rank == at else [division.version_of(rank)] for rank, at in enumerate(writers)]
+    needs = [division.kept_by(0)] * team.size if whole else needs
     lacking = {version for need, has in zip(needs, offers) for version in set(need).difference(has or ())}
 
     own = needs[team.rank]

@@ -33,7 +33,7 @@ from evershard._local_state.snapshot import Snapshot, framed, partial_prefix
 from evershard._local_state.state import Shards, State
 from evershard._local_state.team import Team
 from evershard._step.hooks import Tick
-from evershard._torch.compat import local_state, private
+from evershard._torch.compat import libraries, local_state, private
 from evershard._torch.device import generators_of
 from evershard._torch.grad import Remote
 from evershard._torch.layers import DenseParameters, find_members, hidden_state, only_local
@@ -66,6 +66,8 @@ class Objects:
         ]
         self.ddps = list(dict.fromkeys(one for one in wrappers if isinstance(one, DistributedDataParallel)))
         self._dense = [member for member in members if isinstance(member, DenseParameters)]
+        for dense in self._dense:
+            dense.shared_buffers.is_kept = True
         self.reorder(objects)
         self.parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
         self.fsdp_units = [one for module in modules for one in module.modules() if private.is_fsdp_unit(one)]
@@ -230,9 +232,10 @@ class Objects:
             )
         places = placement.Placement(self._home)
         states = (decode(encoded, sections, self.layouts, places.place, fetch=fetch) for encoded in tree)
+        if snapshot.ranks != ranks and self.has_optimizer_shards():
+            states = (_with_all_shards(state, at, snapshot, places) for at, state in enumerate(states))
         generators = [one for one in self._objects if isinstance(one, torch.Generator)]
-        # These buffers are pulled from the cluster, and a change to them would be pushed.
-        pulled = [(buffer, buffer.clone()) for dense in self._dense for buffer in dense.module.buffers()]
+        pulled = [(dense.shared_buffers, dense.shared_buffers.copy()) for dense in self._dense]
         with only_local():
             for one, state in zip(self._objects, states) if self.fit is None else self.fit(list(states)):
                 if not isinstance(one, torch.Generator):
@@ -242,8 +245,8 @@ class Objects:
         for one, encoded in zip(self._objects, tree):
             if isinstance(one, torch.Generator):
                 self._set_generator(one, decode(encoded, sections))
-        for buffer, before in pulled:
-            buffer.copy_(before)
+        for buffers, before in pulled:
+            buffers.undo_load(before)
 
     def differing_ranks(self, team: Team) -> list[int]:
         """Those whose parameters under DDP differ from the first one's. All ranks must call this."""
@@ -252,12 +255,24 @@ class Objects:
         digests = team.gather_fixed(digest_of(encoder.sections[0].buffers()))
         return [rank for rank, digest in enumerate(digests) if digest != digests[0]]
 
-    def fingerprint(self) -> list[Any]:
-        """Changes when a scheduler steps or a parameter is written."""
-        return [
-            *(getattr(one, "last_epoch", None) for one in self._objects),
-            *map(private.version_of, self.parameters),
-        ]
+    def has_optimizer_shards(self) -> bool:
+        """Under ZeRO, a resize moves parameters to other ranks."""
+        return any(libraries.is_zero(getattr(one, "local_optimizer", one)) for one in self._objects)
+
+    def are_as_in(self, snapshot: Snapshot, parameters: set[torch.Tensor]) -> bool:
+        """For the first rank. False unless the snapshot has each of these parameters as an equal plain tensor."""
+        tree, sections = snapshot.encoded(0)
+        equal = set()
+        for module, encoded in zip(self._objects, tree):
+            saved = dict(encoded[1]) if isinstance(module, nn.Module) and isinstance(encoded, list) else {}
+            for name, parameter in module.named_parameters() if saved else ():
+                is_plain = parameter in parameters and name in saved and saved[name][0] == "tensor"
+                if is_plain and torch.equal(decode(saved[name], sections).cpu(), parameter.detach().cpu()):
+                    equal.add(parameter)
+        return len(equal) == len(parameters)
+
+    def schedulers(self) -> list[Any]:
+        return [one for one in self._objects if hasattr(one, "last_epoch")]
 
     def _encode(self, encoder: Encoder) -> list[Any]:
         """Generators come last, because another object's ``state_dict()`` may draw from them."""
@@ -328,6 +343,14 @@ def _exchange(team: Team, division: Division, own: list[np.ndarray], is_receiver
     targets = {division.of_ranks.index(number): one for number, one in enumerate(versions)}
     team.collect(own, max(division.sizes), targets, division.transfer_bytes)
     return versions
+
+
+def _with_all_shards(state: Any, at: int, snapshot: Snapshot, places: placement.Placement) -> Any:
+    """Adds the other ranks' entries to the state of an optimizer. ZeRO loads only those of this rank's parameters."""
+    if isinstance(state, dict) and "param_groups" in state and isinstance(state.get("state"), dict):
+        for tree, sections in map(snapshot.encoded, range(snapshot.ranks)):
+            state["state"] = {**decode(tree[at], sections, place=places.place)["state"], **state["state"]}
+    return state
 
 
 def _of_modules(objects: Sequence[Any], states: Sequence[Any]) -> States:

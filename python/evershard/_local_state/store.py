@@ -66,7 +66,7 @@ class Store:
         self.job, self._records = job, handle
         # A connection of its own does not wait for the training's pushes.
         self._cluster = cluster._another()
-        self._table = StateTable(self._cluster, job)
+        self.table = StateTable(self._cluster, job)
         #: For a `Run`, whose table has notes: the attachments to keep.
         self.attached: Sequence[Stored] | None = None
         self._native_mirror: _evershard.MirrorHandle | None = None
@@ -108,7 +108,7 @@ class Store:
         try:
             if self._cluster._connection().is_uploading(self.job, self.rank):
                 return True
-            self._rows = self._table.size()
+            self._rows = self.table.size()
         except EvershardError:
             return False
         return before not in (None, self._rows)
@@ -133,7 +133,7 @@ class Store:
         began = changed = time.monotonic()
         rows = None
         while (record := self.read()[1]).version and not record.find(clock):
-            before, rows, now = rows, self._table.size(), time.monotonic()
+            before, rows, now = rows, self.table.size(), time.monotonic()
             changed = changed if rows == before else now
             if now - changed > seconds or now - began > _UPLOAD_SECONDS_MAX:
                 break
@@ -158,7 +158,7 @@ class Store:
         def arriving() -> list[Stored]:
             return [] if loaded is None or record.find(clock) else [Stored.of(before, clock, loaded)]
 
-        self._table.create()
+        self.table.create()
         for _ in range(_ATTEMPTS):
             previous = self.read()[1]
             record = Record(run, clock, before, version=previous.version)
@@ -170,12 +170,12 @@ class Store:
         else:
             raise Conflict("other workers keep changing the record of the job's local state")
         for old in set(previous.stored) - set(record.stored):
-            self._table.remove(self.rank, old)
+            self.table.remove(self.rank, old)
         if self.rank:
             return np.empty(0, np.uint64)
         own = [0, ATTACHED] if workers <= ATTACHED else [0]
         ranks = range(ATTACHED + 1) if self.is_shared else own
-        return self._table.remove_strays(ranks, record.stored, self.attached, arriving, frozen)
+        return self.table.remove_strays(ranks, record.stored, self.attached, arriving, frozen)
 
     def upload(self, run: str, clock: int, read: Callable[[], bytes | None]) -> bool:
         """Stores a state, and removes those that the job has passed. False if neither a node nor `read` has it."""
@@ -190,7 +190,7 @@ class Store:
 
     def _upload_rows(self, run: str, clock: int, data: bytes) -> None:
         """Does a node's work, for a state that fits into no node's ``mirror_bytes``."""
-        new = self._table.put(self.rank, run, clock, data)
+        new = self.table.put(self.rank, run, clock, data)
         for _ in range(_ATTEMPTS):
             now, record = self.read()
             if record.find(clock) is not None or record.run_of(clock) != run:
@@ -203,18 +203,18 @@ class Store:
             except Conflict:
                 continue
             for old in (one for one in known if one.clock < first):
-                self._table.remove(self.rank, old)
+                self.table.remove(self.rank, old)
             return
         raise Conflict("other workers keep changing the record of the job's local state")
 
     def download(self, rank: int, stored: Stored) -> bytes | None:
         """None if its rows are missing or changed."""
-        return self._table.get(rank, stored)
+        return self.table.get(rank, stored)
 
     def index(self, clock: int, record: Record) -> None:
         """Repeats the record in the table, because a following cluster has no jobs."""
         if self._has_index:
-            self._table.write(Note.INDEX, {"clock": clock, "stored": record.valid()})
+            self.table.write(Note.INDEX, {"clock": clock, "stored": record.valid()})
 
     @property
     def _has_index(self) -> bool:
@@ -231,7 +231,7 @@ class Store:
         fields = {name: getattr(record, name) for name in ("run", "since", "before", "stored")}
         clocks = [one.clock for one in record.valid()]
         encoded = json.dumps({"format": _FORMATS[-1], **fields}).encode()
-        self._records.set((self.rank, self.is_shared, self._table.name), record.version + 1, clocks, encoded)
+        self._records.set((self.rank, self.is_shared, self.table.name), record.version + 1, clocks, encoded)
 
 
 def unstored(job: str, error: str) -> DeadlineExceeded:

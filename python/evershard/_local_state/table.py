@@ -157,6 +157,7 @@ class StateTable:
                 is_ours = np.isin(ids >> np.uint64(_POSITION_BITS + _DIGEST_BITS), ranks)
                 if attached is not None:
                     is_ours &= (ids < np.uint64(_FIRST_NOTE)) & (ids >> np.uint64(_MARKS_BITS) != _MARKS_PREFIX)
+                is_ours &= ids != _own_note_id(0)
                 is_frozen = ids >> np.uint64(_MARKS_BITS) == _FROZEN_PREFIX
                 is_stray = kept[np.searchsorted(kept, ids) % len(kept)] != ids if len(kept) else True
                 table.remove(ids[is_ours & is_stray & ~is_frozen])
@@ -176,6 +177,13 @@ class StateTable:
     def overwrite(self, note: Note, fields: dict[str, object]) -> None:
         """Like `write`, but raises `UnknownTable` instead of creating the table."""
         self._write(self._cluster.table(self.name), note, fields)
+
+    def read_own(self, rank: int) -> dict[str, Any]:
+        """The note of one worker, which also a job without a `Run` can have. Empty if it is absent."""
+        return dict(json.loads(self._pull(_own_note_id(rank)).rstrip(b"\0") or b"{}"))
+
+    def write_own(self, rank: int, fields: dict[str, Any]) -> None:
+        _assign(self.create(), _own_note_id(rank), json.dumps(fields).encode())
 
     def _write(self, table: Table, note: Note, fields: dict[str, object]) -> None:
         text = json.dumps(fields).encode()
@@ -232,6 +240,11 @@ def _ids(rank: int, stored: Stored) -> np.ndarray:
 
 def _note_ids(note: Note) -> np.ndarray:
     return np.uint64(_FIRST_NOTE + note * _NOTE_ROWS) + np.arange(_NOTE_ROWS, dtype=np.uint64)
+
+
+def _own_note_id(rank: int) -> np.ndarray:
+    """The last id of the rank, which no state reaches."""
+    return np.array([((rank + 1) << (_DIGEST_BITS + _POSITION_BITS)) - 1], np.uint64)
 
 
 def _digest(data: bytes | memoryview, label: str = "") -> str:

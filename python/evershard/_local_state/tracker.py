@@ -4,35 +4,32 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import warnings
 from collections.abc import Callable
 from typing import Any
 
 from evershard._local_state.copier import Copier
 from evershard._local_state.frozen.fetching import Fetcher
 from evershard._local_state.keeper import Keeper
+from evershard._local_state.late_changes import LateChanges
 from evershard._local_state.objects import Objects
 from evershard._local_state.snapshot import Snapshot
 from evershard._local_state.team import Team
 from evershard._step.hooks import Hook, Tick
 from evershard.cluster import Cluster
-from evershard.errors import EvershardError, LoopWarning
+from evershard.errors import EvershardError
 
 
 class Tracker(Hook):
     """At most one copy is unfinished, and its tick waits for it and for its mirror."""
 
-    def __init__(
-        self, objects: Objects, team: Team, copier: Copier, keeper: Keeper, clock: int, slots: int, warns: bool
-    ):
+    def __init__(self, objects: Objects, team: Team, copier: Copier, keeper: Keeper, clock: int, slots: int):
         self.keeper = keeper
         self._objects, self._team, self._copier, self._slots = objects, team, copier, slots
         self._run, self._before = keeper.runs
         self._clock = self._copied = clock
         self._copy_count = 0
         self._wait_for_copy: Callable[[], None] | None = None
-        self._at_tick: list[Any] | None = None
-        self._warns = warns
+        self.late_changes: LateChanges | None = None
 
     @property
     def clock(self) -> int:
@@ -77,20 +74,16 @@ class Tracker(Hook):
                 self._mirror(self._clock)
         if self._copier.is_writer and self._copy_count == self._slots - 1:
             self._copier.copies.remove([self._before], on_all_hosts=True)
-        self._at_tick = self._objects.fingerprint() if self._warns else None
+        if self.late_changes is not None:
+            self.late_changes.after_tick(self._clock)
 
     def before_lookup(self) -> None:
-        at_tick, self._at_tick = self._at_tick, None
-        if at_tick is not None and at_tick != self._objects.fingerprint():
-            self._warns = False
-            warnings.warn(
-                "a scheduler or parameter changed between worker.tick() and the next step, and a restart would lose "
-                "that change: make it before tick(), or call tick() again after it",
-                LoopWarning,
-                stacklevel=2,
-            )
+        if self.late_changes is not None:
+            self.late_changes.before_lookup(self.last_copy)
 
     def before_leave(self) -> None:
+        if self.late_changes is not None:
+            self.late_changes.before_leave()
         self.keeper.await_first_host()
         self.keeper.save()
         if self._objects.frozen is not None:

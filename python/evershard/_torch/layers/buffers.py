@@ -3,11 +3,14 @@
 Changed buffers are written with the gradients. In a synchronous (BSP) step each worker pushes its change to
 a tensor with plain SGD at rate 1, so the step applies the workers' mean change exactly once. In all other
 modes the last writer wins.
+
+A buffer that float32 cannot hold exactly stays local. It may change only if `resume` or a `Run` keeps the module.
 """
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -25,6 +28,11 @@ TAKEN_BUFFERS = "_cluster_buffers"
 
 class Buffers:
     """The buffers of one module. A buffer is the float32 tensor ``<prefix>.<buffer name>``."""
+
+    #: Whether the module is part of a job's local state.
+    is_kept = False
+    #: The buffers that did not fit at first: each tensor, its version, and a copy.
+    _local: Mapping[str, tuple[torch.Tensor, int, torch.Tensor]] = {}
 
     def __init__(self, module: nn.Module, prefix: str):
         self.module = module
@@ -46,9 +54,19 @@ class Buffers:
             # Of several DenseParameters over one module, the first takes the buffers.
             taken = vars(owner).setdefault(TAKEN_BUFFERS, [])
             is_free = attribute not in (*taken, *private.unsaved_buffers_of(owner))
-            if is_free and buffer.numel() and self._fits(name, buffer):
-                taken.append(attribute)
+            if not is_free or not buffer.numel():
+                continue
+            taken.append(attribute)
+            if self._fits(name, buffer):
                 self.names.append(name)
+                continue
+            self._local = {**self._local, name: (buffer, _version(buffer), buffer.detach().clone())}
+            warnings.warn(
+                f"buffer {prefix}.{name} does not fit a finite float32 tensor, so each process has its own: if it is "
+                "a constant, register it with persistent=False",
+                StateWarning,
+                stacklevel=4,
+            )
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, excess={}, pulled_excess={})
@@ -62,15 +80,22 @@ class Buffers:
                 cluster.create_tensor(name, shape, optimizer=SGD(lr=1.0)) if create else cluster.tensor(name)
                 for name, shape in shapes.items()
             ]
-        except UnknownTable:
-            warnings.warn(
-                f"the buffers of {self.prefix!r} are not on the cluster and stay local: "
-                "train it with DenseParameters(optimizer=...) to store them",
-                StateWarning,
-                stacklevel=2,
-            )
-        else:
-            self.tensors, self.excess = dict(zip(self.names, tensors)), {}
+        except UnknownTable as error:
+            raise UnknownTable(
+                f"{error}, so the buffers of {self.prefix!r} would be untrained: store this module's values with "
+                "DenseParameters(optimizer=...), or register a constant with persistent=False"
+            ) from None
+        self.tensors, self.excess = dict(zip(self.names, tensors)), {}
+
+    def copy(self) -> dict[str, torch.Tensor]:
+        return {name: self.module.get_buffer(name).clone() for name in self.names}
+
+    def undo_load(self, before: dict[str, torch.Tensor]) -> None:
+        """Follows the load of a local state. The cluster has the values that fit, and a change would be pushed."""
+        for name, values in before.items():
+            buffer = self.module.get_buffer(name)
+            if buffer.shape == values.shape and self._fits(name, buffer):
+                buffer.copy_(values)
 
     def stored(self, name: str, values: torch.Tensor) -> list[tuple[Any, torch.Tensor]]:
         """The tensors that hold a buffer with these values, and the part of each."""
@@ -106,10 +131,15 @@ class Buffers:
     def publish(self, worker: Any) -> None:
         """Writes the buffers that changed."""
         self.version += 1
+        if self._local and not self.is_kept:
+            self._require_constants()
         changes = []
         for name, base in self._base.items():
             buffer = self.module.get_buffer(name).detach().cpu()
-            if torch.equal(buffer, self.cast(name, base)) or not self._fits(name, buffer):
+            if torch.equal(buffer, self.cast(name, base)):
+                continue
+            if not self._fits(name, buffer):
+                self._leave_local(name, buffer)
                 continue
             is_large = counters.is_counter(name, buffer) and float(buffer) >= counters.LIMIT
             values = self._base[name] = buffer.to(torch.float64 if is_large else torch.float32, copy=True)
@@ -124,6 +154,34 @@ class Buffers:
         if changes:
             worker.push_many_async(changes)
 
+    def _require_constants(self) -> None:
+        for name, (tensor, version, first) in self._local.items():
+            buffer = self.module.get_buffer(name)
+            if buffer is tensor and _version(buffer) == version:
+                continue
+            # ``Module.to()`` replaces a buffer.
+            if buffer.shape != first.shape or not torch.allclose(_dense(buffer), _dense(first.to(buffer)), 0, 0, True):
+                raise self._unstorable(name)
+            self._local = {**self._local, name: (buffer, _version(buffer), first)}
+
+    def _leave_local(self, name: str, buffer: torch.Tensor) -> None:
+        """A batch that the loop has skipped can leave NaN in BatchNorm's statistics, which training does not read."""
+        if not buffer.isfinite().all():
+            warnings.warn(
+                f"buffer {self.prefix}.{name} is not finite, so the cluster keeps its last finite values: reset it",
+                StateWarning,
+                stacklevel=1,
+            )
+        elif not self.is_kept:
+            raise self._unstorable(name)
+
+    def _unstorable(self, name: str) -> RuntimeError:
+        return RuntimeError(
+            f"buffer {self.prefix}.{name} has changed, and does not fit a finite float32 tensor of fixed shape, so "
+            "readers and restarts would lack its values: pass the model to resume(), or register the buffer with "
+            "persistent=False and save it yourself"
+        )
+
     def _fits(self, name: str, buffer: torch.Tensor) -> bool:
         has_shape = name not in self.tensors or self.tensors[name].shape == buffer.shape
         if has_shape and counters.is_counter(name, buffer) and 0 <= int(buffer) <= counters.LIMIT * counters.ELEMENTS:
@@ -132,10 +190,12 @@ class Buffers:
             values = buffer.float()
             if buffer.is_meta or (values.isfinite().all() and torch.equal(values.to(buffer.dtype), buffer)):
                 return True
-        warnings.warn(
-            f"buffer {self.prefix}.{name} does not fit a finite float32 tensor of fixed shape and stays local: "
-            "save it with state_dict(), or register it with persistent=False if it is a constant",
-            StateWarning,
-            stacklevel=2,
-        )
         return False
+
+
+def _version(tensor: torch.Tensor) -> int:
+    return 0 if tensor.is_inference() else int(private.version_of(tensor))
+
+
+def _dense(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor if tensor.layout == torch.strided else tensor.to_dense()

@@ -64,6 +64,8 @@ class DenseParameters(Member):
 
     Persistent buffers, such as BatchNorm's statistics, are pulled with the parameters and written with the gradients.
     From 2^24 on, ``num_batches_tracked`` has a second tensor with the suffix ``.excess``. It stays exact up to 2^34.
+    A buffer that float32 cannot hold exactly stays local, and a step that changes it raises ``RuntimeError`` unless
+    `resume` or a `Run` keeps the module.
 
     If an ``optimizer`` is given and all tensors are still zero, the first pull publishes the module's initial values. One
     process writes them while the others wait, so this is safe on all ranks and after a restart.
