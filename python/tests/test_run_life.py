@@ -17,6 +17,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
+from evershard._local_state.table import MARKS, StateTable
+from evershard._run.loop.script_changes import ScriptChanges
 from evershard._run.stored.journal import Journal
 
 # ruff: noqa: F811
@@ -410,3 +412,35 @@ def test_only_a_repeated_checkpoint_may_reuse_its_name(team, tmp_path):
     with pytest.raises(es.Conflict), open_run(team, fresh=True):
         team.checkpoint(url, "epoch-0")
     assert [one["name"] for one in team.checkpoints(url)] == ["epoch-0", "epoch-1"]
+
+
+def test_a_start_that_lacks_the_generators_between_early_loops_stops(team, monkeypatch):
+    def start(crash_at=None, **options):
+        with contextlib.suppress(Crash), open_run(team, **options) as run:
+            for _ in run.epochs(1):
+                for _ in range(14):
+                    torch.rand(1)
+                    loop(run, [IDS], crash_at)
+        return run.step
+
+    start(crash_at=13)
+    get = StateTable.get
+    monkeypatch.setattr(StateTable, "get", lambda table, rank, one: None if rank == MARKS else get(table, rank, one))
+    with pytest.raises(es.InexactRestart, match="lacks the generators' states"):
+        start()
+    assert start(accept=["values"]) == 14
+
+
+def test_a_start_that_lacks_a_metrics_samples_stops(team, monkeypatch):
+    def start(**options):
+        model = new_model()
+        model[1].mean = pytest.importorskip("torchmetrics").MeanMetric()
+        return train(team, [IDS] * 4, model=model, **options).step
+
+    with monkeypatch.context() as patches:
+        # Release 0.9.0 stored this for a metric that collects its samples in lists.
+        patches.setattr(ScriptChanges, "_metric_states", lambda _: {"0.1.mean": (None, 2)})
+        start(crash_at=2)
+    with pytest.raises(es.InexactRestart, match=r"lacks 2 updates of the metric '1\.mean'"):
+        start()
+    assert start(accept=["values"]) == 4

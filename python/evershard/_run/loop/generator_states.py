@@ -6,15 +6,14 @@ without a mark has that of the previous loop. This is a stored format.
 
 from __future__ import annotations
 
-import warnings
 import zlib
 from typing import Any
 
 from evershard._local_state.snapshot import pack, unpack
 from evershard._local_state.table import MARKS, Stored
+from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import EPOCH_START, Position
-from evershard.errors import StateWarning
 from evershard.job import step_of
 
 #: The key of the newest chunk among the marks. The others are `EPOCH_START` and the numbers of loops.
@@ -25,7 +24,7 @@ _MARKS_PER_CHUNK = 8
 class GeneratorStates:
     """`at` is the run's loaded position."""
 
-    def __init__(self, job: Membership, at: Position, is_distributed: bool):
+    def __init__(self, job: Membership, at: Position, is_distributed: bool, differences: Differences):
         self._job, self._at = job, at
         # Ranks that commit together can share equal chunks.
         self._owner = "" if is_distributed else str(job.rank)
@@ -33,7 +32,7 @@ class GeneratorStates:
         self._obsolete: list[Stored] = []
         self._loaded: dict[int, Any] = dict(at.marks)
         self._last = self._loaded.get(EPOCH_START)
-        self._read_chunks()
+        self._read_chunks(differences)
 
     def after(self, loop: int) -> Any:
         """The mark of a loop that a restart skips. Call it for each of them in order."""
@@ -68,18 +67,14 @@ class GeneratorStates:
         if self._chunks and _CHUNK not in self._at.marks:
             self._obsolete, self._chunks = self._obsolete + self._chunks, []
 
-    def _read_chunks(self) -> None:
+    def _read_chunks(self, differences: Differences) -> None:
         while _CHUNK in self._loaded:
             self._chunks.append(Stored(*self._loaded.pop(_CHUNK)))
             if (data := self._job.table.get(MARKS, self._chunks[-1])) is not None:
                 self._loaded.update(unpack(zlib.decompress(data))[1])
             else:
-                warnings.warn(
-                    f"the cluster lacks the generators' states after the early loops of this epoch, so run "
-                    f"{self._job.name!r} draws other random numbers between those loops than before",
-                    StateWarning,
-                    stacklevel=1,
-                )
+                cause = "lacks the generators' states after the early loops of this epoch, and would draw other numbers"
+                differences.stop("values", cause, f"use `evershardctl run rewind {self._job.name}`")
         if self._chunks and self._chunks[0].run != self._owner:
             # A worker that a resize has added starts with the state of the first, which will remove its chunks.
             self._at.marks, self._chunks = dict(self._loaded), []

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import json
-import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,10 +12,10 @@ import torch
 from torch import nn
 
 from evershard._local_state.snapshot import pack
+from evershard._run.stored.differences import Differences
 from evershard._run.stored.layers import plain_key
 from evershard._torch.compat import libraries
 from evershard._torch.grad import Handle
-from evershard.errors import StateWarning
 
 
 class ScriptChanges:
@@ -25,7 +24,15 @@ class ScriptChanges:
     Flags are stored only if they have changed since the first loop, so a script can still change their initial values.
     """
 
-    def __init__(self, values: dict[Any, Any], objects: Sequence[Any], local: Any, schedulers: Sequence[Any]):
+    def __init__(
+        self,
+        values: dict[Any, Any],
+        objects: Sequence[Any],
+        local: Any,
+        schedulers: Sequence[Any],
+        differences: Differences,
+    ):
+        self._differences = differences
         self._values, self._initial, self._schedulers, self._local = values, dict(values), schedulers, local
         roots = list(enumerate(one for one in objects if isinstance(one, nn.Module)))
         self._named = {f"{at}.{plain_key(key)}": one for at, root in roots for key, one in root.named_parameters()}
@@ -113,12 +120,8 @@ class ScriptChanges:
             libraries.set_metric(one, values, 0)
         for key, (values, updates) in states.items():
             if values is None:
-                warnings.warn(
-                    f"the model's metric {key.partition('.')[2]!r} has lost its {updates} updates, which release 0.9.0 "
-                    "or an older one did not store",
-                    StateWarning,
-                    stacklevel=1,
-                )
+                cause = f"lacks {updates} updates of the metric {key.partition('.')[2]!r}, which 0.9.0 did not store"
+                self._differences.stop("values", cause, "let release 0.9.0 finish the run")
             elif key in self.metrics:
                 libraries.set_metric(self.metrics[key], values, updates)
 

@@ -139,7 +139,7 @@ class Contents:
             schedulers=list(listed),
             labels=json.dumps(labels) if any(labels.values()) else "",
         )
-        changes = ScriptChanges(self._values, objects, parts.local, unlisted)
+        changes = ScriptChanges(self._values, objects, parts.local, unlisted, parts.differences)
         return at, Generators(self._generators, parts.module.parameters()), changes
 
     def _fit(self, states: list[Any]) -> list[Any]:

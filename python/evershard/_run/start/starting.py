@@ -182,7 +182,7 @@ class Start:
         parts = self._parts
         member = parts.member
         agreement = parts.agreement
-        marks = GeneratorStates(member, progress.at, parts.given.is_distributed)
+        marks = GeneratorStates(member, progress.at, parts.given.is_distributed, parts.differences)
         if agreement is not None:
             agreement.start(progress.token, kept, progress.at.own_layers, member.join().clock > 0)
             if (measured := pace.of(member.worker)) is not None:
