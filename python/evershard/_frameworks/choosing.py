@@ -98,7 +98,7 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
 
     It needs Lightning 2.5 or 2.6, one device or ``strategy="ddp"``, and one training loader, which is not of leased
     data. It refuses ``ckpt_path=``, the ``Tuner``, ``fast_dev_run``, ``reload_dataloaders_every_n_epochs`` above 1, a
-    ``training_step(dataloader_iter)`` and a second ``fit()``. It refuses or warns of callbacks that average weights.
+    ``training_step(dataloader_iter)`` and a second ``fit()``. It also refuses callbacks that average weights.
 
     **transformers.** ``train()`` moves the embeddings to the cluster, and wraps the trainer's optimizer. The tables
     take their rate and decay from `rule`, and follow the trainer's scheduler. One that the script passes in

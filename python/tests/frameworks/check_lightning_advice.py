@@ -67,7 +67,7 @@ def test_weights_are_averaged_without_a_run(small, name, tmp_path, fit, kind):
         trainer.fit(module, LOADER, LOADER, ckpt_path=path)
         return outputs(module)
 
-    with pytest.raises(es.StateWarning if kind == "SWA" else ValueError, match=r"include_tables\(\) in the module's"):
+    with pytest.raises(ValueError, match=r"include_tables\(\) in the module's"):
         fit(Ranker(crash_at=0), averaging(), validates="without" not in kind)
     with es.connect(small.endpoints, namespace=name) as cluster, pytest.raises(Crash):
         start(Converting(crash_at=10))

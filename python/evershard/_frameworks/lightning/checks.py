@@ -10,7 +10,7 @@ from evershard._frameworks.lightning import private as lightning
 from evershard._torch.grad import local_optimizers
 from evershard._torch.optim import Optimizer
 from evershard._torch.tables import rules
-from evershard.errors import OptimizerWarning, StateWarning
+from evershard.errors import OptimizerWarning
 
 _WITHOUT_RUN = (
     "remove the callback, or replace run_trainer() by evershard.torch.convert() and include_tables() in the module's "
@@ -21,6 +21,8 @@ _WITHOUT_RUN = (
 def check_trainer(trainer: Any, package: Any, has_fitted: bool) -> None:
     strategies, callbacks = package.strategies, package.callbacks
     finders = (callbacks.LearningRateFinder, callbacks.BatchSizeFinder)
+    averagers = (callbacks.StochasticWeightAveraging, getattr(callbacks, "WeightAveraging", ()))
+    averages = any(isinstance(one, averagers) for one in trainer.callbacks)
     is_plain = isinstance(trainer.strategy, (strategies.SingleDeviceStrategy, strategies.DDPStrategy))
     is_plain &= not isinstance(trainer.strategy, strategies.DeepSpeedStrategy)
     for is_refused, what, remedy in (
@@ -29,21 +31,11 @@ def check_trainer(trainer: Any, package: Any, has_fitted: bool) -> None:
         (trainer.fast_dev_run, "fast_dev_run, whose step would count", "use max_steps= and another name"),
         (trainer.reload_dataloaders_every_n_epochs > 1, "reload_dataloaders_every_n_epochs above 1", "use 0 or 1"),
         (any(isinstance(one, finders) for one in trainer.callbacks), "the Tuner", "tune with another Trainer"),
+        (averages, "callbacks that average weights, which write the tables before a step has committed", _WITHOUT_RUN),
         (has_fitted, "a second fit()", "use a new Trainer and model, with another name or stage="),
     ):
         if is_refused:
             raise ValueError(f"run_trainer() does not support {what}: {remedy}")
-
-
-def check_averaging(trainer: Any, package: Any) -> None:
-    """It only warns of a fit that may succeed, by stopping before the averaging begins."""
-    for one in trainer.callbacks:
-        what = f"run_trainer() does not support {type(one).__name__}"
-        if isinstance(one, getattr(package.callbacks, "WeightAveraging", ())):
-            raise ValueError(f"{what}, which reads and writes the tables before a step has committed: {_WITHOUT_RUN}")
-        if isinstance(one, package.callbacks.StochasticWeightAveraging):
-            problem = "so the fit will fail when the averaging begins"
-            warnings.warn(f"{what}, {problem}: {_WITHOUT_RUN}", StateWarning, stacklevel=1)
 
 
 def check_rates(trainer: Any, package: Any, optimizer: Optimizer) -> None:

@@ -50,7 +50,6 @@ def attach(trainer: Any, package: Any, cluster: Cluster, name: str, rule: Any, o
         def setup(self, trainer: Any, module: Any, stage: str) -> None:
             if stage == "fit":
                 lightning_checks.check_trainer(trainer, package, has_fitted=hasattr(self, "fit"))
-                lightning_checks.check_averaging(trainer, package)
                 self.fit = _Fit(trainer, package, cluster, name, rule, options)
                 self.fit.begin()
 
