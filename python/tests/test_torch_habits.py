@@ -524,11 +524,12 @@ def test_generated_rows_do_not_ignore_the_scripts_initialization(team, device, o
             initialize(module.weight)
         return module
 
-    with pytest.raises(ValueError, match=r"initializer=es\.Normal"):
-        est.convert(build(True), team, ADAGRAD, **options)
+    for model in (build(True), copy.deepcopy(build(True)))[: 1 + (device == "meta")]:
+        with pytest.raises(ValueError, match=r"initializer=es\.Normal"):
+            est.convert(model, team, ADAGRAD, **options)
     assert not team.tables()
-    for is_initialized in (False, True):
-        est.convert(build(is_initialized), team, ADAGRAD, if_exists="resume", **options)
+    for model in (copy.deepcopy(build(False)), build(False), build(True)):
+        est.convert(model, team, ADAGRAD, if_exists="resume", **options)
 
 
 def test_each_table_has_rows_of_its_own_unless_it_exists(team):

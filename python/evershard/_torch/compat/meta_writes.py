@@ -1,7 +1,7 @@
-"""Makes a write through ``.data`` count in the version of a parameter on the meta device.
+"""Makes the version of a parameter on the meta device count writes through ``.data``, and survive a deep copy.
 
 Such a parameter has no values, so only its version shows `convert` that the script has initialized it. PyTorch gives
-``.data`` a version of its own. The wrapper waits for the first embedding on that device.
+``.data`` and a deep copy versions of their own. The wrappers wait for the first embedding on that device.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.modules import module as modules
 
 _DATA = vars(torch._C.TensorBase)["data"]
+_DEEPCOPY = nn.Parameter.__deepcopy__
 _EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 
 
@@ -23,6 +24,7 @@ def install() -> None:
 def _at_parameter(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
     if isinstance(module, _EMBEDDINGS) and _is_meta(parameter) and "data" not in vars(nn.Parameter):
         nn.Parameter.data = property(_get_data, _set_data)  # type: ignore[assignment]
+        nn.Parameter.__deepcopy__ = _deepcopy  # type: ignore[method-assign, assignment]
 
 
 def _at_module(parent: nn.Module, name: str, child: nn.Module | None) -> None:
@@ -32,6 +34,14 @@ def _at_module(parent: nn.Module, name: str, child: nn.Module | None) -> None:
 
 def _is_meta(parameter: torch.Tensor | None) -> bool:
     return parameter is not None and type(parameter) is nn.Parameter and parameter.is_meta
+
+
+def _deepcopy(parameter: nn.Parameter, memo: dict[int, object]) -> nn.Parameter:
+    copy: nn.Parameter = _DEEPCOPY(parameter, memo)
+    if _is_meta(parameter) and not (parameter.is_inference() or copy.is_inference()):
+        for _ in range(parameter._version - copy._version):
+            torch.autograd.graph.increment_version(copy)
+    return copy
 
 
 def _get_data(parameter: nn.Parameter) -> torch.Tensor:
