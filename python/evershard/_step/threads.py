@@ -148,16 +148,10 @@ class Task(Future):
 class Lane:
     """Runs calls in order on one `Thread`, which starts with the first. At most `limit` are unfinished.
 
-    At exit it finishes the calls so far, which `cancel` may cut short first. `may_stay` is as for `Thread`.
+    At exit it finishes the calls so far. `may_stay` is as for `Thread`.
     """
 
-    def __init__(
-        self,
-        name: str,
-        limit: int = 4,
-        may_stay: Callable[[], bool] = lambda: False,
-        cancel: Callable[[], None] = lambda: None,
-    ):
+    def __init__(self, name: str, limit: int = 4, may_stay: Callable[[], bool] = lambda: False):
         calls: queue.SimpleQueue[Any] = queue.SimpleQueue()
         room, closed = threading.Semaphore(limit), threading.Event()
 
@@ -165,16 +159,12 @@ class Lane:
             closed.set()
             calls.put(None)
 
-        def stop() -> None:
-            cancel()
-            close()
-
         self._calls, self._room = calls, room
         #: A call that waits without a deadline must give up when this is set.
         self.closed = closed
         #: Ends the thread after the calls so far. A lane that is forgotten does the same.
         self.close = close
-        self.thread = Thread(name, lambda: _run(calls, room), stop, may_stay)
+        self.thread = Thread(name, lambda: _run(calls, room), close, may_stay)
         weakref.finalize(self, calls.put, None).atexit = False
 
     def submit(self, function: Callable[..., Any], *arguments: Any) -> Task:

@@ -20,7 +20,7 @@ from evershard.demo.training import Training
 REDRAW_S = 0.25
 LINE_EVERY_S = 5.0
 BAR_WIDTH = 30
-BOLD, DIM, RED, GREEN, RESET = "\x1b[1m", "\x1b[2m", "\x1b[31m", "\x1b[32m", "\x1b[0m"
+BOLD, RED, RESET = "\x1b[1m", "\x1b[31m", "\x1b[0m"
 
 
 class Display:

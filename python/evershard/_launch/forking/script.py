@@ -82,7 +82,7 @@ class Script:
         flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
         if multiprocessing.parent_process() is not None or flags & _PF_FORKNOEXEC:
             return "the process has no command line of its own"
-        if not (os.path.isfile(self._main) if self._main else "-c" in _arguments()):
+        if not (os.path.isfile(self._main) if self._main else "-c" in sys.orig_argv[1:]):
             return "the script is not in a file"
         if self._has_temporary_cluster:
             return "its es.local() has no dir=, and would lose the data"
@@ -100,7 +100,7 @@ class Script:
                 os.set_inheritable(descriptor, False)
             try:
                 os.chdir(self._first_directory())
-                os.execve(sys.executable, [sys.executable, *_arguments()], environment)
+                os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
             except OSError as error:
                 os.write(2, f"restart_here() cannot run the script again ({error}): start it again\n".encode())
             os._exit(1)
@@ -120,7 +120,7 @@ class Script:
     def _first_directory(self) -> str:
         """Python has joined it with the script's relative path."""
         if self._main and sys.modules["__main__"].__spec__ is None:
-            for argument in _arguments():
+            for argument in sys.orig_argv[1:]:
                 if self._main == argument:
                     break
                 if self._main.endswith(f"/{argument}"):
@@ -142,18 +142,9 @@ class Script:
             program.kill()
 
 
-def _words_of(name: str) -> list[str]:
-    return [os.fsdecode(word) for word in Path("/proc/self", name).read_bytes().split(b"\0")[:-1]]
-
-
-def _arguments() -> list[str]:
-    """Those of the interpreter."""
-    return list(getattr(sys, "orig_argv", None) or _words_of("cmdline"))[1:]
-
-
 def _first_environment() -> dict[str, str]:
     """A script that has set the title of its process has overwritten that."""
-    words = _words_of("environ")
+    words = [os.fsdecode(word) for word in Path("/proc/self/environ").read_bytes().split(b"\0")[:-1]]
     if all("=" in word for word in words):
         return {name: value for name, _, value in (word.partition("=") for word in words) if name}
     return dict(os.environ)

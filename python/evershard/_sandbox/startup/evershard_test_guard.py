@@ -63,7 +63,6 @@ class _Guard:
             is_hidden = dir_fd is not None and flags & _WRITING
             return original(_entry(path, dir_fd) if is_hidden else path, flags, mode, dir_fd=dir_fd)
 
-        # Unlike a function, this does not become a method in pathlib of Python 3.9.
         os.open = functools.update_wrapper(functools.partial(open_at, os.open), os.open)
         os.supports_dir_fd.add(os.open)
 

@@ -233,9 +233,6 @@ def mark_stepped(optimizer: torch.optim.Optimizer) -> None:
 
 # Ranks, checkpoints and loaders.
 
-#: The function that opens the file of ``torch.save``, with its module.
-SAVE_WRITER = (torch.serialization, "_open_zipfile_writer")
-
 
 def default_store() -> Any:
     return dist.distributed_c10d._get_default_store()
