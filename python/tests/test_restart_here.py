@@ -336,9 +336,11 @@ def is_checked(cluster, home):
 
 def is_checked_alone(cluster, home):
     est.restart_here(cluster, "run")
-    with open_run(cluster) as run:
-        for count, ids in enumerate(run.batches([IDS, IDS])):
-            assert count == run.step or "FAILS" not in os.environ
+    with open_run(cluster, harmless=["seen"]) as run:
+        seen = []
+        for ids in run.batches([IDS, IDS]):
+            assert len(seen) == run.step or "FAILS" not in os.environ
+            seen.append(ids)
             run.model(ids).sum().backward()
             run.optimizer.step()
             run.optimizer.zero_grad()

@@ -333,7 +333,8 @@ def check_a_step_with_unequal_shares_is_refused(cluster):
     in_job = [faults[0], lambda run: setattr(run.optimizer, "step", lambda: None)]
     for job, fault in [*itertools.product([None], faults), *itertools.product([{}], in_job)]:
         run = Run(cluster, "sharded", job)
-        before = run.weights()
+        table, ids = run.net.item.table, range(run.net.item.num_embeddings)
+        before = table.pull(ids)
         run.backward()
         if run.rank == 2:
             fault(run)
@@ -342,7 +343,7 @@ def check_a_step_with_unequal_shares_is_refused(cluster):
         if run.worker:
             with pytest.raises(es.EvershardError, match="was not applied"):
                 run.worker.tick()
-        assert torch.equal(run.weights()["item.weight"], before["item.weight"])
+        assert (table.pull(ids) == before).all()
 
 
 def check_a_step_without_a_share_is_reported(cluster):
@@ -367,7 +368,7 @@ def check_a_step_without_a_share_is_reported(cluster):
                 raise SystemExit
 
     for has_survivors in (True, False):
-        run = Run(cluster, "sharded", {})
+        run = Run(cluster, "sharded", {"on_dead_worker": "continue"})
         run.worker._step.hooks.add(Slot.STATE, DropOut())
         run.backward()
         assert is_reported(run.finish) == has_survivors
