@@ -20,14 +20,15 @@ with cluster, est.Run(cluster, "paced", model, es.Adagrad(lr=0.1), local=torch.o
     steps = int(os.environ.get("STEPS", 150))
     batches = torch.randint(100, (steps, 8), generator=torch.Generator().manual_seed(run.rank))
     for ids in run.batches(list(batches)):
-        if not run.rank:
-            os.write(1, f"committed {run.step}. It is {time.time():.3f} on {socket.gethostname()}.\n".encode())
         if os.path.exists(f"broken-{socket.gethostname()}"):
             raise RuntimeError("this node is broken")
         time.sleep(0 if os.path.exists("hurry") else float(os.environ.get("STEP_SECONDS", 0.5)))
         (run.model(ids).squeeze(1) - ids / 100).square().mean().backward()
         run.optimizer.step()
         run.optimizer.zero_grad()
+        # The earlier steps are durable once this one has pushed.
+        if not run.rank:
+            os.write(1, f"committed {run.step - 1}. It is {time.time():.3f} on {socket.gethostname()}.\n".encode())
     if not run.rank:
         weights = b"".join(one.detach().numpy().tobytes() for one in run.materialize().parameters())
         print(f"weights {hashlib.sha256(weights).hexdigest()} after {run.step} steps on {run.world_size} ranks")
