@@ -109,7 +109,7 @@ class Position:
         if self.moment == BEFORE:
             return text
         length = (self.start or {}).get("length")
-        return f"{text}, after batch {self.batches}" + (f" of {length}" if length else "")
+        return f"{text}, after batch {self.batches}" + (f" of {length}" if length and length >= self.batches else "")
 
     def begin_stage(self, earlier: dict[str, Any], stages: list[str | None]) -> None:
         """Takes over the counters from the stored position of the previous stage."""
