@@ -22,6 +22,8 @@ use super::{Marks, ReadError, Reader};
 const MEMORY_SLICE: Duration = Duration::from_millis(20);
 /// Longer, because each begins by listing the unflushed keys.
 const STORE_SLICE: Duration = Duration::from_millis(250);
+/// Weights are prefetched this many slots ahead. The processor does not, because the optimizer's state lies between them.
+const AHEAD: u32 = 12;
 
 enum Position {
     /// The next slot, and what must stay the same for slots to keep their rows.
@@ -99,7 +101,10 @@ impl Search {
             return Ok(Position::Key(0));
         }
         let end = first.saturating_add(self.block.ranking.block_rows() as u32);
-        for (key, row) in (first..end).filter_map(|slot| table.row_at(slot)) {
+        let weights = self.schema.shape().dim as usize;
+        for slot in first..end {
+            table.prefetch_start_at(slot.saturating_add(AHEAD), weights);
+            let Some((key, row)) = table.row_at(slot) else { continue };
             if row.is_live() && !self.schema.rules().is_expired(row.notes(), table.expired_below) {
                 self.block.push(key, self.schema.precision(), row.weights());
             }

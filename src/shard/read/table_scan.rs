@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - a piece takes bounded memory and looks at a bounded number of the store's rows: it may be short, or empty, with more to come;
-//! - the lock is held for a copy of a piece, and not over I/O. The unflushed rows are sorted once, not for every piece.
+//! - the lock is held for a copy of a piece, and not over I/O. A piece sorts only the unflushed rows near its keys.
 //!
 //! Not here: who may read (`evershard_api::service`), digests of whole replicas (`crate`).
 
@@ -103,12 +103,13 @@ impl Reader {
         let set = self.rows.read();
         let table = self.ready_table(&set, number)?;
         let (index, floor) = (self.rows.applied(), set.floor(number));
-        order.catch_up(&set, number, table);
+        order.catch_up(&set, self.rows.scope().range, number, table);
         let from_key = *keys.start();
         let beyond = keys.end().checked_add(1).filter(|key| self.rows.scope().range.contains(*key));
-        let mut later = order.slots.range(keys).map(|(key, slot)| (*key, *slot));
+        let mut later = order.range(table, keys);
         let (keys, slots): (Vec<u64>, Vec<u32>) = later.by_ref().take(rows_max).unzip();
         let end = later.next().map(|(key, _)| key).or(beyond);
+        drop(later);
         let mut unflushed = Fetched::default();
         for (position, slot) in slots.iter().enumerate() {
             slots.get(position + AHEAD).inspect(|ahead| table.prefetch_at(**ahead));

@@ -143,6 +143,14 @@ impl Table {
         }
     }
 
+    /// As [`Table::prefetch_at`], for the row's key, its header and its first `floats`.
+    #[inline]
+    pub fn prefetch_start_at(&self, number: u32, floats: usize) {
+        if number < self.slots() {
+            self.arena.prefetch(Slot::from_number(number), floats.min(self.arena.shape().floats()));
+        }
+    }
+
     /// Asks for the row in a slot to be brought near.
     ///
     /// # Panics
