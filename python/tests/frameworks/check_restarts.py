@@ -18,6 +18,7 @@ COMMANDS = {
     "lightning_job": (20, f"{TORCHRUN} --run-path {{script}} --devices 2"),
     "transformers_job": (12, "{script} --steps 12 --samples 128 --tokens 32"),
     "ngram_model": (12, "{script} --text {script} {script} {script} {script}"),
+    "daily": (12, "{script} train 1 --checkpoints file:///absent"),
     "dlrm": (6, "{script} --name dlrm --staleness 0"),
     "click_model": (6, "{script} --name clicks --batch 64 --test 500"),
 }
@@ -66,8 +67,8 @@ def test_a_script_that_ends_must_end_at_the_same_step(check):
 
 def test_no_example_is_left_out():
     found = {path.stem for path in EXAMPLES.glob("*.py") if any(map(path.read_text().count, ("Run(", "run_trainer(")))}
-    # A stream's batches depend on when its events arrive.
-    assert found == {*COMMANDS, "online"}
+    # A stream's batches depend on when its events arrive, and first_run starts a cluster of its own.
+    assert found == {*COMMANDS, "online", "first_run"}
 
 
 @pytest.mark.parametrize("example", COMMANDS)
