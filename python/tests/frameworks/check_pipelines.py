@@ -138,6 +138,8 @@ def transformers(net, is_piped, directory, dataset, resumes=False, staleness=0, 
         disable_tqdm=True,
         **options,
     )
+    if resumes:
+        est.include_tables(net, Path(directory, f"tables-{is_piped}"))
     trainer = transformers.Trainer(net, arguments, None, dataset, samples(), optimizers=(optimizer_of(net), None))
     if is_piped:
         est.pipeline_trainer(net, trainer, staleness=staleness)

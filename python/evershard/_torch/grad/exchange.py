@@ -212,7 +212,8 @@ def refuse_stale_rows(request: Request) -> None:
         raise RuntimeError(
             "the model was called after optimizer.step() and before the step was committed, so the rows of "
             f"{request.table.name!r} would lack this step: call it at the top of the loop's body, in a function of "
-            "run.after_step(), or after the loop. With commit='manual', call run.commit() first"
+            "run.after_step(), or after the loop. With commit='manual', call run.commit() first. For a trainer of "
+            "transformers or Lightning, use evershard.torch.run_trainer()"
         )
 
 
