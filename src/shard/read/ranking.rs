@@ -3,12 +3,11 @@
 //! An f32 matrix product bounds each row's score, rounding errors included. Only rows whose bound reaches a query's k-th
 //! score are scored in f64, in a fixed order. So the result does not depend on the CPU or on the order of the rows.
 
-use std::ops::{Add, Mul};
-
 use evershard_proto::v1::{Matches, Metric, TopKQuery, TopKReply};
 use ndarray::linalg::general_mat_mul;
 use ndarray::{Array2, ArrayView2, s};
 use rustc_hash::FxHashSet;
+use wide::f32x8;
 
 /// With a squared norm outside this range, f32 may overflow or underflow, so a row has no bound.
 const BOUNDED_SQUARES: std::ops::Range<f32> = 1e-30..1e30;
@@ -26,6 +25,9 @@ pub(super) struct Ranking {
     slopes: Vec<f32>,
     /// By query: rows with a lower bound cannot be among the best.
     thresholds: Vec<f32>,
+    /// Rows that await the matrix product. With few queries, none do.
+    ids: Vec<u64>,
+    rows: Vec<f32>,
     products: Array2<f32>,
     /// Scratch space of [`Ranking::cut`].
     seen: FxHashSet<u64>,
@@ -43,7 +45,7 @@ impl Ranking {
     pub(super) fn new(query: &TopKQuery, dim: usize) -> Self {
         let of_vector = |vector: &[f32]| Query {
             vector: vector.to_vec(),
-            norm: dot::<f64>(vector, vector).sqrt(),
+            norm: dot(vector, vector).sqrt(),
             candidates: Vec::new(),
         };
         let queries: Vec<_> = query.vectors.chunks(dim).map(of_vector).collect();
@@ -58,6 +60,8 @@ impl Ranking {
             directions: Array2::from_shape_fn((count, dim), unit),
             slopes: queries.iter().map(slope).collect(),
             thresholds: vec![f32::NEG_INFINITY; count],
+            ids: Vec::new(),
+            rows: Vec::new(),
             // A block's rows and products stay in the L2 cache.
             products: Array2::zeros((((32 << 10) / dim.max(count)).clamp(16, 512), count)),
             seen: FxHashSet::default(),
@@ -65,21 +69,71 @@ impl Ranking {
         }
     }
 
-    /// How many rows [`Ranking::add`] takes at once.
+    /// How many rows [`Ranking::add`] takes between two calls of [`Ranking::settle`].
     pub(super) fn block_rows(&self) -> usize {
         self.products.nrows()
     }
 
-    pub(super) fn add(&mut self, ids: &[u64], rows: &[f32]) {
-        let dim = self.directions.ncols();
-        let mut products = std::mem::take(&mut self.products);
-        if self.queries.len() > FEW_QUERIES {
-            let matrix = ArrayView2::from_shape((ids.len(), dim), rows).expect("one row per id");
-            let mut used = products.slice_mut(s![..ids.len(), ..]);
-            general_mat_mul(1.0, &matrix, &self.directions.t(), 0.0, &mut used);
+    /// Ranks a row for few queries, which takes about as long as copying it. For more, copies it.
+    #[inline]
+    pub(super) fn add(&mut self, id: u64, row: &[f32]) {
+        let count = self.queries.len();
+        if count > FEW_QUERIES {
+            self.ids.push(id);
+            self.rows.extend_from_slice(row);
+            return;
         }
-        filter(self, ids, rows, products.as_slice_mut().expect("row-major"));
+        let directions = self.directions.as_slice().expect("row-major");
+        let mut products = [0.0; FEW_QUERIES];
+        for at in 0..count {
+            products[at] = rough_dot(row, &directions[at * row.len()..][..row.len()]);
+        }
+        self.offer_within_bound(id, row, &products[..count]);
+    }
+
+    /// Ranks the copied rows.
+    pub(super) fn settle(&mut self) {
+        let mut ids = std::mem::take(&mut self.ids);
+        let mut rows = std::mem::take(&mut self.rows);
+        let mut products = std::mem::take(&mut self.products);
+        let shape = (ids.len(), self.directions.ncols());
+        let matrix = ArrayView2::from_shape(shape, &rows).expect("one row per id");
+        let mut used = products.slice_mut(s![..ids.len(), ..]);
+        general_mat_mul(1.0, &matrix, &self.directions.t(), 0.0, &mut used);
+        filter(self, &ids, &rows, products.as_slice().expect("row-major"));
+        ids.clear();
+        rows.clear();
+        self.ids = ids;
+        self.rows = rows;
         self.products = products;
+    }
+
+    /// Offers a row to the queries that its bound does not rule out. `products` are those with their directions.
+    #[inline(always)]
+    fn offer_within_bound(&mut self, id: u64, row: &[f32], products: &[f32]) {
+        // At least twice the relative error of an f32 sum of that many products.
+        let error = (row.len() + 16) as f32 * f32::EPSILON;
+        let square = rough_dot(row, row);
+        let (scale, slack) = match self.metric {
+            _ if !BOUNDED_SQUARES.contains(&square) => (f32::NAN, 0.0),
+            Metric::Cosine => (square.sqrt().recip(), error),
+            Metric::Dot | Metric::L2 => (1.0, error * square.sqrt()),
+        };
+        let square = square * (1.0 - error);
+        // False for NaN.
+        let is_out =
+            |product: f32, slope: f32, threshold: f32| product * scale + slack - square * slope < threshold;
+        let mut are_all_out = true;
+        for ((product, slope), threshold) in products.iter().zip(&self.slopes).zip(&self.thresholds) {
+            are_all_out &= is_out(*product, *slope, *threshold);
+        }
+        if !are_all_out {
+            for (at, product) in products.iter().enumerate() {
+                if !is_out(*product, self.slopes[at], self.thresholds[at]) {
+                    self.offer(at, id, row);
+                }
+            }
+        }
     }
 
     #[inline(always)]
@@ -118,6 +172,7 @@ impl Ranking {
     }
 
     pub(super) fn finish(mut self) -> TopKReply {
+        self.settle();
         for at in 0..self.queries.len() {
             self.cut(at);
         }
@@ -134,71 +189,53 @@ impl Query {
     #[inline(always)]
     fn score(&self, metric: Metric, row: &[f32]) -> f64 {
         match metric {
-            Metric::Dot => dot::<f64>(row, &self.vector),
+            Metric::Dot => dot(row, &self.vector),
             Metric::Cosine => {
-                let norms = self.norm * dot::<f64>(row, row).sqrt();
-                dot::<f64>(row, &self.vector) / norms.max(f64::MIN_POSITIVE)
+                let norms = self.norm * dot(row, row).sqrt();
+                dot(row, &self.vector) / norms.max(f64::MIN_POSITIVE)
             }
-            Metric::L2 => sum(row, &self.vector, |a: f64, b| (a - b) * (a - b)).sqrt(),
+            Metric::L2 => sum(row, &self.vector, |a, b| (a - b) * (a - b)).sqrt(),
         }
     }
 }
 
 /// Sums in eight lanes and a fixed order, which gives the same bits with any vector instructions.
 #[inline(always)]
-fn sum<T: Copy + From<f32> + Add<Output = T>>(a: &[f32], b: &[f32], term: impl Fn(T, T) -> T) -> T {
+fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
     let (whole_a, rest_a) = a.as_chunks::<8>();
     let (whole_b, rest_b) = b.as_chunks::<8>();
-    let mut lanes = [T::from(0.0); 8];
+    let mut lanes = [0.0; 8];
     for (a, b) in whole_a.iter().zip(whole_b) {
         for lane in 0..8 {
-            lanes[lane] = lanes[lane] + term(a[lane].into(), b[lane].into());
+            lanes[lane] += term(a[lane].into(), b[lane].into());
         }
     }
-    let total = lanes.into_iter().fold(T::from(0.0), T::add);
-    rest_a.iter().zip(rest_b).fold(total, |total, (a, b)| total + term(T::from(*a), T::from(*b)))
+    let total = lanes.into_iter().fold(0.0, |total, lane| total + lane);
+    rest_a.iter().zip(rest_b).fold(total, |total, (a, b)| total + term(f64::from(*a), f64::from(*b)))
 }
 
 #[inline(always)]
-fn dot<T: Copy + From<f32> + Add<Output = T> + Mul<Output = T>>(a: &[f32], b: &[f32]) -> T {
-    sum(a, b, T::mul)
+fn dot(a: &[f32], b: &[f32]) -> f64 {
+    sum(a, b, |a, b| a * b)
 }
 
-/// Offers each row to the queries that its bound does not rule out. For few queries, it also computes the `products`.
+/// For bounds only. The compiler does not vectorize a short f32 sum well by itself.
+#[inline(always)]
+fn rough_dot(a: &[f32], b: &[f32]) -> f32 {
+    let (whole_a, rest_a) = a.as_chunks::<8>();
+    let (whole_b, rest_b) = b.as_chunks::<8>();
+    let mut lanes = f32x8::ZERO;
+    for (a, b) in whole_a.iter().zip(whole_b) {
+        lanes += f32x8::from(*a) * f32x8::from(*b);
+    }
+    rest_a.iter().zip(rest_b).fold(lanes.reduce_add(), |total, (a, b)| total + a * b)
+}
+
 #[multiversion::multiversion(targets("x86_64+avx2"))]
-fn filter(ranking: &mut Ranking, ids: &[u64], rows: &[f32], products: &mut [f32]) {
+fn filter(ranking: &mut Ranking, ids: &[u64], rows: &[f32], products: &[f32]) {
     let (count, dim) = ranking.directions.dim();
-    // At least twice the relative error of an f32 sum of `dim` products.
-    let error = (dim + 16) as f32 * f32::EPSILON;
-    for ((id, row), products) in ids.iter().zip(rows.chunks_exact(dim)).zip(products.chunks_mut(count.max(1)))
-    {
-        if count <= FEW_QUERIES {
-            let directions = ranking.directions.as_slice().expect("row-major");
-            for (at, product) in products.iter_mut().enumerate() {
-                *product = dot(row, &directions[at * dim..][..dim]);
-            }
-        }
-        let square: f32 = dot(row, row);
-        let (scale, slack) = match ranking.metric {
-            _ if !BOUNDED_SQUARES.contains(&square) => (f32::NAN, 0.0),
-            Metric::Cosine => (square.sqrt().recip(), error),
-            Metric::Dot | Metric::L2 => (1.0, error * square.sqrt()),
-        };
-        let square = square * (1.0 - error);
-        // False for NaN.
-        let is_out =
-            |product: f32, slope: f32, threshold: f32| product * scale + slack - square * slope < threshold;
-        let mut are_all_out = true;
-        for ((product, slope), threshold) in products.iter().zip(&ranking.slopes).zip(&ranking.thresholds) {
-            are_all_out &= is_out(*product, *slope, *threshold);
-        }
-        if !are_all_out {
-            for (at, product) in products.iter().enumerate() {
-                if !is_out(*product, ranking.slopes[at], ranking.thresholds[at]) {
-                    ranking.offer(at, *id, row);
-                }
-            }
-        }
+    for ((id, row), products) in ids.iter().zip(rows.chunks_exact(dim)).zip(products.chunks(count.max(1))) {
+        ranking.offer_within_bound(*id, row, products);
     }
 }
 
@@ -239,8 +276,10 @@ mod tests {
                 Matches { ids, scores }
             };
             let expected: Vec<_> = ranking.queries.iter().map(best_of_all).collect();
-            ranking.add(&ids, &rows);
-            ranking.add(&ids, &rows);
+            for _ in 0..2 {
+                ranking.settle();
+                ids.iter().zip(rows.chunks(dim)).for_each(|(id, row)| ranking.add(*id, row));
+            }
             assert_eq!(ranking.finish().matches, expected, "seed {seed}");
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A table that is fully in memory is read by slot. Any other is read by key from the store, except for its unflushed
 //! rows, which are pulled. Every row that exists throughout is ranked, with a value that it had during the scan. The lock
-//! is held only while rows or keys are copied.
+//! is held for one block of rows at a time, or while keys are copied.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -44,26 +44,24 @@ struct Block {
     ranking: Ranking,
     table: u32,
     dim: usize,
-    ids: Vec<u64>,
-    rows: Vec<f32>,
+    /// A 16-bit row as f32.
+    widened: Vec<f32>,
 }
 
 impl Block {
+    #[inline]
     fn push(&mut self, key: u64, precision: Precision, words: &[f32]) {
-        self.ids.push(id_of(self.table, key));
-        if precision.is_half() {
-            let start = self.rows.len();
-            self.rows.resize(start + self.dim, 0.0);
-            precision.widen(words, &mut self.rows[start..]);
+        let row = if precision.is_half() {
+            precision.widen(words, &mut self.widened);
+            &self.widened
         } else {
-            self.rows.extend_from_slice(words);
-        }
+            words
+        };
+        self.ranking.add(id_of(self.table, key), row);
     }
 
     fn rank(&mut self) {
-        self.ranking.add(&self.ids, &self.rows);
-        self.ids.clear();
-        self.rows.clear();
+        self.ranking.settle();
         // No row lock is held here. The threads of a push would otherwise each wait for the end of this thread's time
         // slice, even if it had a low priority. Yielding at a low priority starves the scan on a busy host.
         std::thread::yield_now();
@@ -74,8 +72,7 @@ impl Search {
     /// `query` has been checked against the schema.
     pub fn new(reader: Reader, schema: Arc<TableSchema>, query: &TopKQuery) -> Self {
         let (table, dim) = (schema.number(), schema.dim() as usize);
-        let block =
-            Block { ranking: Ranking::new(query, dim), table, dim, ids: Vec::new(), rows: Vec::new() };
+        let block = Block { ranking: Ranking::new(query, dim), table, dim, widened: vec![0.0; dim] };
         Search { reader, schema, position: Position::Slot(0, None), block }
     }
 
@@ -118,7 +115,7 @@ impl Search {
         let (table, floor) = (self.reader.ready_table(&set, number)?, set.floor(number));
         let expired_below = table.expired_below;
         let slots = table.unflushed().take_some(0, usize::MAX).0;
-        let keys = slots.iter().filter_map(|slot| Some(table.row_at(*slot)?.0));
+        let keys = slots.iter().filter_map(|slot| table.key_at(*slot));
         let mut unflushed: Vec<u64> = keys.filter(|key| *key >= first).collect();
         let (started, mut seen, mut next, mut misfit) = (Instant::now(), 0, None, None);
         let found = |key: u64, header: RowHeader, floats: &[f32]| {

@@ -18,7 +18,7 @@ const LISTED_AT_ONCE: usize = if cfg!(test) { 3 } else { 1 << 14 };
 /// Orders that are kept, of scans that have not ended.
 const KEPT_MAX: usize = 4;
 /// How many of a table's slots share a group, at most about.
-const GROUP_SLOTS: u32 = if cfg!(test) { 4 } else { 2048 };
+const GROUP_SLOTS: u32 = if cfg!(test) { 4 } else { 8192 };
 /// Rows are prefetched this many before their keys are read.
 const AHEAD: usize = 16;
 
@@ -63,6 +63,9 @@ impl UnflushedOrder {
         let mut order = Self::empty(epoch, range, table.slots());
         order.listed = table.unflushed();
         drop(set);
+        // Growing all groups side by side would copy them, and touch twice the memory.
+        let expected = order.listed.count() / order.groups.len().saturating_sub(1).max(1);
+        order.groups.iter_mut().for_each(|group| group.reserve(expected + expected / 8));
         let mut left = order.listed.clone();
         let mut next = Some(0);
         while let Some(first) = next {
@@ -134,6 +137,6 @@ impl UnflushedOrders {
 fn keyed<'a>(table: &'a Table, slots: &'a [u32]) -> impl Iterator<Item = (u64, u32)> + 'a {
     slots.iter().enumerate().filter_map(|(position, slot)| {
         slots.get(position + AHEAD).inspect(|ahead| table.prefetch_start_at(**ahead, 0));
-        Some((table.row_at(*slot)?.0, *slot))
+        Some((table.key_at(*slot)?, *slot))
     })
 }

@@ -96,6 +96,12 @@ impl SlotSet {
         was_in
     }
 
+    /// How many slots it has.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.words.iter().map(|word| word.count_ones() as usize).sum()
+    }
+
     /// Removes the slots of `other`.
     pub fn subtract(&mut self, other: &SlotSet) {
         self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word &= !other);

@@ -334,12 +334,18 @@ impl Table {
     #[inline]
     #[must_use]
     pub fn row_at(&self, number: u32) -> Option<(u64, RowRef<'_>)> {
+        self.key_at(number).map(|key| (key, self.row(Slot::from_number(number))))
+    }
+
+    /// The key of [`Table::row_at`].
+    #[inline]
+    #[must_use]
+    pub fn key_at(&self, number: u32) -> Option<u64> {
         if number >= self.arena.used() {
             return None;
         }
-        let slot = Slot::from_number(number);
-        let head = self.arena.head(slot);
-        (!head.is_vacant()).then(|| (head.key(), self.row(slot)))
+        let head = self.arena.head(Slot::from_number(number));
+        (!head.is_vacant()).then(|| head.key())
     }
 
     /// Slots whose rows are dirty, or owed by a running flush: the rows that the disk does not have as they are.
