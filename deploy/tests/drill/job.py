@@ -73,7 +73,8 @@ def main() -> None:
     head = nn.Linear(2 * DIM, 64), nn.ReLU(), nn.Dropout(0.1), nn.Linear(64, 1)
     model = nn.Sequential(nn.Embedding(IDS, DIM), nn.Flatten(), *head)
     every = options.checkpoints and es.CheckpointEvery(options.checkpoints, steps=50, keep_last=3)
-    settings = {"checkpoints": every, "step_timeout": 30, "overlap": options.overlap}
+    # With an earlier start's `began`, a restart would report that start's last steps again.
+    settings = {"checkpoints": every, "step_timeout": 30, "overlap": options.overlap, "harmless": ["began"]}
     with es.connect(options.endpoints) as cluster:
         if options.restart_here:
             est.restart_here(cluster, "drill")
