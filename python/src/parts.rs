@@ -3,9 +3,10 @@
 //! Not here: sending it (`connection`, `worker`).
 
 use evershard::{Consistency, Error, PullPart, PushPart, Table};
-use numpy::{PyArray1, PyReadonlyArray1};
+use numpy::{PyArray1, PyArrayMethods, PyReadonlyArray1};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
+use pyo3::types::PySlice;
 
 use crate::errors::InvalidArgument;
 use crate::table_handle::TableHandle;
@@ -26,6 +27,14 @@ pub(crate) fn new_rows(py: Python<'_>, floats: usize) -> PyResult<Rows<'_>> {
     static EMPTY: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     let made = EMPTY.import(py, "numpy", "empty")?.call1((floats, numpy::dtype::<f32>(py)))?;
     Ok(made.cast_into::<PyArray1<f32>>()?)
+}
+
+/// As [`new_rows`], at PyTorch's alignment, so that a lookup's output needs no copy.
+fn aligned_rows(py: Python<'_>, floats: usize) -> PyResult<Rows<'_>> {
+    const ALIGNMENT: usize = 64;
+    let whole = new_rows(py, floats + ALIGNMENT / size_of::<f32>())?;
+    let start = whole.data().align_offset(ALIGNMENT) as isize;
+    Ok(whole.get_item(PySlice::new(py, start, start + floats as isize, 1))?.cast_into::<PyArray1<f32>>()?)
 }
 
 /// A table or a tensor.
@@ -99,7 +108,7 @@ impl<'py> OwnedPull<'py> {
     /// Rows that the tensor does not have; more than fits into memory; a forked child.
     pub(crate) fn target(&self, py: Python<'py>) -> PyResult<Rows<'py>> {
         match self {
-            OwnedPull::Rows(table, ids) => new_rows(py, ids.len()? * table.get().table()?.dim()),
+            OwnedPull::Rows(table, ids) => aligned_rows(py, ids.len()? * table.get().table()?.dim()),
             OwnedPull::Tensor(_, _, Some(out)) => Ok(out.clone()),
             OwnedPull::Tensor(tensor, span, None) => {
                 let elements = tensor.get().elements_of(py, *span)?;

@@ -53,6 +53,22 @@ def test_a_call_is_one_pull_and_each_output_is_its_own(models, calls, monkeypatc
     assert not any(output.data_ptr() % 64 for output in outputs)
 
 
+def test_an_output_is_copied_only_for_a_lookup_that_repeats(small, name, calls):
+    class Sometimes(Towers):
+        def forward(self, ids, repeats):
+            return super().forward(ids) if repeats else (self.user(ids[:, 0]).mul_(2), self.item(ids[:, 1:]))
+
+    ours, plain = pair(small, name, Sometimes)
+    with torch.no_grad():
+        ours(ids(0), False)
+        # PyTorch can resize only the memory that it has allocated.
+        assert not any(output.untyped_storage().resizable() for output in ours(ids(1), False))
+        for pulls in (2, 1):
+            calls.clear()
+            assert_equal(ours(ids(pulls), True), plain(ids(pulls), True))
+            assert calls == ["pull_many"] * pulls
+
+
 def test_a_write_during_the_call_is_seen(models):
     ours, plain = models
     with torch.no_grad():

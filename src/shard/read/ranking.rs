@@ -3,11 +3,12 @@
 //! An f32 matrix product bounds each row's score, rounding errors included. Only rows whose bound reaches a query's k-th
 //! score are scored in f64, in a fixed order. So the result does not depend on the CPU or on the order of the rows.
 
+use std::ops::{Add, Mul};
+
 use evershard_proto::v1::{Matches, Metric, TopKQuery, TopKReply};
 use ndarray::linalg::general_mat_mul;
 use ndarray::{Array2, ArrayView2, s};
 use rustc_hash::FxHashSet;
-use wide::f32x8;
 
 /// With a squared norm outside this range, f32 may overflow or underflow, so a row has no bound.
 const BOUNDED_SQUARES: std::ops::Range<f32> = 1e-30..1e30;
@@ -45,7 +46,7 @@ impl Ranking {
     pub(super) fn new(query: &TopKQuery, dim: usize) -> Self {
         let of_vector = |vector: &[f32]| Query {
             vector: vector.to_vec(),
-            norm: dot(vector, vector).sqrt(),
+            norm: dot::<f64>(vector, vector).sqrt(),
             candidates: Vec::new(),
         };
         let queries: Vec<_> = query.vectors.chunks(dim).map(of_vector).collect();
@@ -77,18 +78,12 @@ impl Ranking {
     /// Ranks a row for few queries, which takes about as long as copying it. For more, copies it.
     #[inline]
     pub(super) fn add(&mut self, id: u64, row: &[f32]) {
-        let count = self.queries.len();
-        if count > FEW_QUERIES {
+        if self.queries.len() > FEW_QUERIES {
             self.ids.push(id);
             self.rows.extend_from_slice(row);
-            return;
+        } else {
+            filter_one(self, id, row);
         }
-        let directions = self.directions.as_slice().expect("row-major");
-        let mut products = [0.0; FEW_QUERIES];
-        for at in 0..count {
-            products[at] = rough_dot(row, &directions[at * row.len()..][..row.len()]);
-        }
-        self.offer_within_bound(id, row, &products[..count]);
     }
 
     /// Ranks the copied rows.
@@ -113,7 +108,7 @@ impl Ranking {
     fn offer_within_bound(&mut self, id: u64, row: &[f32], products: &[f32]) {
         // At least twice the relative error of an f32 sum of that many products.
         let error = (row.len() + 16) as f32 * f32::EPSILON;
-        let square = rough_dot(row, row);
+        let square: f32 = dot(row, row);
         let (scale, slack) = match self.metric {
             _ if !BOUNDED_SQUARES.contains(&square) => (f32::NAN, 0.0),
             Metric::Cosine => (square.sqrt().recip(), error),
@@ -189,46 +184,45 @@ impl Query {
     #[inline(always)]
     fn score(&self, metric: Metric, row: &[f32]) -> f64 {
         match metric {
-            Metric::Dot => dot(row, &self.vector),
+            Metric::Dot => dot::<f64>(row, &self.vector),
             Metric::Cosine => {
-                let norms = self.norm * dot(row, row).sqrt();
-                dot(row, &self.vector) / norms.max(f64::MIN_POSITIVE)
+                let norms = self.norm * dot::<f64>(row, row).sqrt();
+                dot::<f64>(row, &self.vector) / norms.max(f64::MIN_POSITIVE)
             }
-            Metric::L2 => sum(row, &self.vector, |a, b| (a - b) * (a - b)).sqrt(),
+            Metric::L2 => sum(row, &self.vector, |a: f64, b| (a - b) * (a - b)).sqrt(),
         }
     }
 }
 
 /// Sums in eight lanes and a fixed order, which gives the same bits with any vector instructions.
 #[inline(always)]
-fn sum(a: &[f32], b: &[f32], term: impl Fn(f64, f64) -> f64) -> f64 {
+fn sum<T: Copy + From<f32> + Add<Output = T>>(a: &[f32], b: &[f32], term: impl Fn(T, T) -> T) -> T {
     let (whole_a, rest_a) = a.as_chunks::<8>();
     let (whole_b, rest_b) = b.as_chunks::<8>();
-    let mut lanes = [0.0; 8];
+    let mut lanes = [T::from(0.0); 8];
     for (a, b) in whole_a.iter().zip(whole_b) {
         for lane in 0..8 {
-            lanes[lane] += term(a[lane].into(), b[lane].into());
+            lanes[lane] = lanes[lane] + term(a[lane].into(), b[lane].into());
         }
     }
-    let total = lanes.into_iter().fold(0.0, |total, lane| total + lane);
-    rest_a.iter().zip(rest_b).fold(total, |total, (a, b)| total + term(f64::from(*a), f64::from(*b)))
+    let total = lanes.into_iter().fold(T::from(0.0), T::add);
+    rest_a.iter().zip(rest_b).fold(total, |total, (a, b)| total + term(T::from(*a), T::from(*b)))
 }
 
 #[inline(always)]
-fn dot(a: &[f32], b: &[f32]) -> f64 {
-    sum(a, b, |a, b| a * b)
+fn dot<T: Copy + From<f32> + Add<Output = T> + Mul<Output = T>>(a: &[f32], b: &[f32]) -> T {
+    sum(a, b, T::mul)
 }
 
-/// For bounds only. The compiler does not vectorize a short f32 sum well by itself.
-#[inline(always)]
-fn rough_dot(a: &[f32], b: &[f32]) -> f32 {
-    let (whole_a, rest_a) = a.as_chunks::<8>();
-    let (whole_b, rest_b) = b.as_chunks::<8>();
-    let mut lanes = f32x8::ZERO;
-    for (a, b) in whole_a.iter().zip(whole_b) {
-        lanes += f32x8::from(*a) * f32x8::from(*b);
+#[multiversion::multiversion(targets("x86_64+avx2"))]
+fn filter_one(ranking: &mut Ranking, id: u64, row: &[f32]) {
+    let count = ranking.queries.len();
+    let directions = ranking.directions.as_slice().expect("row-major");
+    let mut products = [0.0; FEW_QUERIES];
+    for at in 0..count {
+        products[at] = dot(row, &directions[at * row.len()..][..row.len()]);
     }
-    rest_a.iter().zip(rest_b).fold(lanes.reduce_add(), |total, (a, b)| total + a * b)
+    ranking.offer_within_bound(id, row, &products[..count]);
 }
 
 #[multiversion::multiversion(targets("x86_64+avx2"))]

@@ -6,7 +6,7 @@ pull anyway, and puts each row in all its places. So without gradients, the pull
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol, cast
 
 import numpy as np
@@ -14,10 +14,12 @@ import torch
 
 from evershard._torch.device import Distinct, Embedder
 from evershard._torch.grad import Member, note_lookup
-from evershard._torch.pull import Key, ahead, ids_in
+from evershard._torch.pull import Key, Step, ahead, ids_in
 
-#: An output is kept until the call ends, in case its lookup is repeated. That would double the memory of a large one.
+#: All outputs of a call exist at once, whereas a model may need only one of them at a time.
 FLOATS_MAX = 1 << 18
+#: PyTorch's, on which the rounding of a matrix product can depend.
+_ALIGNMENT = 64
 
 
 class Evaluated(Embedder, ahead.Reader, Protocol):
@@ -38,9 +40,11 @@ class Output(NamedTuple):
     writes: int | None
     #: The module's ``_request_terms()`` at the pull.
     terms: tuple
+    #: Whether each lookup gets a copy. Otherwise the first one takes the rows, and may change them.
+    is_shared: bool
 
 
-def pull_outputs(keys: Iterable[Key]) -> dict[Key, Output]:
+def pull_outputs(keys: Iterable[Key], steps: Mapping[Key, Iterable[Step]]) -> dict[Key, Output]:
     """Those of all the expected lookups, in one round trip. Empty if one of them needs its distinct rows."""
     if torch.is_grad_enabled() or ahead.state.engines:
         return {}
@@ -53,7 +57,10 @@ def pull_outputs(keys: Iterable[Key]) -> dict[Key, Output]:
     ahead.settle(cluster, found)
     writes = ahead.write_count(cluster)
     pulled = ahead.read_settled(cluster, [(one.table, one.ids, None) for one in found])
-    return {key: Output(one, rows, writes, key[0]._request_terms()) for key, one, rows in zip(lookups, found, pulled)}
+    return {
+        key: Output(one, rows, writes, key[0]._request_terms(), any(step.is_repeated for step in steps[key]))
+        for key, one, rows in zip(lookups, found, pulled)
+    }
 
 
 def _is_plain(module: Evaluated, ids: np.ndarray) -> bool:
@@ -74,5 +81,5 @@ def use(module: Evaluated, output: Output, shape: tuple[int, ...]) -> torch.Tens
         return None
     module._check_handle()
     note_lookup(cast(Member, module), module.weight_handle, module.table)
-    # The copy has PyTorch's alignment, on which the rounding of a matrix product can depend.
-    return torch.from_numpy(output.rows.reshape(*shape, -1)).clone()
+    rows = torch.from_numpy(output.rows.reshape(*shape, -1))
+    return rows.clone() if output.is_shared or rows.data_ptr() % _ALIGNMENT else rows

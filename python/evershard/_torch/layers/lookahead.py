@@ -142,7 +142,10 @@ def take_prepared(module: Any, input: Any) -> torch.Tensor | None:
     key = key_of(module, ids)
     if state.outputs and (pulled := state.outputs.get(key)) is not None:
         _learn(key)
-        return evaluation.use(module, pulled, shape)
+        output = evaluation.use(module, pulled, shape)
+        if output is not None and not pulled.is_shared:
+            del state.outputs[key]
+        return output
     prepared = state.prepared.pop(key, None)
     if prepared is None:
         return None
@@ -226,7 +229,7 @@ def _enter(owner: Lookahead, arguments: tuple) -> None:
         wanted, pulled, outputs = list(prediction.expected()), _state.pulled, _state.outputs
         if pulled or outputs:
             wanted = [key for key in wanted if key not in pulled and key not in outputs]
-        if added := evaluation.pull_outputs(wanted):
+        if added := evaluation.pull_outputs(wanted, prediction.expected()):
             outputs.update(added)
             _state.modules.update([module for module, _ in added])
         else:

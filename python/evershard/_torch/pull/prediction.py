@@ -47,6 +47,8 @@ class Step:
         self._only_path = self.paths[0] if len(self.paths) == 1 else None
         #: In a pipeline, lookups with the same number are expected in the same call of one of the model's methods.
         self.call = 0
+        #: Whether a call has made the lookup more than once.
+        self.is_repeated = False
 
     def key_in(self, inputs: Inputs) -> Key | None:
         selection = self._selection
@@ -139,9 +141,13 @@ class Prediction:
         """Records where the ids of a lookup came from, and returns whether that is known."""
         steps = (self._expected or self.expected()).get(key)
         if steps is not None:
+            for one in steps:
+                one.is_repeated |= one in self.confirmed
             self.confirmed.update(steps)
             return True
-        if key not in self.missed:
+        if (found := self.missed.get(key)) is not None:
+            found.is_repeated = True
+        elif key not in self.missed:
             selection = find_selection(key[0], ids_in(key), self._index) if self._plan.searches else None
             step = self.missed[key] = Step(selection, key) if selection or key in self._plan.missed else None
             if step is not None:
