@@ -8,7 +8,7 @@ from .counter import Counter
 from .rig import images
 
 
-def test_an_upgrade_restarts_the_servers_only_for_a_new_image(cluster, reader, uninstalled, shared):
+def test_an_upgrade_of_chart_and_image_restarts_the_servers_once(cluster, reader, uninstalled, shared):
     servers = uninstalled
     archive = reader.home / "previous.tar"
     chart = f"{os.environ['PREVIOUS_COMMIT']}:deploy/helm"
@@ -25,12 +25,12 @@ def test_an_upgrade_restarts_the_servers_only_for_a_new_image(cluster, reader, u
         return cluster.items("statefulsets")["evershard"]["metadata"]["generation"]
 
     before = generation()
-    run("helm", "upgrade", "evershard", ROOT / "deploy/helm/evershard", "--reuse-values")
-    servers.upgrade()
-    assert generation() == before
-
     uids = servers.uids()
+    # This chart writes settings that the previous server refuses.
+    image = f"--set=image={images.SERVER}"
+    run("helm", "upgrade", "evershard", ROOT / "deploy/helm/evershard", "--reuse-values", image)
     servers.upgrade(image=images.SERVER)
+    assert generation() == before + 1
     servers.wait_replaced(uids)
     servers.wait_ready()
     reader.shell("ctl cluster raise-version --yes\nhelm test evershard")
