@@ -5,6 +5,7 @@ below 1 is better. They are medians over the turns, with their range.
 
 step-r1, step-r3  the standard step of bench-peers with one worker, on 1 and 3 replicas
 run               est.Run(overlap=True) on the 26 tables of bench-training
+lasting           run with recovery points, in turns of 400 steps; compare the means (only on request)
 usual             run with Adam, dense layers, a scheduler and clipping (only on request)
 micro             run with each batch and its sleep divided into four micro-batches
 micro-ranks       micro on two DDP ranks, with no_sync(); the worker's CPU is that of the first
@@ -44,6 +45,7 @@ def figures(measured: Measured) -> dict[str, list[float]]:
     flushes = statistics.mean(turn["flush_cpu_ms"] for turn in measured)
     return {
         "step": [turn["step_ms"] for turn in measured],
+        "  mean of the turns": [statistics.mean(turn["step_ms"] for turn in measured)],
         "servers' CPU": [turn["foreground_cpu_ms"] + flushes for turn in measured],
         "  without flushes": [turn["foreground_cpu_ms"] for turn in measured],
         "  flushes alone": [flushes],
@@ -82,7 +84,7 @@ def release_in(text: str) -> Build:
 
 
 def options(add: cli.Add) -> None:
-    default = [case for case in headlines.ALL if case != "usual"]
+    default = [case for case in headlines.ALL if case not in ("lasting", "usual")]
     add("--cases", type=cli.names(list(headlines.ALL)), default=default, help="comma-separated")
     add("--turns", type=cli.count, default=4, help="of each side (default: 4)")
     add("--length", type=cli.positive, default=1.0, help="multiplies the steps of a turn")

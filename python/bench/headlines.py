@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import tempfile
 import time
 import warnings
 from collections.abc import Callable, Iterator
@@ -118,12 +119,15 @@ class Headline(NamedTuple):
     steps: int
     #: The same model on FBGEMM's local tables. Takes the number of steps and the scale.
     peer: Callable[[int, float], Step] | None = None
+    #: A cluster in a directory takes recovery points, and a temporary one does not.
+    has_directory: bool = False
 
 
 ALL = {
     "step-r1": Headline(standard, 1, 100, 300),
     "step-r3": Headline(standard, 3, 50, 150),
     "run": Headline(partial(tables, "run-overlap"), 3, 10, 20, fused_tables),
+    "lasting": Headline(partial(tables, "run-overlap"), 3, 10, 400, has_directory=True),
     "micro": Headline(partial(accumulated, 1, 1), 3, 10, 15, partial(fused_accumulated, 1)),
     "micro-ranks": Headline(partial(accumulated, 2, 1), 3, 10, 10),
     "micro-long": Headline(partial(accumulated, 1, 4), 3, 3, 6, partial(fused_accumulated, 4)),
@@ -184,7 +188,8 @@ def started(name: str, turns: int, length: float, scale: float, is_peer: bool) -
             assert headline.peer is not None
             step = headline.peer(total, scale)
         else:
-            cluster = stack.enter_context(system.local(headline.nodes))
+            directory = stack.enter_context(tempfile.TemporaryDirectory()) if headline.has_directory else None
+            cluster = stack.enter_context(system.local(headline.nodes, dir=directory))
             step = stack.enter_context(headline.start(cluster, total, scale))
             pids = monitor.pids(cluster)
         for _ in range(headline.warm_up):
