@@ -215,6 +215,8 @@ def test_a_failed_push_is_raised_by_the_next_lookup(small, name):
                     modules[1](ids)
             output = modules[step > 4](ids)
             if step == 4:
+                # The lookup has not waited for the push of step 3, which must not be the one that fails.
+                assert modules[0].table.pull([3]).tolist() == [[1]]
                 other.drop_table(name)
             learn(modules, (-output).sum())
             reached.append(step)
