@@ -274,6 +274,9 @@ impl Restorer {
 
     async fn restore_cluster(&self, order: Order<'_>) -> Result<Option<RestoreDone>, RequestError> {
         let Order { request, plan, .. } = order;
+        if !request.force {
+            self.context.finish_table_changes().await;
+        }
         let answering = self.context.filler.answering_nodes().await;
         let (begin, outline) = plan.begin(&self.view.meta_state(), &answering, request)?;
         let Some(_driving) = self.announce(order, outline).await? else { return Ok(None) };
@@ -289,6 +292,7 @@ impl Restorer {
     ) -> Result<Option<RestoreDone>, RequestError> {
         let Order { request, plan, .. } = order;
         let wanted = Wanted::of(plan, request)?;
+        self.context.finish_table_changes().await;
         let (begin, outline) = wanted.begin(&self.view.meta_state(), plan, whole)?;
         let Some(_driving) = self.announce(order, outline.clone()).await? else { return Ok(None) };
         let numbers = some_tables::restore(&self.context, order, &wanted.entries, begin).await?;

@@ -24,6 +24,8 @@ use crate::catalog::Catalog;
 const META_WITHIN: Duration = Duration::from_secs(20);
 /// The caller waits for its error meanwhile.
 pub(super) const ABORT_WITHIN: Duration = Duration::from_secs(5);
+/// For all shards to learn of the changed tables.
+const CHANGES_WITHIN: Duration = Duration::from_secs(2);
 /// Between two checks whether another leader has ended the restore.
 const TAKEOVER_POLL: Duration = Duration::from_millis(100);
 
@@ -46,6 +48,16 @@ impl Context {
             self.proposer.propose_meta(entry, Instant::now() + META_WITHIN).await?;
         }
         Ok(())
+    }
+
+    /// Completes the changes of tables whose client has died. The meta leader would take seconds to notice them, and
+    /// a restore is refused until then.
+    pub(super) async fn finish_table_changes(&self) {
+        if self.view.meta_state().restore.is_none()
+            && let Err(error) = self.catalog.finish_changes(Instant::now() + CHANGES_WITHIN).await
+        {
+            tracing::warn!(%error, "a table change has not reached every shard before a restore");
+        }
     }
 
     /// This node's meta state once it `fits`, or at the deadline.
