@@ -85,10 +85,15 @@ fn run_server(args: &ServerArgs) -> Result<(), Box<dyn std::error::Error>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut hangup = signal(SignalKind::hangup())?;
-        let mut serving = std::pin::pin!(server::run(config, stop.clone()));
+        let mut quit_signal = signal(SignalKind::quit())?;
+        let quit = CancellationToken::new();
+        let mut serving = server::run(config, stop.clone(), quit.clone());
         loop {
             tokio::select! {
+                // SIGQUIT counts even if a SIGTERM has followed it.
+                biased;
                 ended = &mut serving => return ended.map_err(Box::from),
+                _ = quit_signal.recv() => quit.cancel(),
                 _ = terminate.recv() => break,
                 _ = interrupt.recv() => break,
                 // The keyring reads its files every second anyway.

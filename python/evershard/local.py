@@ -208,14 +208,18 @@ class LocalCluster(Cluster):
         text = self._log.read_text(errors="replace").strip() if self._log.exists() else ""
         return ": " + "\n".join(text.splitlines()[-8:]) if text else ""
 
-    def _kill_nodes(self) -> None:
-        """An orderly stop would hand over leadership, wait for uploads and flush rows that are about to be deleted."""
+    def _quit_nodes(self) -> None:
+        """An orderly stop would hand over leadership, wait for uploads and flush rows that are about to be deleted.
+
+        A kill would leave the schedules' leases at their targets, so a restored job could never prune its checkpoints.
+        """
         for file in self.dir.glob("node-*/pid"):
             with contextlib.suppress(OSError, ValueError):
                 pid = int(file.read_text())
                 # The file may outlive its node for a moment.
                 if f"\nPPid:\t{self.process.pid}\n" in pathlib.Path(f"/proc/{pid}/status").read_text():
-                    os.kill(pid, signal.SIGKILL)
+                    os.kill(pid, signal.SIGQUIT)
+                    os.kill(pid, signal.SIGCONT)
 
     def _stop(self) -> None:
         if os.getpid() != self._owner:
@@ -223,7 +227,7 @@ class LocalCluster(Cluster):
         atexit.unregister(self._stop)
         if self.process.poll() is None:
             if self._temporary:
-                self._kill_nodes()
+                self._quit_nodes()
             self.process.terminate()
             try:
                 self.process.wait(STOP_SECONDS)

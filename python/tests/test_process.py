@@ -309,6 +309,21 @@ def test_only_a_temporary_cluster_skips_the_orderly_stop(binary, tmp_path, is_te
         os.kill(pid, 0)
 
 
+def test_a_closed_temporary_cluster_leaves_its_checkpoints_to_the_restored_job(binary, tmp_path):
+    url = tmp_path.as_uri()
+    schedule = es.CheckpointEvery(url, steps=1, keep_last=1)
+    for clock in (1, 2):
+        with es.local(1, 1) as cluster:
+            if clock == 2:
+                cluster.restore(url, cluster.checkpoints(url)[0]["name"])
+            with cluster.job("ml", workers=1, checkpoints=schedule).worker(0) as worker:
+                worker.tick()
+            deadline = time.monotonic() + 25
+            while (kept := [one["steps"]["ml"] for one in cluster.checkpoints(url)]) != [clock]:
+                assert time.monotonic() < deadline, kept
+                time.sleep(0.1)
+
+
 def test_local_tells_what_went_wrong(binary, tmp_path):
     with pytest.raises(es.EvershardError, match="ended with code"):
         es.local(1, 1, str(tmp_path), server_args=["--no-such-flag"])

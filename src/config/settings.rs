@@ -224,7 +224,8 @@ settings! { |host|
     #[arg(long, value_name = "SECONDS")]
     session_lease_seconds: u32 = 3600,
     /// On SIGTERM or SIGINT, keep serving for up to this long while live workers have local state that the
-    /// cluster lacks, as while a job trains. 0 stops at once, and is what `evershard dev` uses.
+    /// cluster lacks, as while a job trains. 0 stops at once, and is what `evershard dev` uses. SIGQUIT skips
+    /// this wait, the transfer of leadership and the flush.
     #[arg(long, value_name = "SECONDS")]
     stop_wait_seconds: u32 = 20,
     /// On SIGTERM or SIGINT, flush for up to this long once leadership has moved, so that the next start

@@ -54,6 +54,11 @@ pub fn end_if_hung(hung_for: impl Fn() -> Duration + Send + 'static) {
 pub fn end_process(what: &str, why: &str) -> ! {
     // With nobody to tell, the status says it.
     let _ = Stderr.write(format!("evershard: fatal: {what} ended: {why}; stopping the node\n").as_bytes());
+    exit_at_once(70)
+}
+
+/// Ends the process without waiting for its other threads.
+pub fn exit_at_once(status: i32) -> ! {
     // SAFETY: it takes a number, and nothing of this process is there when it is through.
-    unsafe { libc::_exit(70) }
+    unsafe { libc::_exit(status) }
 }

@@ -43,6 +43,8 @@ pub(super) struct Assembly {
     pub(super) agents: Vec<BoxFuture<'static, ()>>,
     /// Precedes the shutdown: waits for workers to upload their local state, and stores the mirrors.
     pub(super) uploads: BoxFuture<'static, ()>,
+    /// Ends once the stopped agents have removed their leases and markers from the checkpoint targets.
+    pub(super) targets_left: BoxFuture<'static, ()>,
     /// Moves leadership away, then ends the groups, the flusher and the log. Replays are given up meanwhile.
     pub(super) shutdown: BoxFuture<'static, ()>,
 }
@@ -100,6 +102,7 @@ pub(super) fn assemble(
     let greeter = membership.greeter.clone();
     let upgrade = membership.upgrade.clone();
     let markers = backups.markers.clone();
+    let targets_left = markers.clone().await_removed().boxed();
     let is_elsewhere: IsElsewhere = Arc::new(move |dialled| view.is_another_node(dialled));
 
     let shutdown = async move {
@@ -125,6 +128,7 @@ pub(super) fn assemble(
         pages,
         agents,
         uploads,
+        targets_left,
         shutdown,
     })
 }

@@ -30,7 +30,7 @@ use evershard_api::access::{
 };
 use evershard_config::ServerConfig;
 use evershard_node::replica::NodeError;
-use evershard_process::vital_threads::{end_if_hung, end_process};
+use evershard_process::vital_threads::{end_if_hung, end_process, exit_at_once};
 use evershard_proto::v1::{FILE_DESCRIPTORS, parameter_service_server, table_service_server};
 use evershard_security::{Protocol, SecurityError};
 use evershard_telemetry::{Readiness, Stopwatch, install_recorder};
@@ -93,10 +93,17 @@ pub enum ServerError {
 
 /// Runs a node until `stop`.
 ///
+/// `quit` ends the process instead, without a handover or a flush. Unlike a kill, it frees the node's checkpoint targets
+/// for other clusters.
+///
 /// # Errors
 /// [`ServerError`]; when it could not start, nothing was changed.
-pub async fn run(config: ServerConfig, stop: CancellationToken) -> Result<(), ServerError> {
-    run_with(config, install_recorder()?, stop).await
+pub fn run(
+    config: ServerConfig,
+    stop: CancellationToken,
+    quit: CancellationToken,
+) -> LocalBoxFuture<'static, Result<(), ServerError>> {
+    Box::pin(async { run_node(config, install_recorder()?, stop, quit).await })
 }
 
 /// As [`run`], for one of several nodes in a process. The caller routes the node's metrics to `recorder`.
@@ -109,13 +116,14 @@ pub fn run_with(
     stop: CancellationToken,
 ) -> LocalBoxFuture<'static, Result<(), ServerError>> {
     // Boxed, so that the future is compiled in this crate, and not in each program that awaits it.
-    Box::pin(run_node(config, recorder, stop))
+    Box::pin(run_node(config, recorder, stop, CancellationToken::new()))
 }
 
 async fn run_node(
     config: ServerConfig,
     recorder: PrometheusHandle,
     stop: CancellationToken,
+    quit: CancellationToken,
 ) -> Result<(), ServerError> {
     let address = config.listen;
     let mut steps = Stopwatch::start();
@@ -156,6 +164,7 @@ async fn run_node(
         mut pages,
         agents: unstarted,
         uploads,
+        targets_left,
         shutdown,
     } = assembled.await.map_err(|_| NodeError::Unfinished { what: "opening the data directory" })??;
     steps.ended("opening the data directory");
@@ -222,6 +231,12 @@ async fn run_node(
         uploads.await;
     };
     tokio::select! {
+        biased;
+        () = quit.cancelled(), if has_started => {
+            agents_stop.cancel();
+            targets_left.await;
+            exit_at_once(0)
+        }
         () = stopped, if has_started => {}
         () = async {}, if !has_started => {}
         replaced = greeter.await_replaced(), if has_started => started = Some(Err(replaced)),
