@@ -141,7 +141,7 @@ def test_a_refused_token_and_an_expired_certificate(binary, tmp_path):
         shutil.copytree(certs / "127.0.0.1", own)
         command = Path(f"/proc/{cluster.pid(3)}/cmdline").read_text().replace(str(certs / "127.0.0.1"), str(own))
         cluster.kill_node(3)
-        server = subprocess.Popen(command.split("\0")[:-1])
+        server = subprocess.Popen(command.split("\0")[:-1], env={**os.environ, "EVERSHARD_CHECKPOINT_TARGET": "none"})
         try:
             shown = agree(cluster, "healthy")["nodes"][2]
             days = [round((shown[f"{of}_expires_s"] - time.time()) / 86400) for of in ["certificate", "authority"]]

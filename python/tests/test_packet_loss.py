@@ -88,7 +88,7 @@ def test_a_lossy_node_is_named_and_leads_nothing_until_the_loss_ends(binary, tmp
     with contextlib.closing(Servers(tmp_path)) as servers, contextlib.closing(LossyProxy(servers.ports[2])) as proxy:
         urls = {**servers.urls, 2: proxy.url}
         for node in NODES:
-            servers.start(node, server, f"--advertise={urls[node]}", *CALM)
+            servers.start(node, server, f"--advertise={urls[node]}", "--checkpoint-target=none", *CALM)
         servers.endpoints = urls[1]
         servers.ctl(server, "cluster", "init", "--shards=3", *(f"--node={node}={urls[node]}" for node in NODES))
         wait_until(lambda: 2 in leaders() and not findings(), "node 2 to lead")

@@ -47,7 +47,7 @@ def marks(found, kind):
 def train(cluster, until, error=None, at=None, **options):
     """Trains to a step, where it raises or ends in order. `at` has calls by step. Returns the times of the commits."""
     times = []
-    with contextlib.suppress(Crash), open_run(cluster, **options) as run:
+    with contextlib.suppress(Crash), open_run(cluster, harmless=["times"], **options) as run:
         for index, ids in enumerate(run.batches(DATA)):
             times += [time.time()] * (index > 0)
             (at or {}).get(run.step, bool)()

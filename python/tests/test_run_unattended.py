@@ -64,7 +64,7 @@ def the_first_freezes(new_run, home):
 
     pids, os._exit = [0, 0], wake_at_exit
     dist.all_gather_object(pids, os.getpid())
-    with new_run(lease=3, mirror=False) as run:
+    with new_run(lease=3, mirror=False, overlap=False) as run:
         loop(run, batches(freeze))
 
 

@@ -77,7 +77,7 @@ async fn the_replica_count_changes_and_a_single_replica_moves() {
     let has =
         |count: usize| move |routing: &Routing| routing.shards.iter().all(|s| s.replicas.len() == count);
     assert_eq!(ctl(&run.cluster, "cluster set-replicas 4").await.code, 1);
-    ctl_ok(&run.cluster, "cluster set-replicas 1").await;
+    ctl_ok(&run.cluster, "cluster set-replicas 1 --yes").await;
     let from = *nodes_of(&settled(&run.cluster, "one replica", has(1)).await, 0).first().unwrap();
     let to = from % 3 + 1;
     ctl_ok(&run.cluster, &format!("shard move 0 --to {to}")).await;

@@ -71,7 +71,7 @@ async fn what_was_exported_comes_back_to_the_bit() {
         // Trained on, and imported again: with and without the words that created it.
         copy.push(&ids[..9], &gradients[..9 * DIM]).await.unwrap();
         for again in [&args, &create] {
-            assert_done(&ctl(&cluster, &home, again).await);
+            assert_done(&ctl(&cluster, &home, &[&again[..], &["--yes"]].concat()).await);
         }
         assert!(copy.pull(&ids).await.unwrap() == expected, "broken promise: {format}, again");
         assert_eq!(copy.table.size(ScanOptions::default()).await.unwrap(), ids.len() as u64);

@@ -171,7 +171,7 @@ async fn a_survivor_goes_on_alone_when_told_and_its_peers_come_back() {
     );
 
     let recovered = run.recover(&cluster_id, &LOST).await.unwrap();
-    assert_eq!(recovered, [0, 1, 2]);
+    assert_eq!(recovered, Vec::from_iter(before.keys().copied()));
     let node = run.cluster.node(SURVIVOR);
     assert!(node.log_contains("UNSAFE RECOVERY"), "{}", node.log_tail());
     for shard in run.cluster.shards() {
@@ -247,7 +247,8 @@ async fn one_shard_that_lost_its_majority_on_living_nodes_goes_on_alone() {
 async fn old_disks_that_come_back_are_given_up() {
     let mut run = Run::start_with_old_disks().await;
     let cluster_id = run.cluster_id().await;
-    assert_eq!(run.recover(&cluster_id, &LOST).await.unwrap(), [0, 1, 2]);
+    let groups = Vec::from_iter(run.held().await.into_keys());
+    assert_eq!(run.recover(&cluster_id, &LOST).await.unwrap(), groups);
     let given_up = run.cluster.status(SURVIVOR).await.unwrap().given_up;
     assert_eq!(given_up.len(), 6, "two of each of three groups: {given_up:?}");
     assert_eq!(run.cluster.routing(SURVIVOR).await.unwrap().recovery_epoch, 6);
