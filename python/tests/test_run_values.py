@@ -317,6 +317,20 @@ def test_a_restart_names_what_it_has_restored_in_one_line(team, tmp_path, capsys
     assert set(line.removeprefix("run 'run' has restored ").split(", ")) == names
 
 
+def test_a_function_that_logs_its_locals_keeps_its_values_and_that_log(team, tmp_path):
+    def script(run, point, *names, rate=0.5):
+        logged = types.SimpleNamespace(config=locals())
+        count = 0
+        for ids in run.batches(BATCHES):
+            count += 1
+            learn(run, ids), point()
+        return count, sorted(logged.config)
+
+    train(team, tmp_path, "run", script, 2, harmless=["logged"])
+    found = train(team, tmp_path, "run", script, harmless=["logged"])
+    assert found == (len(BATCHES), ["names", "point", "rate", "run"])
+
+
 def test_data_that_only_moves_to_shared_memory_is_not_stored(team, tmp_path, capsys):
     """A loader moves its dataset there when it starts workers without a fork, which is the default from Python 3.14."""
 

@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from types import (
     CellType,
+    CodeType,
     FrameType,
     FunctionType,
     GeneratorType,
@@ -261,7 +262,7 @@ def locals_of(frame: FrameType) -> dict[str, object]:
     if sys.version_info >= (3, 13):
         return dict(frame.f_locals.items())
     # Here ``f_locals`` fills the dict that ``locals()`` returns. So it would change one that the function has saved.
-    if "locals" in frame.f_code.co_names:
+    if _use_of_locals(frame.f_code).is_saved:
         return {}
     shared = frame.f_locals
     found = dict(shared)
@@ -284,8 +285,29 @@ def set_local(frame: FrameType, name: str, value: object) -> bool:
 
 def _release(frame: FrameType, shared: dict[str, object]) -> None:
     """The dict of ``f_locals`` would keep the values alive, and the end of a loop's iterator commits a ``break``."""
-    for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
+    for name in _use_of_locals(frame.f_code).unshown:
         shared.pop(name, None)
+
+
+class _UseOfLocals(NamedTuple):
+    #: Whether the function assigns the result of ``locals()`` to something.
+    is_saved: bool
+    #: The variables that are in no such result. A function that got one as an argument may still have it.
+    unshown: tuple[str, ...]
+
+
+@functools.lru_cache(maxsize=256)
+def _use_of_locals(code: CodeType) -> _UseOfLocals:
+    steps = [step for step in dis.get_instructions(code) if step.opname not in ("PRECALL", "EXTENDED_ARG")]
+    calls = [at for at, step in enumerate(steps) if (step.opname, step.argval) == ("LOAD_GLOBAL", "locals")]
+    shown: set[str] = set()
+    if calls:
+        starred = (code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS)).bit_count()
+        shown.update(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount + starred], code.co_freevars)
+        shown.update(step.argval for step in steps[: calls[-1]] if step.opname in ("STORE_FAST", "STORE_DEREF"))
+    is_saved = any(step.opname.startswith("STORE_") for at in calls for step in steps[at + 2 : at + 3])
+    names = (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
+    return _UseOfLocals(is_saved, tuple(name for name in names if name not in shown))
 
 
 def _frames(frame: FrameType | None) -> Iterator[FrameType]:
