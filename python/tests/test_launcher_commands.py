@@ -44,7 +44,7 @@ def spec_of(*words):
 )
 def test_a_command_is_its_script_and_its_arguments(tmp_path, monkeypatch, words, script):
     def digest(*more):
-        return command.describe(spec_of(*words.split(), "--log", "log.txt", *more)).digest
+        return command.describe(spec_of(*words.split(), "--output", "log.txt", *more)).digest
 
     monkeypatch.chdir(tmp_path)
     Path("models/ranking").mkdir(parents=True)

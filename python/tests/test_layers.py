@@ -356,6 +356,8 @@ def test_pytorch_has_each_private_name():
         known.update(re.findall(r"\w+", path.read_text(encoding="utf-8")))
     known.add("_initial_iter_for_state_dict")  # This is torchdata's.
     known.update(patch.attribute for patch in patches.PATCHES.values() if not patch.module.startswith("torch."))
+    if torch.__version__ < "2.7":
+        known.add("_storage_Use_Count")  # Only its builds with CUDA have this.
     missing = {name for name in used - known if not hasattr(torch.ops.aten, name)}
     assert {"_version", "_task_info", "_storage_Use_Count"} <= used
     assert missing == set()

@@ -249,7 +249,8 @@ def test_what_cannot_work_names_the_alternative(small, name):
     tools = [torch.fx.symbolic_trace]
     if hasattr(torch.jit, "script"):
         tools += [torch.jit.script, lambda model: torch.jit.trace(model, batch(0))]
-    tools.append(lambda model: torch.export.export(model, (batch(0),)))
+    # A strict export, the default of PyTorch 2.6, raises the compiler's own error.
+    tools.append(lambda model: torch.export.export(model, (batch(0),), strict=False))
     for tool in tools:
         with pytest.raises(RuntimeError, match="materialize"):
             tool(ours)

@@ -317,14 +317,14 @@ def test_distributed_checkpoint(cluster, name, tmp_path, kind):
     dcp = torch.distributed.checkpoint
     parts = start(cluster, name, tmp_path, kind)[:2]
     run(*parts, range(3))
-    dcp.save(dict(zip("mo", states.get_state_dict(*parts))), checkpoint_id=tmp_path / "dcp", no_dist=True)
+    dcp.save(dict(zip("mo", states.get_state_dict(*parts))), checkpoint_id=tmp_path / "dcp")
     run(*parts, range(3, 5))
     # The records of the new state are longer than those in the files.
     (tmp_path / "moved").mkdir()
     (tmp_path / "tables").rename(tmp_path / "moved" / "tables")
     parts = start(cluster, name, tmp_path / "moved", kind)[:2]
     loaded = dict(zip("mo", states.get_state_dict(*parts)))
-    dcp.load(loaded, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    dcp.load(loaded, checkpoint_id=tmp_path / "dcp")
     states.set_state_dict(*parts, model_state_dict=loaded["m"], optim_state_dict=loaded["o"])
     run(*parts, range(3, 6))
     assert_same(parts[0], undisturbed(6))
@@ -353,13 +353,13 @@ def test_a_released_distributed_checkpoint_loads(cluster, name, tmp_path, dcp, i
     run(model, est.Optimizer(model, local=local), range(3))
     groups = [{"params": [0, 1], "lr": 0.1}, {**local.state_dict()["param_groups"][0], "params": [2, 3]}]
     saved = {"m": released_state(model), "o": {"state": {}, "param_groups": groups, "local": local.state_dict()}}
-    dcp.save(saved, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    dcp.save(saved, checkpoint_id=tmp_path / "dcp")
     model = est.convert(Net(), cluster, ADAGRAD, name=name, if_exists="resume")
     if includes_tables:
         est.include_tables(model, tmp_path / "tables")
     optimizer = est.Optimizer(model, local=adagrad(model))
     state = model.state_dict()
-    dcp.load({"m": state, "o": optimizer}, checkpoint_id=tmp_path / "dcp", no_dist=True)
+    dcp.load({"m": state, "o": optimizer}, checkpoint_id=tmp_path / "dcp")
     with pytest.raises(RuntimeError, match="only names the tables"):
         model.load_state_dict(state)
     model.load_state_dict(state, strict=False)
@@ -375,9 +375,9 @@ def test_rows_added_to_a_released_state_load(cluster, name):
 
 def test_a_plain_distributed_checkpoint_needs_load_state_dict(cluster, name, tmp_path, dcp):
     model, plain = pair(cluster, name)[0], undisturbed(2)
-    dcp.save(plain.state_dict(), checkpoint_id=tmp_path, no_dist=True)
+    dcp.save(plain.state_dict(), checkpoint_id=tmp_path)
     loaded = model.state_dict()
-    dcp.load(loaded, checkpoint_id=tmp_path, no_dist=True)
+    dcp.load(loaded, checkpoint_id=tmp_path)
     with pytest.raises(RuntimeError, match="did not change table"):
         model(batch(0))
     dcp.state_dict.set_model_state_dict(model, loaded)
@@ -387,17 +387,17 @@ def test_a_plain_distributed_checkpoint_needs_load_state_dict(cluster, name, tmp
 def test_a_plain_distributed_checkpoint_does_not_lose_the_tables_optimizer_state(cluster, name, tmp_path, dcp):
     model, plain = pair(cluster, name)
     states = [dcp.state_dict.get_state_dict(one, adagrad(one)) for one in (plain, model)]
-    dcp.save(dict(zip("mo", states[0])), checkpoint_id=tmp_path, no_dist=True)
+    dcp.save(dict(zip("mo", states[0])), checkpoint_id=tmp_path)
     with pytest.raises(dcp.CheckpointException, match="load the plain model and its optimizer first"):
-        dcp.load(dict(zip("mo", states[1])), checkpoint_id=tmp_path, no_dist=True)
+        dcp.load(dict(zip("mo", states[1])), checkpoint_id=tmp_path)
 
 
 def test_a_distributed_checkpoint_that_does_not_fit_is_refused(cluster, name, tmp_path, dcp):
     model, plain = pair(cluster, name, lambda: nn.Embedding(ROWS, DIM))
-    dcp.save({"o": adagrad(plain)}, checkpoint_id=tmp_path, no_dist=True)
+    dcp.save({"o": adagrad(plain)}, checkpoint_id=tmp_path)
     for wanted in ({"m": model}, {"o": est.Optimizer(model)}):
         with pytest.raises(dcp.CheckpointException, match="Missing key"):
-            dcp.load(wanted, checkpoint_id=tmp_path, no_dist=True)
+            dcp.load(wanted, checkpoint_id=tmp_path)
 
 
 def test_creating_optimizer_state_leaves_the_tables_alone(cluster, name):

@@ -133,11 +133,10 @@ def _use_threads_and_device(answers: int) -> None:
     signal.alarm(_DEVICE_SECONDS)
     error = "none"
     try:
-        accelerator = torch.accelerator.current_accelerator()
         if torch.cuda.device_count():
             torch.cuda.init()
-        elif accelerator is not None and torch.get_device_module(accelerator).is_available():
-            torch.empty(1, device=accelerator)
+        elif torch.accelerator.is_available():
+            torch.empty(1, device=torch.accelerator.current_accelerator())
     except Exception as raised:
         error = f"{type(raised).__name__}: {raised}"
     os.write(answers, error.encode(errors="replace"))
