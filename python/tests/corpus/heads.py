@@ -46,6 +46,10 @@ HEADS = {
     "logs_to_a_file_of_the_head": """
         log = open("output/steps", "w+", buffering=1)
         def at(step): print(step, file=log)
+        def fault():
+            # This call waits until step 7 is durable, so that only step 8 is logged twice.
+            cluster.tables()
+            os.kill(os.getpid(), 9)
     """,
     "sends_to_a_process": """
         queue = multiprocessing.SimpleQueue()

@@ -106,9 +106,11 @@ def saved_steps():
 
 
 WRITERS = {one.__name__: {"write": one} for one in (with_torch, with_pathlib, atomically, with_rotation, with_a_copy)}
+#: Release 0.9.0 lost the module's `factor` in the crash.
+KEEPS_FACTOR = Difference("It keeps the attributes of the module and the callbacks", fields=("model",))
 
 
-@program(each=WRITERS, needs=NEEDS)
+@program(each=WRITERS, needs=NEEDS, differences=[KEEPS_FACTOR])
 def writes_a_file_beside_the_best_checkpoint(script, write):
     def save(trainer, module, checkpoint):
         write(trainer.global_step)
