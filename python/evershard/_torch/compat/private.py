@@ -31,7 +31,7 @@ is_tracing = torch._C._is_tracing
 unsafe_view = torch.ops.aten._unsafe_view.default
 # The operator without its Python wrapper.
 unsafe_view = getattr(unsafe_view, "_op", unsafe_view)
-#: How many objects refer to the storage at one of `storage_addresses`. PyTorch 2.6 without CUDA cannot tell, and gives 0.
+#: How many objects refer to the storage at one of `storage_addresses`. It is always 0 on PyTorch 2.6 without CUDA.
 storage_users: Callable[[int], int] = getattr(torch._C, "_storage_Use_Count", lambda _: 0)
 #: Private operations that reach ``__torch_function__``.
 UNSCALE = "_amp_foreach_non_finite_check_and_unscale_"
