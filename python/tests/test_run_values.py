@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler, TensorDataset
 
 from evershard._local_state.table import MARKS, StateTable
 from evershard._run.values import watching
+from evershard.errors import InexactRestart
 
 # ruff: noqa: F811
 BATCHES = IDS.split(8)
@@ -329,6 +330,26 @@ def test_a_function_that_logs_its_locals_keeps_its_values_and_that_log(team, tmp
     train(team, tmp_path, "run", script, 2, harmless=["logged"])
     found = train(team, tmp_path, "run", script, harmless=["logged"])
     assert found == (len(BATCHES), ["names", "point", "rate", "run"])
+
+
+def test_a_function_that_saves_its_locals_restarts_exactly_or_stops(team, tmp_path, capsys):
+    def script(run, point):
+        config = locals()
+        count = 0
+        for ids in run.batches(BATCHES):
+            count += 1
+            learn(run, ids), point()
+        return count, sorted(config)
+
+    train(team, tmp_path, "run", script, 2)
+    if sys.version_info >= (3, 13):
+        assert train(team, tmp_path, "run", script) == (len(BATCHES), ["point", "run"])
+        return
+    assert "so a restart would stop: write dict(locals())" in capsys.readouterr().err
+    with pytest.raises(InexactRestart, match=r"could not read the variables of script\(\)"):
+        train(team, tmp_path, "run", script)
+    train(team, tmp_path, "spared", script, 2, harmless=["script"])
+    assert train(team, tmp_path, "spared", script, harmless=["script"])[1] == ["point", "run"]
 
 
 def test_data_that_only_moves_to_shared_memory_is_not_stored(team, tmp_path, capsys):

@@ -355,6 +355,9 @@ class Values(ScriptValues):
         """With another number of ranks, a script may derive other constants, and read other data."""
         now = self._facts["constants"] = constants.of_model(self._watcher.others, self._watcher.judge)
         loaded = self._loaded
+        unread = (loaded or {}).get("unreadable", [])
+        if unread := [function for function in unread if not self._context.is_harmless(function)]:
+            self._differences.stop("values", f"could not read {_variables_of(unread)}", _remedy_for_unread(unread))
         if loaded is None or loaded["ranks"] != self._subject.member.size:
             return
         changing = {"{}.{}".format(*entry.names) for entry in self._committed}
@@ -405,6 +408,10 @@ class Values(ScriptValues):
             entries += self._records.last_entries(watcher.returned()) if phase is None else []
         finally:
             watcher.detach()
+        if watcher.unreadable and watcher.unreadable != self._facts.get("unreadable"):
+            unread = list(watcher.unreadable)
+            self._set_fact("unreadable", unread)
+            self._differences.foresee(f"cannot read {_variables_of(unread)}", _remedy_for_unread(unread))
         if self._lasting:
             self._note_lasting(look)
         if self._records.blob_users != self._users:
@@ -489,6 +496,14 @@ class Values(ScriptValues):
 
 def _has_blobs(user: Stored | Log) -> bool:
     return isinstance(user, Stored) or bool(user.blobs)
+
+
+def _variables_of(functions: Sequence[str]) -> str:
+    return f"the variables of {_listed(f'{function}()' for function in functions)}, which saves the result of locals()"
+
+
+def _remedy_for_unread(functions: Sequence[str]) -> str:
+    return f"write dict(locals()) there, or pass harmless={json.dumps(functions)} if its variables may start again"
 
 
 def _listed(titles: Iterable[str]) -> str:

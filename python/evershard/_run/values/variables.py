@@ -258,11 +258,15 @@ def set_by_signal_handlers() -> tuple[set[str], set[str]]:
     return assigned, containers
 
 
+def is_readable(frame: FrameType) -> bool:
+    """Before Python 3.13, ``f_locals`` fills the dict that ``locals()`` returns, and so would change a saved one."""
+    return sys.version_info >= (3, 13) or not _use_of_locals(frame.f_code).is_saved
+
+
 def locals_of(frame: FrameType) -> dict[str, object]:
     if sys.version_info >= (3, 13):
         return dict(frame.f_locals.items())
-    # Here ``f_locals`` fills the dict that ``locals()`` returns. So it would change one that the function has saved.
-    if _use_of_locals(frame.f_code).is_saved:
+    if not is_readable(frame):
         return {}
     shared = frame.f_locals
     found = dict(shared)

@@ -50,6 +50,8 @@ class Watcher:
         self.others: list[Entries] = []
         self.frames: dict[str, Entries] = {}
         self.by_label: dict[str, Entries] = {}
+        #: The functions whose variables no look can see.
+        self.unreadable: list[str] = []
         self._globals: dict[int, Entries] = {}
         #: The frames of the present look, and the sites of all calls.
         self._running: list[Entries] = []
@@ -148,6 +150,8 @@ class Watcher:
         holder.files = [call.file]
         self.judge.files.add(call.file)
         self._context.texts.add_files(holder.files)
+        if not variables.is_readable(call.frame) and not self._context.is_harmless(call.function):
+            self.unreadable.append(call.function)
         entries = self.frames[label] = self.by_label[label] = Entries(holder)
         return entries
 
