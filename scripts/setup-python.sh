@@ -53,7 +53,7 @@ for purpose in "$@"; do
         test)
             need ruff "ruff==0.17.8"
             need mypy
-            need griffe "griffe==1.14.0"
+            need griffe "griffe==2.5.0"
             need selenium
             # The extras transformers and lightning. pip keeps the PyTorch that is there.
             need_pinned transformers
