@@ -123,8 +123,8 @@ impl FromStr for FileHash {
             if digits.len() != 2 * BYTES {
                 return None;
             }
-            for (byte, pair) in hash.iter_mut().zip(digits.chunks_exact(2)) {
-                *byte = digit(pair[0])? << 4 | digit(pair[1])?;
+            for (byte, &[high, low]) in hash.iter_mut().zip(digits.as_chunks().0) {
+                *byte = digit(high)? << 4 | digit(low)?;
             }
             Some(FileHash(hash))
         };

@@ -87,10 +87,9 @@ fn hash(table: u32, key: u64, (steps, weights): (u32, u64), floats: &[f32], note
     let mut lanes = Lanes::new(key);
     lanes.enter(u64::from(table) | (u64::from(steps) << 32));
     lanes.enter(weights);
-    let pairs = floats.chunks_exact(2);
-    let rest = pairs.remainder();
-    for pair in pairs {
-        lanes.enter(canonical(pair[0]) | (canonical(pair[1]) << 32));
+    let (pairs, rest) = floats.as_chunks();
+    for &[low, high] in pairs {
+        lanes.enter(canonical(low) | (canonical(high) << 32));
     }
     if let [last] = rest {
         lanes.enter(canonical(*last));

@@ -13,7 +13,7 @@ pub enum ConfigError {
     },
     /// A key nobody knows, a value of the wrong type, or an unreadable file.
     #[error("configuration: {0}")]
-    Source(Box<figment::Error>),
+    Source(figment::Error),
     /// An environment variable that names no field.
     #[error(
         "configuration: unknown environment variable {name}: the fields are those of `evershard server --print-config`"

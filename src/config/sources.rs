@@ -42,7 +42,7 @@ pub fn load(args: &ServerArgs) -> Result<ServerConfig, ConfigError> {
         if !path.is_file() {
             return Err(ConfigError::NoFile { path: path.clone() });
         }
-        figment = figment.merge(Toml::file_exact(path));
+        figment = figment.merge(Toml::file(path).search(false).required(true));
     }
     let fields = field_names();
     for (name, value) in std::env::vars_os() {
@@ -106,7 +106,7 @@ pub(super) fn texts<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<String>,
 
 /// What the sources say together, checked.
 fn read(sources: &Figment) -> Result<ServerConfig, ConfigError> {
-    let config: ServerConfig = sources.extract().map_err(|e| ConfigError::Source(Box::new(e)))?;
+    let config: ServerConfig = sources.extract().map_err(ConfigError::Source)?;
     config.validate()
 }
 

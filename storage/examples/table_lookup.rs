@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use evershard_storage::table::{RowShape, Table};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const SHAPE: RowShape = RowShape::plain(64, 64);
 const LOOKUPS: usize = 4_000_000;

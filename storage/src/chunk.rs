@@ -47,7 +47,7 @@ impl Chunk {
     pub(crate) fn huge(bytes: usize) -> Self {
         let layout = layout(bytes, PAGE_BYTES).pad_to_align();
         let take = |left: usize| left.checked_sub(1);
-        if MAPPINGS_LEFT.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
+        if MAPPINGS_LEFT.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
             Self::map(layout)
         } else {
             Self::allocate(layout)

@@ -8,7 +8,7 @@ use crate::support::metrics::metric;
 use crate::support::trainer::{Table, Trainer};
 use crate::support::{Cluster, Options, eventually, setting};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const DIM: usize = 128;
 const BATCH: usize = 4096;

@@ -16,7 +16,7 @@ use crate::support::ledger::Ledger;
 use crate::support::trainer::{Table, Trainer};
 use crate::support::{Cluster, Options, eventually, setting};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const DIM: usize = 64;
 const VICTIM: u64 = 3;

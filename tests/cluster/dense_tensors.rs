@@ -271,8 +271,8 @@ async fn the_server_refuses_what_a_tensor_does_not_have() {
         let mut builder = PushBodyBuilder::new(0);
         let keys = [key_of(number, block)];
         let payload = builder.section(number, operation, Encoding::F32, dim, None, &keys);
-        for (bytes, value) in payload.chunks_exact_mut(4).zip(values) {
-            bytes.copy_from_slice(&value.to_le_bytes());
+        for (bytes, value) in payload.as_chunks_mut().0.iter_mut().zip(values) {
+            *bytes = value.to_le_bytes();
         }
         // Refused at the door, nothing of it has used up its number.
         let body = builder.finish(session.number, session.seqs.get(&group).copied().unwrap_or(0) + 1, 0);
@@ -290,7 +290,7 @@ async fn the_server_refuses_what_a_tensor_does_not_have() {
     let pulled = raw::pull(&cluster, 1, group, number, &[0, 2]).await.unwrap_err();
     assert_eq!(raw::kind(&pulled), ErrorKind::OutOfRange);
     let row = raw::pull(&cluster, 1, group, number, &[1]).await.unwrap();
-    let ones = row.rows.chunks_exact(4).filter(|raw| *raw == 1.0f32.to_le_bytes()).count();
+    let ones = row.rows.as_chunks().0.iter().filter(|raw| **raw == 1.0f32.to_le_bytes()).count();
     assert_eq!((ones, row.rows.len()), (10, BLOCK as usize * 4));
     // A table of kind DENSE without a shape, and what is about rows.
     let shapeless = TableDefinition { tensor: None, ..integers("none", &[4]) };

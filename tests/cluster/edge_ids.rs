@@ -22,9 +22,9 @@ async fn single(shards: u32) -> (Cluster, Trainer, Table) {
 }
 
 fn assert_rows(rows: &[f32], expected: &[f32]) {
-    let got: Vec<f32> = rows.chunks_exact(DIM).map(|row| row[0]).collect();
+    let got: Vec<f32> = rows.as_chunks::<DIM>().0.iter().map(|row| row[0]).collect();
     assert_eq!(got, expected);
-    assert!(rows.chunks_exact(DIM).all(|row| row.iter().all(|value| *value == row[0])));
+    assert!(rows.as_chunks::<DIM>().0.iter().all(|row| row.iter().all(|value| *value == row[0])));
 }
 
 async fn edge_ids_are_ordinary(shards: u32) {
@@ -126,7 +126,7 @@ async fn an_unseen_id_has_the_same_row_everywhere_and_looking_creates_nothing() 
         let routing = cluster.routing(node).await.unwrap();
         let number =
             routing.tables.iter().find(|t| t.definition.as_ref().unwrap().name == "random").unwrap().number;
-        for (id, row) in ids.iter().zip(rows.chunks_exact(DIM)) {
+        for (id, row) in ids.iter().zip(rows.as_chunks::<DIM>().0) {
             let key = key_of(number, *id);
             let shard = routing.shards.iter().find(|s| (s.range_start..=s.range_end).contains(&key)).unwrap();
             let request = PullRequest {

@@ -9,7 +9,7 @@ use evershard_proto::v1::mirror_service_client::MirrorServiceClient;
 use evershard_proto::v1::peer_link::State;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::checkpoint::Place;
 use crate::support::trainer::Trainer;

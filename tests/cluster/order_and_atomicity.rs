@@ -82,7 +82,7 @@ async fn a_pull_never_sees_half_a_row() {
             let mut pulls = 0u64;
             while !stop.load(Ordering::SeqCst) {
                 let rows = table.pull(&ids).await.unwrap();
-                for (id, row) in ids.iter().zip(rows.chunks_exact(DIM)) {
+                for (id, row) in ids.iter().zip(rows.as_chunks::<DIM>().0) {
                     assert!(
                         row.iter().all(|value| *value == row[0]),
                         "broken promise: half a row of id {id}: {row:?}"

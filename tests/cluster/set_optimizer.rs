@@ -126,7 +126,7 @@ async fn check(table: &Table, shards: &Shards, pushed: &[Pushed]) -> [usize; RAT
     for push in pushed {
         let rows = table.pull(&push.ids).await.unwrap();
         let mut message = BTreeMap::<u32, usize>::new();
-        for (id, row) in push.ids.iter().zip(rows.chunks_exact(DIM)) {
+        for (id, row) in push.ids.iter().zip(rows.as_chunks::<DIM>().0) {
             let place = RATES.iter().position(|rate| row.iter().all(|weight| *weight == -rate));
             let place = place.unwrap_or_else(|| panic!("broken promise: row {id:#x} is of no rate: {row:?}"));
             let shard = shards.find(table.table.number(), *id);

@@ -34,7 +34,7 @@ async fn scan(table: &Table, options: ScanOptions) -> BTreeMap<u64, f32> {
         assert!(options.rows_max == 0 || piece.ids.len() <= options.rows_max as usize);
         let before = indexes.insert(piece.group, piece.index).unwrap_or(0);
         assert!(piece.index >= before, "group {} at {} after {before}", piece.group, piece.index);
-        for (id, row) in piece.ids.iter().zip(piece.values.chunks_exact(DIM)) {
+        for (id, row) in piece.ids.iter().zip(piece.values.as_chunks::<DIM>().0) {
             assert!(row.iter().all(|of| *of == row[0]), "broken promise: half a row: {row:?}");
             assert_eq!(rows.insert(*id, row[0]), None, "id {id} came twice");
         }
@@ -83,7 +83,7 @@ async fn every_row_comes_once_from_leaders_and_followers_through_failover() {
     let mut pieces = table.table.scan(ScanOptions { rows_max: 1000, ..ScanOptions::default() });
     let (mut found, mut killed) = (BTreeMap::new(), None);
     while let Some(piece) = pieces.next_piece().await.unwrap() {
-        for (id, row) in piece.ids.iter().zip(piece.values.chunks_exact(DIM)) {
+        for (id, row) in piece.ids.iter().zip(piece.values.as_chunks::<DIM>().0) {
             assert_eq!(found.insert(*id, row[0]), None, "id {id} came twice");
         }
         if killed.is_none() && found.len() > 2000 {
@@ -194,7 +194,7 @@ async fn scan_values(table: &Table, options: ScanOptions) -> Vec<f32> {
     let mut scan = table.table.scan(options);
     let mut values = Vec::new();
     while let Some(piece) = scan.next_piece().await.unwrap() {
-        values.extend(piece.values.chunks_exact(DIM).map(|row| row[0]));
+        values.extend(piece.values.as_chunks::<DIM>().0.iter().map(|row| row[0]));
     }
     values
 }

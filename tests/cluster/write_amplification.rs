@@ -5,7 +5,7 @@ use crate::support::metrics::metric;
 use crate::support::trainer::{Table, Trainer};
 use crate::support::{Cluster, Options, eventually};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const DIM: usize = 64;
 /// Two rounds stay below the 2 MiB from which a flush may rewrite the store, which also writes the clean rows.

@@ -89,7 +89,7 @@ impl Client {
         let payload = builder.section(SUMS, Operation::Gradient, Encoding::F32, SUM_DIM as u32, None, &keys);
         write(payload, &values);
         let sums = ledger.rows.entry(SUMS).or_default();
-        for (key, gradient) in keys.iter().zip(values.chunks_exact(SUM_DIM)) {
+        for (key, gradient) in keys.iter().zip(values.as_chunks::<SUM_DIM>().0) {
             sums.descend(*key, gradient);
         }
         if self.dice.chance(2) {
@@ -169,7 +169,7 @@ impl Client {
 }
 
 fn write(payload: &mut [u8], values: &[f32]) {
-    for (place, value) in payload.chunks_exact_mut(4).zip(values) {
-        place.copy_from_slice(&value.to_le_bytes());
+    for (place, value) in payload.as_chunks_mut().0.iter_mut().zip(values) {
+        *place = value.to_le_bytes();
     }
 }

@@ -79,11 +79,8 @@ impl Rows {
                 self.remove(key);
                 continue;
             }
-            let values: Vec<f32> = section
-                .row(number)
-                .chunks_exact(4)
-                .map(|raw| f32::from_le_bytes(raw.try_into().expect("4 bytes")))
-                .collect();
+            let values: Vec<f32> =
+                section.row(number).as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
             match section.operation {
                 Operation::Gradient => self.descend(key, &values),
                 Operation::Set => self.set(key, &values),

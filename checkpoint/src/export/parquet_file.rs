@@ -197,15 +197,12 @@ impl Spooled {
                 match &mut file.columns[number].1 {
                     Values::Floats(floats) => {
                         let bytes = self.bytes(number, 4 * first, 4 * count)?;
-                        let float = |raw: &[u8]| f32::from_le_bytes([raw[0], raw[1], raw[2], raw[3]]);
-                        floats.extend(bytes.chunks_exact(4).map(float));
+                        floats.extend(bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes));
                     }
                     Values::Words(steps) => {
                         let (block, blocks) = (first / dim, count.div_ceil(dim));
                         let bytes = self.bytes(number, 8 * block, 8 * blocks)?;
-                        for (block, raw) in (block..).zip(bytes.chunks_exact(8)) {
-                            let mut word = [0; 8];
-                            word.copy_from_slice(raw);
+                        for (block, &word) in (block..).zip(bytes.as_chunks().0) {
                             let elements = self.layout.valid(block);
                             steps.extend(std::iter::repeat_n(i64::from_le_bytes(word), elements));
                         }

@@ -54,7 +54,7 @@ impl Dying {
     }
 
     fn change(left: &AtomicUsize) -> Result<()> {
-        let counted = left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        let counted = left.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
         counted.map(drop).map_err(|_| Self::dead())
     }
 }

@@ -104,7 +104,7 @@ impl HistoryView {
             repeated_ids: match start.repeated_ids() {
                 RepeatedIds::Equal => Some("equal"),
                 RepeatedIds::Different => Some("different"),
-                RepeatedIds::Unknown => Some("unknown").filter(|_| is_start(start) && Some(at) != first),
+                RepeatedIds::Unknown => (is_start(start) && Some(at) != first).then_some("unknown"),
             },
             lost_ms: start.lost_ms,
         };

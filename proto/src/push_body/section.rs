@@ -9,7 +9,7 @@
 use super::ids::{self, Ids};
 use super::{
     Encoding, FLAG_COUNTED, FLAG_IDS, Operation, PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_IDS,
-    PUSH_VERSION_REPLACE, PushBodyError, SECTION_BYTES, STEP_FLOATS, le_u32, le_u64,
+    PUSH_VERSION_REPLACE, PushBodyError, SECTION_BYTES, STEP_FLOATS, le_u32,
 };
 use crate::key::key_of;
 use crate::limits::DIM_MAX;
@@ -55,7 +55,7 @@ pub struct Keys<'a> {
 
 #[derive(Debug, Clone)]
 enum NamesLeft<'a> {
-    Keys(std::slice::ChunksExact<'a, u8>),
+    Keys(std::slice::Iter<'a, [u8; 8]>),
     Ids(Ids<'a>),
     KeysOfIds(std::slice::Iter<'a, u64>),
 }
@@ -66,7 +66,7 @@ impl Iterator for Keys<'_> {
     #[inline]
     fn next(&mut self) -> Option<u64> {
         let key = match &mut self.names {
-            NamesLeft::Keys(keys) => le_u64(keys.next()?, 0),
+            NamesLeft::Keys(keys) => u64::from_le_bytes(*keys.next()?),
             NamesLeft::Ids(ids) => key_of(self.table, ids.next()?),
             NamesLeft::KeysOfIds(keys) => *keys.next()?,
         };
@@ -92,7 +92,7 @@ impl<'a> Section<'a> {
     #[must_use]
     pub fn keys(&self) -> Keys<'a> {
         let names = match self.names {
-            Names::Keys(bytes) => NamesLeft::Keys(bytes.chunks_exact(8)),
+            Names::Keys(bytes) => NamesLeft::Keys(bytes.as_chunks().0.iter()),
             Names::Ids(bytes) => NamesLeft::Ids(Ids::new(bytes)),
             Names::KeysOfIds(keys) => NamesLeft::KeysOfIds(keys.iter()),
         };
@@ -200,7 +200,7 @@ impl<'a> Section<'a> {
         if let Names::Ids(bytes) = self.names {
             ids::read(bytes, self.count, |id| take_key(key_of(self.table, id)))?;
         }
-        if self.occurrences.chunks_exact(4).any(|raw| raw == [0; 4]) {
+        if self.occurrences.as_chunks().0.contains(&[0; 4]) {
             return Err("a key with an occurrence count of 0");
         }
         Ok(())

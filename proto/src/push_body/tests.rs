@@ -218,8 +218,8 @@ proptest! {
         let came: Vec<u32> = (1..).take(if counted { ids.len() } else { 0 }).collect();
         let mut builder = PushBodyBuilder::new(0);
         let payload = builder.id_section(table, (Operation::Gradient, Encoding::Bf16), (1, None), &ids, &came);
-        for (place, number) in payload.chunks_exact_mut(2).zip(0_u16..) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (place, number) in payload.as_chunks_mut().0.iter_mut().zip(0_u16..) {
+            *place = number.to_le_bytes();
         }
         let bytes = builder.finish(1, 2, 3);
         let body = PushBody::parse(&bytes).expect("a body of our own");

@@ -298,5 +298,5 @@ fn node_or_null(node: u64) -> Option<u64> {
 }
 
 fn shard_of(group: &GroupPlacement) -> Option<u32> {
-    Some(group.shard).filter(|_| group.group != META_GROUP)
+    (group.group != META_GROUP).then_some(group.shard)
 }

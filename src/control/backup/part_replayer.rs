@@ -315,7 +315,7 @@ async fn write_replayed(
         RequestError::new(ErrorKind::Unavailable, format!("group {}: {what}", shard.group))
             .in_group(shard.group)
     };
-    let above = Some(shard.cut).filter(|_| (1..LINKS_MAX).contains(&shard.links.len()));
+    let above = (1..LINKS_MAX).contains(&shard.links.len()).then_some(shard.cut);
     let (ticket, begun) =
         cut::cut_here(machine, 0, above).map_err(|reason| unavailable(format!("the replay {reason}")))?;
     write_part(ticket, begun, scope, target, tell).await.map_err(|error| match error {

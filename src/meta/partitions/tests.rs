@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{self, MetaCommand, MetaState, PartitionProgress, WorkerIdentity};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::state::apply;
 

@@ -153,7 +153,7 @@ impl Reader {
             return Err(ReadError::TooLarge { shard, table, keys: count, dim: schema.dim(), limit });
         }
         if scope.range != KeyRange::ALL
-            && let Some(key) = keys.chunks_exact(8).map(key_of_bytes).find(|key| !scope.range.contains(*key))
+            && let Some(key) = keys_in(keys).find(|key| !scope.range.contains(*key))
         {
             return Err(ReadError::WrongRange {
                 shard,
@@ -164,7 +164,7 @@ impl Reader {
             });
         }
         if let Some(layout) = schema.tensor() {
-            let mut ids = keys.chunks_exact(8).map(|raw| id_of(table, key_of_bytes(raw)));
+            let mut ids = keys_in(keys).map(|key| id_of(table, key));
             let blocks = layout.blocks();
             if let Some(block) = ids.find(|block| *block >= blocks) {
                 let name = schema.name().to_owned();
@@ -203,7 +203,7 @@ impl TablePulls<'_> {
         let mut index = None;
         for chunk in keys.chunks(KEYS_PER_LOCK * 8) {
             pull.keys.clear();
-            pull.keys.extend(chunk.chunks_exact(8).map(key_of_bytes));
+            pull.keys.extend(keys_in(chunk));
             let set = reader.rows.read();
             index.get_or_insert_with(|| reader.rows.applied());
             let found = reader.ready_table(&set, table).inspect_err(|_| {
@@ -384,8 +384,8 @@ impl Pull {
     }
 }
 
-fn key_of_bytes(raw: &[u8]) -> u64 {
-    raw.try_into().map_or(0, u64::from_le_bytes)
+fn keys_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
+    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)
 }
 
 #[cfg(target_endian = "little")]

@@ -59,7 +59,7 @@ impl ColdCounts {
 
     pub(super) fn skips_hint(&self) -> bool {
         self.hints_to_skip
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
             .is_ok()
     }
 

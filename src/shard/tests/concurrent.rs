@@ -53,11 +53,9 @@ fn a_pull_during_pushes_never_sees_half_a_row() {
                 while !stop.load(Ordering::Relaxed) {
                     let mut rows = BytesMut::new();
                     let info = reader.pull(3, &keys, None, &mut rows).expect("a pull");
-                    let values: Vec<f32> = rows
-                        .chunks_exact(4)
-                        .map(|raw| f32::from_le_bytes(raw.try_into().expect("four")))
-                        .collect();
-                    for row in values.chunks_exact(5) {
+                    let values: Vec<f32> =
+                        rows.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
+                    for row in values.as_chunks::<5>().0 {
                         assert!(row.iter().all(|value| *value == row[0]), "half a row: {row:?}");
                         assert!(
                             row[0] as u64 >= info.index,

@@ -81,8 +81,7 @@ fn assert_scans_as_pulled(machine: &crate::ShardMachine, table: u32, rows_max: u
         };
         assert_eq!(piece.index, reader.applied());
         assert!(piece.keys.len() <= rows_max as usize * 8);
-        found
-            .extend(piece.keys.chunks_exact(8).map(|raw| u64::from_le_bytes(raw.try_into().expect("eight"))));
+        found.extend(piece.keys.as_chunks().0.iter().copied().map(u64::from_le_bytes));
         let keys = piece.keys.clone();
         let (mut rows, mut exists) = (bytes::BytesMut::new(), Marks::exists());
         reader.pull(table, &keys, Some(&mut exists), &mut rows).expect("pulled");

@@ -98,7 +98,7 @@ fn rows_and_counts_expire_by_steps_alone() {
         let mut model = BTreeMap::<u64, (u32, u64)>::new();
         for step in 0..25 {
             let count = *[0, 2, 9].choose(&mut random).unwrap();
-            let ids = IDS.choose_multiple(&mut random, count);
+            let ids = IDS.sample(&mut random, count);
             for id in &ids {
                 model.insert(*id, (model.get(id).map_or(0, |(seen, _)| *seen) + 1, step));
             }

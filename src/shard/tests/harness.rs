@@ -196,6 +196,6 @@ pub(super) fn pull(machine: &ShardMachine, table: u32, id: u64) -> (Vec<f32>, bo
     let (mut rows, mut exists) = (BytesMut::new(), BytesMut::new());
     let keys = key_of(table, id).to_le_bytes();
     machine.pull(table, &keys, Some(&mut exists), &mut rows).expect("a pull");
-    let values = rows.chunks_exact(4).map(|raw| f32::from_le_bytes(raw.try_into().expect("four"))).collect();
+    let values = rows.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect();
     (values, exists[0] == 1)
 }

@@ -389,18 +389,11 @@ fn all_values(section: &Section<'_>) -> Vec<Vec<f32>> {
     (0..section.count())
         .map(|row| {
             let raw = section.row(row);
-            let two = |raw: &[u8]| [raw[0], raw[1]];
+            let pairs = raw.as_chunks().0.iter();
             match section.encoding {
-                Encoding::F32 => {
-                    raw.chunks_exact(4).map(|raw| f32::from_le_bytes(raw.try_into().expect("four"))).collect()
-                }
-                Encoding::Bf16 => raw
-                    .chunks_exact(2)
-                    .map(|raw| half::bf16::from_le_bytes(two(raw)).to_f32_const())
-                    .collect(),
-                Encoding::F16 => {
-                    raw.chunks_exact(2).map(|raw| half::f16::from_le_bytes(two(raw)).to_f32_const()).collect()
-                }
+                Encoding::F32 => raw.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect(),
+                Encoding::Bf16 => pairs.map(|raw| half::bf16::from_le_bytes(*raw).to_f32_const()).collect(),
+                Encoding::F16 => pairs.map(|raw| half::f16::from_le_bytes(*raw).to_f32_const()).collect(),
                 Encoding::Int8 => {
                     let scale = f32::from_le_bytes(raw[..4].try_into().expect("four"));
                     raw[4..].iter().map(|value| f32::from(*value as i8) * scale).collect()

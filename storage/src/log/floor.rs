@@ -183,8 +183,8 @@ fn encode(serial: u64, record: &FloorRecord) -> [u8; SLOT_BYTES] {
     bytes[..8].copy_from_slice(MAGIC);
     bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
     let numbers = [serial, record.first_segment, record.synced.segment, record.synced.offset];
-    for (field, number) in bytes[16..48].chunks_exact_mut(8).zip(numbers) {
-        field.copy_from_slice(&number.to_le_bytes());
+    for (field, number) in bytes[16..48].as_chunks_mut().0.iter_mut().zip(numbers) {
+        *field = number.to_le_bytes();
     }
     bytes[48] = u8::from(record.durability == Durability::Memory);
     bytes[49] = u8::from(record.is_clean);

@@ -176,8 +176,8 @@ impl RecordHeader {
         let flags = if self.is_relocated { FLAG_RELOCATED } else { 0 };
         bytes[14..16].copy_from_slice(&flags.to_le_bytes());
         let numbers = [self.key.group, self.key.replica, self.index, self.term, self.leader, self.time_ms];
-        for (field, number) in bytes[16..].chunks_exact_mut(8).zip(numbers) {
-            field.copy_from_slice(&number.to_le_bytes());
+        for (field, number) in bytes[16..].as_chunks_mut().0.iter_mut().zip(numbers) {
+            *field = number.to_le_bytes();
         }
         let crc = seed.crc(&bytes[4..]);
         bytes[..4].copy_from_slice(&crc.to_le_bytes());

@@ -69,8 +69,8 @@ impl SealedEntry {
 fn head_crc(entry: &Entry) -> u32 {
     let mut bytes = [0; 40];
     let numbers = [entry.index, entry.term, entry.leader, entry.time_ms, u64::from(entry.kind)];
-    for (field, number) in bytes.chunks_exact_mut(8).zip(numbers) {
-        field.copy_from_slice(&number.to_le_bytes());
+    for (field, number) in bytes.as_chunks_mut().0.iter_mut().zip(numbers) {
+        *field = number.to_le_bytes();
     }
     crc32fast::hash(&bytes)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard};
+use parking_lot::{MappedRecursiveRwLockReadGuard, RecursiveRwLock, RecursiveRwLockReadGuard, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{DB, DBPinnableSlice, IngestExternalFileOptions, ReadOptions};
 
@@ -32,9 +32,11 @@ pub(super) struct Database {
     path: PathBuf,
     shared: RocksShared,
     /// `None` after a reopening that failed, and in `drop`.
-    open: RwLock<Option<Open>>,
+    open: RecursiveRwLock<Option<Open>>,
     /// Held by scans, which may take long, before `open` is.
-    scans: RwLock<()>,
+    scans: RecursiveRwLock<()>,
+    /// Held by a reopening. New readers of `open` pass a waiting writer, so reads by key wait here first.
+    reopening: RwLock<()>,
     /// What the durable record that names this folder says of rows that nobody needs any more.
     dead: Dead,
     /// Compacted before the last reopening.
@@ -59,12 +61,13 @@ impl Database {
         let dead = Dead::default();
         dead.set_replayed_to(record.state.replayed_to());
         let opened = open_whole(&path, shared, access, &dead, record)?;
-        let open = RwLock::new(Some(opened));
+        let open = RecursiveRwLock::new(Some(opened));
         let database = Self {
             path,
             shared: shared.clone(),
             open,
-            scans: RwLock::default(),
+            scans: RecursiveRwLock::default(),
+            reopening: RwLock::default(),
             dead,
             compacted_before: AtomicU64::new(0),
             has_compacted: Arc::default(),
@@ -84,7 +87,7 @@ impl Database {
     /// Whether it was opened before the stores were large, and a reopening would interrupt nothing now.
     pub(super) fn may_reopen_as_large(&self) -> bool {
         self.shared.is_large()
-            && self.open.read_recursive().as_ref().is_some_and(|open| !open.is_large)
+            && self.open.read().as_ref().is_some_and(|open| !open.is_large)
             && !(self.scans.is_locked()
                 || self.is_compacting()
                 || self.number("rocksdb.num-running-compactions") > 0)
@@ -92,7 +95,7 @@ impl Database {
 
     /// Whether a lookup's reads are submitted together.
     pub(super) fn reads_in_batches(&self) -> bool {
-        self.open.try_read_recursive().is_some_and(|open| open.as_ref().is_some_and(|open| open.is_direct))
+        self.open.try_read().is_some_and(|open| open.as_ref().is_some_and(|open| open.is_direct))
     }
 
     /// Closes and opens the folder: what RocksDB needs after an error of its own (a full disk), which it does not forget
@@ -103,9 +106,9 @@ impl Database {
     /// Not while a scan runs, or they would wait in vain.
     /// Returns false if it is still in use.
     pub(super) fn reopen(&self, record: &MetaRecord) -> Result<bool, StoreError> {
-        let no_scans = self.scans.try_write_for(READERS_END_WITHIN);
-        let open = no_scans.as_ref().and_then(|_| self.open.try_write_for(READERS_END_WITHIN));
-        let Some(mut open) = open else { return Ok(false) };
+        let Some(_no_scans) = self.scans.try_write_for(READERS_END_WITHIN) else { return Ok(false) };
+        let _reopening = self.reopening.write();
+        let Some(mut open) = self.open.try_write_for(READERS_END_WITHIN) else { return Ok(false) };
         if let Some(closed) = open.take() {
             self.compacted_before.fetch_add(closed.compacted_bytes(), Ordering::Relaxed);
         }
@@ -150,15 +153,12 @@ impl Database {
     }
 
     /// Recursively: a reader may read again, also while a reopening waits.
-    fn db(&self) -> Result<MappedRwLockReadGuard<'_, DB>, StoreError> {
-        Ok(MappedRwLockReadGuard::map(self.opened(self.open.read_recursive())?, |open| &*open.db))
+    fn db(&self) -> Result<MappedRecursiveRwLockReadGuard<'_, DB>, StoreError> {
+        Ok(MappedRecursiveRwLockReadGuard::map(self.opened()?, |open| &*open.db))
     }
 
-    fn opened<'a>(
-        &'a self,
-        open: RwLockReadGuard<'a, Option<Open>>,
-    ) -> Result<MappedRwLockReadGuard<'a, Open>, StoreError> {
-        RwLockReadGuard::try_map(open, Option::as_ref).map_err(|_| StoreError::Rocks {
+    fn opened(&self) -> Result<MappedRecursiveRwLockReadGuard<'_, Open>, StoreError> {
+        RecursiveRwLockReadGuard::try_map(self.open.read(), Option::as_ref).map_err(|_| StoreError::Rocks {
             path: self.path.clone(),
             doing: "answer",
             message: "it was closed after an error and could not be opened again".to_owned(),
@@ -205,7 +205,7 @@ impl Database {
         opened: impl FnOnce(),
         mut found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let _scan = self.scans.read_recursive();
+        let _scan = self.scans.read();
         let db = self.db()?;
         let mut rows = db.raw_iterator_opt(scan_options(table));
         opened();
@@ -236,7 +236,7 @@ impl Database {
         opened: impl FnOnce(),
         mut found: impl FnMut(u32, u64, RowHeader, &[f32]) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let _scan = self.scans.read_recursive();
+        let _scan = self.scans.read();
         let (db, drops) = (self.db()?, self.drops.load(Ordering::SeqCst));
         // A seek reads a block of every run, and a lookup only one. So this is for rows that changed since it opened.
         let mut pinned = db.raw_iterator();
@@ -295,7 +295,8 @@ impl Database {
         for (batch, keys) in keys.chunks(BATCH).enumerate() {
             // Anew for each batch, and behind a reopening that waits. Who holds another guard waits in vain then, and goes on when
             // that gives up.
-            let open = self.opened(self.open.read())?;
+            drop(self.reopening.read());
+            let open = self.opened()?;
             let bytes: Vec<[u8; DiskKey::ROW_BYTES]> =
                 keys.iter().map(|&key| DiskKey::Row { table, key }.to_bytes()).collect();
             values.clear();
@@ -365,12 +366,12 @@ impl Database {
 
     /// Starts a compaction of all files. Returns false if the previous one is still running, or none could be started.
     pub(super) fn compact_in_background(&self) -> bool {
-        self.open.read_recursive().as_ref().is_some_and(|open| open.compact(&self.has_compacted))
+        self.open.read().as_ref().is_some_and(|open| open.compact(&self.has_compacted))
     }
 
     /// Whether that compaction is running. Does not wait for a reopening.
     pub(super) fn is_compacting(&self) -> bool {
-        let Some(open) = self.open.try_read_recursive() else { return false };
+        let Some(open) = self.open.try_read() else { return false };
         open.as_ref().is_some_and(Open::is_compacting)
     }
 
@@ -378,7 +379,7 @@ impl Database {
     pub(super) fn delete_obsolete_files(&self) -> Result<(), StoreError> {
         self.count_bytes();
         self.refresh_view();
-        self.opened(self.open.read_recursive())?.limit_open_files(&self.shared);
+        self.opened()?.limit_open_files(&self.shared);
         if self.number("rocksdb.obsolete-sst-files-size") == 0 {
             return Ok(());
         }
@@ -391,13 +392,13 @@ impl Database {
 
     /// The memory of the files' directories.
     pub(super) fn directory_bytes(&self) -> u64 {
-        let view = self.open.read_recursive().as_ref().and_then(|open| open.view.lock().clone());
+        let view = self.open.read().as_ref().and_then(|open| open.view.lock().clone());
         view.map_or(0, |view| view.memory_bytes())
     }
 
     /// Closes the files that compaction has replaced since the last lookup, which frees their space.
     pub(super) fn refresh_view(&self) {
-        if let Some(open) = self.open.read_recursive().as_ref().filter(|open| open.view.lock().is_some()) {
+        if let Some(open) = self.open.read().as_ref().filter(|open| open.view.lock().is_some()) {
             open.view(&self.path, &self.shared);
         }
     }
@@ -428,14 +429,14 @@ impl Database {
 
     /// Bytes that compaction has written since the folder was opened first.
     pub(super) fn compacted_bytes(&self) -> u64 {
-        let now = self.open.read_recursive().as_ref().map_or(0, Open::compacted_bytes);
+        let now = self.open.read().as_ref().map_or(0, Open::compacted_bytes);
         self.compacted_before.load(Ordering::Relaxed) + now
     }
 
     /// What RocksDB has counted since the folder was opened last.
     #[cfg(test)]
     pub(super) fn ticker(&self, ticker: rocksdb::statistics::Ticker) -> u64 {
-        self.open.read_recursive().as_ref().map_or(0, |open| open.options.get_ticker_count(ticker))
+        self.open.read().as_ref().map_or(0, |open| open.options.get_ticker_count(ticker))
     }
 
     /// A number that RocksDB keeps; 0 when it has none.

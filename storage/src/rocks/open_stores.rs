@@ -54,7 +54,7 @@ pub(super) struct Permit(Arc<AtomicU32>);
 
 impl Descriptors {
     pub(super) fn take(&self) -> Option<Permit> {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).ok()?;
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).ok()?;
         Some(Permit(Arc::clone(&self.0)))
     }
 }

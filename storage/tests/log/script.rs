@@ -5,7 +5,7 @@ use bytes::Bytes;
 use evershard_storage::log::{Driver, EntryId, GroupKey, GroupLog, Log, LogOptions};
 use evershard_storage::testing::SimDisk;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

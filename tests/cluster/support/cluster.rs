@@ -106,7 +106,7 @@ impl Cluster {
         let free = ports::free(usize::try_from(options.nodes).unwrap() * 3);
         let mut proxies = BTreeMap::new();
         let mut settings = Vec::new();
-        for (id, free) in (1..=options.nodes).zip(free.chunks_exact(3)) {
+        for (id, free) in (1..=options.nodes).zip(free.as_chunks::<3>().0) {
             let (grpc_port, http_port, proxy_port) = (free[0], free[1], free[2]);
             let mut advertised = format!("http://127.0.0.1:{grpc_port}");
             if options.proxied {

@@ -66,8 +66,8 @@ pub(crate) fn body(session: u64, seq: u64, table: u32, dim: u32, ids: &[u64], gr
     let keys: Vec<u64> = ids.iter().map(|id| key_of(table, *id)).collect();
     let mut builder = PushBodyBuilder::new(0);
     let payload = builder.section(table, Operation::Gradient, Encoding::F32, dim, None, &keys);
-    for (bytes, gradient) in payload.chunks_exact_mut(4).zip(gradients) {
-        bytes.copy_from_slice(&gradient.to_le_bytes());
+    for (bytes, gradient) in payload.as_chunks_mut().0.iter_mut().zip(gradients) {
+        *bytes = gradient.to_le_bytes();
     }
     builder.finish(session, seq, 0)
 }
@@ -105,7 +105,7 @@ pub(crate) async fn pull_as(
 
 /// The floats of a reply.
 pub(crate) fn floats(reply: &PullReply) -> Vec<f32> {
-    reply.rows.chunks_exact(4).map(|raw| f32::from_le_bytes(raw.try_into().unwrap())).collect()
+    reply.rows.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect()
 }
 
 /// What a status says for programs.

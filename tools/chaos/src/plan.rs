@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::error::ChaosError;
 use crate::fall_behind::LOG_KEPT;

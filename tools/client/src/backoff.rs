@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use evershard_proto::v1::{ErrorDetail, ErrorKind};
-use rand::Rng;
+use rand::RngExt;
 
 const FIRST: Duration = Duration::from_millis(5);
 const MOST: Duration = Duration::from_millis(100);

@@ -150,7 +150,7 @@ impl Paths {
             return Some(kept);
         }
         let others = nodes.into_iter().filter(|node| node != address);
-        let others = others.choose_multiple(&mut rand::rng(), RELAYS_TRIED);
+        let others = others.sample(&mut rand::rng(), RELAYS_TRIED);
         let tried: FuturesUnordered<_> = others.into_iter().map(try_relay).collect();
         tried.filter_map(std::future::ready).next().await
     }

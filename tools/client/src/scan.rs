@@ -218,12 +218,11 @@ impl TableScan {
         if self.want_usage && reply.usage.len() != count * USAGE_BYTES {
             return Err("the server does not report the usage of rows: upgrade it".into());
         }
-        let usage_of = |mut raw: &[u8]| RowUsage {
-            updates: raw.get_u32_le(),
-            frequency: raw.get_u32_le(),
-            last_step: raw.get_u64_le(),
+        let usage_of = |raw: &[u8; USAGE_BYTES]| {
+            let mut raw = raw.as_slice();
+            RowUsage { updates: raw.get_u32_le(), frequency: raw.get_u32_le(), last_step: raw.get_u64_le() }
         };
-        let usage = reply.usage.chunks_exact(USAGE_BYTES).map(usage_of).collect();
+        let usage = reply.usage.as_chunks().0.iter().map(usage_of).collect();
         let piece = ScanPiece { group, index: reply.index, ids, values, usage };
         Ok((reply, piece))
     }

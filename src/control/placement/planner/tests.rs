@@ -7,7 +7,7 @@ use evershard_meta::testing::{change, cluster, finish_all, join};
 use evershard_proto::v1::placement_command::Change;
 use evershard_proto::v1::{BeginMoves, NodeExit, Pin};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::placement::facts::NodeFacts;

@@ -70,7 +70,7 @@ impl Context {
             return Some(idle);
         }
         let one_more = |count| (count < CONTEXTS_MAX).then_some(count + 1);
-        CONTEXTS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        CONTEXTS.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
         let mut context: libc::c_ulong = 0;
         // SAFETY: the kernel writes one word to `context`.
         if unsafe { libc::syscall(libc::SYS_io_setup, READS_MAX, &raw mut context) } == 0 {

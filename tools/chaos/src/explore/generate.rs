@@ -6,7 +6,7 @@
 use evershard_proto::cluster_version::CLUSTER_VERSION_MIN;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::catalog::{Dice, Kind};
 use super::history::{Age, History, Scarcity, Setup, Step};
@@ -66,7 +66,7 @@ pub(super) fn generate(
         "change-max-rows",
     ];
     let mut opening = vec![if is_wide { "create-tables" } else { "bulk-write" }];
-    opening.extend(data.choose_multiple(random, if is_compact { 1 } else { 3 }));
+    opening.extend(data.sample(random, if is_compact { 1 } else { 3 }));
     opening.extend(["checkpoint", "bsp"].into_iter().filter(|_| !is_compact || random.random_bool(0.3)));
     for kind in opening
         .iter()

@@ -80,7 +80,7 @@ impl Ledger {
     /// Those of the rows of `ids` that are not the negated sum, as SGD with a learning rate of 1 makes it.
     pub(crate) fn wrong(&self, ids: &[u64], rows: &[f32]) -> impl Iterator<Item = String> {
         let is_doubtful = move |id: &u64| self.lost.contains(id) || self.under_way.contains(id);
-        let rows = ids.iter().zip(rows.chunks_exact(DIM)).filter(move |(id, _)| !is_doubtful(id));
+        let rows = ids.iter().zip(rows.as_chunks::<DIM>().0).filter(move |(id, _)| !is_doubtful(id));
         rows.filter_map(move |(id, row)| {
             let sum = self.sums.get(id).copied().unwrap_or(0);
             debug_assert!(sum.abs() < EXACT_MAX, "more than a float can count");

@@ -25,21 +25,21 @@ pub(super) fn encode_row(encoding: Encoding, values: &[f32], clip: bool, place: 
             }
         }
         Encoding::Bf16 => {
-            for (raw, value) in place.chunks_exact_mut(2).zip(values) {
+            for (raw, value) in place.as_chunks_mut().0.iter_mut().zip(values) {
                 let mut encoded = bf16::from_f32_const(*value);
                 if clip && !encoded.is_finite() {
                     encoded = if value.is_nan() { bf16::ZERO } else { bf16::MAX.copysign(encoded) };
                 }
-                raw.copy_from_slice(&encoded.to_le_bytes());
+                *raw = encoded.to_le_bytes();
             }
         }
         Encoding::F16 => {
-            for (raw, value) in place.chunks_exact_mut(2).zip(values) {
+            for (raw, value) in place.as_chunks_mut().0.iter_mut().zip(values) {
                 let mut encoded = f16::from_f32_const(*value);
                 if clip && !encoded.is_finite() {
                     encoded = if value.is_nan() { f16::ZERO } else { f16::MAX.copysign(encoded) };
                 }
-                raw.copy_from_slice(&encoded.to_le_bytes());
+                *raw = encoded.to_le_bytes();
             }
         }
         Encoding::Int8 => int8_row(values, place),

@@ -379,7 +379,7 @@ impl AdminService for Service {
         let number = request.into_inner().number;
         self.0.drops.lock().push(number);
         let lose = |left: u64| left.checked_sub(1);
-        if number != 0 && self.0.drops_lost.fetch_update(Ordering::SeqCst, Ordering::SeqCst, lose).is_ok() {
+        if number != 0 && self.0.drops_lost.try_update(Ordering::SeqCst, Ordering::SeqCst, lose).is_ok() {
             return Err(Status::unavailable("the reply of a drop is lost"));
         }
         Ok(Response::new(DropTableReply { number: if number == 0 { TABLE } else { number } }))

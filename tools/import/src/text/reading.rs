@@ -67,7 +67,7 @@ fn split(text: &[u8], is_cut: bool, dialect: Dialect) -> io::Result<Vec<Record>>
 
 /// The character that joins each row's key to a first value, as in `7:0.5 1.5`.
 fn key_joint(rows: &[Record]) -> Option<u8> {
-    [b':', b'='].into_iter().find(|joint| {
+    b":=".iter().copied().find(|joint| {
         let value = |row: &Record| {
             let cell = row.get(0);
             let value = &cell[cell.iter().rposition(|byte| byte == joint)? + 1..];

@@ -1,7 +1,7 @@
 //! How long a packet or a sync takes. Rare long delays let operations overtake each other.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::clock::{MICROSECOND, MILLISECOND, Nanos};
 

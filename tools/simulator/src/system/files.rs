@@ -3,7 +3,7 @@
 
 use std::slice;
 
-use libc::{c_char, c_int, iovec};
+use libc::{c_char, c_int, c_void, iovec};
 
 use super::time::to_timespec;
 use super::{power, raw, returned};
@@ -12,11 +12,11 @@ use crate::kernel::network::{Fd, is_simulated};
 use crate::kernel::{self, with_network};
 
 #[unsafe(no_mangle)]
-pub(super) unsafe extern "C" fn read(fd: Fd, buffer: *mut u8, length: usize) -> isize {
+pub(super) unsafe extern "C" fn read(fd: Fd, buffer: *mut c_void, length: usize) -> isize {
     // SAFETY: see the parent module.
     returned(unsafe {
         if is_simulated(fd) {
-            let buffer = slice::from_raw_parts_mut(buffer, length);
+            let buffer = slice::from_raw_parts_mut(buffer.cast(), length);
             with_network(|network| network.read(fd, buffer)).map(|length| length as isize)
         } else {
             raw::call(libc::SYS_read, [fd as usize, buffer as usize, length])
@@ -25,9 +25,9 @@ pub(super) unsafe extern "C" fn read(fd: Fd, buffer: *mut u8, length: usize) -> 
 }
 
 #[unsafe(no_mangle)]
-pub(super) unsafe extern "C" fn write(fd: Fd, bytes: *const u8, length: usize) -> isize {
+pub(super) unsafe extern "C" fn write(fd: Fd, bytes: *const c_void, length: usize) -> isize {
     // SAFETY: see the parent module.
-    unsafe { writev(fd, &iovec { iov_base: bytes.cast_mut().cast(), iov_len: length }, 1) }
+    unsafe { writev(fd, &iovec { iov_base: bytes.cast_mut(), iov_len: length }, 1) }
 }
 
 #[unsafe(no_mangle)]
@@ -53,7 +53,7 @@ pub(super) unsafe extern "C" fn writev(fd: Fd, parts: *const iovec, count: c_int
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn close(fd: Fd) -> c_int {
+unsafe extern "C" fn close(fd: Fd) -> c_int {
     if is_simulated(fd) {
         with_network(|network| network.close(fd));
         return 0;

@@ -99,13 +99,13 @@ extern "C" fn shutdown(fd: Fd, _: c_int) -> c_int {
 unsafe extern "C" fn recv(fd: Fd, buffer: *mut u8, length: usize, flags: c_int) -> isize {
     assert_eq!(flags & libc::MSG_PEEK, 0, "only TLS peeks, and it is not simulated");
     // SAFETY: the contract is the same.
-    unsafe { read(fd, buffer, length) }
+    unsafe { read(fd, buffer.cast(), length) }
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn send(fd: Fd, bytes: *const u8, length: usize, _: c_int) -> isize {
     // SAFETY: the contract is the same.
-    unsafe { write(fd, bytes, length) }
+    unsafe { write(fd, bytes.cast(), length) }
 }
 
 #[unsafe(no_mangle)]

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use evershard::{ErrorKind, RestoreOptions};
 use evershard_proto::namespace::{DEFAULT, DIRECTORY};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Deserialize;
 
 use super::aged;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use evershard::{Consistency, PullOptions, Table, Tensor, TensorVersion};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 

@@ -7,7 +7,7 @@
 use evershard::{CheckpointOptions, Error, ErrorKind, definition};
 use evershard_proto::state_table::{Note, floats_of};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::project::{MODEL, Project};

@@ -68,7 +68,7 @@ impl Model {
         for _ in 0..4 {
             let step = trainer.worker.clock();
             let count = *[1, 4, 20].choose(&mut self.random).unwrap_or(&1);
-            let ids = IDS.choose_multiple(&mut self.random, count);
+            let ids = IDS.sample(&mut self.random, count);
             trainer.worker.push(&table, &ids, &vec![-1.0; count]).await?;
             trainer.worker.tick(b"").await?;
             for id in ids {
