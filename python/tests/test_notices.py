@@ -25,7 +25,7 @@ def test_linked_crates_and_bundled_libraries_have_their_notices() -> None:
         "jemalloc/COPYING": "Jason Evans",
         "liblz4/lib/LICENSE": "Yann Collet",
         "zstd/LICENSE": "Meta Platforms",
-        "c_src/mimalloc/": "Microsoft Corporation",
+        "mimalloc/LICENSE": "Microsoft Corporation",
         "uPlot": "Leon Sorokin",
     }.items():
         assert any(source in section and words in section for section in text.split("=" * 80)), source

@@ -30,7 +30,7 @@ pub(crate) fn chaos_binary() -> PathBuf {
 /// Cargo does not build other packages' programs for this one. `make test` and `make one` do.
 fn binary_of(package: &str) -> PathBuf {
     let test = std::env::current_exe().expect("the test's own path");
-    let binary = test.parent().expect("the folder of tests").with_file_name(package);
-    assert!(binary.exists(), "{} is missing: run `make one IN=tests/cluster`", binary.display());
-    binary
+    // The programs are in the profile's directory, and the tests are somewhere below it.
+    let binary = test.ancestors().map(|directory| directory.join(package)).find(|path| path.is_file());
+    binary.unwrap_or_else(|| panic!("{package} is missing: run `make one IN=tests/cluster`"))
 }
