@@ -67,6 +67,8 @@ if [[ "${CARGO_PKG_NAME:-}" = evershard* && " $* " != *" --crate-type lib "* && 
     for argument in "$@"; do
         case "$argument" in
             --emit=* | --error-format=* | --json=*) ;;
+            # Only Cargo can judge these warnings, since it combines those of a package's crates.
+            --force-warn=unused_crate_dependencies) ;;
             incremental=*) unset 'check[-1]' ;;
             "$directory") check+=("$later.out") ;;
             *) check+=("$argument") ;;
