@@ -12,7 +12,8 @@ pub enum ConfigError {
         problem: String,
     },
     /// A key nobody knows, a value of the wrong type, or an unreadable file.
-    #[error("configuration: {0}")]
+    // Launchers quote the last line of a server's log, so the cause and its source share a line.
+    #[error("configuration: {}", .0.to_string().replace("\n  from ", ", from "))]
     Source(figment::Error),
     /// An environment variable that names no field.
     #[error(

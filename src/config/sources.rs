@@ -135,7 +135,8 @@ mod tests {
 
         std::fs::write(&path, "node_idd = 3\n").expect("write");
         let error = load(&args).expect_err("a typo").to_string();
-        assert!(error.contains("node_idd"), "{error}");
+        assert!(error.contains("node_idd") && error.contains("node.toml"), "{error}");
+        assert_eq!(error.lines().count(), 1, "{error}");
 
         args.config = Some(directory.path().join("absent.toml"));
         assert!(matches!(load(&args), Err(ConfigError::NoFile { .. })));
