@@ -184,6 +184,8 @@ def test_ctrl_z_stops_the_child_too_and_a_killed_parent_takes_it_along(start, tm
 def test_the_state_is_uploaded_while_a_lost_host_is_awaited(start, team, tmp_path):
     first, second = start(waits_in_a_step, 2)
     await_step(tmp_path, 2)
+    # The second step commits while the third one begins.
+    eventually(lambda: [worker["clock"] for worker in team.jobs()[0]["workers"]] == [2, 2])
     first.__exit__()
     eventually(lambda: second.processes() == [second.launcher.pid])
     assert "waits for all ranks to start again, because rank 0" in second.log
