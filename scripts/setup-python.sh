@@ -49,7 +49,10 @@ for purpose in "$@"; do
     fi
     case "$purpose" in
         demo) need matplotlib ;;
-        bench) need confluent_kafka confluent-kafka ;;
+        bench)
+            need confluent_kafka confluent-kafka
+            need grpc_tools grpcio-tools
+            ;;
         test)
             need ruff "ruff==0.17.8"
             need mypy
