@@ -211,6 +211,18 @@ def test_a_rewind_restarts_in_place(start, team):
     torch.testing.assert_close(stored(team), weights(plain(5)))
 
 
+def lists_no_objects(cluster, home):
+    est.restart_here(cluster, "run")
+    gc.get_objects = None
+    with open_run(cluster, directory=home) as run:
+        loop(run, steps(3, {2: die}))
+
+
+def test_a_child_does_not_copy_the_heap_by_listing_its_objects(start):
+    (rank,) = start(lists_no_objects)
+    assert rank.status() == 0 and "continues at step" in rank.log, rank.log
+
+
 def computes_on_threads(cluster, home):
     def compute():
         return float(torch.ones(1 << 20).mul(2).sum()), len(os.listdir("/proc/self/task"))

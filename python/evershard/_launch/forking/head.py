@@ -18,6 +18,7 @@ from evershard._launch.forking import head_threads
 from evershard._launch.forking.script import INHERITED, Script
 from evershard._launch.forking.shared import Shared
 from evershard._launch.heap import Heap
+from evershard._torch.grad import local_optimizers
 
 #: How long the trial may take to compute on several threads, and to start the device's driver.
 _COMPUTE_SECONDS, _DEVICE_SECONDS = 20, 300
@@ -36,6 +37,8 @@ class Head:
         self._random = random.getstate()
         self._threads = torch.get_num_threads()
         _import_for_optimizers()
+        # The first call touches every object. In a child, that would copy the whole heap.
+        local_optimizers.existing()
         head_threads.stop_openmp()
         gc.collect()
         objects = Heap()
