@@ -3,10 +3,10 @@
 # It runs after a plain release build, whose Python package drives the workload.
 source "$(dirname "$0")/common.sh"
 
-llvm="$(rustc -vV | sed -n 's/^LLVM version: //p')"
+# The format of raw profiles changes between LLVM's major versions.
+llvm="$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"
 host="$(rustc -vV | sed -n 's/^host: //p')"
-# The format of raw profiles changes between major versions.
-if ! profdata="$(command -v "$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata" "llvm-profdata-${llvm%%.*}" | head -n 1)"; then
+if ! profdata="$(command -v "$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata" "llvm-profdata-$llvm" | head -n 1)"; then
     if ! profdata="$(conda_environment "llvm-$llvm" "70 MB" "llvm-tools=$llvm")/bin/llvm-profdata"; then
         say "building without profile guidance: llvm-profdata $llvm is missing (rustup component add llvm-tools)"
         exit 0
@@ -40,9 +40,9 @@ if [ ! -x "$server" ]; then
     # Code that the workload did not run, such as other optimizers or the kernels for other CPUs, must stay fast.
     build -Cprofile-use="$work/server.profdata" -Cllvm-args=-pgso=false \
         -Cllvm-args=-inline-cold-callsite-threshold=250 -Cllvm-args=-inlinecold-threshold=250
-    # LLVM silently ignores a profile of other symbols.
-    symbols() { grep -o '_ZN15evershard_shard[A-Za-z0-9_]*' | sort -u; }
-    [ -n "$(comm -12 <("$profdata" show --all-functions "$work/server.profdata" | symbols) <(nm "$built" | symbols) | grep 'E$')" ] ||
+    # LLVM silently ignores a profile of other symbols. Each symbol has the hash of its crate, before the crate's name.
+    symbols() { grep -oE '_R\w*_15evershard_shard\w*' | sort -u; }
+    [ -n "$(comm -12 <("$profdata" show --all-functions "$work/server.profdata" | symbols) <(nm "$built" | symbols))" ] ||
         fail "the profile does not match the server"
     mv "$built" "$server"
     rm -rf "$work/target" "$work/raw"
