@@ -11,11 +11,14 @@ import evershard as es
 import evershard.torch as est
 
 ROWS, WARM_UP, STEPS_MIN = 100_000, 3, 10
+#: The caller's samples, and the inputs of its other steps. A run would otherwise store them with each commit.
+NOT_OF_THE_RUN = ["steps", "rtts", "times", "ids", "gradients"]
 
 
 def start(cluster: es.Cluster, name: str, dim: int, overlap: bool) -> est.Run:
     torch.set_num_threads(1)
-    return est.Run(cluster, name, torch.nn.Embedding(ROWS, dim), es.Adagrad(lr=0.1), overlap=overlap)
+    model = torch.nn.Embedding(ROWS, dim)
+    return est.Run(cluster, name, model, es.Adagrad(lr=0.1), overlap=overlap, harmless=NOT_OF_THE_RUN)
 
 
 def measure(run: est.Run, batch: int, compute_ms: float, seconds: float) -> tuple[list[float], int]:
