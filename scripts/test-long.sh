@@ -6,6 +6,7 @@ scripts/setup.sh test
 use_rocksdb
 build_programs evershard-doctor evershard-chaos
 with_progress "building the tests" cargo nextest run "${WORKSPACE[@]}" --no-run
+step "each program compiles alone" scripts/check-alone.sh
 
 timed() {
     timed_rust_tests long

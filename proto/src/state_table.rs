@@ -52,6 +52,12 @@ pub fn table_of(job: &str) -> Option<String> {
     Some(format!("evershard.state.{job}")).filter(|name| name.len() <= crate::limits::TABLE_NAME_BYTES_MAX)
 }
 
+/// Whether the table of this stored name has the local state of a job.
+#[must_use]
+pub fn is_local_state(name: &str) -> bool {
+    crate::namespace::split(name).1.starts_with("evershard.state.")
+}
+
 /// The rows of a state of `size` bytes. Empty unless `digest` is hexadecimal.
 #[must_use]
 pub fn state_ids(rank: u32, digest: &str, size: u64) -> Range<u64> {

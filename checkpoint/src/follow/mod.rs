@@ -20,6 +20,7 @@ use evershard_proto::key::id_of;
 use evershard_proto::namespace::split;
 use evershard_proto::push_body::steps_to_floats;
 use evershard_proto::run::DRAFT_PREFIX;
+use evershard_proto::state_table::is_local_state;
 use evershard_proto::v1::{LocalStates, TableDefinition};
 use prost::Message;
 
@@ -62,12 +63,6 @@ pub trait Sink {
     async fn apply(&mut self, changes: Changes) -> Result<(), Self::Error>;
     /// Ends the table, which now has `rows` rows if that is known. Returns false to have it sent whole next time.
     async fn end(&mut self, rows: Option<u64>) -> Result<bool, Self::Error>;
-}
-
-/// Whether the table of this stored name has the local state of a job.
-#[must_use]
-pub fn is_local_state(name: &str) -> bool {
-    split(name).1.starts_with("evershard.state.")
 }
 
 /// The tables of a checkpoint that a copy gets. The local state of an older cluster cannot be read without its job.

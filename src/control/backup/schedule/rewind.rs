@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use evershard_checkpoint::follow::is_local_state;
 use evershard_checkpoint::manifest::{Content, JobEntry, Rank};
 use evershard_checkpoint::reader::Description;
 use evershard_checkpoint::target::Target;
@@ -11,6 +10,7 @@ use evershard_meta::{jobs, progress, recoveries};
 use evershard_node::error::RequestError;
 use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
+use evershard_proto::state_table::is_local_state;
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaState, RewindJobRequest, RewindPoint};
 use futures_util::stream::{self, StreamExt};
 

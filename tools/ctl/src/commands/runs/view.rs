@@ -2,9 +2,8 @@
 //! [`evershard_proto::state_table`].
 
 use evershard::{Client, ErrorKind, Table};
-use evershard_checkpoint::follow::is_local_state;
 use evershard_checkpoint::reader::Description;
-use evershard_proto::state_table::{Note, bytes_of};
+use evershard_proto::state_table::{Note, bytes_of, is_local_state};
 use evershard_proto::v1::RunPosition;
 use serde::Serialize;
 

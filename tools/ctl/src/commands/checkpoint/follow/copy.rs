@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use evershard::local_state::LocalStates;
 use evershard::rewriting;
 use evershard::{Client, ErrorKind, PushHandle, Routing, ScanOptions, Table, TableDefinition, Worker};
-use evershard_checkpoint::follow::{Changes, Sink, Token, followed, is_local_state};
+use evershard_checkpoint::follow::{Changes, Sink, Token, followed};
 use evershard_checkpoint::hash::FileHash;
 use evershard_checkpoint::manifest::Content;
 use evershard_mutants::Mutant;
@@ -16,6 +16,7 @@ use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::key::key_of;
 use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::run::{DRAFT_PREFIX, draft_name};
+use evershard_proto::state_table::is_local_state;
 
 use super::cursor::Cursor;
 use crate::error::CtlError;
