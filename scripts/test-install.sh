@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks each way to install Evershard: scripts/test-install.sh [wheel|sdist|pip|client|cargo]...
-# wheel and sdist check the output of `make dist`. pip and cargo install the last commit, using the build cache.
+# wheel and sdist check the output of `make dist`. pip and cargo install the last commit; pip uses the build cache.
 # client installs only the client, from the checkout and from the last commit.
 source "$(dirname "$0")/common.sh"
 
@@ -91,7 +91,8 @@ check_client() (
 
 check_cargo() (
     use_static_rocksdb
-    env -C "$scratch" cargo install --locked --git "file://$PWD" --root "$scratch/cargo" evershard
+    # Cargo takes the files of its git checkouts as unchanged, so a shared directory would supply an earlier commit's libraries.
+    env -C "$scratch" cargo install --locked --git "file://$PWD" --target-dir "$scratch/target" --root "$scratch/cargo" evershard
     "$scratch/cargo/bin/evershard" --version
 )
 
