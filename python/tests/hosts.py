@@ -4,13 +4,16 @@ Each is forked from the fork server, and so are torchrun's ranks, so that a rest
 """
 
 import contextlib
+import importlib
 import multiprocessing
 import os
+import pickle
 import runpy
 import signal
 import socket
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 from teams import eventually
 
@@ -94,12 +97,24 @@ def _main(arguments, environment, home):
     os.environ.clear()
     os.environ.update(environment)
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if "--run-path" in arguments:
+        _accept_empty_error_files()
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
     else:
         sys.argv = arguments
         runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def _accept_empty_error_files():
+    """A forked rank that is killed while it formats its traceback leaves an empty file, on which torchrun crashes."""
+
+    def load(file):
+        content = file.read()
+        return pickle.loads(content) if content else "it was killed before it had written its error"
+
+    importlib.import_module("torch.multiprocessing.spawn").pickle = SimpleNamespace(dump=pickle.dump, load=load)
 
 
 def drop_launchers_handlers():
