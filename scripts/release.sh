@@ -1,8 +1,8 @@
 # Sourced after common.sh by the scripts that compare this tree with the previous release: finds it, or builds it once.
 # RELEASE_DIR names a built one: bin/ and the unpacked wheel.
 
-version=0.9.0
-commit=255dfcfe
+version=0.10.0
+commit=33c77dd9
 git cat-file -e "$commit" || fail "commit $commit is missing; a shallow clone needs git fetch --unshallow"
 
 # build_with_pip SOURCE RESULT: leaves bin/ and the package in RESULT, as `pip install` builds them by default.

@@ -26,7 +26,7 @@ def test_an_upgrade_of_chart_and_image_restarts_the_servers_once(cluster, reader
 
     before = generation()
     uids = servers.uids()
-    # This chart writes settings that the previous server refuses.
+    # A newer chart can write settings that the previous server refuses.
     image = f"--set=image={images.SERVER}"
     run("helm", "upgrade", "evershard", ROOT / "deploy/helm/evershard", "--reuse-values", image)
     servers.upgrade(image=images.SERVER)

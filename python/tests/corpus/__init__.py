@@ -53,7 +53,7 @@ class Program:
 _PROGRAMS = {}
 
 
-def program(*, quick=False, each=None, since="0.9.0", needs=(), differences=()):
+def program(*, quick=False, each=None, since="0.10.0", needs=(), differences=()):
     """Adds a function to the corpus, under the name ``FILE.FUNCTION``, or ``FILE.FUNCTION-CASE`` for each case."""
     cases = {"": {}} if each is None else each
     quick_cases = list(cases) * quick if isinstance(quick, bool) else quick

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import evershard.torch as est
-from corpus import Difference, program
+from corpus import program
 from corpus.parts import BATCHES, RULE, loss_of, new_model, sgd
 from evershard.local import free_ports
 
@@ -51,13 +51,11 @@ def new_module(make_local=sgd, crash_at=None):
     return Module()
 
 
-def fit(script, save, load, name="run", crash_at=None, ranks=1, each_step=None, **options):
+def fit(script, save, load, name="run", crash_at=None, ranks=1, **options):
     """`save` and `load` are the hooks. Returns the plain model, or None after the crash."""
     import pytorch_lightning as pl
 
     hooks = pl.callbacks.LambdaCallback(on_save_checkpoint=save, on_load_checkpoint=load)
-    if each_step is not None:
-        hooks.evershard_each_step = each_step
     best = pl.callbacks.ModelCheckpoint(script.scratch / name, monitor="loss")
     strategy = {"devices": ranks, "strategy": "ddp", "use_distributed_sampler": False} if ranks > 1 else {}
     trainer = pl.Trainer(max_epochs=3, callbacks=[best, hooks], **QUIET, **strategy)
@@ -106,11 +104,9 @@ def saved_steps():
 
 
 WRITERS = {one.__name__: {"write": one} for one in (with_torch, with_pathlib, atomically, with_rotation, with_a_copy)}
-#: Release 0.9.0 lost the module's `factor` in the crash.
-KEEPS_FACTOR = Difference("It keeps the attributes of the module and the callbacks", fields=("model",))
 
 
-@program(each=WRITERS, needs=NEEDS, differences=[KEEPS_FACTOR])
+@program(each=WRITERS, needs=NEEDS)
 def writes_a_file_beside_the_best_checkpoint(script, write):
     def save(trainer, module, checkpoint):
         write(trainer.global_step)
@@ -213,11 +209,6 @@ def load_beside(trainer, module, checkpoint):
     module.factor = torch.load(checkpoint["path"])
 
 
-@program(needs=NEEDS, differences=[Difference("no longer calls `on_save_checkpoint` at each step", fields=("files",))])
-def asks_for_its_file_at_each_step(script):
-    expect_exact_restart(script, save_beside, load_beside, each_step=True)
-
-
 def save_atomically(trainer, module, checkpoint):
     checkpoint["path"] = f"../factor-{trainer.global_step}.json"
     Path("../next").write_text(json.dumps(module.factor))
@@ -253,9 +244,9 @@ def keeps_a_value_in_a_file_of_the_first_rank(script):
 
 
 @program(needs=NEEDS)
-def asks_for_no_calls_at_steps(script):
+def is_called_only_for_saved_checkpoints(script):
     steps = []
-    fit(script, lambda trainer, *_: steps.append(trainer.global_step), ignore, each_step=False)
+    fit(script, lambda trainer, *_: steps.append(trainer.global_step), ignore)
     script.expect("steps", steps, [BEST])
 
 
