@@ -5,6 +5,7 @@ checkpoint, and the values that the release computed. That of 0.1.0 also has a l
 0.1.1 has neither, but a shard was split between its checkpoints. That of 0.2.0 has both, and a second namespace.
 That of 0.3.0 adds a job that trains on a stream, with the local state of `est.resume`. Those from 0.4.0
 on add an `est.Run` that stopped in the middle of an epoch, and those from 0.9.0 on a run with frozen layers.
+Those from 0.10.0 on add a run that `fresh=True` has set aside, and the runs' recovery points.
 
 To record a release, use its own build, never a later one, and add it to RELEASES:
 
@@ -31,9 +32,9 @@ import evershard as es
 import evershard.torch as est
 
 FIXTURES = Path(__file__).parent / "released"
-RELEASES = ["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"]
+RELEASES = ["0.1.0", "0.1.1", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]
 # Data directories store the nodes' addresses, so only one test can open them at a time. No other test uses these ports.
-BASE_PORT = 16700  # The nodes of earlier releases start at 17000 to 19700, in steps of 300.
+BASE_PORT = 16400  # The nodes of earlier releases start at 16700 to 19700, in steps of 300.
 FLAGS = ["--log-segment-bytes", str(1 << 20)]
 IDS = np.array([0, 2**64 - 1, *range(1, 200)], np.uint64)
 #: Large enough to be stored once, instead of with each step.
@@ -126,7 +127,7 @@ def assert_continues_online(cluster):
     assert train_online(cluster) == (4, weight, momentum, [1] * 12 + [0] * 2)
 
 
-def train_run(cluster, until=None):
+def train_run(cluster, until=None, name="run", fresh=False):
     """Continues three epochs of four batches. Returns the steps that it took, and the weights.
 
     All values are small multiples of a power of two, so they do not depend on PyTorch's kernels.
@@ -136,10 +137,10 @@ def train_run(cluster, until=None):
         torch.nn.init.ones_(parameter)
     data, steps = [torch.arange(first, first + 3) for first in range(4)], []
     local = functools.partial(torch.optim.SGD, lr=1.0, momentum=0.5)
-    options = {"sums": "bf16", "harmless": ["steps"]}
+    options = {"sums": "bf16", "harmless": ["steps"], "fresh": fresh}
     with (
         tempfile.TemporaryDirectory() as copies,
-        est.Run(cluster, "run", model, es.SGD(lr=1.0), local=local, directory=copies, **options) as run,
+        est.Run(cluster, name, model, es.SGD(lr=1.0), local=local, directory=copies, **options) as run,
     ):
         scheduler = torch.optim.lr_scheduler.StepLR(run.optimizer, 1, 0.5)
         for epoch in run.epochs(3):
@@ -154,9 +155,9 @@ def train_run(cluster, until=None):
         return steps, torch.cat([value.flatten() for value in run.materialize().state_dict().values()]).numpy()
 
 
-def assert_continues_run(cluster, released):
-    steps, weights = train_run(cluster)
-    assert steps == [(step, *divmod(step, 4)) for step in range(6, 12)]
+def assert_continues_run(cluster, released, name="run", first=6):
+    steps, weights = train_run(cluster, name=name)
+    assert steps == [(step, *divmod(step, 4)) for step in range(first, 12)]
     np.testing.assert_array_equal(weights, np.load(released / "run.npy"))
 
 
@@ -242,6 +243,15 @@ def test_frozen_layers_that_were_stored_once(released):
         assert_continues_beside_frozen_layers(cluster)
 
 
+@pytest.mark.parametrize("released", RELEASES[RELEASES.index("0.10.0") :], indirect=True)
+def test_a_discarded_run_and_a_recovery_point(released):
+    with es.local(dir=released / "cluster", server_args=FLAGS) as cluster:
+        cluster.bring_back("twice")
+        assert_continues_run(cluster, released, "twice", first=5)
+        cluster.rewind("run", before_step=6)
+        assert_continues_run(cluster, released, first=1)
+
+
 @pytest.mark.parametrize("released", [one for one in RELEASES if one != "0.1.1"], indirect=True)
 def test_a_base_checkpoint_and_the_log_archive(binary, released):
     with es.local(1, 2, server_args=FLAGS) as cluster:
@@ -279,6 +289,8 @@ def record(work, version):
         train_namespace(cluster)
         train_online(cluster)
         train_run(cluster, until=6)
+        train_run(cluster, until=5, name="twice")
+        train_run(cluster, until=2, name="twice", fresh=True)
         time.sleep(2)  # For the archive.
         for node in (1, 2, 3):
             cluster.kill_node(node)
