@@ -24,15 +24,22 @@ class Build(NamedTuple):
     is_peer: bool = False
 
 
-def serve(pipe: Connection, build: Build, name: str, turns: int, length: float, scale: float) -> None:
+def select(build: Build) -> None:
+    """Makes this process and its children use `build`. It must not have imported `evershard` yet."""
     sys.path.insert(0, str(build.packages))
     os.environ.update(PYTHONPATH=str(build.packages), EVERSHARD_BIN=str(build.server))
-    import headlines
-
     import evershard as es
 
     if Path(es.__file__).parents[1] != build.packages:
         raise RuntimeError(f"imported {es.__file__} instead of the package in {build.packages}")
+
+
+def serve(pipe: Connection, build: Build, name: str, turns: int, length: float, scale: float) -> None:
+    select(build)
+    import headlines
+
+    import evershard as es
+
     with headlines.started(name, turns, length, scale, build.is_peer) as own:
         pipe.send(es.__version__)
         while pipe.recv():

@@ -76,6 +76,10 @@ def compare(case: str, builds: dict[str, Build], args: cli.Args) -> dict[str, Me
     return dict(zip(builds, by_side))
 
 
+def this_tree() -> Build:
+    return Build(Path(es.__file__).parents[1], Path(find_binary()).resolve())
+
+
 def release_in(text: str) -> Build:
     directory = Path(text).resolve()
     if not all((directory / name).is_file() for name in ("bin/evershard", "evershard/__init__.py")):
@@ -94,7 +98,7 @@ def options(add: cli.Add) -> None:
 
 
 def run(args: cli.Args) -> None:
-    builds = {"tree": Build(Path(es.__file__).parents[1], Path(find_binary()).resolve()), "release": args.release}
+    builds = {"tree": this_tree(), "release": args.release}
     for name, build in builds.items():
         print(f"{name}: {build.packages / 'evershard'} and {build.server}")
     peer = {"fbgemm": builds["tree"]._replace(is_peer=True)} if importlib.util.find_spec("fbgemm_gpu") else {}

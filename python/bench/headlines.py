@@ -147,9 +147,7 @@ class Turns:
         self.last = self.after_flushes()
 
     def after_flushes(self) -> usage.CpuSample:
-        deadline = time.monotonic() + FLUSH_SECONDS
-        while self.pids and monitor.is_flushing(self.pids) and time.monotonic() < deadline:
-            pass
+        monitor.wait_for_flushes(self.pids, FLUSH_SECONDS)
         return usage.sample_cpu(self.pids)
 
     def clocks(self) -> np.ndarray:

@@ -84,6 +84,13 @@ def is_flushing(servers: list[int]) -> bool:
     return usage.background(usage.cpu_by_thread(before, usage.sample_cpu(servers))) >= 0.025
 
 
+def wait_for_flushes(servers: list[int], timeout: float) -> None:
+    """Waits for those that are running, but not for postponed ones."""
+    deadline = time.monotonic() + timeout
+    while servers and is_flushing(servers) and time.monotonic() < deadline:
+        pass
+
+
 def settle(cluster: es.LocalCluster, timeout: float = 120) -> None:
     """Waits until flush and compaction have nothing left to do, or for `timeout` seconds.
 
