@@ -272,7 +272,7 @@ class Worker:
     def _push_many(self, items: Sequence[tuple], and_wait: bool) -> None:
         cluster, step = self.job.cluster, self._step
         groups = _groups(cluster, cluster._unsettled() if step.queue.overlaps else cluster._settled(), items)
-        step.send_rates(cluster)
+        step.before_push(cluster)
         needed_tick, step.needs_tick = step.needs_tick, True
         for group in groups:
             try:
@@ -312,7 +312,7 @@ def push_later(worker: Worker, items: Callable[[], Sequence[tuple]]) -> None:
         for group in _groups(cluster, cluster._unsettled(), items()):
             handle.push_many(group, False)
 
-    worker._step.send_rates(cluster)
+    worker._step.before_push(cluster)
     worker._step.needs_tick = True
     worker._step.queue.run(push)
 

@@ -429,7 +429,7 @@ def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
     "mistake, error, match",
     [
         (lambda run: run.materialize(), RuntimeError, "lack this step"),
-        (lambda run: run.model(IDS), RuntimeError, "lack this step"),
+        (lambda run: run.optimizer.worker.push_many([]), RuntimeError, "cannot push between"),
         (lambda run: run.keep(nn.Linear(1, 1)), RuntimeError, "before its first loop"),
         (lambda run: ExponentialLR(run.optimizer, 0.5), RuntimeError, "a scheduler was created after"),
         (lambda run: list(run.batches([])), RuntimeError, "one loop over batches"),

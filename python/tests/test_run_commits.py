@@ -204,7 +204,7 @@ def schedules_late(run, ids):
 @pytest.mark.parametrize(
     "body, error, match",
     [
-        (forgets_all, RuntimeError, r"call run.commit\(\) first"),
+        (forgets_all, RuntimeError, r"call run.commit\(\) after each"),
         (forgets_the_last, RuntimeError, "a commit is missing"),
         (forgets_a_skipped_batch, RuntimeError, "a commit is missing"),
         (backward, RuntimeError, "a commit is missing"),

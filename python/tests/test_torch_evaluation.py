@@ -109,7 +109,7 @@ def test_a_validation_between_epochs_sees_the_last_step(small, name, monkeypatch
             assert list(map(id, used)) == list(map(id, outputs))
 
 
-def test_another_thread_reads_each_step_once_it_is_committed(small, name):
+def test_another_thread_reads_each_step(small, name):
     """The pipeline of the loop does not serve it."""
     model = Towers()
     plain = copy.deepcopy(model)
@@ -123,8 +123,7 @@ def test_another_thread_reads_each_step_once_it_is_committed(small, name):
         for batch in run.batches([ids(seed) for seed in range(6)]):
             torch.testing.assert_close(evaluate(), plain(ids(9)))
             step_all(optimizers, batch)
-            with pytest.raises(RuntimeError, match="before the step was committed"):
-                evaluate()
+            torch.testing.assert_close(evaluate(), plain(ids(9)))
 
 
 @pytest.mark.parametrize("wrong", [-1, ROWS])

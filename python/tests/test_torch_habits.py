@@ -124,8 +124,6 @@ def test_rows_that_cannot_be_saved_raise_unless_the_script_drops_them(team, opti
     [
         *COPIES.values(),
         lambda model: model.load_state_dict(Net().state_dict()),
-        lambda model: model.user.weight.norm(),
-        lambda model: model.user.weight.detach()[[1]] + 1,
     ],
 )
 def test_a_step_that_is_not_committed_cannot_be_saved_or_overwritten(team, habit):
@@ -137,10 +135,10 @@ def test_a_step_that_is_not_committed_cannot_be_saved_or_overwritten(team, habit
     assert_same(est.load(team, "run", Net()), undisturbed(1))
 
 
-def test_a_lookup_before_the_commit_raises_unless_its_table_is_frozen(team):
-    with pytest.raises(RuntimeError, match=r"'run\.item' would lack this step"), open_run(team) as run:
+def test_a_lookup_before_a_stale_commit_raises_unless_its_table_is_frozen(team):
+    with pytest.raises(RuntimeError, match=r"'run\.item' would lack this step.*staleness"), open_run(team) as run:
         run.module.user.requires_grad_(False)
-        for step in run.batches(range(1)):
+        for step in run.batches(range(1), staleness=1):
             learn(run.model, run.optimizer, batch(step))
             with torch.no_grad():
                 assert torch.equal(run.module.user(batch(step)), seeded().user(batch(step)))

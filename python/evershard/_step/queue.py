@@ -30,6 +30,7 @@ import numpy as np
 
 from evershard._step.hooks import Tick
 from evershard._step.rates import Rates
+from evershard._step.result import Announcer, StepResult
 from evershard._step.threads import AtExit, Local, Owner, Thread, owner
 from evershard.errors import AlreadyClosed, EvershardError
 from evershard.timing import WAIT_FOR_COMMIT, Span, commit_wait
@@ -458,6 +459,7 @@ class Backlog:
         self._own = Local(queues=weakref.WeakSet, due=list)
         #: An exact tick waits only for other processes, so the lookups of all threads follow it.
         self._exact: tuple[weakref.ref[StepQueue], ...] = ()
+        self._announcers: tuple[weakref.ref[Announcer], ...] = ()
         #: The rates that the workers' steps carry, while the worker exists or a definition lacks one.
         self._rates: weakref.WeakSet[Rates] = weakref.WeakSet()
         self._unwritten: dict[Rates, AtExit] = {}
@@ -487,6 +489,15 @@ class Backlog:
     def committing(self) -> list[StepQueue]:
         """The queues with a tick that a lookup must wait for, unless it pulls its result early."""
         return [queue for one in self._exact if (queue := one()) is not None and queue.is_committing]
+
+    def add_announcer(self, announcer: Announcer) -> None:
+        if weakref.ref(announcer) not in self._announcers:
+            with self._lock:
+                self._announcers = (*(one for one in self._announcers if one() is not None), weakref.ref(announcer))
+
+    def results(self) -> list[StepResult]:
+        """Those of the runs that are between ``optimizer.step()`` and the commit."""
+        return [result for one in self._announcers if (announcer := one()) and (result := announcer.result)]
 
     def await_commit(self, queue: StepQueue) -> None:
         """For a lookup. Only the worker's own thread gets its error, because another one may train another job."""

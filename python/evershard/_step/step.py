@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 from evershard._step.hooks import Hooks, Tick
 from evershard._step.queue import EXIT_SECONDS, FAILURE_SECONDS, StepQueue
 from evershard._step.rates import Rates
+from evershard._step.result import Announcer, StepResult
 from evershard.timing import Span
 
 if TYPE_CHECKING:
     import numpy as np
 
     from evershard._evershard import EarlyStep, Fence, WorkerHandle
+    from evershard.owner import Owner
 
 
 class GradientHolder(Protocol):
@@ -72,6 +74,8 @@ class Step:
         self.stepped: set[int] = set()
         #: Set by `evershard.torch.resume`.
         self.tick_ranks: TickRanks | None = None
+        self._announcer = Announcer()
+        weakref.finalize(self, self._announcer.stop).atexit = False
 
     @property
     def handle(self) -> WorkerHandle:
@@ -104,6 +108,30 @@ class Step:
 
         self.rates.send(send)
 
+    def end_pushes(self, cluster: Owner, tables: frozenset[str], has_peers: bool) -> None:
+        """From now until the tick, lookups of these tables read the result of this summed step."""
+        # A stale pipeline does not wait for its pushes.
+        if self.queue.overlaps:
+            return
+        self.queue.drain(goes_on=True)
+        if not self.needs_tick:
+            # Without a push, the step carries no rates for the gradients of other workers.
+            self.rates.write()
+        if (early := self.handle.early_step()) is not None:
+            result = StepResult(early, tables)
+            self._announcer.begin(result)
+            cluster._deferred.add_announcer(self._announcer)
+            if has_peers:
+                result.announce()
+
+    def before_push(self, cluster: Owner) -> None:
+        if self._announcer.result is not None:
+            raise RuntimeError(
+                "a run's worker cannot push between optimizer.step() and the commit, because reads may have seen the "
+                "step's result already: push before step()"
+            )
+        self.send_rates(cluster)
+
     def before_lookup(self) -> None:
         """For a lookup with gradients, while `awaits_lookup`."""
         self.awaits_lookup = False
@@ -122,6 +150,7 @@ class Step:
             clock = self.queue.tick(cursor, tick)
             self.needs_tick, self.awaits_lookup = False, True
             self.stepped.clear()
+            self._announcer.result = None
             self.hooks.after_tick(clock)
 
     def _run_hooks(self, tick: Tick) -> None:
@@ -150,6 +179,7 @@ class Step:
         for hook in self.hooks.in_order:
             hook.before_leave()
         self.queue.finish()
+        self._announcer.finish()
         self.handle.leave()
         self.has_left = True
         self.hooks.on_leave(True)
@@ -173,6 +203,7 @@ class Step:
         self.stepped.clear()
         try:
             self.queue.stop()
+            self._announcer.finish()
             self.hooks.on_leave(False)
         finally:
             self.queue.abandon()

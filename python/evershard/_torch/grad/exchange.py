@@ -22,7 +22,7 @@ from evershard._torch.grad.gradient import PendingSums
 from evershard._torch.grad.handle import Handle
 from evershard._torch.grad.member import Member
 from evershard._torch.grad.row_sum import RowSum
-from evershard._torch.pull import ahead
+from evershard._torch.pull import ahead, has_result
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import combined, count
 from evershard.job import Worker, step_of
@@ -201,20 +201,31 @@ def _worker_of(request: Request) -> Worker | None:
 
 
 def refuse_stale_rows(request: Request) -> None:
-    """Raises between the step of a run's optimizer and its commit. Outside a run, the script ticks itself."""
+    """Raises if the rows lack a step of a run's optimizer. Outside a run, the script ticks itself."""
     member = request.member
     if member.worker is None or not step_of(member.worker).stepped:
         return
     # That may commit the step before a ``break``.
     request.table.cluster._deferred.run_due()
     is_open = id(member.table_optimizer) in step_of(member.worker).stepped
-    if is_open and request.handle.is_trained and member.effective_run() is not None:
-        raise RuntimeError(
-            "the model was called after optimizer.step() and before the step was committed, so the rows of "
-            f"{request.table.name!r} would lack this step: call it at the top of the loop's body, in a function of "
-            "run.after_step(), or after the loop. With commit='manual', call run.commit() first. For a trainer of "
-            "transformers or Lightning, use evershard.torch.run_trainer()"
-        )
+    if not (is_open and request.handle.is_trained and member.effective_run() is not None):
+        return
+    if request.adjust is not None and torch.is_grad_enabled():
+        cause = "max_norm outside no_grad()"
+    elif request.found is not None and request.found.terms:
+        cause = "another consistency than 'leader'"
+    elif step_of(member.worker).queue.overlaps:
+        cause = "a pipeline's staleness"
+    # The worker's thread may have committed meanwhile.
+    elif not has_result(request.table) and step_of(member.worker).stepped:
+        cause = "dense layers on the cluster, a forked process or a shard that has just split"
+    else:
+        return
+    raise RuntimeError(
+        f"the rows of {request.table.name!r} would lack this step, because {cause} prevents their lookup between "
+        "optimizer.step() and the commit: call the model at the top of the loop's body, in a function of "
+        "run.after_step(), or after the loop. With commit='manual', call run.commit() first"
+    )
 
 
 class _Track(torch.autograd.Function):

@@ -12,6 +12,7 @@ import torch
 from evershard._torch.device import Distinct
 from evershard._torch.grad import Handle, Request, Source, pull, refuse_stale_rows, run
 from evershard._torch.layers.lookahead import discard_rows
+from evershard._torch.pull import has_result
 from evershard._torch.ranks import world_size
 from evershard._torch.tables import made_up, read_whole, upload
 from evershard.errors import TooLarge
@@ -128,13 +129,15 @@ class TableWeight(_Weight):
         return self.all_rows().to(self.like)
 
     def read(self, ids: np.ndarray, is_tracked: bool) -> torch.Tensor:
-        self.member.before_whole_read()
+        if not has_result(self.table):
+            self.member.before_whole_read()
         return self.select(ids, np.arange(len(ids)), is_tracked)
 
     def select(self, ids: np.ndarray, inverse: np.ndarray, is_tracked: bool) -> torch.Tensor:
         found = Distinct(self.table, ids, inverse, None)
         # A range such as `weight[1:]` counts as the whole table.
-        if self.fits and 2 * len(ids) > self.shape[0] and int(ids[-1] - ids[0]) + 1 == len(ids):
+        is_whole = self.fits and 2 * len(ids) > self.shape[0] and int(ids[-1] - ids[0]) + 1 == len(ids)
+        if is_whole and not has_result(self.table):
             found.rows = read_whole(self, self.table, self.shape[0], self.max_bytes)[int(ids[0]) :][: len(ids)]
         rows = self._read(ids, is_tracked, found)
         if self.member.padding_idx is None or self.member.stores_padding():

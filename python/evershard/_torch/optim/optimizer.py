@@ -30,14 +30,14 @@ from evershard._torch.grad import (
     push,
     summary,
 )
-from evershard._torch.layers import members_of
+from evershard._torch.layers import Rows, lookahead, members_of
 from evershard._torch.optim import groups as script_groups
 from evershard._torch.optim import optimizer_state, rebuilding, schedulers
 from evershard._torch.ranks import Ranks, pace, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
-from evershard.job import require_current, step_of
+from evershard.job import Worker, require_current, step_of
 from evershard.timing import OTHER, SET_OPTIONS, Span, timed
 
 #: A table's rate must be positive. This one stands for 0: it updates only the optimizer state.
@@ -374,8 +374,9 @@ class Optimizer(torch.optim.Optimizer):
         if self.awaits_tick():
             in_run = "in a function of run.after_step(), or with run_trainer() in a callback of the class Checkpoint"
             remedy = "after worker.tick()" if self.table_run is None else f"at the top of the loop's body, {in_run}"
+            uses = "read, copied or saved" if copies is None else "copied or saved"
             raise RuntimeError(
-                "weights cannot be read, copied or saved after step() and before the job's step ends, because their "
+                f"weights cannot be {uses} after step() and before the job's step ends, because their stored "
                 f"rows lack this step while the local parameters have it: do that {remedy}"
             )
 
@@ -501,6 +502,7 @@ class Optimizer(torch.optim.Optimizer):
                     member.state_origins += (ranks.stamp,)
         self.last_job_step, self.has_unpushed_gradients = step, False
         if step is not None:
+            self._show_result(worker)
             step_of(worker).stepped.add(id(self))
         no_lookups = Occurrences()
         for weight in self.table_weights:
@@ -514,6 +516,13 @@ class Optimizer(torch.optim.Optimizer):
             member.after_table_push(worker)
         if self.loop_checks is not None:
             self.step_history["steps"] += 1
+
+    def _show_result(self, worker: Worker) -> None:
+        """In a run, lookups see the step from now on. The servers cannot compute dense tensors early."""
+        if self.table_run is not None and all(isinstance(member, Rows) for member in self.table_members):
+            trained = frozenset(name for name, weight in self._by_name.items() if weight.handle.is_trained)
+            step_of(worker).end_pushes(self._cluster, trained, has_peers=worker.job.workers > 1)
+            lookahead.discard_rows()
 
     def _require_one_model(self) -> None:
         for member in self.table_members:
