@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 21] = [
+const FILES: [&str; 22] = [
     "evershard/v1/parameter.proto",
     "evershard/v1/admin.proto",
     "evershard/v1/checkpoint.proto",
@@ -24,6 +24,7 @@ const FILES: [&str; 21] = [
     "evershard/v1/history.proto",
     "evershard/v1/launch.proto",
     "evershard/v1/run.proto",
+    "evershard/v1/hold.proto",
 ];
 
 /// Repeated fields that get a collection of `crate::persistent` instead of a `Vec`: the message, the field and its type.

@@ -205,7 +205,7 @@ fn nothing_is_left_unfinished() {
 /// no randomness, and no function whose last bit depends on the platform.
 #[test]
 fn what_applies_entries_is_deterministic() {
-    const ROOMS: [&str; 3] = ["src/shard/apply", "src/model", "src/meta"];
+    const ROOMS: [&str; 4] = ["src/shard/apply", "src/model", "src/meta", "common/schema"];
     const BANNED: [&str; 12] = [
         "Instant",
         "SystemTime",
@@ -288,7 +288,7 @@ fn only_the_feature_failpoints_enables_failpoints() {
 #[test]
 fn older_cluster_versions_are_only_in_readers_of_stored_data() {
     const READERS: [&str; 5] =
-        ["proto/src/cluster_version.rs", "src/meta", "src/model", "checkpoint", file!()];
+        ["proto/src/cluster_version.rs", "src/meta", "common/schema", "checkpoint", file!()];
     let files = tracked();
     let mut problems = Vec::new();
     for file in with_extension(&files, "rs") {
@@ -296,8 +296,9 @@ fn older_cluster_versions_are_only_in_readers_of_stored_data() {
             continue;
         }
         let text = read(file).unwrap_or_default();
-        let is_served =
-            |name: &str| ["MIN", "MAX", "SAFE_DEFAULTS"].iter().any(|served| name.starts_with(served));
+        let is_served = |name: &str| {
+            ["MIN", "MAX", "SAFE_DEFAULTS", "RESIDENT_ROWS"].iter().any(|served| name.starts_with(served))
+        };
         let names_one = text.split("CLUSTER_VERSION_").skip(1).any(|name| !is_served(name));
         let compares_one = text.split("cluster_version ").skip(1).any(|rest| {
             let operand = rest.trim_start_matches(['<', '>', '=']);

@@ -8,6 +8,7 @@ use prost::Message;
 
 mod samples;
 mod services;
+mod spans;
 
 use samples::*;
 
@@ -53,7 +54,9 @@ fn push_body() -> impl Strategy<Value = Vec<u8>> {
                 return builder.finish(session, seq, clock).to_vec();
             }
             for (table, operation, encoding, dim, lr, keys) in sections {
-                if table % 3 == 0 {
+                if clock % 8 == 0 {
+                    builder.section(table, Operation::Record, Encoding::F32, dim, lr, &keys).fill(7);
+                } else if table % 3 == 0 {
                     // Neighbours, and whatever is far from them.
                     let ids = keys.iter().flat_map(|id| [*id, id.saturating_add(1), *id >> (id % 64)]);
                     let ids: Vec<u64> = ids.collect::<std::collections::BTreeSet<_>>().into_iter().collect();
@@ -95,6 +98,8 @@ fn shard_command() -> impl Strategy<Value = Vec<u8>> {
             .prop_map(|(floor, live)| ShardCommand::Sessions { floor, live }),
         Just(step_command()),
         Just(prepared_command()),
+        Just(spans::hold_command()),
+        Just(spans::end_command()),
         Just(tensor_command()),
         Just(load_command()),
     ]
@@ -389,7 +394,7 @@ fn decided_steps_are_stable() {
     assert_eq!(ShardCommand::decode(&bytes), Ok(prepared_command()));
     let sums = vec![v1::ShardSum { first_key: 1, last_key: 2, body: "sums".into() }];
     let decide = v1::DecideStep {
-        decision: Some(v1::StepDecision { job: 3, step: 41, ballot: 5, sums }),
+        decision: Some(v1::StepDecision { job: 3, step: 41, ballot: 5, sums, span: None }),
         contributors: vec![v1::StepContributor { rank: 6, epoch: 7 }],
         arrivals: vec![v1::RecordArrival { step: 41, ..Default::default() }],
     };

@@ -21,6 +21,7 @@ pub mod namespace;
 pub mod persistent;
 pub mod precision;
 pub mod push_body;
+pub mod record;
 mod retention;
 pub mod role;
 pub mod run;

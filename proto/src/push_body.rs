@@ -2,7 +2,7 @@
 //! same bytes are validated at the door, logged, replicated and applied.
 //!
 //! ```text
-//! header, 40 bytes     kind u8 = 1 | version u8 = 1, 2, 3, 4, 5 or 8 | flags u16 = 0 | crc32 u32 of all that follows
+//! header, 40 bytes     kind u8 = 1 | version u8 = 1 to 5, 8 or 16 | flags u16 = 0 | crc32 u32 of all that follows
 //!                      session u64 | seq u64 | clock u64 | sections u32 | reserved u32 = 0
 //! section, 24 bytes    table u32 | operation u8 | encoding u8 | flags u16 | dim u32 | count u32 | lr f32 | bytes of ids u32
 //!   keys               count x u64; or, with flag 2 of version 5, ids in ascending order as differences: see `ids.rs`
@@ -25,6 +25,8 @@
 //! ids has 0 bytes of them; earlier versions do not look at that number, which is 0 as well.
 //!
 //! Version 8 is laid out as version 1, and allows [`Operation::Replace`]. It is more than one bit away from all other versions.
+//!
+//! Version 16 is laid out as version 1, and has only sections of [`Operation::Record`]. It is a part of a span, and never a push.
 //!
 //! The checksum does not cover the version: one flipped bit makes no body of another version that parses. 4 is more than one
 //! bit away from 1, 2 and 3, and 3 holds what no other may. 5 is one bit away from 1 and 4, and has more sections than those may
@@ -66,6 +68,8 @@ pub const PUSH_VERSION_COUNTED: u8 = 4;
 pub const PUSH_VERSION_IDS: u8 = 5;
 /// The layout of version 1, with sections that replace rows. Needs cluster version 6.
 pub const PUSH_VERSION_REPLACE: u8 = 8;
+/// The layout of version 1, with the records of a span. Needs cluster version 16.
+pub const PUSH_VERSION_RECORDS: u8 = 16;
 
 /// Whether it matters to a table how often an id comes in a push: then a client that sums rows says so, and to no other table.
 #[must_use]
@@ -103,6 +107,8 @@ pub enum Operation {
     Clear = 4,
     /// The payload is whole rows: weights, optimizer state, then [`steps_to_floats`]. The section's `dim` counts all three.
     Replace = 5,
+    /// The payload is [records](crate::record), which are stored as they are. The section's `dim` counts their words.
+    Record = 6,
 }
 
 /// Floats that carry a row's step count in [`Operation::Replace`].
@@ -124,7 +130,7 @@ impl Operation {
     /// Whether its rows come with values.
     #[must_use]
     pub const fn has_values(self) -> bool {
-        matches!(self, Operation::Gradient | Operation::Set | Operation::Add | Operation::Replace)
+        !matches!(self, Operation::Remove | Operation::Clear)
     }
 
     /// Whether it overwrites weights, so that the last row of a repeated key wins.
@@ -230,6 +236,7 @@ fn check_head(bytes: &[u8], bytes_max: usize) -> Result<(), PushBodyError> {
             | PUSH_VERSION_COUNTED
             | PUSH_VERSION_IDS
             | PUSH_VERSION_REPLACE
+            | PUSH_VERSION_RECORDS
     );
     if bytes[0] != KIND_PUSH || !is_known {
         return Err(PushBodyError::Unknown { kind: bytes[0], version: bytes[1] });

@@ -48,6 +48,8 @@ pub const KIND_LONG_RUN: u8 = 15;
 pub const KIND_SATURATING: u8 = 16;
 /// Rows of another table. From cluster version 15 on.
 pub const KIND_COPY: u8 = 17;
+/// Begins or ends a hold on tables. From cluster version 16 on.
+pub const KIND_HOLD: u8 = 18;
 /// The version of all kinds of entries.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -153,6 +155,8 @@ pub enum ShardCommand {
     Split(v1::split_entry::Step),
     /// Stores a part of a step's sum, applies a stored part, or drops them.
     Prepared(v1::PreparedEntry),
+    /// A worker begins or ends its hold on tables.
+    Hold(v1::HoldEntry),
 }
 
 /// Why bytes are not a shard command.
@@ -249,6 +253,10 @@ impl ShardCommand {
                 bytes[0] = KIND_AGE;
                 change.encode(&mut bytes);
             }
+            ShardCommand::Hold(entry) => {
+                bytes[0] = KIND_HOLD;
+                bytes.extend_from_slice(&entry.encode_to_vec());
+            }
             ShardCommand::Seal => bytes[0] = KIND_SEAL,
             ShardCommand::RelativeClocks => bytes[0] = KIND_RELATIVE_CLOCKS,
             ShardCommand::LongRun => bytes[0] = KIND_LONG_RUN,
@@ -307,7 +315,7 @@ impl ShardCommand {
             KIND_CUT => matches!(version, SHARD_COMMAND_VERSION | CUT_VERSION_RECORDED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_COPY).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_HOLD).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -393,6 +401,9 @@ impl ShardCommand {
                 }
                 Ok(ShardCommand::Prepared(entry))
             }
+            KIND_HOLD => v1::HoldEntry::decode(body)
+                .map(ShardCommand::Hold)
+                .map_err(|error| malformed(&error.to_string())),
             KIND_SEAL if body.is_empty() => Ok(ShardCommand::Seal),
             KIND_RELATIVE_CLOCKS if body.is_empty() => Ok(ShardCommand::RelativeClocks),
             KIND_LONG_RUN if body.is_empty() => Ok(ShardCommand::LongRun),

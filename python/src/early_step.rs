@@ -62,6 +62,13 @@ impl EarlyStep {
         wait(py, async { drop(tokio::spawn(async move { step.announce().await })) })
     }
 
+    /// Returns at once.
+    fn repeat(&self, py: Python<'_>) -> PyResult<()> {
+        let step = self.step.get()?.clone();
+        let repeat = self.unless_cancelled(async move { step.repeat().await });
+        wait(py, async { drop(tokio::spawn(repeat)) })
+    }
+
     /// Ends all pulls, because the tick will not be sent or has failed.
     fn cancel(&self) {
         self.is_cancelled.send_replace(true);

@@ -31,6 +31,7 @@ mod process_bound;
 mod pulse;
 mod records;
 mod reporter;
+mod resident;
 mod rewriting;
 mod routing;
 mod rows_ahead;
@@ -88,6 +89,8 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<records::Records>()?;
     module.add_class::<rows_ahead::RowsAhead>()?;
     module.add_class::<early_step::EarlyStep>()?;
+    module.add_class::<resident::ResidentRows>()?;
+    module.add_class::<resident::Span>()?;
     module.add_class::<kept_rows::KeptRows>()?;
     module.add_class::<pending::PendingPush>()?;
     module.add_class::<pending::Unseen>()?;

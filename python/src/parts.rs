@@ -30,7 +30,7 @@ pub(crate) fn new_rows(py: Python<'_>, floats: usize) -> PyResult<Rows<'_>> {
 }
 
 /// As [`new_rows`], at PyTorch's alignment, so that a lookup's output needs no copy.
-fn aligned_rows(py: Python<'_>, floats: usize) -> PyResult<Rows<'_>> {
+pub(crate) fn aligned_rows(py: Python<'_>, floats: usize) -> PyResult<Rows<'_>> {
     const ALIGNMENT: usize = 64;
     let whole = new_rows(py, floats + ALIGNMENT / size_of::<f32>())?;
     let start = whole.data().align_offset(ALIGNMENT) as isize;

@@ -30,6 +30,7 @@ use crate::local_state::LocalStateHandle;
 use crate::parts::{OwnedPush, Weights, push_parts};
 use crate::process_bound::ProcessBound;
 use crate::reporter::Reporter;
+use crate::resident::{ResidentRows, Span};
 use crate::runtime::{transfer, wait};
 use crate::streams::StreamHandle;
 use crate::table_handle::TableHandle;
@@ -338,6 +339,43 @@ impl WorkerHandle {
                 biased;
                 ended = tick => ended,
                 () = given_up(waits_no_more) => Err(Error::Closed),
+            }
+        })?
+        .map_err(|error| exception(py, error))
+    }
+
+    fn resident_rows(
+        &self,
+        py: Python<'_>,
+        tables: Vec<Py<TableHandle>>,
+        capacity: usize,
+    ) -> PyResult<ResidentRows> {
+        let worker = self.call()?;
+        let tables = tables.iter().map(|table| table.get().table()).collect::<PyResult<Vec<_>>>()?;
+        let opened = wait(py, async {
+            let mut place = worker.lock().await;
+            evershard::resident::ResidentRows::open(place.as_mut().ok_or(Error::Closed)?, &tables, capacity)
+                .await
+        })?;
+        opened.map(|rows| ResidentRows(ProcessBound::new(rows))).map_err(|error| exception(py, error))
+    }
+
+    fn commit(
+        &self,
+        py: Python<'_>,
+        span: &Span,
+        cursor: &[u8],
+        progress: Vec<crate::streams::Progress>,
+    ) -> PyResult<()> {
+        let progress = progress.into_iter().map(PartitionProgress::from).collect();
+        let (worker, span) = (self.call()?, span.0.get()?);
+        wait(py, async {
+            let mut place = worker.lock().await;
+            let commit = place.as_mut().ok_or(Error::Closed)?.commit(span, cursor, progress);
+            tokio::select! {
+                biased;
+                ended = commit => ended,
+                () = given_up(&self.waits_no_more) => Err(Error::Closed),
             }
         })?
         .map_err(|error| exception(py, error))

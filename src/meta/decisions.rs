@@ -6,15 +6,18 @@
 //!
 //! Ballots order the attempts. A node uses its ballot at most once per step, and claims another after any failure.
 //!
+//! The records of a span are decided in the same way. The shards log them without a sum, and the decision has the span.
+//!
 //! Invariants:
 //! - only the job's latest ballot can be decided, so a sum that a later attempt has replaced is never needed;
 //! - the ballot does not change while a step is decided, so its prepared sums are neither replaced nor discarded;
 //! - a decision stays until every shard has applied it, or a restore replaces the shards.
 
+use evershard_model::Hold;
 use evershard_proto::cluster_version::CLUSTER_VERSION_DECIDED_STEPS;
 use evershard_proto::v1::{
-    DeadWorkerPolicy, DecideStep, MetaJob, MetaOutcome, MetaState, ShardSum, StepContributor, StepDecision,
-    WorkerState,
+    DeadWorkerPolicy, DecideStep, MetaJob, MetaOutcome, MetaState, MetaWorker, ShardSum, StepContributor,
+    StepDecision, WorkerState,
 };
 
 use super::jobs::{counts, policy};
@@ -55,6 +58,16 @@ pub fn is_abandoned(state: &MetaState, job: u64, ballot: u64) -> bool {
         && state.decisions.iter().all(|decision| decision.ballot != ballot)
 }
 
+/// Whether a worker has lost its rank or left, so that its hold on tables must end. Safe to ask of a stale state.
+#[must_use]
+pub fn is_holder_gone(state: &MetaState, hold: Hold) -> bool {
+    let Some(job) = state.jobs.numbered(hold.job) else { return hold.job <= state.next_job };
+    let is_gone = |worker: &MetaWorker| {
+        worker.epoch > hold.epoch || (worker.epoch == hold.epoch && worker.state() != WorkerState::Live)
+    };
+    job.workers.get(hold.rank as usize).map_or(hold.epoch <= job.next_epoch, is_gone)
+}
+
 pub(super) fn apply_claim(state: &mut MetaState, number: u64) -> MetaOutcome {
     let job = state.jobs.numbered_mut(number).filter(|job| job_sums_steps(job));
     match job {
@@ -86,6 +99,9 @@ pub(super) fn apply_decide(state: &mut MetaState, decide: DecideStep) -> MetaOut
     let job = &mut state.jobs[at];
     if contributors(job, |_| false).as_ref() != Some(&prepared) {
         return refused(format!("the workers of step {} changed while it was prepared", decision.step));
+    }
+    if prepared.iter().any(|one| job.workers[one.rank as usize].arriving_span != decision.span) {
+        return refused(format!("the workers of step {} have not all made the same span", decision.step));
     }
     publish(job, prepared);
     state.decisions.push(decision);

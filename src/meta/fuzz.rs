@@ -111,9 +111,11 @@ fn commands() -> Vec<Command> {
         optimizer: Some(sgd(0.25)),
         expected_version: None,
     };
+    let span = Some(v1::Span { steps: 5, tables: vec![Default::default()] });
     let arrive = |worker, step| v1::RecordArrival {
         worker: Some(worker),
         step,
+        span: None,
         cursor: "c".into(),
         stuck: true,
         progress: vec![],
@@ -190,9 +192,26 @@ fn commands() -> Vec<Command> {
         Command::ExpireHosts(v1::ExpireHosts { launch: 1, hosts: vec![1], time_ms: 1 }),
         Command::ClaimBallot(1),
         Command::DecideStep(v1::DecideStep {
-            decision: Some(v1::StepDecision { job: 1, step: 0, ballot: 1, sums: vec![Default::default()] }),
+            decision: Some(v1::StepDecision {
+                job: 1,
+                step: 0,
+                ballot: 1,
+                sums: vec![Default::default()],
+                span: None,
+            }),
             contributors: vec![v1::StepContributor { rank: 0, epoch: 1 }],
             arrivals: vec![arrive(FIRST, 0)],
+        }),
+        Command::DecideStep(v1::DecideStep {
+            decision: Some(v1::StepDecision {
+                job: 1,
+                step: 0,
+                ballot: 1,
+                sums: Vec::new(),
+                span: span.clone(),
+            }),
+            contributors: vec![v1::StepContributor { rank: 0, epoch: 1 }],
+            arrivals: vec![v1::RecordArrival { span, ..arrive(FIRST, 0) }],
         }),
         Command::StepDone(v1::RecordStepDone { job: 1, step: 0, ballot: 1 }),
         Command::BeginRestore(restore()),

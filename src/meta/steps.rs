@@ -16,8 +16,8 @@
 //!
 //! Not here: leases and ranks (`jobs`), waiting (`job::steps`).
 
-use evershard_proto::cluster_version::CLUSTER_VERSION_DECIDED_STEPS;
-use evershard_proto::limits::CURSOR_BYTES_MAX;
+use evershard_proto::cluster_version::{CLUSTER_VERSION_DECIDED_STEPS, CLUSTER_VERSION_RESIDENT_ROWS};
+use evershard_proto::limits::{CURSOR_BYTES_MAX, TABLES_MAX};
 use evershard_proto::v1::{
     self, Aggregation, JobDefinition, MetaJob, MetaOutcome, MetaState, StepContributor, StepPublication,
     WorkerState,
@@ -37,6 +37,31 @@ pub fn sums_steps(definition: &JobDefinition) -> bool {
 /// The same, of a job.
 pub fn job_sums_steps(job: &MetaJob) -> bool {
     job.definition.as_ref().is_some_and(sums_steps)
+}
+
+/// How far a commit advances its job's clock.
+#[must_use]
+pub fn steps_of(span: Option<&v1::Span>) -> u64 {
+    span.map_or(1, |span| span.steps.max(1))
+}
+
+/// Checks the span of an arrival at `step`, before it is logged. Replicas of an older build would take it for a single step.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn check_span(cluster_version: u32, step: u64, span: Option<&v1::Span>) -> Result<(), String> {
+    let Some(span) = span else { return Ok(()) };
+    if cluster_version < CLUSTER_VERSION_RESIDENT_ROWS {
+        return Err(format!("a span needs cluster version {CLUSTER_VERSION_RESIDENT_ROWS}"));
+    }
+    let end = step.checked_add(span.steps).filter(|end| step < *end && *end < u64::MAX);
+    let Some(end) = end else { return Err(format!("a span cannot have {} steps", span.steps)) };
+    let is_inside =
+        |table: &v1::TrainedSteps| step <= table.first && table.first <= table.last && table.last < end;
+    if span.tables.len() > TABLES_MAX || !span.tables.iter().all(is_inside) {
+        return Err("a span names too many tables, or steps that it does not have".to_owned());
+    }
+    Ok(())
 }
 
 /// How many contributors of a publication still have their ranks.
@@ -157,6 +182,7 @@ pub(super) fn apply_arrive(state: &mut MetaState, arrive: v1::RecordArrival) -> 
         }
         worker.arrived = true;
         worker.arriving_cursor = arrive.cursor;
+        worker.arriving_span = arrive.span;
     }
     publish_on_arrival(state.cluster_version, job, arrive.stuck);
     MetaOutcome::default()
@@ -178,7 +204,10 @@ pub fn expected_arrivals(job: &MetaJob, rank: u32) -> usize {
 }
 
 pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) -> MetaOutcome {
-    state.decisions.retain(|one| (one.job, one.step, one.ballot) != (done.job, done.step, done.ballot));
+    let is_done =
+        |one: &v1::StepDecision| (one.job, one.step, one.ballot) == (done.job, done.step, done.ballot);
+    let steps = steps_of(state.decisions.iter().find(|one| is_done(one)).and_then(|one| one.span.as_ref()));
+    state.decisions.retain(|one| !is_done(one));
     let Some(job) = state.jobs.numbered_mut(done.job) else {
         return MetaOutcome::default();
     };
@@ -191,7 +220,7 @@ pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) 
         return refused(format!("step {} was not published: its job is at {}", done.step, job.step));
     };
     partitions::commit(&mut job.data, &publication.contributors);
-    job.step = job.step.saturating_add(1);
+    job.step = job.step.saturating_add(steps);
     let step = job.step;
     for one in &publication.contributors {
         super::local_state::forget_unkept(job, one.rank, one.epoch);
@@ -205,6 +234,7 @@ pub(super) fn apply_step_done(state: &mut MetaState, done: &v1::RecordStepDone) 
         worker.arrived = false;
         worker.is_awaited = false;
         worker.arriving_cursor.clear();
+        worker.arriving_span = None;
         if worker.state() == WorkerState::Live {
             worker.clock = step;
         }

@@ -5,6 +5,9 @@
 //!
 //! A large sum is first stored as *prepared*, and applied once the meta group has decided the step (`meta::decisions`).
 //!
+//! The records of a *span* of steps are prepared and applied in the same way, as the step at which the span begins. Its last part
+//! advances the job by all of its steps.
+//!
 //! Invariants:
 //! - a prepared sum stays until its step is applied, it is discarded, or a later attempt replaces it;
 //! - a part is applied once, and only after all parts before it;
@@ -139,6 +142,13 @@ impl StepTable {
             && let Some(oldest) = self.oldest()
         {
             self.jobs.remove(&oldest);
+        }
+    }
+
+    /// Follows the record of the last part of a span that began at `step`.
+    pub fn end_span(&mut self, job: u64, step: u64, steps: u64) {
+        if let Some(known) = self.jobs.get_mut(&job) {
+            known.steps = step.saturating_add(steps).max(known.steps);
         }
     }
 

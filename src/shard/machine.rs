@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use evershard_model::{Admission, PushOutcome, StepProgress};
+use evershard_model::{Admission, HoldTable, PushOutcome, StepProgress};
 use evershard_proto::push_body::PushBody;
 use evershard_raft::state_machine::{
     CommittedEntry, EntryContent, Halt, LogPosition, SnapshotError, SnapshotMark, StateMachine,
@@ -235,6 +235,12 @@ impl ShardMachine {
     #[must_use]
     pub fn step_progress(&self, job: u64) -> Option<StepProgress> {
         self.state.lock().metadata.steps.progress(job)
+    }
+
+    /// The tables that are held.
+    #[must_use]
+    pub fn holds(&self) -> Arc<HoldTable> {
+        Arc::clone(&self.state.lock().metadata.holds)
     }
 
     /// Bytes of a row of a table in a pull's reply; `None` when there is no such table.

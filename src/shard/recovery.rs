@@ -14,7 +14,7 @@ use evershard_raft::state_machine::LogPosition;
 use evershard_storage::rocks::{FlushedState, Position, ReplicaIdentity};
 use evershard_storage::table::Table;
 
-use crate::state::{AppliedState, ShardError, ShardMetadata};
+use crate::state::{AppliedState, ShardError, ShardMetadata, new_table};
 
 /// What a store holds.
 #[derive(Debug)]
@@ -97,7 +97,7 @@ pub(crate) fn recover(identity: &ReplicaIdentity, state: &FlushedState) -> Resul
     let nothing_flushed = *state == FlushedState::default();
     let mut tables = BTreeMap::new();
     for (number, schema) in metadata.schemas.iter() {
-        let mut table = schema.new_table(nothing_flushed);
+        let mut table = new_table(schema, nothing_flushed);
         table.expired_below = metadata.expired_below(*number);
         tables.insert(*number, table);
     }

@@ -1,6 +1,6 @@
 //! Evershard's bytes at rest: log segments, rows in memory, rows in RocksDB.
 //!
-//! Of our crates, it depends only on the mutants. The only crate that names `rocksdb`.
+//! Of our crates, it depends only on the mutants and `evershard_row`. The only crate that names `rocksdb`.
 //!
 //! - [`disk`]: the file system behind a trait.
 //! - [`durable_file`]: a small file with a magic and a checksum that is replaced as a whole.

@@ -83,6 +83,10 @@ mod replay;
 #[cfg(feature = "failpoints")]
 mod replaying_node;
 mod reply_dropped;
+mod resident_bits;
+#[cfg(feature = "failpoints")]
+mod resident_commits;
+mod resident_holds;
 mod restore;
 #[cfg(feature = "failpoints")]
 mod restore_killed;

@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""Runs PyTorch's own optimizers and writes what they do to `vectors.json`, for src/model/optimizer/pytorch.rs.
+"""Runs PyTorch's own optimizers and writes what they do to `vectors.json`, for common/schema/src/optimizer/pytorch.rs.
 
     /usr/bin/python3 tests/optimizer_golden/generate.py        (Debian: apt-get install python3-torch)
 

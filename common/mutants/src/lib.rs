@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 73] = [
+const NAMES: [(&str, Mutant); 76] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -87,6 +87,9 @@ const NAMES: [(&str, Mutant); 73] = [
     ("absence-holds-nothing", Mutant::AbsenceHoldsNothing),
     ("stale-mirror-stored", Mutant::StaleMirrorStored),
     ("abandoned-is-ancestor", Mutant::AbandonedIsAncestor),
+    ("hold-ignored", Mutant::HoldIgnored),
+    ("split-drops-hold", Mutant::SplitDropsHold),
+    ("committing-evicted", Mutant::CommittingEvicted),
 ];
 
 /// A known bug.
@@ -238,6 +241,12 @@ pub enum Mutant {
     StaleMirrorStored,
     /// Rewinds and retention ignore which checkpoints a restore has abandoned.
     AbandonedIsAncestor,
+    /// Other clients write to a held table.
+    HoldIgnored,
+    /// The halves of a split do not inherit holds.
+    SplitDropsHold,
+    /// A trainer evicts rows whose commit has not been applied.
+    CommittingEvicted,
 }
 
 impl Mutant {

@@ -7,8 +7,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::ids::{code, coded_bytes};
 use super::{
     Encoding, FLAG_COUNTED, FLAG_IDS, HEADER_BYTES, KEY_BYTES, KIND_PUSH, Operation, PUSH_VERSION,
-    PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_ENCODED, PUSH_VERSION_IDS, PUSH_VERSION_REPLACE,
-    SECTION_BYTES, SECTIONS_OF_IDS,
+    PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_ENCODED, PUSH_VERSION_IDS, PUSH_VERSION_RECORDS,
+    PUSH_VERSION_REPLACE, SECTION_BYTES, SECTIONS_OF_IDS,
 };
 
 /// The same content under another number and clock.
@@ -158,7 +158,11 @@ impl PushBodyBuilder {
         let row_bytes = if operation.has_values() { encoding.row_bytes(dim as usize) } else { 0 };
         let (payload_bytes, name_bytes) = (names.count() * row_bytes, names.bytes());
         self.bytes.reserve(SECTION_BYTES + name_bytes + occurrences.len() * 4 + payload_bytes);
-        let mut version = if operation == Operation::Replace { PUSH_VERSION_REPLACE } else { PUSH_VERSION };
+        let mut version = match operation {
+            Operation::Replace => PUSH_VERSION_REPLACE,
+            Operation::Record => PUSH_VERSION_RECORDS,
+            _ => PUSH_VERSION,
+        };
         if encoding != Encoding::F32 && operation.has_values() {
             version = PUSH_VERSION_ENCODED;
         }

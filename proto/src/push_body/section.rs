@@ -9,7 +9,7 @@
 use super::ids::{self, Ids};
 use super::{
     Encoding, FLAG_COUNTED, FLAG_IDS, Operation, PUSH_VERSION_CLEAR, PUSH_VERSION_COUNTED, PUSH_VERSION_IDS,
-    PUSH_VERSION_REPLACE, PushBodyError, SECTION_BYTES, STEP_FLOATS, le_u32,
+    PUSH_VERSION_RECORDS, PUSH_VERSION_REPLACE, PushBodyError, SECTION_BYTES, STEP_FLOATS, le_u32,
 };
 use crate::key::key_of;
 use crate::limits::DIM_MAX;
@@ -150,8 +150,8 @@ impl<'a> Section<'a> {
         let (operation, encoding) = kinds_of(version, rest).map_err(malformed)?;
         let dim = le_u32(rest, 8);
         // No optimizer has more than three floats of state per weight.
-        let dim_max =
-            if operation == Operation::Replace { 4 * DIM_MAX + STEP_FLOATS as u32 } else { DIM_MAX };
+        let is_whole = matches!(operation, Operation::Replace | Operation::Record);
+        let dim_max = if is_whole { 4 * DIM_MAX + STEP_FLOATS as u32 } else { DIM_MAX };
         if dim > dim_max {
             return Err(PushBodyError::TooLarge {
                 what: "dim",
@@ -208,6 +208,10 @@ impl<'a> Section<'a> {
 }
 
 fn kinds_of(version: u8, head: &[u8]) -> Result<(Operation, Encoding), &'static str> {
+    if version == PUSH_VERSION_RECORDS {
+        let is_record = head[4..6] == [Operation::Record as u8, Encoding::F32 as u8];
+        return is_record.then_some((Operation::Record, Encoding::F32)).ok_or("not a section of records");
+    }
     let operation = match head[4] {
         0 => Operation::Gradient,
         1 => Operation::Set,

@@ -14,13 +14,15 @@ use evershard_proto::push_body::{PushBody, PushBodyBuilder};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::step_entry::StepEntry;
 use evershard_proto::v1::prepared_entry::Action;
-use evershard_proto::v1::{ErrorKind, PrepareStep, PreparedEntry, ShardSum, StepDecision, StepPublication};
+use evershard_proto::v1::{
+    EndSpan, ErrorKind, PrepareStep, PreparedEntry, ShardSum, StepDecision, StepPublication,
+};
 use evershard_shard::ingest::StepPart;
 
-use super::RequestError;
 use super::step::StepHandler;
 use super::summed::{LOOK_EVERY, PARTS_AT_ONCE, Summed, attempt, propose_all};
 use super::write_access::leading;
+use super::{RequestError, hold, span_parts};
 
 /// Well within the deadline of a call between nodes.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -31,6 +33,14 @@ pub(super) fn lacks_parts(group: u64) -> RequestError {
 
 fn has_applied(replica: &ShardReplica, job: u64, step: u64) -> bool {
     replica.machine.step_progress(job).is_some_and(|known| known.has(step))
+}
+
+fn check_free(replica: &ShardReplica, part: &[u8]) -> Result<(), RequestError> {
+    if replica.machine.holds().is_empty() {
+        return Ok(());
+    }
+    // Apply answers for a part that does not parse.
+    PushBody::parse_step(part).map_or(Ok(()), |body| hold::check_free(replica, &body))
 }
 
 /// One shard that this node leads.
@@ -91,8 +101,13 @@ impl DecidedSteps<'_> {
         let committing = async {
             while !has_applied(&replica, decision.job, decision.step) {
                 self.handler.writes.push_gate.check(self.group)?;
-                let entries = replica.confirm_refusal(term, self.next_entries(&replica, decision)).await?;
-                propose_all(&replica, entries).await?;
+                match replica.confirm_refusal(term, self.next_entries(&replica, decision)).await {
+                    // A decided step cannot be refused, so it waits until its tables are no longer held.
+                    Err(error) if error.kind() == ErrorKind::Exhausted => {
+                        tokio::time::sleep(LOOK_EVERY).await
+                    }
+                    entries => drop(propose_all(&replica, entries?).await?),
+                }
             }
             replica.steps.finish(term, decision.job, decision.step, Ok(()));
             Ok(replica.reader.applied())
@@ -110,7 +125,7 @@ impl DecidedSteps<'_> {
         let KeyRange { start, end } = replica.machine.rows().scope().range;
         let (known, prepared) = {
             let steps = &replica.machine.lock_state().metadata.steps;
-            let prepared = steps.prepared_parts(job, StepAttempt { ballot, step }).map(<[Bytes]>::len);
+            let prepared = steps.prepared_parts(job, StepAttempt { ballot, step }).map(<[Bytes]>::to_vec);
             (steps.progress(job).unwrap_or_default(), prepared)
         };
         if known.has(step) {
@@ -124,12 +139,25 @@ impl DecidedSteps<'_> {
                 let parent = PushBody::parse_step(&sum.body).map_err(|error| internal(error.to_string()))?;
                 parent.rows_in(&(start..=end)).finish(0, 1, step)
             };
+            check_free(replica, &body)?;
             return Ok(vec![ShardCommand::Step { job, step, part: 0, of, body }.encode()]);
         }
         if let Some(parts) = prepared {
-            let entry = |part| PreparedEntry { job, step, ballot, action: Some(Action::Commit(part)) };
-            let next = (first..parts as u32).take(PARTS_AT_ONCE as usize);
-            return Ok(next.map(|part| ShardCommand::Prepared(entry(part)).encode()).collect());
+            let mut entries = Vec::new();
+            for (part, body) in (0..).zip(&parts).skip(first as usize).take(PARTS_AT_ONCE as usize) {
+                check_free(replica, body)?;
+                let action = match &decision.span {
+                    Some(span) if part as usize + 1 == parts.len() => {
+                        Action::EndSpan(EndSpan { part, span: Some(span.clone()) })
+                    }
+                    _ => Action::Commit(part),
+                };
+                entries.push(
+                    ShardCommand::Prepared(PreparedEntry { job, step, ballot, action: Some(action) })
+                        .encode(),
+                );
+            }
+            return Ok(entries);
         }
         if self.handler.recovery.get() == 0 {
             return Err(internal(format!(
@@ -157,6 +185,10 @@ async fn prepare_parts(
     let (proposal, ballot) = (request.proposal.unwrap_or_default(), request.ballot);
     let (job, step) = (proposal.job, proposal.step);
     let preparing = async {
+        if request.is_span {
+            let attempt = (job, StepAttempt { ballot, step });
+            return span_parts::prepare(&handler.read_pool, &replica, attempt, parts).await.map(|()| None);
+        }
         let summed = Summed::of(&handler.read_pool, &replica, &proposal, parts).await?;
         // Only after an unsafe recovery of the meta group is a step prepared that is partly applied.
         let begun = replica.machine.step_progress(job).and_then(|known| known.begun(step));

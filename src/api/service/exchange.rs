@@ -37,7 +37,7 @@ use super::parameter::ParameterHandler;
 use super::push_order::PushOrder;
 use super::replies::{Held, Permits, Replies, replies};
 use super::step::StepHandler;
-use super::{RequestError, scan};
+use super::{RequestError, hold, scan};
 use crate::access::Turn;
 
 /// Larger pulls of one stream are read in parallel.
@@ -196,6 +196,13 @@ pub(super) fn serve(
                         send(&replies, id, reply.map(Reply::FinishStep), permits).await;
                     });
                 }
+                Some(Request::Hold(request)) => {
+                    let streams = Arc::clone(&streams);
+                    answers.spawn(async move {
+                        let reply = Box::pin(hold::serve(&streams.steps, &handler.tenant, request)).await;
+                        send(&replies, id, reply.map(Reply::Hold), permits).await;
+                    });
+                }
                 Some(Request::Scan(scan)) => {
                     answers.spawn(async move {
                         send(&replies, id, scan::scan(&handler, scan).await.map(Reply::Scan), permits).await;
@@ -264,6 +271,7 @@ fn reply_bytes(handler: &ParameterHandler, request: &ExchangeRequest) -> usize {
             | Request::PullAfterStep(_)
             | Request::Step(_)
             | Request::FinishStep(_)
+            | Request::Hold(_)
             | Request::Size(_),
         )
         | None => 0,
@@ -280,7 +288,9 @@ async fn admit(
     let cost = request.encoded_len() + reply_bytes.min(PULL_REPLY_BYTES_MAX);
     let turn = match request.request {
         // These wait for other workers.
-        Some(Request::Step(_) | Request::FinishStep(_) | Request::PullAfterStep(_)) => Turn::default(),
+        Some(Request::Step(_) | Request::FinishStep(_) | Request::PullAfterStep(_) | Request::Hold(_)) => {
+            Turn::default()
+        }
         _ => handler.tenant.turn(cost).await,
     };
     reserve(handler, cost, stream, turn).await

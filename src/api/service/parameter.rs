@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use derive_new::new;
 use evershard_model::PushOutcome;
 use evershard_node::replica::{Replicas, ShardReplica};
-use evershard_proto::push_body::{PushBody, PushBodyError, checksum_with_header};
+use evershard_proto::push_body::{PUSH_VERSION_RECORDS, PushBody, PushBodyError, checksum_with_header};
 use evershard_proto::v1::parameter_service_server::ParameterService;
 use evershard_proto::v1::{
     ContributeRequest, ErrorKind, ExchangeRequest, NonFiniteReport, NonFiniteReportReply, PullReply,
@@ -35,7 +35,7 @@ use super::non_finite::{self, note_refusal, source_of};
 use super::push_order::Place;
 use super::replies::Replies;
 use super::write_access::{self, leading};
-use super::{ClientBudget, Puller, ReadConsistency, ReadPool, RequestError, WriteAccess};
+use super::{ClientBudget, Puller, ReadConsistency, ReadPool, RequestError, WriteAccess, hold};
 use crate::access::{Audit, Tenant};
 use crate::service_macro::service;
 
@@ -122,6 +122,7 @@ impl ParameterHandler {
             write_access::check_not_replaced(&known, body)?;
             self.writes.check_tables(&self.tenant, replica, body)
         })?;
+        hold::check_free(replica, &body)?;
         let session = body.session;
         let applied = || replica.machine.last_seq(session);
         if session >= known.next_session && applied() == 0 {
@@ -245,13 +246,18 @@ pub(super) fn checked<'a>(
     let group = replica.listed.group;
     let body = PushBody::parse(bytes)
         .map_err(|error| RequestError::new(kind_of(&error), error.to_string()).in_group(group))?;
+    let is_records = body.version == PUSH_VERSION_RECORDS;
+    if is_records && part.is_none() {
+        let what = "records are written only by the commit of a span";
+        return Err(RequestError::new(ErrorKind::Invalid, what).in_group(group));
+    }
     admit(&body).map_err(|error| error.in_group(group))?;
     let refused = |refusal: PushRefusal| {
         note_refusal(replica, source_of(body.session, part.and_then(|part| part.worker.as_ref())), &refusal);
         RequestError::from(refusal.detail()).in_group(group)
     };
-    let checked = if part.is_some_and(|part| part.resent) && !Mutant::ResendRefused.is_on() {
-        // The leader that accepted it first would have left dropped tables out of the sum.
+    let checked = if is_records || (part.is_some_and(|part| part.resent) && !Mutant::ResendRefused.is_on()) {
+        // The leader that accepted it first would have left dropped tables out of the sum. A span has trained them already.
         let is_dropped = |table| replica.machine.lock_state().metadata.dropped.contains_key(&table);
         let rows = replica.machine.rows();
         validate_push_except(&body, &rows.schemas(), &rows.scope(), is_dropped)

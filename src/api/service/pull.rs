@@ -7,18 +7,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use evershard_model::TableSchema;
 use evershard_node::replica::Replicas;
 use evershard_proto::limits::{PULL_REPLY_BYTES_MAX, PULL_SECTIONS_MAX, PULL_SHARDS_MAX};
+use evershard_proto::record::HEAD_WORDS;
 use evershard_proto::v1::{
     ErrorKind, PullManyReply, PullReply, PullRequest, ShardPull, ShardRows, StepIdentity,
 };
+use evershard_shard::read::Reader;
 use evershard_telemetry::metric_definitions as metric;
 use futures_util::future::join_all;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::consistency::ReadTerms;
 use super::pull_reply::{ResidentRead, check_sections, read_error};
-use super::{ClientBudget, ReadConsistency, ReadPool, ReadPoolError, RequestError, cold_reads};
+use super::{ClientBudget, ReadConsistency, ReadPool, ReadPoolError, RequestError, cold_reads, record_pull};
 use crate::access::Tenant;
 
 /// A shard's pull whose reply is at most this long is read on the runtime's own thread.
@@ -52,9 +55,11 @@ impl Puller {
         for pull in shards {
             let Ok(replica) = self.replicas.shard(pull.group) else { continue };
             let schemas = replica.machine.rows().schemas();
-            bytes = bytes.saturating_add(asked_bytes(pull, |table| match dims.entry(table) {
-                Entry::Occupied(known) => Some(*known.get()),
-                Entry::Vacant(new) => Some(*new.insert(schemas.get(&table)?.dim())),
+            bytes = bytes.saturating_add(asked_bytes(pull, |table| {
+                match dims.entry((table, pull.wants_records)) {
+                    Entry::Occupied(known) => Some(*known.get()),
+                    Entry::Vacant(new) => Some(*new.insert(words_of(schemas.get(&table)?, pull))),
+                }
             }));
         }
         bytes
@@ -78,6 +83,7 @@ impl Puller {
             newer_than: if since > 0 { vec![since] } else { Vec::new() },
             absent_is_newer: request.changed_since > 0,
             counted_step: None,
+            wants_records: false,
         };
         let ShardRows { index, rows, rows_crc32, marks, encodings, .. } =
             self.pull_shard(tenant, pull, request.accepts_half).await?;
@@ -145,7 +151,13 @@ impl Puller {
         self.consistency.before_read(tenant, &replica, &pull.tables, &terms).await?;
         let lost = |error| ReadPoolError::in_group(error, group);
         let schemas = replica.machine.rows().schemas();
-        let bytes = asked_bytes(&pull, move |table| Some(schemas.get(&table)?.dim()));
+        let bytes = asked_bytes(&pull, |table| Some(words_of(schemas.get(&table)?, &pull)));
+        drop(schemas);
+        if pull.wants_records {
+            let reply = Box::pin(self.read_records(&replica.reader, pull, bytes)).await?;
+            self.consistency.after_read(&replica, &terms, reply.index)?;
+            return Ok(reply);
+        }
         let mut read = if bytes <= INLINE_BYTES_MAX {
             ResidentRead::of(&replica.reader, pull, bytes)?
         } else {
@@ -170,6 +182,28 @@ impl Puller {
         let step_entries = counted_step.map_or(0, count);
         Ok(ShardRows { step_entries, ..reply })
     }
+
+    async fn read_records(
+        &self,
+        reader: &Reader,
+        pull: ShardPull,
+        bytes: usize,
+    ) -> Result<ShardRows, RequestError> {
+        let group = pull.group;
+        let lost = |error| ReadPoolError::in_group(error, group);
+        let shared = Arc::new((reader.clone(), pull));
+        let read = |may_read_disk| {
+            let shared = Arc::clone(&shared);
+            move || record_pull::read(&shared.0, &shared.1, may_read_disk)
+        };
+        let is_small = bytes <= INLINE_BYTES_MAX;
+        if let Some(reply) = self.read_pool.run_unless(is_small, read(false)).await.map_err(lost)?? {
+            return Ok(reply);
+        }
+        let room = self.budget.admit_cold(bytes, group)?;
+        let reply = self.cold_pool.run_in(room, read(true)).await.map_err(lost)??;
+        reply.ok_or_else(|| RequestError::new(ErrorKind::Internal, "records were not read from the disk"))
+    }
 }
 
 /// `bytes` are the [`Puller::asked_bytes`].
@@ -191,6 +225,11 @@ pub(super) fn check_limits(shards: &[ShardPull], bytes: usize) -> Result<(), Req
 pub(super) fn reply_of(results: Vec<Result<ShardRows, RequestError>>) -> PullManyReply {
     let failed = |error: RequestError| ShardRows { error: Some(*error.0), ..ShardRows::default() };
     PullManyReply { shards: results.into_iter().map(|result| result.unwrap_or_else(failed)).collect() }
+}
+
+/// The words that a pull asks for of each row, with weights as f32.
+fn words_of(schema: &TableSchema, pull: &ShardPull) -> u32 {
+    if pull.wants_records { (HEAD_WORDS + schema.shape().floats()) as u32 } else { schema.dim() }
 }
 
 /// As f32. Unknown tables count as nothing.

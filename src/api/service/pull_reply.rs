@@ -23,8 +23,11 @@ pub(super) fn check_sections(pull: &ShardPull) -> Result<(), RequestError> {
             format!("a pull's sections have {keys} keys, but it has {} bytes of keys", pull.keys.len());
         return refuse(ErrorKind::LengthMismatch, &what);
     }
-    if pull.want_exists && !pull.newer_than.is_empty() {
-        return refuse(ErrorKind::Invalid, "a pull asks which rows exist or which are newer, not both");
+    if u8::from(pull.want_exists) + u8::from(!pull.newer_than.is_empty()) + u8::from(pull.wants_records) > 1 {
+        return refuse(
+            ErrorKind::Invalid,
+            "a pull has only one of want_exists, newer_than and wants_records",
+        );
     }
     Ok(())
 }

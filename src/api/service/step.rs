@@ -42,7 +42,7 @@ use super::client_budget::countable;
 use super::parameter::checked;
 use super::summed::{LOOK_EVERY, PROPOSE_WITHIN, Summed, attempt};
 use super::write_access::leading;
-use super::{ReadPool, RequestError, WriteAccess};
+use super::{ReadPool, RequestError, WriteAccess, hold};
 use crate::access::Tenant;
 
 /// A call waits no longer than this for its step.
@@ -196,10 +196,14 @@ impl StepHandler {
         self.writes.push_gate.check(group)?;
         let invalid = |what: &str| RequestError::new(ErrorKind::Invalid, what).in_group(group);
         let body = checked(&replica, &request.body, Some(request), |body| {
-            self.writes.check_part(tenant, (&replica, term), body, (worker.job, request.resent))
+            self.writes.check_part(tenant, (&replica, term), body, (worker.job, request.resent))?;
+            hold::check_held(&replica, worker.job, body)
         });
         let body = replica.confirm_refusal(term, body).await?;
-        if body.sections().any(|section| section.operation != Operation::Gradient) {
+        if body
+            .sections()
+            .any(|section| !matches!(section.operation, Operation::Gradient | Operation::Record))
+        {
             return Err(invalid("a push in a synchronous (BSP) step must contain only gradients"));
         }
         let place = body.seq.checked_sub(1).and_then(|place| u32::try_from(place).ok());

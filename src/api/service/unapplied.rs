@@ -82,6 +82,7 @@ fn a_push_that_is_not_applied_is_answered_and_keeps_its_place() {
             damaged: false,
         },
         raft,
+        writers: Default::default(),
         machine: machine.clone(),
         reader: machine.reader(),
         sequences: Default::default(),

@@ -96,16 +96,17 @@ impl WriteAccess {
         self.usage.check(state, table.name())
     }
 
+    /// Refuses a hold on a copy that only its follower writes to.
+    pub(super) fn check_hold(&self, tables: &[u32]) -> Result<(), RequestError> {
+        let state = (self.known)();
+        tables.iter().try_for_each(|table| check_unguarded(&state, *table, 0))
+    }
+
     fn check_writer(&self, tenant: &Tenant, body: &PushBody<'_>) -> Result<(), RequestError> {
         let state = (self.known)();
         body.sections().try_for_each(|section| {
             tenant.check_table(section.table)?;
-            let Some(job) = guards::obstacle(&state, section.table, body.session) else { return Ok(()) };
-            let what = format!(
-                "the table is a copy that only job {:?} writes to. To train on it, stop the follower and remove that job",
-                split(jobs::name_of(job)).1
-            );
-            Err(RequestError::new(ErrorKind::Conflict, what))
+            check_unguarded(&state, section.table, body.session)
         })
     }
 
@@ -123,6 +124,15 @@ impl WriteAccess {
         let mut schemas = growing.filter_map(|section| replica.reader.schema(section.table));
         schemas.try_for_each(|schema| self.usage.check(&state, schema.name()))
     }
+}
+
+fn check_unguarded(state: &MetaState, table: u32, session: u64) -> Result<(), RequestError> {
+    let Some(job) = guards::obstacle(state, table, session) else { return Ok(()) };
+    let what = format!(
+        "the table is a copy that only job {:?} writes to. To train on it, stop the follower and remove that job",
+        split(jobs::name_of(job)).1
+    );
+    Err(RequestError::new(ErrorKind::Conflict, what))
 }
 
 /// The replica of `group`, if it leads and serves, and its term.

@@ -322,6 +322,13 @@ impl Replay {
                     );
                     return Err(RequestError::new(ErrorKind::Invalid, what));
                 }
+                if let Some(next) = job_of(&state, number).map(|job| job.step).filter(|next| next > steps) {
+                    let what = format!(
+                        "job {job:?} committed step {steps} together with later ones, and a replay can stop only at \
+                         a commit: use step {next}, or --to-time for an earlier one"
+                    );
+                    return Err(RequestError::new(ErrorKind::Invalid, what));
+                }
                 let steps = vec![JobSteps { job: number, steps: *steps }];
                 Ok((Some(state), all(ReplayStop { steps, ..Default::default() })))
             }

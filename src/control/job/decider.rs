@@ -15,7 +15,7 @@ use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::relay_step_request::Action;
 use evershard_proto::v1::{
     DecideStep, ErrorKind, MetaJob, MetaOutcome, MetaState, PrepareStep, RecordArrival, RecordArrivals,
-    ShardSum, StepContributor, StepDecision, WorkerManifest,
+    ShardSum, Span, StepContributor, StepDecision, WorkerManifest,
 };
 use parking_lot::Mutex;
 use prost::Message;
@@ -65,6 +65,7 @@ impl StepDecider {
         mut workers: &[&WorkerManifest],
     ) -> Result<(), RequestError> {
         let (step, ballot) = (job.step, job.ballot);
+        let span = common_span(job, &contributors, &arrivals)?;
         let proposal = publication_of(job, contributors.clone());
         if arrivals.len() < contributors.len() {
             // An earlier arrival may be dead, and its parts lost. Until its lease ends, every retry would log the sums in vain.
@@ -79,13 +80,15 @@ impl StepDecider {
             ));
         }
         let inline_bytes = INLINE_BYTES_MAX / (serving(state).count() as u32).max(1);
-        let prepare = Action::Prepare(PrepareStep { proposal: Some(proposal), ballot, inline_bytes });
+        let is_span = span.is_some();
+        let prepare =
+            Action::Prepare(PrepareStep { proposal: Some(proposal), ballot, inline_bytes, is_span });
         let sums = self.prepare(state, job, workers, &prepare).await?;
         fail::fail_point!("step::prepared");
         if arrivals.iter().map(Message::encoded_len).sum::<usize>() > BATCH_BYTES_MAX {
             self.record_arrivals(std::mem::take(&mut arrivals)).await?;
         }
-        let decision = Some(StepDecision { job: job.number, step, ballot, sums });
+        let decision = Some(StepDecision { job: job.number, step, ballot, sums, span });
         self.record(Command::DecideStep(DecideStep { decision, contributors, arrivals })).await?;
         self.ballots.lock().insert(job.number, ballot);
         Ok(())
@@ -128,4 +131,21 @@ impl StepDecider {
     pub(super) async fn record(&self, command: Command) -> Result<MetaOutcome, RequestError> {
         self.proposer.propose_meta(command, Instant::now() + RECORD_WITHIN).await
     }
+}
+
+/// The span with which all contributors have arrived, or are about to. `None` for a step of gradients.
+fn common_span(
+    job: &MetaJob,
+    contributors: &[StepContributor],
+    arrivals: &[RecordArrival],
+) -> Result<Option<Span>, RequestError> {
+    let workers = contributors.iter().filter_map(|one| job.workers.get(one.rank as usize));
+    let logged = workers.filter(|worker| worker.arrived).map(|worker| &worker.arriving_span);
+    let mut spans = logged.chain(arrivals.iter().map(|arrival| &arrival.span));
+    let first = spans.next().cloned().flatten();
+    if spans.all(|span| *span == first) {
+        return Ok(first);
+    }
+    let what = format!("the workers commit different spans of steps at clock {}", job.step);
+    Err(RequestError::new(ErrorKind::Internal, what))
 }

@@ -52,9 +52,11 @@ impl StepRelay {
                     .map(|one| WorkerManifest { worker: one.worker, manifest: None })
                     .collect(),
                 action: match action {
-                    Some(Action::Commit(all)) => {
-                        Some(Action::Commit(StepDecision { sums: Vec::new(), ..*all }))
-                    }
+                    Some(Action::Commit(all)) => Some(Action::Commit(StepDecision {
+                        sums: Vec::new(),
+                        span: all.span.clone(),
+                        ..*all
+                    })),
                     other => other.cloned(),
                 },
             });

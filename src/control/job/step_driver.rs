@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use derive_new::new;
-use evershard_meta::steps::job_sums_steps;
+use evershard_meta::steps::{check_span, job_sums_steps};
 use evershard_node::error::RequestError;
 use evershard_node::replica::MetaView;
 use evershard_process::ticker::sleep_unless;
@@ -50,9 +50,11 @@ impl StepDriver {
         request: FinishStepRequest,
     ) -> Result<FinishStepReply, RequestError> {
         let term = self.view.leading_meta()?;
-        let ArriveAtStepRequest { worker, step, cursor, progress, wait_ms, .. } =
+        let ArriveAtStepRequest { worker, step, cursor, progress, wait_ms, span, .. } =
             request.arrival.unwrap_or_default();
         let identity = RequestError::need_worker(worker)?;
+        check_span(self.view.meta_state().cluster_version, step, span.as_ref())
+            .map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
         self.jobs.check_progress(&progress)?;
         self.jobs.check_cursor(&identity, &cursor)?;
         if request
@@ -72,7 +74,7 @@ impl StepDriver {
         if live(&state, &identity)?.0.step != step {
             return Ok(FinishStepReply::default());
         }
-        let arrival = RecordArrival { worker, step, cursor, stuck: false, progress };
+        let arrival = RecordArrival { worker, step, cursor, stuck: false, progress, span };
         let manifest = WorkerManifest { worker, manifest: request.manifest };
         let until = Instant::now() + Duration::from_millis(wait_ms.into()).min(WAIT_MAX);
         let round =

@@ -1,15 +1,16 @@
-//! Frees what this node's shards keep of BSP steps that will never need it: buffered parts and prepared sums.
+//! Frees what this node's shards keep of BSP steps that will never need it: buffered parts, prepared sums, and the holds
+//! of workers that are gone.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use evershard_meta::decisions::is_abandoned;
+use evershard_meta::decisions::{is_abandoned, is_holder_gone};
 use evershard_model::{StepAttempt, StepTable};
 use evershard_node::replica::{MetaView, Replicas, ShardReplica};
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::shard_command::ShardCommand;
-use evershard_proto::v1::PreparedEntry;
 use evershard_proto::v1::prepared_entry::Action;
+use evershard_proto::v1::{HoldEntry, PreparedEntry};
 use tokio_util::sync::CancellationToken;
 
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
@@ -25,8 +26,21 @@ pub(super) async fn run(replicas: Arc<Replicas>, view: Arc<MetaView>, stop: Canc
             replica.steps.sweep(leadership.is_self.then_some(leadership.term), is_over, IDLE);
             if leadership.is_self {
                 discard_abandoned(&view, &replica);
+                end_orphaned_holds(&view, &replica);
                 keep_more_jobs(&replica);
             }
+        }
+    }
+}
+
+fn end_orphaned_holds(view: &MetaView, replica: &ShardReplica) {
+    let mut ended = Vec::new();
+    for (_, hold) in replica.machine.holds().iter() {
+        if !ended.contains(&hold) && is_holder_gone(&view.meta_state(), hold) {
+            ended.push(hold);
+            let entry = HoldEntry { hold: Some(hold.into()), tables: Vec::new() };
+            // If this fails, or the worker's last commit is still being applied, the next sweep repeats it.
+            let _ = replica.raft.propose(ShardCommand::Hold(entry).encode());
         }
     }
 }

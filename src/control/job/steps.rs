@@ -17,8 +17,8 @@ use evershard_node::group::Proposer;
 use evershard_node::replica::MetaView;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, MetaJob, RecordArrival, RecordStepDone,
-    WorkerIdentity,
+    ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, ErrorKind, MetaJob, RecordArrival,
+    RecordStepDone, WorkerIdentity,
 };
 
 use super::StepDriver;
@@ -35,10 +35,10 @@ fn is_to_record(job: &MetaJob, step: u64, has_arrived: bool, is_stuck: bool) -> 
     if job.publication.is_some() { is_stuck && steps::lacks_contributors(job) } else { !has_arrived }
 }
 
-/// What a worker at `step` is told; with neither a publication nor the step's end it waits.
-fn reply(job: &MetaJob, worker: &WorkerIdentity, step: u64) -> ArriveAtStepReply {
+/// What a worker at `step`, whose commit has so many `steps`, is told; with neither a publication nor the step's end it waits.
+fn reply(job: &MetaJob, worker: &WorkerIdentity, (step, steps): (u64, u64)) -> ArriveAtStepReply {
     if step < job.step {
-        let counted = step + 1 == job.step && job.last_contributors.contains(&worker.rank);
+        let counted = step + steps == job.step && job.last_contributors.contains(&worker.rank);
         return ArriveAtStepReply { over: true, counted, step: job.step, ..Default::default() };
     }
     ArriveAtStepReply {
@@ -75,7 +75,10 @@ impl StepCoordinator {
             is_to_record(job, request.step, known.arrived, request.stuck)
         };
         self.leases.workers.renew(worker);
-        let ArriveAtStepRequest { step, cursor, stuck, progress, .. } = request.clone();
+        let ArriveAtStepRequest { step, cursor, stuck, progress, span, .. } = request.clone();
+        let commit = (step, steps::steps_of(span.as_ref()));
+        steps::check_span(self.view.meta_state().cluster_version, step, span.as_ref())
+            .map_err(|what| RequestError::new(ErrorKind::Invalid, what))?;
         self.jobs.check_progress(&progress)?;
         self.jobs.check_cursor(&worker, &cursor)?;
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
@@ -83,11 +86,11 @@ impl StepCoordinator {
         if is_new && recording.is_none() {
             // Held for a checkpoint still: its worker asks again.
             let state = self.view.meta_state();
-            return Ok(reply(live(&state, &worker)?.0, &worker, request.step));
+            return Ok(reply(live(&state, &worker)?.0, &worker, commit));
         }
         if is_new {
             let arrive =
-                Command::Arrive(RecordArrival { worker: Some(worker), step, cursor, stuck, progress });
+                Command::Arrive(RecordArrival { worker: Some(worker), step, cursor, stuck, progress, span });
             self.proposer.propose_meta(arrive, Instant::now() + RECORD_WITHIN).await?;
         }
         drop(recording);
@@ -96,10 +99,10 @@ impl StepCoordinator {
         if job.step == step && steps::needs_decision(state.cluster_version, job) {
             self.driver.await_step(term, &worker, step, until).await?;
             // Even if the step is over now. The worker asks the shards again, and so learns the indexes that its reads must see.
-            return Ok(reply(job, &worker, step));
+            return Ok(reply(job, &worker, commit));
         }
         let look = |job: &MetaJob| {
-            let reply = reply(job, &worker, step);
+            let reply = reply(job, &worker, commit);
             (reply.over || reply.publication.is_some(), reply)
         };
         self.jobs.watch_job(&worker, until, look).await
@@ -179,7 +182,7 @@ mod tests {
                 !is_to_record(&orphaned, 3, false, false),
                 "worker {rank} would be published in its place"
             );
-            let told = reply(&orphaned, &WorkerIdentity { job: 1, rank, epoch }, 3);
+            let told = reply(&orphaned, &WorkerIdentity { job: 1, rank, epoch }, (3, 1));
             assert_eq!((told.publication, told.over), (orphaned.publication.clone(), false));
         }
         assert!(is_to_record(&orphaned, 3, false, true), "a shard lacks parts of it, and nobody has them");

@@ -4,6 +4,8 @@
 //! attempt stays alive for ever, which covers delayed messages and rival meta leaders. Shard 0 logs its sum in two parts, and
 //! shard 1 returns it.
 
+mod spans;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
@@ -52,6 +54,15 @@ struct Protocol {
 /// The state and its cached encoding. Most actions change neither.
 #[derive(Debug, Clone)]
 struct Meta(Arc<MetaState>, Arc<OnceLock<Vec<u8>>>);
+
+impl Meta {
+    /// `None` if the command is refused.
+    fn run(&mut self, command: Command) -> Option<MetaOutcome> {
+        let outcome = apply(Arc::make_mut(&mut self.0), MetaCommand { command: Some(command) });
+        self.1 = Arc::default();
+        outcome.error.is_empty().then_some(outcome)
+    }
+}
 
 impl PartialEq for Meta {
     fn eq(&self, other: &Self) -> bool {
@@ -145,9 +156,7 @@ impl Shard {
 
 impl World {
     fn run(&mut self, command: Command) -> Option<MetaOutcome> {
-        let outcome = apply(Arc::make_mut(&mut self.meta.0), MetaCommand { command: Some(command) });
-        self.meta.1 = Arc::default();
-        outcome.error.is_empty().then_some(outcome)
+        self.meta.run(command)
     }
 
     fn job(&self) -> Option<&MetaJob> {
@@ -205,6 +214,7 @@ impl World {
             });
             let progress = progress.into_iter().collect();
             self.run(Command::Arrive(v1::RecordArrival {
+                span: None,
                 worker,
                 step: own.clock,
                 stuck,
@@ -311,7 +321,8 @@ impl Protocol {
                 let Attempt { id, contributors, sums: [_, inline], logged } = world.attempts.remove(at);
                 (logged == PARTS[0] || self.mutant == Some(Mutant::DecideUnprepared)).then_some(())?;
                 let sums = vec![v1::ShardSum { first_key: 1, last_key: 1, body: inline? }];
-                let decision = Some(v1::StepDecision { job: JOB, step: id.step, ballot: id.ballot, sums });
+                let decision =
+                    Some(v1::StepDecision { job: JOB, step: id.step, ballot: id.ballot, sums, span: None });
                 world.run(Command::DecideStep(v1::DecideStep {
                     decision,
                     contributors,
@@ -464,8 +475,12 @@ const BASE: Protocol = Protocol {
     mutant: None,
 };
 
+fn more_faults() -> u8 {
+    std::env::var("EVERSHARD_TEST_MORE_FAULTS").map_or(0, |more| more.parse().unwrap())
+}
+
 fn holds(mut protocol: Protocol) {
-    protocol.faults += std::env::var("EVERSHARD_TEST_MORE_FAULTS").map_or(0, |more| more.parse().unwrap());
+    protocol.faults += more_faults();
     let checker = protocol.checker().spawn_dfs().join();
     println!("{protocol:?}: {} states", checker.unique_state_count());
     checker.assert_properties();

@@ -39,6 +39,7 @@ fn arrive(
     cursor: &'static str,
 ) -> v1::MetaOutcome {
     let arrival = v1::RecordArrival {
+        span: None,
         worker: Some(*worker),
         step,
         cursor: cursor.into(),
@@ -51,6 +52,7 @@ fn arrive(
 /// Some shard lacks what others contribute.
 fn stuck(state: &mut MetaState, worker: &WorkerIdentity, step: u64) {
     let arrival = v1::RecordArrival {
+        span: None,
         worker: Some(*worker),
         step,
         cursor: "other".into(),

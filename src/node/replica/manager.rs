@@ -21,7 +21,7 @@ use evershard_meta::MetaMachine;
 use evershard_meta::state::{META_GROUP, is_gone};
 use evershard_model::KeyRange;
 use evershard_raft::Group;
-use evershard_shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
+use evershard_shard::ingest::{PushRoom, SequenceCheck, StepBuffer, WaitingWriters};
 use evershard_shard::{ShardMachine, ShardOptions};
 use evershard_storage::log::GroupKey;
 use evershard_storage::rocks::{ReplicaIdentity, ReplicaStore};
@@ -298,6 +298,7 @@ impl ReplicaManager {
             sequences: SequenceCheck::default(),
             push_room: PushRoom::new(self.config.group_in_flight_bytes),
             steps: StepBuffer::default(),
+            writers: WaitingWriters::default(),
             counted_compaction: AtomicU64::default(),
             is_left: AtomicBool::new(is_gone(&self.view.meta_state(), listed.group)),
         });

@@ -19,7 +19,7 @@ use evershard_meta::state::{META_GROUP, begins_empty};
 use evershard_proto::v1::{ErrorKind, MetaState};
 use evershard_raft::Group;
 use evershard_shard::ShardMachine;
-use evershard_shard::ingest::{PushRoom, SequenceCheck, StepBuffer};
+use evershard_shard::ingest::{PushRoom, SequenceCheck, StepBuffer, WaitingWriters};
 use evershard_shard::read::Reader;
 use parking_lot::Mutex;
 
@@ -42,6 +42,8 @@ pub struct ShardReplica {
     pub push_room: PushRoom,
     /// What workers contribute to their steps, when it leads.
     pub steps: StepBuffer,
+    /// Who waits for its held tables, when it leads.
+    pub writers: WaitingWriters,
     /// Bytes of its compaction that the node's metric has.
     pub counted_compaction: AtomicU64,
     /// Its group is no more, as this node knows: it is here until its log is archived.

@@ -154,7 +154,7 @@ impl Distinct {
         let source = self.sources[position];
         match section.operation {
             Operation::Set | Operation::Replace => self.sources[position].row = row as u32,
-            Operation::Remove | Operation::Clear => {}
+            Operation::Remove | Operation::Clear | Operation::Record => {}
             Operation::Gradient | Operation::Add => {
                 let start = if source.sum == NONE {
                     let start = self.sums.len();

@@ -8,7 +8,7 @@
 //!
 //! Not here: what to do about them (`push_check`, `push`).
 
-use evershard_model::{BadRows, BadValue};
+use evershard_model::{BadRows, BadValue, clipped};
 use evershard_proto::encoding::{INT8_SCALE_BYTES, bf16_to_f32, decode_row, f16_to_f32, int8_scale, zip_row};
 use evershard_proto::key::id_of;
 use evershard_proto::push_body::{Encoding, Section};
@@ -99,13 +99,6 @@ pub(super) fn bad_rows(section: &Section<'_>) -> Option<BadRows> {
     Some(BadRows { count: bad.count() as u64, first })
 }
 
-/// Whether all values of a row are finite. It looks at each of them, without a branch: that is quicker than to stop at the first
-/// one that is not, since hardly ever there is one.
-#[multiversion::multiversion(targets("x86_64+avx2"))]
-pub(super) fn are_finite(values: &[f32]) -> bool {
-    values.iter().fold(0, |largest, value| largest.max(value.to_bits() & MAGNITUDE)) < INFINITY
-}
-
 /// The first value of a row that is not finite.
 pub(super) fn bad_value(id: u64, values: &[f32], of_sum: bool) -> Option<BadValue> {
     let column = values.iter().position(|value| !value.is_finite())?;
@@ -117,10 +110,6 @@ pub(super) fn clip(values: &mut [f32]) {
     for value in values {
         *value = clipped(*value);
     }
-}
-
-fn clipped(value: f32) -> f32 {
-    if value.is_nan() { 0.0 } else { value.clamp(-f32::MAX, f32::MAX) }
 }
 
 /// Adds a row's values, one by one, clipped first when asked to.
@@ -135,6 +124,7 @@ pub(super) fn add(section: &Section<'_>, row: usize, clip: bool, sums: &mut [f32
 
 #[cfg(test)]
 mod tests {
+    use evershard_model::are_finite;
     use evershard_proto::push_body::{Operation, PushBody, PushBodyBuilder};
     use proptest::prelude::*;
 

@@ -57,6 +57,9 @@ pub(super) fn apply_copy(
     let Some(schema) = target.rows.schemas().get(&body.table).cloned() else {
         return Ok(CommandOutcome::Dropped { table: body.table });
     };
+    if target.state.lock().metadata.holds.of(body.table).is_some() {
+        return Ok(CommandOutcome::OutOfOrder);
+    }
     put_all(target, scratch, body, Some(schema), target.index, |known| known.is_tombstone())
 }
 

@@ -20,12 +20,14 @@ mod cut;
 mod duplicates;
 mod evict;
 mod finite;
+mod hold;
 mod load;
 mod non_finite_events;
 mod preview;
 mod push;
 mod push_check;
 mod push_refusal;
+mod records;
 mod remove;
 mod row_update;
 mod schema;
@@ -48,6 +50,7 @@ use evershard_proto::push_body::{
 use evershard_proto::shard_command::{ShardCommand, ShardCommandError};
 use evershard_raft::state_machine::Halt;
 use evershard_storage::table::{RowHeader, RowShape};
+pub use hold::{held_tables, is_held_by};
 use parking_lot::Mutex;
 pub use preview::Preview;
 pub use push_check::{validate_push, validate_push_except};
@@ -168,7 +171,7 @@ impl Applier {
             ShardCommand::Step { job, step, part, of, body } => {
                 target.step_entries.note(job, step, target.index);
                 let part = step::StepPart { job, step, part, of, body };
-                step::apply(target, &mut self.push, &part)
+                step::apply(target, &mut self.push, &part, None)
             }
             ShardCommand::Prepared(entry) => {
                 target.step_entries.note(entry.job, entry.step, target.index);
@@ -197,6 +200,7 @@ impl Applier {
             }
             ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),
             ShardCommand::Age(change) => Ok(age::apply(target, &change)),
+            ShardCommand::Hold(entry) => Ok(hold::apply(target, &entry)),
             ShardCommand::Seal => Ok(seal::apply(target)),
             ShardCommand::Sessions { floor, live } => Ok(sessions::apply(target, floor, &live)),
         }

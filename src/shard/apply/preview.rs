@@ -6,11 +6,11 @@
 use evershard_model::TableSchema;
 use evershard_model::optimizer::Arithmetic;
 use evershard_proto::key::id_of;
-use evershard_storage::table::{Probe, RowHeader, RowRef, Table};
+use evershard_storage::table::{RowHeader, RowRef};
 
+use super::StepParts;
 use super::row_update::{RowUpdate, RowUpdateScratch};
-use super::{StepParts, step};
-use crate::state::{Fetched, Rows, cold};
+use crate::state::{Rows, visit_records};
 
 /// The result of one step on one shard.
 pub struct Preview<'a> {
@@ -46,7 +46,7 @@ impl Preview<'_> {
         let (keys, sums): (Vec<_>, Vec<_>) =
             keys.filter(|(_, (_, sum))| sum.is_some() || expiring_below > 0).unzip();
         let (headers, mut floats) = self.copy_rows(schema, &keys)?;
-        let (policy, lr) = (step::policy_for_sums(schema), self.sum.rate(schema.number()));
+        let (policy, lr) = (schema.non_finite().for_sums(), self.sum.rate(schema.number()));
         let mut update = RowUpdate::of_step(schema, policy, self.arithmetic, self.step, lr);
         let mut scratch = RowUpdateScratch::default();
         let mut wide = Vec::new();
@@ -72,41 +72,16 @@ impl Preview<'_> {
 
     /// The headers and the floats of these rows as of `index`. An expired record has no header.
     fn copy_rows(&self, schema: &TableSchema, keys: &[u64]) -> Option<(Vec<Option<RowHeader>>, Vec<f32>)> {
-        let (number, width) = (schema.number(), schema.shape().floats());
-        let (mut headers, mut floats) = (vec![None; keys.len()], vec![0.0; keys.len() * width]);
-        let contents = || {
-            let set = self.rows.read();
-            set.table(number).map(|table| (table.expired_below, set.generation(), set.floor(number)))
-        };
-        let (before, mut on_disk) = (contents()?, Vec::new());
+        let width = schema.shape().floats();
+        let mut headers = vec![None; keys.len()];
+        let mut floats = vec![0.0; keys.len() * width];
         let mut is_overtaken = false;
-        let mut copy = |at: usize, row: RowRef<'_>| {
+        let copy = |at: usize, row: RowRef<'_>, is_expired: bool| {
             is_overtaken |= row.header().version > self.index;
-            headers[at] = (!schema.rules().is_expired(row.notes(), before.0)).then(|| row.header());
+            headers[at] = (!is_expired).then(|| row.header());
             floats[at * width..][..row.floats().len()].copy_from_slice(row.floats());
         };
-        for (batch, keys) in keys.chunks(Table::BATCH).enumerate() {
-            let set = self.rows.read();
-            let table = set.table(number)?;
-            let probe = Probe::new(table, keys, width);
-            for (offset, key) in keys.iter().enumerate() {
-                let at = batch * Table::BATCH + offset;
-                match probe.slot(table, offset).map(|slot| table.row(slot)) {
-                    Some(row) => copy(at, row),
-                    None if !table.is_whole() && table.may_be_on_disk(*key) => on_disk.push(at),
-                    None => {}
-                }
-            }
-        }
-        if !on_disk.is_empty() {
-            self.may_read_disk.then_some(())?;
-            let (keys, mut fetched) =
-                (Vec::from_iter(on_disk.iter().map(|at| keys[*at])), Fetched::default());
-            cold::fetch(self.rows, number, schema.shape(), &keys, &mut fetched).ok()?;
-            for (position, header, row) in fetched.iter() {
-                copy(on_disk[position], RowRef::from_parts(header, row, schema.shape()));
-            }
-        }
-        (!is_overtaken && contents()? == before && self.rows.ready()).then_some((headers, floats))
+        let is_whole = visit_records(self.rows, schema, keys, self.may_read_disk, copy).ok()?;
+        (is_whole && !is_overtaken).then_some((headers, floats))
     }
 }

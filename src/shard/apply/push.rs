@@ -21,6 +21,7 @@ use evershard_storage::table::RowShape;
 use super::cold_rows::ColdRows;
 use super::duplicates::Distinct;
 use super::finite::{self, Magnitude};
+use super::hold::held_tables;
 use super::non_finite_events::NonFiniteEvents;
 use super::push_check::validate_push;
 use super::push_refusal::PushRefusal;
@@ -71,7 +72,7 @@ fn apply_with(
     if seq == 0 {
         return Ok(PushOutcome::Refused(Refusal { kind: RefusalKind::SeqZero, table: 0 }));
     }
-    let schemas = {
+    let (schemas, holds) = {
         let state = target.state.lock();
         if let Admission::Answer(outcome) = state.metadata.sessions.admit(session, seq) {
             return Ok(outcome);
@@ -80,10 +81,14 @@ fn apply_with(
             // The number is not used up. Its client sends it again, here after a thaw or else to the halves.
             return Ok(PushOutcome::OutOfOrder { expected: seq });
         }
-        Arc::clone(&state.metadata.schemas)
+        (Arc::clone(&state.metadata.schemas), Arc::clone(&state.metadata.holds))
     };
     scratch.non_finite_events.begin();
     let refusal = match check(target, &schemas, bytes, keys) {
+        // As on a frozen shard, its client sends it again.
+        Ok(body) if held_tables(&holds, &body).next().is_some() => {
+            return Ok(PushOutcome::OutOfOrder { expected: seq });
+        }
         Ok(body) => {
             for section in body.sections() {
                 let schema = schemas.get(&section.table);

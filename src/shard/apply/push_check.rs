@@ -12,7 +12,9 @@ use evershard_model::{BadValue, KeyRange, NonFinite, TableSchema};
 use evershard_proto::encoding::decode_row;
 use evershard_proto::key::{id_of, key_of};
 use evershard_proto::push_body::{Encoding, Operation, PUSH_VERSION_ENCODED, PushBody, STEP_FLOATS, Section};
+use evershard_proto::record::{self, HEAD_WORDS};
 use evershard_proto::tensor::TensorLayout;
+use evershard_storage::table::RowHeader;
 
 use super::duplicates::Distinct;
 use super::finite::{self, Magnitude};
@@ -51,6 +53,10 @@ pub fn validate_push_except(
             .get(&section.table)
             .ok_or(PushRefusal::UnknownTable { shard: scope.shard, table: section.table })?;
         check_section(body.version, &section, schema, scope)?;
+        if section.operation == Operation::Record {
+            // Its floats are stored bits, not values.
+            continue;
+        }
         if schema.non_finite() == NonFinite::Reject && section.operation.has_values() {
             check_finite(&section, schema, scope)?;
         }
@@ -76,7 +82,9 @@ pub(super) fn check_section(
 ) -> Result<(), PushRefusal> {
     let (shard, table) = (scope.shard, section.table);
     let name = || schema.name().to_owned();
-    if section.operation.has_values() {
+    if section.operation == Operation::Record {
+        check_records(section, schema, scope)?;
+    } else if section.operation.has_values() {
         let extra = if section.operation == Operation::Replace {
             schema.shape().state + STEP_FLOATS as u32
         } else {
@@ -116,6 +124,24 @@ pub(super) fn check_section(
         Some(layout) => check_blocks(section, schema, layout, scope),
         None => Ok(()),
     }
+}
+
+/// A section has either live rows or counting records, with exactly their floats.
+fn check_records(section: &Section<'_>, schema: &TableSchema, scope: &ShardScope) -> Result<(), PushRefusal> {
+    let (shard, table, actual) = (scope.shard, section.table, section.dim);
+    let words =
+        |flags| HEAD_WORDS + schema.shape().stored_floats(RowHeader { flags, ..RowHeader::default() });
+    let flags = [0, RowHeader::COUNTING].into_iter().find(|flags| words(*flags) == actual as usize);
+    if flags.is_some_and(|flags| (0..section.count()).all(|row| record::head(section.row(row)).1 == flags)) {
+        return Ok(());
+    }
+    Err(PushRefusal::WrongDim {
+        shard,
+        table,
+        name: schema.name().to_owned(),
+        expected: words(0) as u32,
+        actual,
+    })
 }
 
 /// A dense tensor has the blocks that its shape says, for ever.

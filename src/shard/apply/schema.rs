@@ -82,6 +82,7 @@ fn drop_table(target: &Target<'_>, number: u32) -> CommandOutcome {
         metadata.floors.remove(&number);
         metadata.clocks.remove(&number);
         metadata.ages.remove(&number);
+        Arc::make_mut(&mut metadata.holds).forget(number);
         let was_known = Arc::make_mut(&mut metadata.schemas).remove(&number).is_some();
         was_known.then(|| Arc::clone(&metadata.schemas))
     };

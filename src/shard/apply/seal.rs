@@ -32,6 +32,7 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
         | ShardCommand::Schema { .. }
         | ShardCommand::Step { .. }
         | ShardCommand::Prepared(_)
+        | ShardCommand::Hold(_)
         | ShardCommand::Cut { .. }
         | ShardCommand::Load(_)
         | ShardCommand::Copy(_)

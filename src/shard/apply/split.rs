@@ -8,6 +8,7 @@ use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::split_entry::Step;
 use evershard_proto::v1::{SplitMarks, SplitRows, SplitState, TableDescription};
 use evershard_raft::state_machine::Halt;
+use evershard_storage::mutants::Mutant;
 use evershard_storage::table::RowHeader;
 
 use super::push::PushScratch;
@@ -87,6 +88,9 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
         metadata.kept_above = parent.kept_above.map(|_| target.index);
         metadata.ancestry = parent.ancestry;
         metadata.arithmetic = parent.arithmetic;
+        if !Mutant::SplitDropsHold.is_on() {
+            metadata.holds = parent.holds;
+        }
     }
     begun(metadata)
 }

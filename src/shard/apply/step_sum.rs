@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use evershard_model::{Action, BadRows, KeyRange, NonFinite, TableSchema};
-use evershard_proto::push_body::{self, PushBody};
+use evershard_proto::push_body::{self, Operation, PushBody};
 use evershard_storage::mutants::Mutant;
 
 use super::finite::{self, Magnitude};
@@ -108,7 +108,7 @@ impl StepSum {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "it was corrupted in memory"));
             }
             let body = PushBody::parse_with_keys(bytes, &mut keys).map_err(io::Error::other)?;
-            for section in body.sections() {
+            for section in body.sections().filter(|section| section.operation == Operation::Gradient) {
                 let (table, dim) = (section.table, section.dim);
                 let Some(schema) = schemas.get(&table).filter(|schema| schema.dim() == dim) else { continue };
                 // Under `Reject`, a push with such values was refused.

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use bytes::Bytes;
-use evershard_model::{NonFinite, TableSchema};
+use evershard_model::{TableSchema, are_finite};
 use evershard_proto::encoding::decode_row;
 use evershard_proto::push_body::{Encoding, Section};
 use evershard_storage::table::prefetch_bytes;
@@ -143,11 +143,8 @@ impl TableSum {
         for (row, key) in section.keys().enumerate().filter(|(_, key)| is_own(*key)) {
             if payload.is_none() {
                 decode_row(section.encoding, section.row(row), values);
-                if !is_finite && !finite::are_finite(values) {
-                    if schema.non_finite() == NonFinite::SkipRow {
-                        continue;
-                    }
-                    finite::clip(values);
+                if !is_finite && !are_finite(values) && !schema.non_finite().repair(values) {
+                    continue;
                 }
             }
             let next = self.keys.len();

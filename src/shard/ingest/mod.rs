@@ -6,6 +6,7 @@ mod push_room;
 mod sequence_check;
 mod step_buffer;
 mod step_part;
+mod waiting_writers;
 
 pub use push_room::PushRoom;
 pub use sequence_check::{OutOfOrder, SequenceCheck};
@@ -13,3 +14,4 @@ pub use step_buffer::AnnouncedStep;
 pub use step_buffer::{StepBuffer, StepRefusal};
 pub use step_part::Spill;
 pub use step_part::StepPart;
+pub use waiting_writers::WaitingWriters;

@@ -12,6 +12,7 @@ mod error;
 mod marks;
 mod ranking;
 mod reader;
+mod records;
 mod search;
 mod table_scan;
 

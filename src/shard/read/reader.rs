@@ -384,7 +384,7 @@ impl Pull {
     }
 }
 
-fn keys_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
+pub(super) fn keys_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
     bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)
 }
 

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use evershard_model::optimizer::Arithmetic;
-use evershard_model::{SessionTable, StepTable, TableSchema, Writer, needed_cluster_version};
+use evershard_model::{
+    HoldTable, SessionTable, StepTable, TableClock, TableSchema, Writer, needed_cluster_version,
+};
 use evershard_proto::v1::Ancestry;
 use evershard_raft::state_machine::LogPosition;
 
@@ -44,6 +46,8 @@ pub struct ShardMetadata {
     pub cut_term: u64,
     /// How rows are updated.
     pub arithmetic: Arithmetic,
+    /// The tables that only one job may write to.
+    pub holds: Arc<HoldTable>,
 }
 
 /// How the rows of a table age on one shard.
@@ -81,8 +85,6 @@ impl ShardMetadata {
     }
 
     /// Advances a table's step for a write at the writer's `clock`, and returns the step to record in the written rows.
-    ///
-    /// Every job counts from 0, so a writer that starts behind the table continues from the table's step.
     pub(crate) fn advance_table_step(&mut self, table: u32, writer: Writer, clock: u64) -> u64 {
         let (step, offset) = self.step_after(table, writer, clock);
         self.clocks.insert(table, step);
@@ -94,19 +96,24 @@ impl ShardMetadata {
     /// A table's step after such a write, and the writer's offset if it has one then.
     fn step_after(&self, table: u32, writer: Writer, clock: u64) -> (u64, Option<u64>) {
         let step = self.clocks.get(&table).copied().unwrap_or(0);
-        let Some(offsets) = &self.clock_offsets else { return (clock.max(step), None) };
+        if self.clock_offsets.is_none() {
+            return (clock.max(step), None);
+        }
         // Writes outside a job have clock 0, which says nothing about the writer's later clocks.
         if clock == 0 && !(matches!(writer, Writer::Job(_)) && self.expires_exactly()) {
             return (step, None);
         }
-        let known = offsets.get(&(table, writer)).copied();
-        if self.ages.get(&table).is_some_and(|aging| aging.is_transplanted) {
-            // The offset may be negative.
-            let offset = known.unwrap_or(step.wrapping_sub(clock));
-            return (clock.saturating_add_signed(offset.cast_signed()).max(step), Some(offset));
+        let after = self.table_clock(table, writer).after(clock);
+        (after.step, after.offset)
+    }
+
+    /// A table's step as a writer sees it.
+    pub fn table_clock(&self, table: u32, writer: Writer) -> TableClock {
+        TableClock {
+            step: self.clocks.get(&table).copied().unwrap_or(0),
+            offset: self.clock_offsets.as_ref().and_then(|offsets| offsets.get(&(table, writer)).copied()),
+            is_transplanted: self.ages.get(&table).is_some_and(|aging| aging.is_transplanted),
         }
-        let offset = known.unwrap_or(step.saturating_sub(clock));
-        (clock.saturating_add(offset).max(step), Some(offset))
     }
 
     /// Whether expired rows count as absent before they are evicted.

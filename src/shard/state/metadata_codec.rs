@@ -2,7 +2,7 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 11 | clock_ms u64
+//! version u8 = 1 to 12 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
 //!            count u32, each: number u64 | last u64 | checksum u32 (from version 11 on)
 //!                             | results u8, each: code u8 (0 applied) | table u32 when code is not 0
@@ -18,6 +18,7 @@
 //! ages:      count u32, each: table u32 | offset_ms i64 | ordered u8 | transplanted u8 (from version 8 on)
 //!                             | expired below u64 (from version 11 on)
 //! ancestry:  term u64 | forgotten u64 | count u32, each: history u64 | count u64 (from version 9 on)
+//! holds:     count u32, each: table u32 | job u64 | rank u32 | epoch u64 | number u64 (from version 12 on)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -31,8 +32,8 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use evershard_model::optimizer::Arithmetic;
 use evershard_model::{
-    PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable, TableSchema, Writer,
-    refusal_kind,
+    Hold, HoldTable, PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable,
+    TableSchema, Writer, refusal_kind,
 };
 use evershard_proto::v1;
 use evershard_storage::mutants::Mutant;
@@ -62,6 +63,8 @@ const VERSION_ANCESTRY: u8 = 9;
 const VERSION_LONG_RUN: u8 = 10;
 /// With the checksums of sessions and the bounds of expiry, of a shard with [`Arithmetic::Saturating`].
 const VERSION_SATURATING: u8 = 11;
+/// The same, while a table is held.
+const VERSION_HOLDS: u8 = 12;
 
 /// Bytes that are not shard metadata of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -77,7 +80,7 @@ impl ShardMetadata {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_SATURATING).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_HOLDS).contains(version))
     }
 
     /// Lays out the state.
@@ -190,6 +193,9 @@ impl ShardMetadata {
                 bytes.put_u64_le(end.count);
             }
         }
+        if version >= VERSION_HOLDS {
+            put_holds(&mut bytes, &self.holds);
+        }
         bytes.freeze()
     }
 
@@ -198,7 +204,9 @@ impl ShardMetadata {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if self.arithmetic == Arithmetic::Saturating {
+        if !self.holds.is_empty() {
+            VERSION_HOLDS
+        } else if self.arithmetic == Arithmetic::Saturating {
             VERSION_SATURATING
         } else if self.arithmetic == Arithmetic::LongRun {
             VERSION_LONG_RUN
@@ -278,6 +286,7 @@ impl ShardMetadata {
         } else {
             Default::default()
         };
+        let holds = if version >= VERSION_HOLDS { reader.holds()? } else { HoldTable::default() };
         if !reader.rest.is_empty() {
             return Err(reader.error("bytes after the end"));
         }
@@ -297,8 +306,9 @@ impl ShardMetadata {
             ages,
             ancestry,
             cut_term,
+            holds: Arc::new(holds),
             arithmetic: match version {
-                VERSION_SATURATING => Arithmetic::Saturating,
+                VERSION_SATURATING.. => Arithmetic::Saturating,
                 VERSION_LONG_RUN => Arithmetic::LongRun,
                 _ => Arithmetic::Plain,
             },
@@ -325,6 +335,17 @@ fn put_prepared(bytes: &mut BytesMut, prepared: &BTreeMap<u64, PreparedSum>) {
             bytes.put_u32_le(body.len() as u32);
             bytes.put_slice(body);
         }
+    }
+}
+
+fn put_holds(bytes: &mut BytesMut, holds: &HoldTable) {
+    bytes.put_u32_le(holds.iter().len() as u32);
+    for (table, hold) in holds.iter() {
+        bytes.put_u32_le(table);
+        bytes.put_u64_le(hold.job);
+        bytes.put_u32_le(hold.rank);
+        bytes.put_u64_le(hold.epoch);
+        bytes.put_u64_le(hold.number);
     }
 }
 
@@ -366,6 +387,17 @@ impl<'a> Reader<'a> {
             ages.insert(table, Aging { offset_ms, is_ordered, is_transplanted, expired_below });
         }
         Ok(ages)
+    }
+
+    fn holds(&mut self) -> Result<HoldTable, ShardMetadataError> {
+        let hold = |reader: &mut Self| {
+            let table = reader.u32()?;
+            Ok((
+                table,
+                Hold { job: reader.u64()?, rank: reader.u32()?, epoch: reader.u64()?, number: reader.u64()? },
+            ))
+        };
+        (0..self.u32()?).map(|_| hold(self)).collect()
     }
 
     fn ancestry(&mut self) -> Result<v1::Ancestry, ShardMetadataError> {
@@ -559,7 +591,7 @@ mod tests {
         longer.push(0);
         assert!(ShardMetadata::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = VERSION_SATURATING + 1;
+        newer[0] = VERSION_HOLDS + 1;
         assert!(
             ShardMetadata::decode(&newer).expect_err("another version").to_string().contains("another build")
         );
@@ -622,6 +654,17 @@ mod tests {
             Aging { offset_ms: -86_400_000, is_ordered: true, is_transplanted: false, expired_below: 0 },
         );
         state
+    }
+
+    fn sample_with_holds() -> ShardMetadata {
+        let holds = [(9, Hold { job: 3, rank: 1, epoch: 4, number: 5 })].into_iter().collect();
+        ShardMetadata { arithmetic: Arithmetic::Saturating, holds: Arc::new(holds), ..sample_with_ages() }
+    }
+
+    #[test]
+    fn version_12_is_stable() {
+        let bytes = server_golden("small-state-12.bin", &sample_with_holds().encode());
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_holds()));
     }
 
     #[test]
@@ -703,6 +746,7 @@ mod tests {
             Just(sample_with_prepared().encode().to_vec()),
             Just(sample_with_cut().encode().to_vec()),
             Just(sample_with_ages().encode().to_vec()),
+            Just(sample_with_holds().encode().to_vec()),
         ])) {
             if let Ok(state) = frugal(bytes.len(), || ShardMetadata::decode(&bytes)) {
                 // What is read as a state can be written, and is the same then.

@@ -34,7 +34,7 @@ use super::saved_counts::SavedCounts;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 use super::scans::{Scans, ScrubResults};
 use super::scope::ShardScope;
-use super::table_entry::TableEntry;
+use super::table_entry::{TableEntry, new_table};
 use super::unflushed_order::UnflushedOrders;
 use crate::memory::{Account, MemoryBudget};
 
@@ -361,7 +361,7 @@ impl Rows {
     pub(crate) fn create_table(&self, schema: &TableSchema, schemas: &Arc<Schemas>) {
         {
             let mut set = self.set.write();
-            set.tables.insert(schema.number(), schema.new_table(true));
+            set.tables.insert(schema.number(), new_table(schema, true));
             if self.ready() {
                 set.set_counted(schema.number(), 0, 0);
             }
@@ -416,7 +416,7 @@ impl Rows {
             } else {
                 counted.insert(number, (0, 0));
             }
-            let mut empty = schema.new_table(!is_replaying);
+            let mut empty = new_table(schema, !is_replaying);
             empty.expired_below = table.expired_below;
             let cleared = Arc::new(std::mem::replace(table, empty));
             for id in scans.keep_cleared(number, &cleared) {

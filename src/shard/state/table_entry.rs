@@ -1,5 +1,6 @@
 //! A table that is being changed: making room in it, and telling the running scans first.
 
+use evershard_model::TableSchema;
 use evershard_storage::table::{RowHeader, Slot, Table};
 
 use super::cold::rows_a_lock;
@@ -8,6 +9,12 @@ use crate::memory::MemoryBudget;
 
 /// Rows that leave at a time, so that the next few find room; fewer of wide ones.
 const EVICTED_AT_ONCE: usize = 64;
+
+/// A table without rows in memory. Unless it `is_whole`, it may have some on disk.
+pub(crate) fn new_table(schema: &TableSchema, is_whole: bool) -> Table {
+    let table = if is_whole { Table::new(schema.shape()) } else { Table::on_disk(schema.shape()) };
+    if schema.rules().counts_before_admitting() { table.with_small_records() } else { table }
+}
 
 /// A table to change, with the scans that must hear of it first.
 #[derive(Debug)]
@@ -46,6 +53,13 @@ impl TableEntry<'_> {
     pub(crate) fn insert(&mut self, key: u64) -> Slot {
         self.scans.before_insert(self.number, key);
         self.table.insert(key)
+    }
+
+    /// The key's slot, or a new one, for a row that is about to change.
+    pub(crate) fn slot_to_change(&mut self, key: u64, slot: Option<Slot>) -> Slot {
+        let Some(slot) = slot else { return self.insert(key) };
+        self.scans.before_change(self.number, slot, key, self.table.row(slot));
+        slot
     }
 
     /// Leaves a tombstone in the place of what is there, with the version of the entry that removes it.

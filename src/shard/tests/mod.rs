@@ -24,6 +24,7 @@ mod rules;
 mod script;
 mod scrub;
 mod space;
+mod spans;
 mod sweep;
 mod tensor;
 mod warm_up;

@@ -114,6 +114,7 @@ impl Reference {
             | ShardCommand::Saturating
             | ShardCommand::Split(_)
             | ShardCommand::Prepared(_)
+            | ShardCommand::Hold(_)
             | ShardCommand::RelativeClocks => {
                 unreachable!("no log of the script has them")
             }
@@ -281,7 +282,7 @@ impl Reference {
             let came = of_key.fold(0u32, |sum, (_, came)| sum.saturating_add(*came));
             let Some(row) = self.admitted(&schema, key, came, section.operation, occasion) else { continue };
             match section.operation {
-                Operation::Replace => unreachable!("scripts replace no rows"),
+                Operation::Replace | Operation::Record => unreachable!("scripts replace no rows"),
                 Operation::Set => row.weights = values,
                 Operation::Add => row.weights.iter_mut().zip(values).for_each(|(w, v)| *w += v),
                 Operation::Gradient => train(&schema, row, &values, section.lr),

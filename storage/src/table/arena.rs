@@ -11,7 +11,8 @@
 //!
 //! Not here: finding a slot by key (`index`), dirty bits (`dirty`).
 
-use super::row::{RowHead, RowShape};
+use super::RowShape;
+use super::row::RowHead;
 use super::slot::Slot;
 use crate::chunk::Chunk;
 

@@ -4,8 +4,8 @@
 //! notes. A live row links to a *body* with its weights, optimizer state and notes. Bodies are dense: the last one moves into
 //! the place of a freed one, so their memory follows the number of rows.
 
+use super::RowShape;
 use super::arena::Arena;
-use super::row::RowShape;
 use super::slot::Slot;
 
 #[derive(Debug)]

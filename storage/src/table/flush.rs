@@ -2,8 +2,8 @@
 //!
 //! See the [module](super) for the walk and `dirty` for the two generations. Not here: the run and the store (`rocks`).
 
+use super::RowHeader;
 use super::Table;
-use super::row::RowHeader;
 use super::slot::Slot;
 
 /// A row that the running flush owes. Ordered by key.

@@ -41,10 +41,11 @@ mod tests;
 
 pub use arena::prefetch_bytes;
 pub use dirty::SlotSet;
+pub use evershard_row::{RowHeader, RowShape};
 pub use flush::{DirtyRow, FlushCursor};
 pub use lookup::Probe;
 pub use residency::{AllDepartures, Departures, UsedRow};
-pub use row::{RowHeader, RowMut, RowRef, RowShape};
+pub use row::{RowMut, RowRef};
 pub use slot::Slot;
 
 use arena::Arena;

@@ -26,6 +26,7 @@ pub(crate) mod preload;
 pub(crate) mod proxy;
 pub(crate) mod pusher;
 pub(crate) mod raw;
+pub(crate) mod resident;
 pub(crate) mod secured;
 pub(crate) mod small_disk;
 pub(crate) mod trainer;

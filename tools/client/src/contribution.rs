@@ -11,9 +11,11 @@
 //!
 //! Not here: when a step ends (`worker`).
 
+mod begun;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use evershard_proto::checksum;
@@ -30,23 +32,22 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
+use self::begun::Begun;
 use crate::context::Inner;
 use crate::group_call::{GroupCall, To};
 use crate::parts::Prepared;
-use crate::push::{Content, PushOptions, PushReceipt, pack_for_step};
+use crate::push::{Content, PushOptions, pack_for_step};
 use crate::rates::Rates;
 use crate::routing_cache::{META_GROUP, RoutingCache, RoutingTable};
 use crate::{Error, step_marks};
 
 /// How long a leader is asked to wait until a step is applied.
 const WAIT_MS: u32 = 500;
-/// For telling the shards that a push was withdrawn.
-const TELL_WITHIN: Duration = Duration::from_secs(1);
 
 /// Of a worker's parts that are sent and unanswered.
 const WINDOW_BYTES: usize = 32 << 20;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Part {
     /// Of which push, to take it back.
     push: u64,
@@ -150,30 +151,6 @@ pub(crate) struct Contribution {
     window: Arc<Semaphore>,
 }
 
-/// A push whose parts are kept, and not yet taken in by the shards.
-/// Dropped before every shard has it, it is withdrawn: whoever stopped waiting may push the same again.
-#[derive(Debug)]
-pub(crate) struct Begun {
-    contribution: Contribution,
-    push: u64,
-    receipt: PushReceipt,
-    is_settled: bool,
-}
-
-impl Begun {
-    fn withdraw(&mut self) {
-        if !std::mem::replace(&mut self.is_settled, true) {
-            self.contribution.kept.lock().withdraw(self.push);
-        }
-    }
-}
-
-impl Drop for Begun {
-    fn drop(&mut self) {
-        self.withdraw();
-    }
-}
-
 impl Contribution {
     pub(crate) fn new(worker: WorkerIdentity, step: u64) -> Self {
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
@@ -195,8 +172,22 @@ impl Contribution {
             let (mut messages, receipt) = pack_for_step(inner, contents, options).await?;
             messages.extend(step_marks::of(inner, parts).await?);
             let push = self.kept.lock().add(messages);
-            Ok(Begun { contribution: self.clone(), push, receipt, is_settled: false })
+            Ok(Begun::new(self.clone(), push, receipt))
         })
+    }
+
+    /// Makes the records of a span the only parts of the step, and sends them. They stay if that fails.
+    pub(crate) async fn begin_span(
+        &self,
+        inner: &Inner,
+        parts: Vec<(u64, PushBodyBuilder)>,
+    ) -> Result<(), Error> {
+        let push = {
+            let mut kept = self.kept.lock();
+            *kept = Kept { step: kept.step, pushes: kept.pushes, ..Kept::default() };
+            kept.add(parts)
+        };
+        self.send_push(inner, push).await.1
     }
 
     /// Gives every shard the step's learning rates, unless the step has some and they are not new. They are never withdrawn: a
@@ -255,6 +246,14 @@ impl Contribution {
         }));
         let listed: usize = shards.iter().map(|parts| parts.count as usize).sum();
         (listed == kept.parts.values().map(Vec::len).sum::<usize>()).then_some(shards)
+    }
+
+    /// A copy that stays at `step`, unless that is over.
+    pub(crate) fn copy_at(&self, step: u64) -> Option<Self> {
+        let kept = self.kept.lock();
+        let copy =
+            (kept.step == step).then(|| Kept { step, parts: kept.parts.clone(), ..Kept::default() })?;
+        Some(Contribution { kept: Arc::new(Mutex::new(copy)), ..self.clone() })
     }
 
     /// True when no gradients are kept.
@@ -425,6 +424,26 @@ impl Contribution {
         Ok((progress, missing.iter().filter_map(|place| bodies.get(*place as usize).cloned()).collect()))
     }
 
+    /// Sends the parts of one push. Also returns their groups.
+    async fn send_push(&self, inner: &Inner, push: u64) -> (BTreeSet<u64>, Result<(), Error>) {
+        let deadline = inner.deadline();
+        loop {
+            let followed = self.kept.lock().follow_splits(&inner.routing);
+            if followed.is_err() {
+                return (BTreeSet::new(), followed);
+            }
+            let parts = self.kept.lock().of_push(push);
+            let groups: BTreeSet<u64> = parts.iter().map(|(group, _)| *group).collect();
+            let sent =
+                parts.into_iter().map(|(group, body)| self.send(inner, group, (body, false), deadline));
+            let is_split = |group: &u64| inner.routing.splits.contains(*group);
+            match try_join_all(sent).await {
+                Err(error) if error.is_gone() && groups.iter().any(is_split) => {}
+                sent => return (groups, sent.map(drop)),
+            }
+        }
+    }
+
     async fn send(
         &self,
         inner: &Inner,
@@ -448,46 +467,6 @@ impl Contribution {
             if matches!(error, Error::Unavailable { .. }) {
                 pushes.fail()
             }
-        })
-    }
-}
-
-impl Begun {
-    /// Waits until the leaders of all its shards have it in memory.
-    ///
-    /// # Errors
-    /// What a shard refused, or [`Error::Unavailable`]: the push is not part of the step, on no shard.
-    pub(crate) fn wait(mut self, inner: Arc<Inner>) -> BoxFuture<'static, Result<PushReceipt, Error>> {
-        Box::pin(async move {
-            let deadline = inner.deadline();
-            let (groups, sent) = loop {
-                let parts = {
-                    let mut kept = self.contribution.kept.lock();
-                    kept.follow_splits(&inner.routing)?;
-                    kept.of_push(self.push)
-                };
-                let groups: BTreeSet<u64> = parts.iter().map(|(group, _)| *group).collect();
-                let sent = parts
-                    .into_iter()
-                    .map(|(group, body)| self.contribution.send(&inner, group, (body, false), deadline));
-                let is_split = |group: &u64| inner.routing.splits.contains(*group);
-                match try_join_all(sent).await {
-                    Err(error) if error.is_gone() && groups.iter().any(is_split) => {}
-                    sent => break (groups, sent),
-                }
-            };
-            if let Err(error) = sent {
-                self.withdraw();
-                // So that the shards give back the room that its parts take. One that does not hear of it hears of it at the tick.
-                let deadline = Instant::now() + TELL_WITHIN;
-                let told =
-                    groups.into_iter().map(|group| self.contribution.ask(&inner, group, None, deadline));
-                join_all(told).await;
-                return Err(error);
-            }
-            self.is_settled = true;
-            inner.stats.acked(self.receipt.rows as u64);
-            Ok(self.receipt)
         })
     }
 }

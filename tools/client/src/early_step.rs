@@ -11,8 +11,10 @@ use evershard_proto::v1::exchange_request::Request;
 use evershard_proto::v1::{AnnounceStepRequest, AnnouncedParts, StepIdentity};
 use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
+use tokio::sync::Mutex;
 
 use crate::cached_rows::{Attempt, refresh_together};
+use crate::contribution::Contribution;
 use crate::group_call::{GroupCall, To};
 pub use crate::log_ends::LogEnds;
 use crate::{CachedRows, Client, Error, Worker};
@@ -26,6 +28,8 @@ pub struct EarlyStep {
     client: Client,
     attempt: Arc<Attempt>,
     shards: Vec<AnnouncedParts>,
+    /// Locked during a [`EarlyStep::repeat`].
+    contribution: Arc<Mutex<Contribution>>,
 }
 
 impl EarlyStep {
@@ -35,9 +39,10 @@ impl EarlyStep {
         let client = worker.client().clone();
         let routing = &client.inner.routing;
         let table = routing.known()?;
-        let shards = worker.contribution.as_ref()?.announcement(routing, &table)?;
+        let contribution = worker.contribution.clone()?;
+        let shards = contribution.announcement(routing, &table)?;
         let attempt = Arc::new(Attempt::new(worker.identity(), worker.clock()));
-        Some(EarlyStep { client, attempt, shards })
+        Some(EarlyStep { client, attempt, shards, contribution: Arc::new(Mutex::new(contribution)) })
     }
 
     /// For [`LogEnds::of`].
@@ -53,8 +58,27 @@ impl EarlyStep {
 
     /// Tells every shard that this worker pushes no more in the step. Pulls are answered early once all workers have.
     pub async fn announce(&self) {
+        self.announce_parts(&self.shards).await;
+    }
+
+    /// Sends the pushes that new leaders and the halves of a split lack, and announces them. Otherwise only the tick would.
+    /// Does nothing once the step is over, or while an earlier call runs.
+    pub async fn repeat(&self) {
+        let inner = &self.client.inner;
+        let Ok(turn) = self.contribution.try_lock() else { return };
+        let Some(step) = turn.copy_at(self.attempt.step) else { return };
+        // The tick reports an error that lasts.
+        if step.deliver(inner).await.is_ok()
+            && let Some(shards) =
+                inner.routing.known().and_then(|table| step.announcement(&inner.routing, &table))
+        {
+            self.announce_parts(&shards).await;
+        }
+    }
+
+    async fn announce_parts(&self, shards: &[AnnouncedParts]) {
         let mut by_leader = BTreeMap::<String, Vec<AnnouncedParts>>::new();
-        for parts in &self.shards {
+        for parts in shards {
             let leader = self.client.inner.routing.leader(parts.group);
             by_leader.entry(leader.unwrap_or_default()).or_default().push(*parts);
         }

@@ -80,6 +80,8 @@ mod rates;
 mod replica_call;
 #[doc(hidden)]
 pub mod report;
+#[doc(hidden)]
+pub mod resident;
 mod residuals;
 #[doc(hidden)]
 pub mod retry;

@@ -7,12 +7,24 @@ use evershard_proto::push_body::{Encoding, Operation, PushBodyBuilder};
 
 use crate::parts::Prepared;
 use crate::push::{Content, PushOptions};
+use crate::{Error, Table};
 
 /// Each table's dim and rate, by its number.
 #[derive(Debug, Default)]
 pub(crate) struct Rates(pub(crate) BTreeMap<u32, (u32, f32)>);
 
 impl Rates {
+    /// Refuses a rate that is not finite and positive.
+    pub(crate) fn new(rates: &[(&Table, f32)]) -> Result<Self, Error> {
+        if let Some((table, lr)) = rates.iter().find(|(_, lr)| !(lr.is_finite() && *lr > 0.0)) {
+            let name = table.name();
+            return Err(Error::invalid(format!(
+                "table {name:?}: learning rate {lr} must be finite and positive"
+            )));
+        }
+        Ok(Rates(rates.iter().map(|(table, lr)| (table.number(), (table.dim() as u32, *lr))).collect()))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -4,6 +4,7 @@
 //! take the place of the rates in the tables' definitions. In other jobs each push has the rates of its tables, which also
 //! replace the tables' schedules.
 
+use crate::rates::Rates;
 use crate::{Error, Table, Worker};
 
 /// Sets a worker's rates.
@@ -16,14 +17,8 @@ impl StepRates {
     /// # Errors
     /// INVALID for a rate that is not finite and positive.
     pub async fn set(worker: &mut Worker, rates: &[(&Table, f32)]) -> Result<(), Error> {
-        if let Some((table, lr)) = rates.iter().find(|(_, lr)| !(lr.is_finite() && *lr > 0.0)) {
-            let name = table.name();
-            return Err(Error::invalid(format!(
-                "table {name:?}: learning rate {lr} must be finite and positive"
-            )));
-        }
-        worker.rates.0 =
-            rates.iter().map(|(table, lr)| (table.number(), (table.dim() as u32, *lr))).collect();
+        worker.check_stepwise()?;
+        worker.rates = Rates::new(rates)?;
         match &worker.contribution {
             Some(contribution) if worker.check_open().is_ok() => {
                 contribution.set_rates(&worker.client().inner, &worker.rates, true).await

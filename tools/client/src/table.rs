@@ -437,9 +437,7 @@ impl Table {
         let non_finite = self.bound.definition.non_finite();
         let encoding = match operation {
             Operation::Gradient => options.encoding.unwrap_or(self.encoding),
-            Operation::Set | Operation::Replace | Operation::Add | Operation::Remove | Operation::Clear => {
-                Encoding::F32
-            }
+            _ => Encoding::F32,
         };
         let (name, dim) = (self.name(), self.dim());
         let counts = counts_occurrences(&self.bound.definition);

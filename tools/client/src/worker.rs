@@ -8,6 +8,7 @@
 
 mod meeting;
 mod renewal;
+mod summed;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,26 +17,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evershard_proto::failure::Action;
-use evershard_proto::limits::CURSOR_BYTES_MAX;
 use evershard_proto::v1::{
-    Aggregation, ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, DataPass, ErrorKind,
-    JoinJobReply, LeasePartitionReply, LeasePartitionRequest, LeaveJobRequest, PartitionProgress,
-    RenewWorkerRequest, WorkerIdentity,
+    Aggregation, DataPass, ErrorKind, JobDefinition, JoinJobReply, LeasePartitionReply,
+    LeasePartitionRequest, LeaveJobRequest, PartitionProgress, RenewWorkerRequest, WorkerIdentity,
 };
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::Either;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::Client;
-use crate::contribution::{Contribution, Progress};
+use crate::contribution::Contribution;
 use crate::error::Refusal;
 use crate::job_call::{call, call_within};
 use crate::parts::{self, Prepared};
 use crate::push::{self, PushOptions, PushReceipt};
 use crate::rates::Rates;
 use crate::{Error, PullPart, PushPart, Table};
-use meeting::{Meeting, Position, WAIT_MS};
+use meeting::{Meeting, Position};
 use renewal::renew;
 
 /// For the servers to say whether a worker whose push failed is fenced. Who has just waited for a cluster that does not answer is not kept
@@ -53,6 +52,9 @@ pub struct Worker {
     /// What is pushed, in a job that sums its steps.
     pub(crate) contribution: Option<Contribution>,
     pub(crate) rates: Rates,
+    pub(crate) definition: JobDefinition,
+    /// Set when it opens resident rows, and cancelled when they close.
+    pub(crate) resident: Option<CancellationToken>,
     /// The cursor of a summed step whose end was begun: what is pushed then would be in no step.
     ending: Option<Position>,
     /// What was begun, and may be recorded, although its end was not heard of.
@@ -91,6 +93,8 @@ impl Worker {
             cursor: joined.cursor,
             contribution: sums.then(|| Contribution::new(identity, joined.clock)),
             rates: Rates::default(),
+            definition,
+            resident: None,
             ending: None,
             meeting: None,
             pushed_before: 0,
@@ -204,6 +208,7 @@ impl Worker {
     async fn contents<'a>(&self, parts: &'a [Prepared<'_>]) -> Result<Vec<push::Content<'a>>, Error> {
         let Some(contribution) = &self.contribution else { return Ok(self.rates.contents(parts)) };
         self.check_open()?;
+        self.check_stepwise()?;
         contribution.set_rates(&self.client.inner, &self.rates, false).await?;
         Ok(Rates::default().contents(parts))
     }
@@ -246,6 +251,16 @@ impl Worker {
             None => Ok(()),
             Some(_) => Err(Error::invalid("the previous tick was not confirmed: tick again before you push")),
         }
+    }
+
+    /// A step of gradients would wait for the worker's own hold, and leave the clock of its resident rows behind.
+    pub(crate) fn check_stepwise(&self) -> Result<(), Error> {
+        if self.resident.as_ref().is_some_and(|closed| !closed.is_cancelled()) {
+            return Err(Error::invalid(
+                "the worker trains on resident rows, so it cannot push or tick by itself",
+            ));
+        }
+        Ok(())
     }
 
     fn options(&self) -> PushOptions {
@@ -294,106 +309,13 @@ impl Worker {
         progress: Vec<PartitionProgress>,
     ) -> Result<(), Error> {
         self.settle().await?;
-        if cursor.len() > CURSOR_BYTES_MAX {
-            let what = format!("a cursor has at most {CURSOR_BYTES_MAX} bytes, not {}", cursor.len());
-            return Err(Error::invalid(what));
-        }
-        let position = Position { cursor: Bytes::copy_from_slice(cursor), progress };
+        let position = Position::new(cursor, progress)?;
+        self.check_stepwise()?;
         if let Some(contribution) = self.contribution.clone() {
             contribution.settle_rates().await;
             return self.end_summed_step(&contribution, position).await;
         }
         self.come_to(Meeting::Step(position)).await
-    }
-
-    /// Normally the meta leader ends the step. Otherwise the worker delivers its parts, arrives, has the publication applied
-    /// and reports that. Each of these is idempotent.
-    fn end_summed_step<'a>(
-        &'a mut self,
-        contribution: &'a Contribution,
-        position: Position,
-    ) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(async move {
-            let inner = self.client.inner.clone();
-            if self.ending.is_none() {
-                self.ending = Some(position.clone());
-                if contribution
-                    .finish(&inner, self.arrival(&position, false))
-                    .await
-                    .map_err(|error| self.note(error))?
-                {
-                    (self.clock, self.cursor, self.ending) = (self.clock + 1, position.cursor, None);
-                    contribution.move_to(self.clock, false);
-                    return Ok(());
-                }
-            }
-            let (mut is_delivered, mut is_stuck) = (false, false);
-            loop {
-                self.check()?;
-                if !is_delivered && let Err(error) = contribution.deliver(&inner).await {
-                    return Err(self.judge(error).await);
-                }
-                // From here on the shards may apply it, whoever hears of it.
-                let position = self.ending.get_or_insert_with(|| position.clone()).clone();
-                let arrived = self.arrive(&position, is_stuck).await?;
-                let ArriveAtStepReply { publication, over, counted, step, waits_for } = arrived;
-                (is_delivered, is_stuck) = (false, false);
-                if over {
-                    // Too late for a step that the others ended without it: its gradients go with the next one.
-                    contribution.move_to(step, !counted);
-                    self.clock = step;
-                    if counted {
-                        self.cursor = position.cursor;
-                        self.ending = None;
-                        return Ok(());
-                    }
-                    continue;
-                }
-                let Some(publication) = publication else {
-                    tracing::debug!(rank = self.identity.rank, step, ?waits_for, "waiting for other workers");
-                    continue;
-                };
-                match contribution.apply(&inner, &publication).await {
-                    Ok(Progress::Applied) => {
-                        self.complete(step).await?;
-                        is_delivered = true;
-                    }
-                    // It takes long, and has what a worker contributed that may be dead by now.
-                    Ok(Progress::UnderWay) => {}
-                    // Some leader lacks what others contribute: they will see it, or are gone.
-                    Ok(Progress::Collecting) => is_stuck = true,
-                    Err(error) => return Err(self.judge(error).await),
-                }
-            }
-        })
-    }
-
-    fn arrival(&self, position: &Position, stuck: bool) -> ArriveAtStepRequest {
-        ArriveAtStepRequest {
-            worker: Some(self.identity),
-            step: self.clock,
-            cursor: position.cursor.clone(),
-            progress: position.progress.clone(),
-            wait_ms: WAIT_MS,
-            stuck,
-        }
-    }
-
-    async fn arrive(&self, position: &Position, stuck: bool) -> Result<ArriveAtStepReply, Error> {
-        let request = self.arrival(position, stuck);
-        let told = call(&self.client.inner, "arrive at a step's end", |mut client| {
-            let request = request.clone();
-            async move { client.arrive_at_step(request).await }
-        });
-        told.await.map_err(|error| self.note(error))
-    }
-
-    async fn complete(&self, step: u64) -> Result<(), Error> {
-        let request = CompleteStepRequest { worker: Some(self.identity), step };
-        let told = call(&self.client.inner, "end a step", |mut client| async move {
-            client.complete_step(request).await
-        });
-        told.await.map(|_| ()).map_err(|error| self.note(error))
     }
 
     /// Waits until every worker has reached the same number of barriers.
@@ -442,7 +364,7 @@ impl Worker {
 
     /// Waits for what was begun, one after the other. What failed is told once, and the rest is waited for when this is called
     /// again.
-    async fn settle(&mut self) -> Result<(), Error> {
+    pub(crate) async fn settle(&mut self) -> Result<(), Error> {
         self.check()?;
         loop {
             if let Some(error) = self.failed.clone() {

@@ -67,7 +67,10 @@ impl Stop {
             Ok(
                 ShardCommand::Step { job, step, .. }
                 | ShardCommand::Prepared(v1::PreparedEntry {
-                    job, step, action: Some(Action::Commit(_)), ..
+                    job,
+                    step,
+                    action: Some(Action::Commit(_) | Action::EndSpan(_)),
+                    ..
                 }),
             ) => self.steps.get(&job).is_none_or(|steps| step < *steps),
             // What cannot be read, apply answers for.

@@ -80,6 +80,8 @@ pub(crate) struct Wanted<'a> {
     pub(crate) after_step: AfterStep,
     /// For [`Pulled::last_outside_step`]. The same for all tables of a pull.
     pub(crate) counted_step: Option<StepIdentity>,
+    /// Asks for the records that exist, each of `dim` words. The same for all tables of a pull.
+    pub(crate) wants_records: bool,
 }
 
 impl<'a> Wanted<'a> {
@@ -94,6 +96,7 @@ impl<'a> Wanted<'a> {
             may_be_removed: false,
             after_step: None,
             counted_step: None,
+            wants_records: false,
         }
     }
 }
@@ -202,6 +205,7 @@ async fn pull_once(
         want_exists: options.want_exists || options.absent == Absent::Zeros,
         absent_is_newer: wanted.iter().any(|table| table.may_be_removed),
         counted_step: wanted[0].counted_step,
+        wants_records: wanted[0].wants_records,
     };
     let mut asking = Asking { inner, terms, marking, deadline: *deadline, after_step: wanted[0].after_step };
     let (mut pieces, mut asked) = (cutter.finish().into_iter(), FuturesUnordered::new());

@@ -38,6 +38,7 @@ pub(super) struct Marking {
     pub(super) want_exists: bool,
     pub(super) absent_is_newer: bool,
     pub(super) counted_step: Option<StepIdentity>,
+    pub(super) wants_records: bool,
 }
 
 /// Collects the keys of one table after another into pieces.
@@ -129,6 +130,7 @@ impl Piece {
             newer_than: if self.may_be_partial() { indexes.collect() } else { Vec::new() },
             absent_is_newer: marking.absent_is_newer,
             counted_step: marking.counted_step,
+            wants_records: marking.wants_records,
             ..ShardPull::default()
         }
     }
@@ -137,7 +139,8 @@ impl Piece {
     pub(super) fn check(&self, answer: ShardRows, marking: Marking) -> Result<Answer, String> {
         let (keys, marks) = (self.distinct.len(), answer.marks.len());
         // A node that knows of no partial replies sends every row.
-        let is_partial = !marking.want_exists && marks > 0 && self.may_be_partial();
+        let is_partial =
+            marking.wants_records || (!marking.want_exists && marks > 0 && self.may_be_partial());
         if marks != if marking.want_exists || is_partial { keys } else { 0 } {
             return Err(format!("{marks} flags for {keys} keys"));
         }
@@ -210,7 +213,8 @@ mod tests {
     use super::*;
     use crate::routing_cache::table_for_tests;
 
-    const PLAIN: Marking = Marking { want_exists: false, absent_is_newer: false, counted_step: None };
+    const PLAIN: Marking =
+        Marking { want_exists: false, absent_is_newer: false, counted_step: None, wants_records: false };
 
     fn cut(tables: &[(usize, Vec<u64>)], routing: &RoutingTable, joins_tables: bool) -> Vec<Piece> {
         let mut cutter = Cutter::new(routing, joins_tables);

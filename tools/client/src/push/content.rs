@@ -106,11 +106,6 @@ impl Content<'_> {
     }
 }
 
-/// Whether no value is NaN or infinite: without a branch per value, so that it costs a read of the memory.
-pub(super) fn all_finite(values: &[f32]) -> bool {
-    largest_magnitude(values).is_finite()
-}
-
 /// NaN counts as the largest.
 #[multiversion::multiversion(targets("x86_64+avx2"))]
 fn largest_magnitude(values: &[f32]) -> f32 {
@@ -128,22 +123,4 @@ pub(crate) fn check(contents: &[Content<'_>], found: &mut Found) -> Result<bool,
         }
     }
     Ok(is_safe)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_value_that_is_not_finite_is_found_wherever_it_is() {
-        let finite = [0.0, -0.0, f32::MAX, f32::MIN, f32::MIN_POSITIVE, -1e-45];
-        assert!(all_finite(&finite) && all_finite(&[]));
-        for bad in [f32::NAN, -f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
-            for at in [0, 4095, 4096, 9999] {
-                let mut values = vec![1.0; 10_000];
-                values[at] = bad;
-                assert!(!all_finite(&values), "{bad} at {at}");
-            }
-        }
-    }
 }

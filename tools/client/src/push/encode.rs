@@ -18,7 +18,7 @@ pub(super) fn encode_row(encoding: Encoding, values: &[f32], clip: bool, place: 
     match encoding {
         Encoding::F32 => crate::batch::put_row(place, values),
         // Branch-free rounding, which is vectorised.
-        Encoding::Bf16 if !clip && super::content::all_finite(values) => {
+        Encoding::Bf16 if !clip && evershard_schema::are_finite(values) => {
             for (raw, value) in place.as_chunks_mut().0.iter_mut().zip(values) {
                 let bits = value.to_bits();
                 *raw = (((bits + 0x7fff + ((bits >> 16) & 1)) >> 16) as u16).to_le_bytes();

@@ -10,10 +10,11 @@
 use evershard_proto::encoding::decode_row;
 use evershard_proto::push_body::Encoding;
 use evershard_proto::v1::{ErrorKind, NonFiniteAction, NonFinitePolicy};
+use evershard_schema::clipped;
 
 use super::content::Content;
 use super::encode::encode_row;
-use super::row_sum::{clipped, first_bad};
+use super::row_sum::first_bad;
 use crate::Error;
 use crate::batch::get_row;
 use crate::non_finite::Found;

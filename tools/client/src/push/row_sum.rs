@@ -8,8 +8,9 @@
 //! Not here: which rows are of an id (`batch`), encodings that hold less than f32 (`row_encoder`).
 
 use evershard_proto::v1::{ErrorKind, NonFiniteAction, NonFinitePolicy};
+use evershard_schema::{are_finite, clipped};
 
-use super::content::{Content, all_finite};
+use super::content::Content;
 use crate::Error;
 use crate::batch::{Batch, add_row, put_row};
 use crate::non_finite::Found;
@@ -89,7 +90,7 @@ fn get_value(row: &[u8], column: usize) -> f32 {
 /// The first column that is not finite.
 pub(super) fn first_bad(row: &[f32]) -> Option<usize> {
     // Hardly ever there is one: it is looked for once it is known to be there.
-    if all_finite(row) { None } else { row.iter().position(|value| !value.is_finite()) }
+    if are_finite(row) { None } else { row.iter().position(|value| !value.is_finite()) }
 }
 
 fn sum_refused(content: &Content<'_>, row: usize, column: usize) -> Error {
@@ -132,11 +133,6 @@ fn sum_by_policy<'a>(
         *count -= 1;
     }
     unseen.filter(|(count, ..)| *count > 0)
-}
-
-/// NaN becomes 0, an infinity the largest finite value of its sign.
-pub(super) fn clipped(value: f32) -> f32 {
-    if value.is_nan() { 0.0 } else { value.clamp(f32::MIN, f32::MAX) }
 }
 
 #[cfg(test)]

@@ -8,12 +8,13 @@
 //! - what was begun and not heard of is made again, as it was, before anything else is begun;
 //! - who has pushed since its last tick says so at a barrier: a checkpoint that is cut there would have half of its step.
 //!
-//! Not here: steps that are summed (`worker`), who waits for whom (the servers).
+//! Not here: steps that are summed (`summed`), who waits for whom (the servers).
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use evershard_proto::v1::{PartitionProgress, TickReply, TickRequest};
+use evershard_proto::limits::CURSOR_BYTES_MAX;
+use evershard_proto::v1::{PartitionProgress, Span, TickReply, TickRequest};
 use futures_util::future::BoxFuture;
 
 use super::Worker;
@@ -24,14 +25,26 @@ use crate::job_call::call;
 pub(super) const WAIT_MS: u32 = 3000;
 
 /// Where a worker is in its data at the end of a step.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Position {
     pub(super) cursor: Bytes,
     pub(super) progress: Vec<PartitionProgress>,
+    /// Set if it ends a span of steps.
+    pub(super) span: Option<Span>,
+}
+
+impl Position {
+    pub(super) fn new(cursor: &[u8], progress: Vec<PartitionProgress>) -> Result<Self, Error> {
+        if cursor.len() > CURSOR_BYTES_MAX {
+            let what = format!("a cursor has at most {CURSOR_BYTES_MAX} bytes, not {}", cursor.len());
+            return Err(Error::invalid(what));
+        }
+        Ok(Position { cursor: Bytes::copy_from_slice(cursor), progress, span: None })
+    }
 }
 
 /// What a worker meets the others at.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum Meeting {
     /// The end of its step, with the cursor.
     Step(Position),
@@ -79,7 +92,7 @@ impl Worker {
     /// The meeting that was begun, to its end.
     async fn meet(&mut self) -> Result<(), Error> {
         let Some(meeting) = self.meeting.clone() else { return Ok(()) };
-        let (clock, barriers, Position { cursor, progress }) = match &meeting {
+        let (clock, barriers, Position { cursor, progress, .. }) = match &meeting {
             Meeting::Step(position) => (self.clock + 1, self.barriers, position.clone()),
             Meeting::Barrier => (self.clock, self.barriers + 1, Position::default()),
         };

@@ -63,6 +63,7 @@ fn rows(section: &Section<'_>) -> String {
         Operation::Set => format!("values for {count} rows of table {table}"),
         Operation::Add => format!("sums onto {count} rows of table {table}"),
         Operation::Remove => format!("{count} rows of table {table} go"),
+        Operation::Record => format!("whole records of {count} rows of table {table}"),
         Operation::Clear => format!("all rows of table {table} go"),
     }
 }
@@ -90,10 +91,21 @@ fn shard_command(payload: &[u8]) -> Words {
             let what = match entry.action {
                 Some(Action::Prepare(part)) => format!("part {} of {} is prepared", part.part, part.of),
                 Some(Action::Commit(part)) => format!("part {part} is applied"),
+                Some(Action::EndSpan(end)) => {
+                    let steps = end.span.map_or(1, |span| span.steps);
+                    format!("part {} is applied, and ends a span of {steps} steps", end.part)
+                }
                 Some(Action::KeepMoreJobs(_)) => "the shard remembers more jobs".to_owned(),
                 Some(Action::Discard(_)) | None => "its parts are discarded".to_owned(),
             };
             words("step", format!("job {} step {}, ballot {}: {what}", entry.job, entry.step, entry.ballot))
+        }
+        Ok(ShardCommand::Hold(entry)) => {
+            let job = entry.hold.and_then(|hold| hold.worker).unwrap_or_default().job;
+            match &entry.tables[..] {
+                [] => words("hold", format!("job {job} releases its tables")),
+                tables => words("hold", format!("job {job} holds the tables {tables:?}")),
+            }
         }
         Ok(ShardCommand::Evict { table, rows, .. }) => {
             words("evict", format!("{} rows of table {table} go, unless they changed", rows.len()))

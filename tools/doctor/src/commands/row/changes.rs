@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use evershard_proto::push_body::{KIND_PUSH, Operation, PushBody, Section};
+use evershard_proto::push_body::{KIND_PUSH, Operation, PUSH_VERSION_RECORDS, PushBody, Section};
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::prepared_entry::Action;
 use evershard_proto::v1::{PreparedEntry, TableDescription};
@@ -55,8 +55,12 @@ pub(super) fn change_of(payload: &[u8], table: u32, key: u64) -> Option<&'static
             of_push(&PushBody::parse_step(&body).ok()?).map(|_| "gradients of a step")
         }
         ShardCommand::Prepared(PreparedEntry { action: Some(Action::Prepare(part)), .. }) => {
-            of_push(&PushBody::parse_step(&part.body).ok()?)
-                .map(|_| "gradients of a step, if it is committed")
+            let body = PushBody::parse_step(&part.body).ok()?;
+            let is_span = body.version == PUSH_VERSION_RECORDS;
+            of_push(&body).map(|_| match is_span {
+                true => "is set by a span of steps, if that is committed",
+                false => "gradients of a step, if it is committed",
+            })
         }
         ShardCommand::Evict { table: of, rows, .. } if of == table => {
             rows.iter().any(|row| row.key == key).then_some("goes, unless it was changed")
@@ -79,7 +83,7 @@ fn of_section(section: &Section<'_>, table: u32, key: u64) -> Option<&'static st
     match section.operation {
         Operation::Clear => Some("goes with all rows of its table"),
         Operation::Gradient => is_named().then_some("gradients"),
-        Operation::Set | Operation::Replace => is_named().then_some("is set"),
+        Operation::Set | Operation::Replace | Operation::Record => is_named().then_some("is set"),
         Operation::Add => is_named().then_some("is added to"),
         Operation::Remove => is_named().then_some("goes"),
     }

@@ -90,8 +90,9 @@ impl Case {
 
 #[test]
 fn a_thousand_steps_as_pytorch_does_them() {
-    let vectors: Vectors = serde_json::from_str(include_str!("../../../tests/optimizer_golden/vectors.json"))
-        .expect("our own file");
+    let vectors: Vectors =
+        serde_json::from_str(include_str!("../../../../tests/optimizer_golden/vectors.json"))
+            .expect("our own file");
     assert_eq!(vectors.cases.len(), 26);
     let mut worst_of_all = 0.0f64;
     for (number, case) in vectors.cases.iter().enumerate() {

@@ -10,26 +10,16 @@ use evershard_proto::key::mix64;
 use evershard_proto::precision::Precision;
 use evershard_proto::tensor::TensorLayout;
 use evershard_proto::{limits, v1};
-use evershard_storage::table::{RowShape, Table};
+use evershard_row::RowShape;
 
+use super::NonFinite;
 use super::RowRules;
 use super::SchemaError;
 use super::hyper_parameters::Checker;
 use super::tensor_schema;
 use crate::optimizer::{Distribution, Initializer, Optimizer};
 
-/// What to do with a gradient or value that is not finite.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NonFinite {
-    /// The whole message is refused.
-    Reject,
-    /// Rows that hold one are left out, the others are applied.
-    SkipRow,
-    /// NaN becomes 0, an infinity the largest finite value of its sign.
-    Clip,
-}
-
-/// A table as the server uses it.
+/// A checked definition of a table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TableSchema {
     number: u32,
@@ -167,13 +157,6 @@ impl TableSchema {
         RowShape { dim, state, notes: self.rules.notes() + u32::from(self.notes_additions()) }
     }
 
-    /// An empty table in memory. Unless it `is_whole`, the disk may have rows of it.
-    #[must_use]
-    pub fn new_table(&self, is_whole: bool) -> Table {
-        let table = if is_whole { Table::new(self.shape()) } else { Table::on_disk(self.shape()) };
-        if self.rules.counts_before_admitting() { table.with_small_records() } else { table }
-    }
-
     /// How the table learns; `None` when it takes no gradients.
     #[must_use]
     pub fn optimizer(&self) -> Option<&Optimizer> {
@@ -265,14 +248,6 @@ impl TableSchema {
             && self.precision == other.precision
             && self.non_finite == other.non_finite
             && start(self) == start(other)
-    }
-
-    /// Writes a row as it is before its first push: initial weights, initial optimizer state.
-    pub fn fill_new_row(&self, id: u64, weights: &mut [f32], state: &mut [f32]) {
-        self.fill_new_weights(id, weights);
-        if let Some(optimizer) = &self.optimizer {
-            optimizer.initial_state(state);
-        }
     }
 }
 
@@ -481,7 +456,8 @@ mod tests {
         let definition = v1::TableDefinition { initializer, ..weight(&[16_385]) };
         let schema = TableSchema::new(1, &definition).expect("valid");
         let (mut weights, mut state) = (vec![9.0; 16_384], vec![9.0; 16_384]);
-        schema.fill_new_row(1, &mut weights, &mut state);
+        schema.fill_new_weights(1, &mut weights);
+        schema.optimizer().unwrap().initial_state(&mut state);
         assert_eq!((weights[0], weights[1]), (2.0, 0.0));
         assert!(weights[1..].iter().all(|weight| *weight == 0.0));
         schema.fill_new_weights(0, &mut weights);

@@ -1,0 +1,277 @@
+//! Rows that stay with their trainer, which updates them itself and commits many steps at once. For the Python package; not a
+//! stable interface.
+//!
+//! ```text
+//! prefetch -> lookup -> train -> tick -> lookup -> train -> tick -> cut -> lookup -> train -> ...
+//!                                                                    `-> Worker::commit, on another thread
+//! ```
+//!
+//! A *resident row* is a row's whole record in this process. A *span* is the steps of one commit.
+//!
+//! Invariants:
+//! - rows get the bits that the servers would give them, because both use `evershard_schema`, at the same clocks;
+//! - no result depends on the capacity, on what was prefetched, or on when spans are cut;
+//! - a changed row stays until its commit is applied, so the servers have the current record of every row that is not resident;
+//! - rows are resident only under a hold (`hold`), so no other client has written to them.
+
+mod ages;
+mod cache;
+mod gradients;
+mod hold;
+mod loading;
+mod span;
+mod state;
+mod table_rows;
+mod threads;
+mod update;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use evershard_proto::cluster_version::CLUSTER_VERSION_RESIDENT_ROWS;
+use tokio::sync::mpsc;
+
+use self::cache::Found;
+use self::gradients::Gradients;
+use self::loading::Prefetch;
+pub use self::span::Span;
+pub use self::state::{Due, Statistics};
+use self::state::{Shared, State};
+use crate::pull::check_output;
+use crate::rates::Rates;
+use crate::{Error, Table, Worker};
+
+/// Batches that may wait to be prefetched.
+const PREFETCHES_MAX: usize = 16;
+/// How long [`ResidentRows::close`] waits for the hold to end.
+const CLOSE_WITHIN: Duration = Duration::from_secs(1);
+
+/// The resident rows of one worker.
+#[derive(Debug)]
+pub struct ResidentRows {
+    shared: Arc<Shared>,
+    prefetches: mpsc::Sender<Prefetch>,
+}
+
+impl ResidentRows {
+    /// Makes the worker train these tables on about `capacity` bytes of resident rows. The first use takes the hold on them.
+    ///
+    /// # Errors
+    /// INVALID unless the worker is alone in a job that sums its steps, and between two steps; for a dense tensor; and below
+    /// cluster version 16.
+    pub async fn open(worker: &mut Worker, tables: &[&Table], capacity: usize) -> Result<Self, Error> {
+        worker.check_open()?;
+        worker.check_stepwise()?;
+        let is_between_steps = worker.contribution.as_ref().is_some_and(|step| step.is_empty());
+        if worker.definition.workers != 1 || !is_between_steps {
+            return Err(Error::invalid(
+                "resident rows need a synchronous (BSP) job of one worker, between two steps",
+            ));
+        }
+        tables.iter().try_for_each(|table| loading::check_fits(table))?;
+        if worker.client().admin().confirmed_routing().await?.cluster_version < CLUSTER_VERSION_RESIDENT_ROWS
+        {
+            return Err(Error::invalid(format!(
+                "resident rows need cluster version {CLUSTER_VERSION_RESIDENT_ROWS}: upgrade the servers, and run \
+                 `evershardctl cluster raise-version`"
+            )));
+        }
+        let shared = Arc::new(Shared::new(worker, tables, capacity));
+        worker.resident = Some(shared.closed.clone());
+        let (prefetches, queue) = mpsc::channel(PREFETCHES_MAX);
+        shared.inner.tasks.spawn(hold::keep(Arc::clone(&shared)));
+        shared.inner.tasks.spawn(loading::prefetch(Arc::clone(&shared), queue));
+        Ok(ResidentRows { shared, prefetches })
+    }
+
+    /// The job's clock, with the steps that are not committed.
+    #[must_use]
+    pub fn clock(&self) -> u64 {
+        self.shared.lock().clock
+    }
+
+    /// Loads the rows of a coming batch in the background. Does nothing while the tables are not held, or too much is waiting.
+    pub fn prefetch(&self, wanted: &[(&Table, &[u64])]) {
+        if let Ok(place) = self.prefetches.try_reserve() {
+            place.send(wanted.iter().map(|(table, ids)| (table.number(), ids.to_vec())).collect());
+        }
+    }
+
+    /// Writes the weights of each table's ids to its place in `outputs`. They include every [`ResidentRows::train`] so far.
+    ///
+    /// # Errors
+    /// As a pull. INVALID for a table that is not resident.
+    pub async fn lookup(&self, wanted: &[(&Table, &[u64])], outputs: &mut [&mut [f32]]) -> Result<(), Error> {
+        if wanted.len() != outputs.len() {
+            return Err(Error::invalid("a lookup needs one output for each table"));
+        }
+        for ((table, ids), output) in wanted.iter().zip(&*outputs) {
+            check_output(ids, table.dim(), output)?;
+        }
+        self.with_rows(wanted, |state, found| {
+            state.cache.gather(found, outputs, &self.shared.threads);
+            state.cache.trim();
+            Ok(())
+        })
+        .await
+    }
+
+    /// One byte for each id: 1 if it has a row.
+    ///
+    /// # Errors
+    /// As [`ResidentRows::lookup`].
+    pub async fn exists(&self, table: &Table, ids: &[u64]) -> Result<Vec<u8>, Error> {
+        self.with_rows(&[(table, ids)], |state, found| {
+            let exists = state.cache.exist(&found[0]);
+            state.cache.trim();
+            Ok(exists)
+        })
+        .await
+    }
+
+    /// Replaces the learning rates, which take the place of those in the tables' definitions.
+    ///
+    /// # Errors
+    /// INVALID for a rate that is not finite and positive.
+    pub fn set_rates(&self, rates: &[(&Table, f32)]) -> Result<(), Error> {
+        self.shared.lock().rates = Rates::new(rates)?;
+        Ok(())
+    }
+
+    /// Applies the open step's gradients of these tables, as the servers would at the end of that step.
+    ///
+    /// # Errors
+    /// As a push, and then no row has changed. INVALID if the step has trained one of the tables already.
+    pub async fn train(&self, pushed: &[(&Table, &[u64], &[f32])]) -> Result<(), Error> {
+        let gradients = Gradients::of_all(&self.shared.inner, pushed, self.shared.has_bf16_sums).await?;
+        let wanted = Vec::from_iter(gradients.iter().map(|one| (one.table, &one.ids[..])));
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        self.with_rows(&wanted, |state, found| {
+            let mut work = BTreeMap::new();
+            for (one, found) in gradients.iter().zip(found) {
+                let is_repeated = work.insert(found.table, (one, found)).is_some();
+                if is_repeated || state.cache.has_trained(found.table, state.clock) {
+                    let name = one.table.name();
+                    return Err(Error::invalid(format!(
+                        "resident table {name:?} was trained twice in one step"
+                    )));
+                }
+            }
+            state.has_open_step = true;
+            update::train(&mut state.cache, &work, (state.clock, &state.rates), &self.shared.threads);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Ends the open step, where a stepwise worker would tick, and evicts rows down to the capacity.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub fn tick(&self) -> Result<(), Error> {
+        self.shared.change(|state| {
+            state.clock += 1;
+            state.has_open_step = false;
+            state.cache.trim();
+        })
+    }
+
+    /// Whether the cache or another client needs a commit.
+    #[must_use]
+    pub fn due(&self) -> Due {
+        self.shared.lock().due()
+    }
+
+    /// Returns when another client waits for steps that are not committed.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub fn wanted(&self) -> impl Future<Output = Result<(), Error>> + use<> {
+        let shared = Arc::clone(&self.shared);
+        async move { shared.wait_until(|state| state.is_wanted).await }
+    }
+
+    /// Copies the rows that have changed since the last cut, for [`Worker::commit`]. `None` if there was no tick since.
+    ///
+    /// # Errors
+    /// INVALID in the middle of a step that has trained, or while the previous span is not committed.
+    pub async fn cut(&self) -> Result<Option<Span>, Error> {
+        let inner = &self.shared.inner;
+        let routing = inner.routing.table(inner.deadline()).await?;
+        self.shared.change(|state| Span::cut(&self.shared, state, &routing))?
+    }
+
+    /// Drops all rows and ends the hold, so that this process can write to the tables without waiting.
+    ///
+    /// # Errors
+    /// INVALID if some steps are not committed.
+    pub async fn let_go(&self) -> Result<(), Error> {
+        let number = self.shared.change(|state| {
+            if !state.is_committed() {
+                return Err(Error::invalid("resident rows have steps that are not committed"));
+            }
+            Ok(state.drop_rows())
+        })??;
+        let released = self.shared.wait_until(|state| state.released >= number);
+        // A write waits for the hold by itself, and reports a cluster that does not answer.
+        tokio::time::timeout(self.shared.inner.options.deadline, released).await.unwrap_or(Ok(()))
+    }
+
+    /// Drops everything, also steps that are not committed. A hold that does not end within a second ends with the lease.
+    pub async fn close(&self) {
+        self.shared.close();
+        let _ = tokio::time::timeout(CLOSE_WITHIN, self.shared.has_ended.cancelled()).await;
+    }
+
+    /// What the cache holds, and what it has done.
+    #[must_use]
+    pub fn statistics(&self) -> Statistics {
+        self.shared.lock().statistics()
+    }
+
+    /// Calls `act` once, at a moment when all of these rows are resident.
+    async fn with_rows<T>(
+        &self,
+        wanted: &[(&Table, &[u64])],
+        act: impl FnOnce(&mut State, &[Found]) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let shared = &self.shared;
+        let wanted = wanted.iter().map(|(table, ids)| Ok((shared.number_of(table)?, *ids)));
+        let wanted = wanted.collect::<Result<Vec<_>, Error>>()?;
+        let mut has_waited = false;
+        loop {
+            hold::ensure(shared).await?;
+            let mut changes = shared.subscribe();
+            let load = {
+                let mut state = shared.lock();
+                if state.hold.is_none() {
+                    continue;
+                }
+                match loading::find(shared, &mut state, &wanted)? {
+                    Ok(found) => {
+                        state.counts.waits += u64::from(has_waited);
+                        return act(&mut state, &found);
+                    }
+                    Err(load) => load,
+                }
+            };
+            has_waited = true;
+            if load.is_empty() {
+                // Other loads are bringing the rows, and each ends by its deadline.
+                let _ = changes.changed().await;
+            } else {
+                // It has claimed its ids, so it must end even if this call is cancelled.
+                shared.inner.tasks.spawn(load.run(Arc::clone(shared))).await.map_err(|_| Error::Closed)??;
+            }
+        }
+    }
+}
+
+impl Drop for ResidentRows {
+    fn drop(&mut self) {
+        self.shared.close();
+    }
+}

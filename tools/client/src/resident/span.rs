@@ -1,0 +1,186 @@
+//! The steps of one commit: a copy of the records that they have changed, laid out as the parts for each shard.
+
+use std::sync::Arc;
+
+use evershard_proto::limits::{PUSH_BODY_BYTES_MAX, PUSH_TABLES_MAX};
+use evershard_proto::push_body::{
+    Encoding, HEADER_BYTES, KEY_BYTES, Operation, PushBodyBuilder, SECTION_BYTES,
+};
+use evershard_proto::record::{self, HEAD_WORDS};
+use evershard_proto::v1::{self, PartitionProgress, TrainedSteps};
+use evershard_row::RowHeader;
+use parking_lot::Mutex;
+
+use super::state::{Shared, State};
+use super::table_rows::TableRows;
+use crate::routing_cache::RoutingTable;
+use crate::{Error, Worker};
+
+/// Steps that were cut, for [`Worker::commit`].
+#[derive(Debug)]
+pub struct Span {
+    shared: Arc<Shared>,
+    number: u64,
+    /// The clock of its first step.
+    begins_at: u64,
+    description: v1::Span,
+    bytes: usize,
+    /// By group, until the worker has them.
+    parts: Mutex<Option<Vec<(u64, PushBodyBuilder)>>>,
+}
+
+/// The rows of one part.
+#[derive(Default)]
+struct Plan<'a> {
+    group: u64,
+    /// Each has slots of one table, all with the same flags.
+    sections: Vec<(&'a TableRows, Vec<usize>)>,
+    bytes: usize,
+}
+
+impl Span {
+    pub(super) fn cut(
+        shared: &Arc<Shared>,
+        state: &mut State,
+        routing: &RoutingTable,
+    ) -> Result<Option<Self>, Error> {
+        if state.has_open_step {
+            return Err(Error::invalid(
+                "resident rows cannot be committed between a step's update and its tick",
+            ));
+        }
+        if state.clock == state.cut_at {
+            return Ok(None);
+        }
+        if state.cache.is_committing() {
+            return Err(Error::invalid("the previous span of the resident rows is not committed"));
+        }
+        let cache = &mut state.cache;
+        let plans = plan(cache.tables.values(), routing);
+        let bytes = plans.iter().map(|plan| plan.bytes).sum();
+        let parts = shared.threads.map(bytes / size_of::<f32>(), plans, Plan::lay_out);
+        let mut description = v1::Span { steps: state.clock - state.cut_at, tables: Vec::new() };
+        for (number, table) in &mut cache.tables {
+            table.changed = Vec::new();
+            let trained = table.trained.take().filter(|_| table.schema.rules().counts_steps());
+            description.tables.extend(trained.map(|(first, last)| TrainedSteps {
+                table: *number,
+                first,
+                last,
+            }));
+        }
+        let number = cache.open_span;
+        cache.open_span += 1;
+        cache.committing_bytes = std::mem::take(&mut cache.changed_bytes);
+        let begins_at = std::mem::replace(&mut state.cut_at, state.clock);
+        let parts = Mutex::new(Some(parts));
+        Ok(Some(Span { shared: Arc::clone(shared), number, begins_at, description, bytes, parts }))
+    }
+
+    /// How far it advances the clock.
+    #[must_use]
+    pub fn steps(&self) -> u64 {
+        self.description.steps
+    }
+
+    /// The bytes of its records.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Every shard has applied it, so its rows may be evicted.
+    fn confirm(&self) {
+        // Rows that were closed meanwhile have nothing to release.
+        let _ = self.shared.change(|state| {
+            state.cache.applied_span = self.number;
+            state.cache.committing_bytes = 0;
+            state.counts.commits += 1;
+            state.drop_rows_if_wanted();
+        });
+    }
+}
+
+impl Worker {
+    /// Stores a span's rows and `cursor` atomically, and advances the clock by its steps.
+    ///
+    /// # Errors
+    /// As [`Worker::tick`]. After [`Error::Unavailable`], repeat the call with the same span.
+    #[doc(hidden)]
+    pub async fn commit(
+        &mut self,
+        span: &Span,
+        cursor: &[u8],
+        progress: Vec<PartitionProgress>,
+    ) -> Result<(), Error> {
+        self.settle().await?;
+        let is_own = span.shared.worker == self.identity();
+        if is_own && span.shared.lock().cache.applied_span >= span.number {
+            return Ok(());
+        }
+        if !is_own || span.begins_at != self.clock() {
+            return Err(Error::invalid("the span is of another worker, or its worker has ticked since"));
+        }
+        self.end_span(span.description.clone(), || span.parts.lock().take(), cursor, progress).await?;
+        span.confirm();
+        Ok(())
+    }
+}
+
+/// Divides the changed rows into parts. Small tables share them.
+fn plan<'a>(tables: impl Iterator<Item = &'a TableRows>, routing: &RoutingTable) -> Vec<Plan<'a>> {
+    // A part has one section of a table, so each shard's counting records go into other parts than its rows.
+    let mut open = Vec::from_iter(
+        routing.shards.iter().map(|shard| [(); 2].map(|()| Plan { group: shard.group, ..Plan::default() })),
+    );
+    let mut plans = Vec::new();
+    for table in tables {
+        for (key, slot) in table.changed.iter().filter_map(|key| Some((*key, table.slot_of(*key)?))) {
+            let header = table.row(slot).0.header();
+            // It has expired within the span.
+            if header.is_tombstone() {
+                continue;
+            }
+            let plan = &mut open[routing.shard_of(key)][usize::from(header.is_counting())];
+            let row_bytes = KEY_BYTES + words_of(table, header) * size_of::<f32>();
+            let is_full = HEADER_BYTES + plan.bytes + SECTION_BYTES + row_bytes > PUSH_BODY_BYTES_MAX;
+            if !plan.sections.is_empty() && (is_full || plan.sections.len() == PUSH_TABLES_MAX) {
+                plans.push(std::mem::replace(plan, Plan { group: plan.group, ..Plan::default() }));
+            }
+            match plan.sections.last_mut().filter(|(last, _)| std::ptr::eq(*last, table)) {
+                Some((_, slots)) => slots.push(slot),
+                None => {
+                    plan.sections.push((table, vec![slot]));
+                    plan.bytes += SECTION_BYTES;
+                }
+            }
+            plan.bytes += row_bytes;
+        }
+    }
+    plans.extend(open.into_iter().flatten().filter(|plan| !plan.sections.is_empty()));
+    plans
+}
+
+fn words_of(table: &TableRows, header: RowHeader) -> usize {
+    HEAD_WORDS + table.layout.shape.stored_floats(header)
+}
+
+impl Plan<'_> {
+    fn lay_out(self) -> (u64, PushBodyBuilder) {
+        let mut body = PushBodyBuilder::new(HEADER_BYTES + self.bytes);
+        for (table, slots) in self.sections {
+            let keys = Vec::from_iter(slots.iter().map(|slot| table.row(*slot).0.key));
+            let words = words_of(table, table.row(slots[0]).0.header());
+            let number = table.schema.number();
+            let payload = body.section(number, Operation::Record, Encoding::F32, words as u32, None, &keys);
+            for (slot, place) in slots.iter().zip(payload.chunks_exact_mut(words * size_of::<f32>())) {
+                let (entry, floats) = table.row(*slot);
+                // A counting record has only its notes, which are a row's last floats.
+                let stored = &floats[floats.len() + HEAD_WORDS - words..];
+                record::write((entry.steps, entry.flags.into()), stored, place);
+            }
+        }
+        body.hash_sections();
+        (self.group, body)
+    }
+}
