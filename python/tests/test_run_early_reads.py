@@ -1,8 +1,8 @@
 """Between a run's `step()` and its commit, a read gives PyTorch's result or raises."""
 
 import os
+import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -106,36 +106,34 @@ def test_a_forked_child_raises(small: es.Cluster, name: str) -> None:
 
 
 def test_a_lost_announcement_is_repeated(small: es.Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    announce = result.StepResult.announce
     monkeypatch.setattr(result, "ANNOUNCE_EVERY_SECONDS", 0.05)
     monkeypatch.setattr(result.StepResult, "announce", lambda _: None)
     with est.Run(small, name, seeded(), RULE, local=sgd, harmless=["*"]) as run:
         for ids in run.batches([HELD_OUT]):
             learn(run.model, run.optimizer, ids)
-            small._deferred.results()[0].is_announced = True
-            monkeypatch.setattr(result.StepResult, "announce", announce)
             early = reads(run.module)
         torch.testing.assert_close(early, reads(run.module), rtol=0, atol=0)
 
 
-def test_a_leader_without_the_pushes_fails_the_read_and_commits_the_step(binary: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("event", ["restart", "split"])
+def test_a_new_leader_gets_the_pushes_for_a_read(binary: str, tmp_path: Path, event: str) -> None:
     plain = seeded()
     learn(plain, sgd(plain.parameters()), HELD_OUT)
     with (
         es.local(1, 1, str(tmp_path), server_args=[NO_RECOVERY_POINTS]) as servers,
-        es.connect(servers.endpoints, timeout=3) as cluster,
+        es.connect(servers.endpoints) as cluster,
         est.Run(cluster, "run", seeded(), RULE, local=sgd, harmless=["*"]) as run,
     ):
         for ids in run.batches([HELD_OUT]):
             learn(run.model, run.optimizer, ids)
             torch.testing.assert_close(reads(run.module), reads(plain))
-            servers.kill_node(1)
-            servers.start_node(1)
-            servers.tables()
-            began = time.monotonic()
-            with pytest.raises(RuntimeError, match="leader may have changed"):
-                run.model(ids)
-            assert time.monotonic() - began < 20
+            if event == "restart":
+                servers.kill_node(1)
+                servers.start_node(1)
+            else:
+                ctl = [Path(binary).with_name("evershardctl"), "--endpoints", servers.endpoints[0]]
+                subprocess.run([*ctl, "shard", "split", "0"], check=True, timeout=60)
+            torch.testing.assert_close(reads(run.module), reads(plain))
         assert_same(run.module, plain)
 
 

@@ -4,7 +4,7 @@ A shard's leader computes them once all workers have announced their pushes. So 
 once: another one may read while this one waits in a barrier. A lone worker announces at its first read.
 
 A thread repeats the announcement, because a leader drops the pushes of an idle step, and ignores a worker whose join it
-has not seen yet. A new leader gets the pushes only from the tick, so until then a read fails at the client's timeout.
+has not seen yet. The repetition also sends the pushes to a new leader, which would get them only from the tick.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ class StepResult:
         pulled = self.step.pull(requests)
         if pulled is None:
             raise RuntimeError(
-                "the servers did not return the rows of this step, which is not committed yet. A shard's leader may "
-                "have changed since optimizer.step(), or another rank has not stepped within the client's timeout. A "
-                "read at the top of the loop's body, or in a function of run.after_step(), waits for both"
+                "the servers did not return the rows of this step, which is not committed yet. Within the client's "
+                "timeout, another rank has not stepped, or a shard has had no leader. A read at the top of the loop's "
+                "body, or in a function of run.after_step(), waits for both"
             )
         return pulled[0]
 
@@ -84,4 +84,4 @@ class Announcer:
             if (result := self.result) is not None:
                 # The worker's own calls report it.
                 with contextlib.suppress(EvershardError):
-                    result.announce()
+                    result.step.repeat()
