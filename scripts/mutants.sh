@@ -77,7 +77,10 @@ failover-loses-step evershard-tests::cluster summed_steps::a_run_with_killed_lea
 snapshot-unverified evershard-tests::cluster large_stores::a_corrupt_sender_votes_until_the_new_disk_is_filled_and_is_then_rebuilt
 absence-holds-nothing evershard-tests::cluster large_stores::a_rolling_restart_sends_a_snapshot_only_if_the_missed_log_exceeds_the_store
 stale-mirror-stored evershard-tests::cluster mirrors::a_stale_copy_never_loads
-abandoned-is-ancestor evershard-simulator::histories unattended::runs_are_rewound_and_lose_their_hosts_beside_a_split"
+abandoned-is-ancestor evershard-simulator::histories unattended::runs_are_rewound_and_lose_their_hosts_beside_a_split
+hold-ignored evershard-simulator::histories resident::a_commit_overwrites_no_write_of_another_client
+split-drops-hold evershard-simulator::histories resident::a_hold_outlasts_a_split
+committing-evicted evershard-simulator::histories resident::a_tiny_cache_keeps_the_rows_that_are_being_committed"
 
 if [ -n "${ONLY:-}" ]; then
     MUTANTS="$(grep "^$ONLY " <<< "$MUTANTS")" || fail "ONLY is the name of a mutant, not '$ONLY'"

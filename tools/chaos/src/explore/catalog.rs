@@ -16,6 +16,7 @@ use super::operations::edges::Edge;
 use super::operations::faults::Target;
 use super::operations::jobs::{Job, Mode, Plan, Point};
 use super::operations::operator::Action;
+use super::operations::resident::{Death, Others, Training};
 use super::operations::tables::Reading;
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
@@ -145,6 +146,13 @@ pub(super) const KINDS: &[Kind] = &[
     kind("death-before-tick", |dice| dice.death(Point::BeforeTick)),
     kind("death-in-tick", |dice| dice.death(Point::InTick)),
     kind("death-in-commit", |dice| dice.death(Point::InCommit)),
+    kind("resident", |dice| dice.resident(None)),
+    kind("resident-death", |dice| {
+        let (commit, latest_ms) = (dice.of(&[0, 1, 2]), dice.of(&[10, 40, 300]));
+        let after_ms = dice.random.random_range(0..latest_ms);
+        let replace_after_ms = dice.of(&[None, Some(0), Some(1000)]);
+        dice.resident(Some(Death { commit, after_ms, replace_after_ms }))
+    }),
     kind("checkpoint", |dice| Operation::Checkpoint { base: dice.random.random_bool(0.2) }),
     kind("restore", |dice| Operation::Restore {
         checkpoint: dice.early(),
@@ -379,6 +387,18 @@ impl Dice<'_> {
         let (rank, after_ms) = (self.pick(), self.random.random_range(0..12));
         let replace_after_ms = self.of(&[None, Some(0), Some(1000)]);
         Operation::Train { job: self.job(), plan: Plan::Death { point, rank, after_ms, replace_after_ms } }
+    }
+
+    fn resident(&mut self, death: Option<Death>) -> Operation {
+        Operation::Resident(Training {
+            is_wide: self.random.random_ratio(1, 6),
+            cache_percent: self.of(&[0, 10, 50, 1000]),
+            steps: self.random.random_range(4..=24),
+            span_steps_max: self.of(&[1, 4, 4, 10]),
+            others: self.of(&[Others::None, Others::Add, Others::Step, Others::Both]),
+            death,
+            salt: self.random.random::<u32>().into(),
+        })
     }
 
     fn unattended(&mut self, recovery: Recovery) -> Operation {

@@ -14,6 +14,7 @@ use super::operations::faults::{self, Target};
 use super::operations::jobs::{self, Job, Mode, Plan};
 use super::operations::operator::Action;
 use super::operations::placement::{self, Pick};
+use super::operations::resident::{self, Others, Training};
 use super::operations::tables::{self, Reading};
 use super::operations::tenants::jobs::Style;
 use super::operations::tenants::tables::CatalogChange;
@@ -63,6 +64,7 @@ pub(super) enum Operation {
         job: Job,
         plan: Plan,
     },
+    Resident(Training),
     Checkpoint {
         base: bool,
     },
@@ -217,6 +219,7 @@ impl Operation {
             Self::Fault { .. }
                 | Self::TargetFault { .. }
                 | Self::Train { plan: Plan::Death { .. }, .. }
+                | Self::Resident(_)
                 | Self::Operator(_)
                 | Self::Unattended { .. }
                 | Self::Move { .. }
@@ -280,6 +283,7 @@ impl Operation {
             Self::CreateTables { count } => tables::create_many(turn, count).await,
             Self::DropTable { table } => tables::drop_one(turn, table).await,
             Self::Train { job, plan } => jobs::train(turn, job, plan).await,
+            Self::Resident(training) => Box::pin(resident::train(turn, training)).await,
             Self::Checkpoint { base } => backups::checkpoint(turn, base).await,
             Self::Restore { checkpoint, shards } => backups::restore(turn, checkpoint, shards).await,
             Self::RestoreTable { checkpoint, table } => backups::restore_table(turn, checkpoint, table).await,
@@ -361,9 +365,18 @@ const RESTORE_TABLES: Operation =
 const CHECKPOINT: Operation = Operation::Checkpoint { base: false };
 const TRAIN: Operation =
     Operation::Train { job: Job { mode: Mode::Bsp, partitions: false, stream: false }, plan: Plan::Steps(3) };
+const COMMIT_SPANS: Operation = Operation::Resident(Training {
+    is_wide: false,
+    cache_percent: 50,
+    steps: 6,
+    span_steps_max: 4,
+    others: Others::Add,
+    death: None,
+    salt: 0,
+});
 
 /// Failpoints of the server, each with an operation that reaches it.
-pub(super) const CRASH_POINTS: [(&str, Operation); 44] = [
+pub(super) const CRASH_POINTS: [(&str, Operation); 48] = [
     ("split::after_claim", SPLIT),
     ("placement::after_create", SPLIT),
     ("split::after_first_round", SPLIT),
@@ -408,4 +421,8 @@ pub(super) const CRASH_POINTS: [(&str, Operation); 44] = [
     ("step::prepared", TRAIN),
     ("step::published", TRAIN),
     ("step::applied", TRAIN),
+    ("step::prepared", COMMIT_SPANS),
+    ("step::published", COMMIT_SPANS),
+    ("step::applied", COMMIT_SPANS),
+    ("step::answered", COMMIT_SPANS),
 ];

@@ -1,4 +1,4 @@
-//! Servers are killed at each step of a split, a move, a drain, a restore, a checkpoint and a BSP step, under load.
+//! Servers are killed at each step of a split, a move, a drain, a restore, a checkpoint, a BSP step and a span's commit, under load.
 
 use evershard_chaos::explore::simulation::crash_points;
 use serde_json::json;

@@ -6,6 +6,7 @@ mod checks;
 mod crashes;
 mod operator;
 mod partial_failures;
+mod resident;
 mod seeds;
 mod support;
 mod transcripts;

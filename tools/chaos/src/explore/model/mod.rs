@@ -7,6 +7,7 @@
 mod family;
 mod rows;
 mod samples;
+mod spans;
 #[cfg(test)]
 mod tests;
 
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 pub(super) use family::{BLOCK, BLOCKS, Family, decode, encode};
 pub(super) use rows::{Change, Rows};
 pub(super) use samples::Samples;
+pub(super) use spans::{FOREIGN, Spans};
 
 /// Since the history began.
 pub(super) type Time = std::time::Duration;
@@ -40,6 +42,7 @@ pub(super) struct Window {
 pub(super) enum Contents {
     Rows(Rc<RefCell<Rows>>),
     Samples(Rc<RefCell<Samples>>),
+    Spans(Rc<RefCell<Spans>>),
 }
 
 impl From<Rows> for Contents {
@@ -54,6 +57,12 @@ impl From<Samples> for Contents {
     }
 }
 
+impl From<Spans> for Contents {
+    fn from(spans: Spans) -> Self {
+        Contents::Spans(Rc::new(RefCell::new(spans)))
+    }
+}
+
 impl Contents {
     /// An independent copy of a resolved state, as a restore that begins at `now` creates it.
     pub(super) fn restored(&self, now: Time) -> Contents {
@@ -64,6 +73,7 @@ impl Contents {
                 rows.into()
             }
             Contents::Samples(samples) => samples.borrow().clone().into(),
+            Contents::Spans(spans) => spans.borrow().clone().into(),
         }
     }
 }
@@ -164,7 +174,7 @@ impl Model {
         let live = || self.tables.get(name).into_iter().flatten().filter(|table| table.dropped.to == NEVER);
         let clock_of = |table: &Incarnation| match &table.contents {
             Contents::Rows(rows) => rows.borrow().writes,
-            Contents::Samples(_) => 0,
+            Contents::Samples(_) | Contents::Spans(_) => 0,
         };
         let clock = 1 + live().map(clock_of).max().unwrap_or(0);
         let mut write = Write { change, ids: ids.to_vec(), number, clock, from: now, reached: Vec::new() };
@@ -189,7 +199,7 @@ impl Model {
             match &table.contents {
                 _ if table.created.from > window.to || table.dropped.to < window.from => {}
                 Contents::Rows(rows) => all.push(rows.borrow()),
-                Contents::Samples(_) => return Ok(()),
+                Contents::Samples(_) | Contents::Spans(_) => return Ok(()),
             }
         }
         let ids: BTreeSet<u64> = all.iter().flat_map(|rows| rows.ids()).chain(seen.keys().copied()).collect();
@@ -240,6 +250,7 @@ impl Model {
                 Contents::Samples(samples) => {
                     samples.borrow().resolve(window, step, seen).map(Contents::from)
                 }
+                Contents::Spans(spans) => spans.borrow().resolve(window, step, seen).map(Contents::from),
             };
             resolved = match (resolved, state) {
                 // Both fit, and they can differ in state that reads do not show.

@@ -11,9 +11,9 @@ use evershard::{CheckpointOptions, Error, ErrorKind, RestoreDone, RestoreOptions
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::aged;
 use super::jobs::Job;
 use super::tables::{self, Reading};
+use super::{aged, resident};
 use crate::explore::ctl::{Exported, read_export};
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::{Contents, Family, Rows, Time, Window};
@@ -67,6 +67,7 @@ pub(super) async fn create(turn: &Turn<'_>, base: bool, begins_turn: bool) -> Ou
         match created {
             Ok(_) => {
                 let mut saved = verify(world, name, window, None).await?;
+                resident::check_checkpoint(world, &saved).await?;
                 saved.is_replayable = world.setup.archive;
                 turn.progress();
                 return Ok(keep(world, saved));
@@ -243,7 +244,8 @@ async fn run_restore(
         }
         // The checkpoint can have a job's table from just before the job was created.
         if error.kind() == ErrorKind::Conflict && options.tables.is_empty() {
-            for job in Job::all().map(Job::name).chain(aged::jobs_lost_by(world, saved.window.to)) {
+            let jobs = Job::all().map(Job::name).chain(resident::JOBS.map(str::to_owned));
+            for job in jobs.chain(aged::jobs_lost_by(world, saved.window.to)) {
                 remove_job(world, &job).await?;
             }
         }
@@ -268,11 +270,16 @@ async fn adopt(turn: &Turn<'_>, done: &RestoreDone, from: Time) -> Outcome {
     tables::check_all(turn, Reading::Scan).await
 }
 
+/// Removes a job, and any other that trains its table.
 pub(super) async fn remove_job(world: &World, name: &str) -> Outcome {
-    match world.client().remove_job(name).await {
-        Err(error) if error.kind() != ErrorKind::UnknownJob => Err(error.into()),
-        _ => Ok(()),
+    let rival = resident::JOBS.contains(&name).then(|| resident::rival_of(name));
+    for job in [name].into_iter().chain(rival.as_deref()) {
+        match world.client().remove_job(job).await {
+            Err(error) if error.kind() != ErrorKind::UnknownJob => return Err(error.into()),
+            _ => {}
+        }
     }
+    Ok(())
 }
 
 async fn remove_with_job(world: &World, table: &str) -> Outcome {

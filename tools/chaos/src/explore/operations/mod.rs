@@ -21,6 +21,7 @@ mod plain;
 pub(super) mod race;
 pub(super) mod recovery;
 pub(super) mod reshape;
+pub(super) mod resident;
 pub(super) mod rules;
 pub(super) mod seeks;
 pub(super) mod tables;
