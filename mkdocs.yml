@@ -21,6 +21,7 @@ nav:
       - guide/daily.md
       - guide/gpu.md
       - guide/pipelining.md
+      - guide/resident-rows.md
       - guide/frameworks.md
       - guide/leased-data.md
       - guide/tables.md

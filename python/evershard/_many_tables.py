@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from evershard._step import residents
 from evershard.arrays import as_ids
 from evershard.catalog import SCHEDULED, Definition
 from evershard.cluster import Cluster, native_definition
@@ -51,11 +52,15 @@ def existing(requests: Sequence[tuple[Table, ArrayLike]]) -> list[NDArray[np.boo
         return []
     cluster = requests[0][0].cluster
     native = cluster._settled()
+    if any(residents.serving(cluster, table.name) for table, _ in requests):
+        return [table.pull(ids, return_exists=True)[1].reshape(-1) for table, ids in requests]
     return list(native.existing([(table._in(cluster, native), as_ids(ids)[0]) for table, ids in requests]))
 
 
 def assign(items: Sequence[tuple[Table, ArrayLike, ArrayLike]]) -> None:
     """As ``Table.assign`` for each table, which may occur once. After an error, any of the rows may have been set."""
     if items:
+        for table, _, _ in items:
+            residents.release(table.cluster, table.name, "a write to a table")
         native = items[0][0].cluster._settled()
         native.assign_many([(table._fenced(native), *table._checked(ids, rows)) for table, ids, rows in items])

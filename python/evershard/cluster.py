@@ -27,7 +27,7 @@ from evershard._async_pushes import AsyncPushes
 from evershard._sandbox import sandbox
 from evershard._temporary import is_temporary
 from evershard.arrays import CountedIds, as_ids
-from evershard._step import restores
+from evershard._step import residents, restores
 from evershard._step.queue import Backlog
 from evershard.catalog import Catalog, Definition, Retunable, rule_in, with_own_seed
 from evershard.definitions import Admission, CheckpointEvery, Eviction, Initializer, Optimizer
@@ -236,8 +236,9 @@ class Cluster:
         return sorted(table["name"] for table in self.routing()["tables"])
 
     def _set_optimizer(self, table: Union[Table, Tensor], optimizer: Optimizer) -> None:
-        self._connection()
-        self._write_optimizers([(table, optimizer)])
+        with residents.redefining(self, table.name):
+            self._connection()
+            self._write_optimizers([(table, optimizer)])
         self._deferred.forget_rates([table.name])
         self._catalog.set_optimizer(table.name, optimizer)
 
@@ -251,8 +252,9 @@ class Cluster:
         native.set_optimizers(definitions, skips_dropped)
 
     def _set_rules(self, table: Table, admission: Optional[Admission], eviction: Optional[Eviction]) -> None:
-        native = self._connection()
-        native.set_rules(table._in(self, native), _definition(admission), _definition(eviction))
+        with residents.redefining(self, table.name):
+            native = self._connection()
+            native.set_rules(table._in(self, native), _definition(admission), _definition(eviction))
         self._catalog.set_rules(table, admission, eviction)
 
     def drop_table(self, name: str) -> None:
@@ -261,6 +263,7 @@ class Cluster:
         Raises:
             UnknownTable: there is none of that name.
         """
+        residents.release(self, name, "drop_table()")
         self._connection().drop_table(name)
         self._deferred.forget_rates([name])
         self._catalog.forget(name)
@@ -290,7 +293,7 @@ class Cluster:
                 array, shape = as_ids(ids)
                 flat.append((table._in(self, native), array))
                 shapes.append((shape + (table.dim,), np.float32))
-        pulled = zip(native.pull_many(flat), shapes)
+        pulled = zip(residents.pull_many(self, flat), shapes)
         return [rows.reshape(shape).astype(dtype, copy=False) for rows, (shape, dtype) in pulled]
 
     def push_many(self, items: Sequence[tuple], *, lr: Optional[float] = None) -> None:
@@ -305,7 +308,7 @@ class Cluster:
                 ``(tensor, rows, grad, lr)``, as for :meth:`Tensor.push`, each tensor once.
             lr: learning rate in place of the tables' own, where the tuple has none.
         """
-        native = self._connection()
+        native = self._before_push(items)
         groups = self._groups(native, items, lr)
         if len(groups) == 1:
             native.push_many(*groups[0])
@@ -318,7 +321,7 @@ class Cluster:
         Pushes apply in the order sent. If you drop a handle without ``wait()``, a later asynchronous push or
         :meth:`close` raises its error. Otherwise the exit waits for it, and an error makes the exit status 1.
         """
-        native = self._connection()
+        native = self._before_push(items)
         return self._push_async(native, self._groups(native, items, lr))
 
     # --- jobs -------------------------------------------------------------------------------------------------------
@@ -397,6 +400,7 @@ class Cluster:
             Conflict: the name exists and cannot be reused. A restarted ``Run`` may repeat the call that made it.
             Unavailable: workers, shards or the target did not answer. There is no checkpoint then.
         """
+        residents.commit(self, None, "checkpoint()")
         metadata = {**self._catalog.checkpoint_mark(), **dict(metadata or {})}
         native = self._connection()
         with contextlib.ExitStack() as stack:
@@ -446,6 +450,8 @@ class Cluster:
         """
         self._connection().check_seat()
         names = list(tables)
+        for table in names:
+            residents.release(self, table, "restore()")
         with restores.announced(changes_jobs=not names):
             done = self._connection().restore(sandbox.target(str(url)), name, names, shards, replicas, from_namespace)
         self._deferred.forget_rates(tables)
@@ -523,6 +529,8 @@ class Cluster:
         if not (isinstance(source, str) and isinstance(name, str)):
             raise TypeError(f"fork() takes the names of two runs, not {source!r} and {name!r}")
         self._connection().check_seat()
+        if checkpoint is None:
+            residents.commit(self, None, "fork()")
         values = {"to-namespace": namespace, "checkpoint": checkpoint}
         options = [f"--{flag}={value}" for flag, value in values.items() if value is not None]
         options += ["--dry-run" if dry_run else "--yes", *(["--replace"] if replace else [])]
@@ -688,6 +696,11 @@ class Cluster:
                     _seat.fence(native, self.namespace)
                     self._native = native
         return native
+
+    def _before_push(self, items: Sequence[tuple]) -> _evershard.Connection:
+        for table, *_ in items if residents.are_open() else ():
+            residents.release(self, table.name, "a write to a table")
+        return self._connection()
 
     def _push_async(self, native: _evershard.Connection, groups: list) -> _evershard.PendingPush:
         with self._lock:

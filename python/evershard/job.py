@@ -174,12 +174,16 @@ class Worker:
     @property
     def clock(self) -> int:
         """The rank's completed steps. Reading it waits for steps in flight."""
+        if self._step.resident is not None:
+            return self._step.resident.clock
         self._step.drain()
         return self._step.handle.clock
 
     @property
     def cursor(self) -> bytes:
         """The cursor of the rank's last tick, or empty. Reading it waits for steps in flight."""
+        if self._step.resident is not None:
+            return self._step.resident.cursor
         self._step.drain()
         return self._step.handle.cursor
 
@@ -276,7 +280,7 @@ class Worker:
         needed_tick, step.needs_tick = step.needs_tick, True
         for group in groups:
             try:
-                step.queue.push(group, and_wait)
+                step.push(group, and_wait)
             except NonFiniteGradient:
                 # Nothing of this group was sent.
                 step.needs_tick = needed_tick
@@ -299,9 +303,14 @@ def lease_of(job: Job) -> float:
     return float(job._lease)
 
 
+def timeout_of(job: Job) -> float:
+    """The seconds that a call of the job's connection may take."""
+    return float(job.cluster._options.get("timeout", 30.0))
+
+
 def silence_seconds(job: Job) -> float:
     """After this long without an answer of the servers, a worker's call has failed and its lease has ended."""
-    return float(job.cluster._options.get("timeout", 30.0) + job._lease)
+    return timeout_of(job) + float(job._lease)
 
 
 def push_later(worker: Worker, items: Callable[[], Sequence[tuple]]) -> None:

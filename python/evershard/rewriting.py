@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 
 from evershard import _evershard
+from evershard._step import residents
 from evershard.job import Worker, step_of
 from evershard.table import Table
 
@@ -34,6 +35,7 @@ def copy_rows(
         with_state: copies the optimizer's state too, if the width and the kind of optimizer are the same.
         step: the rows' last step, if only the rules of `target` count steps.
     """
+    residents.commit(source.cluster, source.name, "a copy of a table")
     native = source.cluster._settled()
     old = source._in(source.cluster, native)
     new = target._in(source.cluster, native)

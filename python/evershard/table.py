@@ -19,6 +19,7 @@ import numpy as np
 from evershard import _fence, _id_types, ctl
 from evershard._evershard import _top_k
 from evershard._id_types import IdType, typed
+from evershard._step import residents
 from evershard.arrays import as_ids, as_rows
 from evershard.errors import InvalidArgument, LengthMismatch, UnknownTable, WrongDim
 
@@ -131,7 +132,10 @@ class Table:
         native = self.cluster._settled()
         target = None if out is None else out.reshape(-1)
         handle = self._in(self.cluster, native)
-        rows, exists = native.pull(handle, array, target, with_exists, not create, consistency, bound, node)
+        if (resident := residents.serving(self.cluster, self.name)) is None:
+            rows, exists = native.pull(handle, array, target, with_exists, not create, consistency, bound, node)
+        else:
+            rows, exists = resident.pull(handle, array, target, with_exists, not create)
         result = rows.reshape(row_shape) if out is None else out
         return (result, exists.reshape(shape)) if with_exists else result
 
@@ -152,6 +156,7 @@ class Table:
             PartialPush: some rows may have been applied, for example after a timeout of a push that was already sent.
                 Call the error's ``retry()``; pushing them again could apply them twice.
         """
+        self._before_write()
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
         self.cluster._catalog.check_push_outside_job(self, lr)
@@ -165,6 +170,7 @@ class Table:
         The arrays are copied, and may be changed at once. Pushes apply in the order sent. A dropped handle's error
         is raised later, as for :meth:`Cluster.push_many_async`.
         """
+        self._before_write()
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
         self.cluster._catalog.check_push_outside_job(self, lr)
@@ -180,6 +186,7 @@ class Table:
         Returns:
             ``float32[*ids.shape, dim]``.
         """
+        self._before_write()
         native = self.cluster._connection()
         array, rows = self._checked(ids, grads)
         shape = np.shape(grads)
@@ -188,6 +195,7 @@ class Table:
 
     def assign(self, ids: Any, values: Any) -> None:
         """Sets the rows' weights to ``values`` ``[*ids.shape, dim]``; optimizer state is kept. Exactly once."""
+        self._before_write()
         native = self.cluster._settled()
         array, rows = self._checked(ids, values)
         native.assign(self._fenced(native), array, rows)
@@ -197,12 +205,14 @@ class Table:
 
         Except with Adam, AdamW and momentum, it counts in a 16-bit row's exported ``steps``.
         """
+        self._before_write()
         native = self.cluster._settled()
         array, rows = self._checked(ids, values)
         native.add(self._in(self.cluster, native), array, rows)
 
     def remove(self, ids: Any) -> None:
         """Removes rows, optimizer state included: they read as initial values again."""
+        self._before_write()
         native = self.cluster._settled()
         self.cluster._catalog.written.add(self.name)
         native.remove(self._fenced(native), as_ids(ids)[0])
@@ -215,6 +225,7 @@ class Table:
 
         The next flush frees the disk space, or compaction does in files that other tables share.
         """
+        self._before_write()
         native = self.cluster._connection()
         native.clear(self._in(self.cluster, native))
 
@@ -230,6 +241,7 @@ class Table:
         After a server's restart, it may wait for a replica to count its rows.
         """
         bound = _checked_bound(consistency, max_staleness_ms)
+        residents.commit(self.cluster, self.name, "size()")
         native = self.cluster._settled()
         return native.size(self._in(self.cluster, native), consistency, bound, node)
 
@@ -263,6 +275,7 @@ class Table:
         Each chunk briefly blocks writes, to read the shard's unflushed rows.
         """
         bound = _checked_bound(consistency, max_staleness_ms)
+        residents.commit(self.cluster, self.name, "a scan")
         native = self.cluster._settled()
         handle = self._in(self.cluster, native)
         pieces, is_signed = native.scan(handle, consistency, bound, node, usage), None
@@ -313,6 +326,7 @@ class Table:
             raise InvalidArgument(f"k must be from 1 to 16384, not {k}")
         lists = [] if exclude is None else _id_lists(exclude, len(vectors) // self.dim)
         terms = (consistency, _checked_bound(consistency, max_staleness_ms), node)
+        residents.commit(self.cluster, self.name, "top_k()")
         native = self.cluster._settled()
         ids, scores = _top_k(self._in(self.cluster, native), vectors, k, metric, lists, terms)
         # A change to unsigned would not change these values, which saves a round trip.
@@ -399,6 +413,8 @@ class Table:
             progress = sys.stderr is not None and sys.stderr.isatty()
         # The import must not overtake a pipeline's last step.
         self.cluster._deferred.settle()
+        if not dry_run:
+            self._before_write()
         report = dict(ctl.run(self.cluster, "table", "import", "--yes", *flags, "--", *paths, progress=progress))
         for note in report["notes"]:
             logging.getLogger("evershard").info("import into table %r: %s", self.name, note)
@@ -476,6 +492,9 @@ class Table:
             self._handle, self._native = handle.with_encoding(self.encoding), native
             self.dtype = handle.dtype
         return self._handle
+
+    def _before_write(self) -> None:
+        residents.release(self.cluster, self.name, "a write to a table")
 
     def _fenced(self, native: "_evershard.Connection") -> "_evershard.TableHandle":
         handle = self._in(self.cluster, native)

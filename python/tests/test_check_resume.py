@@ -45,6 +45,8 @@ if "kept" not in habits:
     options["harmless"] = ["count", "best", "data"]
 if "accepts" in habits:
     options["accept"] = ["data", "ids"]
+if "resident" in habits:
+    options["resident"] = True
 if "evicts" in habits:
     options["convert"] = {"eviction": es.Eviction(min_l2=1e-6, steps_to_live=100)}
 others = itertools.cycle([1.0, 2.0, 3.0])
@@ -148,6 +150,13 @@ def test_a_sound_script_passes_and_leaves_nothing(check, tmp_path):
     assert "during step 1, inside" in output and "after step 2, the last" in output and "during step 4" in output
     assert output.count("Killed server") == 3 and "Not reached: the script's end" in output
     assert len((tmp_path / "home/pids").read_text().split()) == 8
+
+
+def test_a_run_on_resident_rows_is_checked_too(check):
+    status, output = check("resident", "saves", flags=("--steps", "8", "--kill-servers"))
+    assert status == 0 and "Equal: 8 steps, with 5 restarts and 3 server kills" in output, output
+    status, output = check("resident", "counter")
+    assert status == 1 and "The run with restarts differs" in output, output
 
 
 def test_servers_that_lose_a_step_are_found(check, binary, monkeypatch):

@@ -80,7 +80,7 @@ class Recorder(Observer):
         pushed = [(one.table, one.handle.stored_gradient) for one in optimizer.table_weights]
         sparse = [(table, one) for table, one in pushed if isinstance(one, SparseRows) and len(one.ids)]
         gradients = [(one.ids, one.values) if isinstance(one, SparseRows) else one for _, one in pushed]
-        step_of(self._parts.member.join()).drain()
+        step_of(self._parts.member.join()).queue.drain()
         self._line.update(
             rows=_digest([table.pull(one.ids) for table, one in sparse]),
             gradients=_digest([[one.grad for one in _local(self._parts.module.parameters())], gradients]),
@@ -108,6 +108,10 @@ class Recorder(Observer):
         self._pause_at(self._plan.pause if self._count > self._plan.steps else plans.DURING)
 
     def after_commit(self) -> None:
+        # The check must know where a restart continues, and a server's kill must meet a commit.
+        is_observed = self._count + 1 == self._plan.steps or self._count - 1 in self._plan.server_kills
+        if self._parts.is_resident and is_observed:
+            step_of(self._parts.member.join()).drain()
         if self._count - 1 in self._plan.server_kills:
             self._wait_for(f"{self._count - 1}.killed")
         if self._count >= self._plan.steps:

@@ -24,6 +24,7 @@ from evershard._run.loop.progress import Progress
 from evershard._run.ranks.reports import Reports
 from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
+from evershard._step.resident import Resident
 from evershard.job import step_of
 
 _WORDS = 1024
@@ -60,6 +61,9 @@ class RepeatedIds(Observer):
         self._batch: tuple[object, ...] = ()
         self._lookups = 0
         self._commit = 0
+        self._resident = step_of(member.join()).resident
+        #: With resident rows: the clock before the current step, and where its words begin.
+        self._step_start = (-1, 0)
         step_of(member.join()).on_lookup = self.note_lookup
 
     def begin_loop(self, loop: Loop) -> None:
@@ -73,6 +77,8 @@ class RepeatedIds(Observer):
             return
         batch = (at.steps, *at.place, at.batches, self._member.size)
         if batch != self._batch:
+            if self._resident is not None and self._batch[:1] != batch[:1]:
+                self._begin_resident_step(self._resident)
             self._batch = batch
             self._lookups = 0
             self._commit = zlib.crc32(at.committer.encode())
@@ -105,6 +111,13 @@ class RepeatedIds(Observer):
         with contextlib.suppress(OSError):
             for path in self._directory.glob(f"{self._prefix}-*"):
                 path.unlink()
+
+    def _begin_resident_step(self, resident: Resident) -> None:
+        """A restart begins with a step that follows a commit. Others are overwritten, or a span would fill the ring."""
+        clock, written = self._step_start
+        if clock > resident.cut_clock:
+            self._written = written
+        self._step_start = (resident.clock, self._written)
 
     def _compare(self, table: str, found: int) -> None:
         commit = zlib.crc32(self._loaded[0].encode())

@@ -12,7 +12,7 @@ from evershard.cluster import Cluster
 
 _OPTIONS = (
     "overlap inputs fresh launch_id step_timeout start_from stage convert if_lost directory lease aggregate sums "
-    "checkpoints seek mirror keep data if_stopped harmless accept plain_files migrate"
+    "checkpoints seek mirror keep data if_stopped harmless accept plain_files migrate resident cache_bytes"
 )
 
 
@@ -138,9 +138,9 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
         trainer: has not started its training. It may be of a subclass.
         options: ``overlap``, ``fresh``, ``launch_id``, ``step_timeout``, ``start_from``, ``stage``, ``convert``,
             ``migrate``, ``if_lost``, ``directory``, ``mirror``, ``lease``, ``aggregate``, ``sums``, ``checkpoints``,
-            ``harmless``, ``accept`` and ``plain_files`` of `Run`, ``inputs`` and ``seek`` of `Run.batches`, ``keep``,
-            ``data`` and ``if_stopped``. ``step_timeout`` also covers validation, and files except for their server-side
-            checkpoints.
+            ``harmless``, ``accept``, ``plain_files``, ``resident`` and ``cache_bytes`` of `Run`, ``inputs`` and
+            ``seek`` of `Run.batches`, ``keep``, ``data`` and ``if_stopped``. ``step_timeout`` also covers validation,
+            and files except for their server-side checkpoints.
 
     Raises:
         TypeError: `trainer` is of another library. Use `include_tables` for those.

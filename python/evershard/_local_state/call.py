@@ -17,6 +17,7 @@ import numpy as np
 import torch.distributed as dist
 
 from evershard._local_state.board import Board
+from evershard._local_state.boundaries import BoundaryTracker
 from evershard._local_state.codec import Reference
 from evershard._local_state.copier import Copier
 from evershard._local_state.copies import Copies, partial
@@ -56,6 +57,7 @@ def start(
     directory: str | os.PathLike | None,
     replaces_live: bool = False,
     mirror: bool | None = None,
+    is_resident: bool = False,
 ) -> Tracker:
     """The work of `resume`. Only a `Run` passes `attached`. Its restart repeats what it changes after a tick."""
     clock, step = worker.clock, step_of(worker)
@@ -72,7 +74,7 @@ def start(
         wait = LIVE_HANDOVER_SECONDS if replaces_live else HANDOVER_SECONDS
         run, before, copier = _begin(worker, kept, team, store, copies, if_lost, wait)
         store.outlast_fencing()
-        sender = None if team.rank else Mirror(store, copies, mirror)
+        sender = None if team.rank or is_resident else Mirror(store, copies, mirror)
         if sender is not None and clock:
             sender.replenish()
     except BaseException:
@@ -81,8 +83,10 @@ def start(
         store.close()
         raise
     keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates, sender)
-    slots = worker.steps_in_flight + 2
-    tracker = Tracker(kept, team, copier, keeper, clock, slots)
+    if is_resident:
+        tracker: Tracker = BoundaryTracker(kept, team, copier, keeper, clock)
+    else:
+        tracker = Tracker(kept, team, copier, keeper, clock, worker.steps_in_flight + 2)
     step.hooks.add(Slot.STATE, tracker)
     step.tick_ranks = TickRanks(team) if is_shared else None
     if is_shared:
@@ -91,6 +95,9 @@ def start(
     if kept.frozen is not None:
         # This may take minutes, so the keeper must already serve checkpoints and signals.
         kept.frozen.start(kept.module_states())
+    if is_resident and clock:
+        # A stepwise start may have left its last state only on this host.
+        keeper.save()
     if attached is None and not team.rank:
         tracker.late_changes = LateChanges(store, kept, clock, if_lost == "continue")
     return tracker

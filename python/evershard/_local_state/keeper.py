@@ -15,6 +15,7 @@ from evershard._local_state.copies import Copies
 from evershard._local_state.mirror import Mirror
 from evershard._local_state.rescue import Rescue
 from evershard._local_state.store import Store
+from evershard._step import residents
 from evershard._step.rates import Rates
 from evershard._step.threads import AtExit, Thread
 from evershard.errors import AlreadyClosed, EvershardError, Fenced, JobAborted, LocalStateLost, StateWarning, UnknownJob
@@ -82,6 +83,20 @@ class Keeper:
         finally:
             self._is_saving = False
 
+    def store_next(self, clock: int) -> None:
+        """Uploads the copy of a clock that the job is about to reach. That of its present clock stays."""
+        run = self.runs[0]
+        # The slot is not reused before that commit has ended.
+        view = self._copies.view(run, clock)
+        self._store.upload(run, clock, lambda: None if view is None else view.data)
+        if not self._store.read()[1].find(clock):
+            self._require_unfenced()
+            raise LocalStateLost(f"the local state of clock {clock} was not stored: start the run again")
+
+    def index(self) -> None:
+        """Follows a commit whose state was uploaded before it."""
+        self._store.index(*self._store.read())
+
     def await_first_host(self) -> None:
         """For a rank that leaves in order. If it has a partial copy, it has the first rank upload the whole state."""
         for (_, clock), size in self._wanted(self._store, 0, is_partial=True).items():
@@ -125,6 +140,7 @@ class Keeper:
         return self._copies.read(run, clock)
 
     def save_before_death(self) -> None:
+        residents.commit_before_death()
         self._copies.sealer.halt()
         if not self._stopped.is_set():
             with _reporting():
@@ -135,6 +151,8 @@ class Keeper:
 
     def save_before_restart(self, can_upload: bool) -> None:
         """The copies stay, because the main thread may still end a step."""
+        if can_upload:
+            residents.commit_before_death()
         self._copies.sealer.halt()
         if self._stopped.is_set():
             return

@@ -28,7 +28,7 @@ from evershard._local_state.codec import Encoder, Fetch, Section, decode, layout
 from evershard._local_state.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
 from evershard._local_state.division import Division
 from evershard._local_state.frozen.keeping import Frozen, States
-from evershard._local_state.layout import Layout
+from evershard._local_state.layout import TENSORS, Layout
 from evershard._local_state.snapshot import Snapshot, framed, partial_prefix
 from evershard._local_state.state import Shards, State
 from evershard._local_state.team import Team
@@ -270,6 +270,18 @@ class Objects:
                 if is_plain and torch.equal(decode(saved[name], sections).cpu(), parameter.detach().cpu()):
                     equal.add(parameter)
         return len(equal) == len(parameters)
+
+    def large_tensors(self, size_min: int, buffer_size_min: int) -> dict[tuple[int, int], torch.Tensor]:
+        """The parameters, optimizer state and buffers of at least these many bytes, by their address and size."""
+        buffers = (buffer for one in self._objects if isinstance(one, nn.Module) for buffer in one.buffers())
+        states = (one.state for one in self._objects if isinstance(one, torch.optim.Optimizer))
+        slots = (slot for state in states for own in state.values() if isinstance(own, dict) for slot in own.values())
+        return {
+            (one.data_ptr(), one.nbytes): one
+            for tensors, size in ((self.parameters, size_min), (slots, size_min), (buffers, buffer_size_min))
+            for one in tensors
+            if type(one) in TENSORS and one.layout == torch.strided and one.nbytes >= size and not one.is_inference()
+        }
 
     def schedulers(self) -> list[Any]:
         return [one for one in self._objects if hasattr(one, "last_epoch")]

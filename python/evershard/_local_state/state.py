@@ -61,6 +61,12 @@ class State:
         self._starts = [0, *itertools.accumulate(map(len, self._buffers))]
         self.size = self._starts[-1]
 
+    def detach(self, may_borrow: Callable[[np.ndarray], bool]) -> None:
+        """Replaces the views of live memory by copies, except for those that the caller watches."""
+        self._buffers = [
+            one if isinstance(one.base, bytes) or may_borrow(one) else one.copy() for one in self._buffers
+        ]
+
     def copy(self, body: np.ndarray, block: slice, is_late: bool = False) -> None:
         """Copies either the late buffers or the others, as far as they are in `block`."""
         starts, memory = self._starts, body.data

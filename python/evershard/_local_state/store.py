@@ -177,7 +177,7 @@ class Store:
         ranks = range(ATTACHED + 1) if self.is_shared else own
         return self.table.remove_strays(ranks, record.stored, self.attached, arriving, frozen)
 
-    def upload(self, run: str, clock: int, read: Callable[[], bytes | None]) -> bool:
+    def upload(self, run: str, clock: int, read: Callable[[], bytes | memoryview | None]) -> bool:
         """Stores a state, and removes those that the job has passed. False if neither a node nor `read` has it."""
         if self._has_mirrored and self._node().store(run, clock, None):
             return True
@@ -188,7 +188,7 @@ class Store:
         self._upload_rows(run, clock, data)
         return True
 
-    def _upload_rows(self, run: str, clock: int, data: bytes) -> None:
+    def _upload_rows(self, run: str, clock: int, data: bytes | memoryview) -> None:
         """Does a node's work, for a state that fits into no node's ``mirror_bytes``."""
         new = self.table.put(self.rank, run, clock, data)
         for _ in range(_ATTEMPTS):

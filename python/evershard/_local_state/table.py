@@ -86,7 +86,7 @@ class StateTable:
     def create(self) -> Any:
         return self._cluster.create_table(self.name, _DIM)
 
-    def put(self, rank: int, run: str, clock: int, data: bytes) -> Stored:
+    def put(self, rank: int, run: str, clock: int, data: bytes | memoryview) -> Stored:
         stored = Stored.of(run, clock, data)
         _assign(self.create(), _ids(rank, stored), data)
         return stored

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from evershard._run.stored import checkpoint_model, description, layers, saved
+from evershard._step import residents
 from evershard._torch.layers import DenseParameters, find_members, layers_of
 from evershard._torch.model import open_for_reading
 from evershard.cluster import Cluster
@@ -58,6 +59,7 @@ def load(
         raise TypeError("load() takes either a cluster, or a URL such as 'file:///checkpoints' with checkpoint=")
     if any(member.table_optimizer is not None for member in find_members(model)):
         raise ValueError("load() would make a model that has an Optimizer read-only: pass a new one")
+    residents.commit(cluster, None, "load()")
     stored = saved.fetch_layers(cluster, name, timeout, own=list(model.parameters()))
     layout = description.read(cluster, name, model, stored)
     open_for_reading(model, cluster, layout["embeddings"], (consistency, max_staleness_ms))

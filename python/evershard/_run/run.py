@@ -63,6 +63,10 @@ class Run:
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
             step later. It is the default, except for independent workers. True needs a `staleness` of 0.
+        resident: True keeps the rows in this process, updates them there, and commits about once a second. The bits are
+            the same, and a restart repeats the steps since that commit. It needs one rank on the CPU, and raises
+            `InvalidArgument` for a run that it cannot serve. See docs/guide/resident-rows.md.
+        cache_bytes: the memory for resident rows with their optimizer state, by default a quarter of what is free.
         commit: with ``"manual"``, the script calls `commit` when a batch is trained. Prefetchers need that.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
@@ -120,6 +124,8 @@ class Run:
         launch_id: str | None = None,
         step_timeout: float | None = None,
         overlap: bool | None = None,
+        resident: bool | None = None,
+        cache_bytes: int | None = None,
         commit: Literal["auto", "manual"] = "auto",
         start_from: str | Mapping[str, Any] | None = None,
         stage: str | None = None,
@@ -158,7 +164,7 @@ class Run:
         start = self._start = Start(parts, self)
         is_manual = commit == "manual"
         self._loops = Loops(
-            parts.member, parts.agreement, parts.watchdog, given.overlaps, is_manual, lambda: start.load(self.state)
+            parts.member, parts.agreement, parts.watchdog, parts.overlaps, is_manual, lambda: start.load(self.state)
         )
         self._cleanup = contextlib.ExitStack()
         if _driver is not None:
@@ -255,7 +261,7 @@ class Run:
     def materialize(self) -> nn.Module:
         """An independent PyTorch copy of the model, without DDP. After ``device=``, it is on the CPU.
 
-        It raises ``RuntimeError`` between ``step()`` and its commit.
+        Without resident rows, it raises ``RuntimeError`` between ``step()`` and its commit.
         """
         if not isinstance(self._loops.error, AlreadyClosed):
             self._loops.raise_pending()
@@ -318,6 +324,9 @@ class Run:
         for option, value in (("read_ahead", read_ahead), ("seek", seek)):
             if not isinstance(value, bool):
                 raise TypeError(f"{option} must be True or False, not {value!r}")
+        if self._parts.is_resident and (staleness or leased_data(data) is not None):
+            what = "staleness= in batches()" if staleness else "leased data or a stream"
+            raise InvalidArgument(f"a run with resident rows cannot use {what}: remove resident=")
         if seek and leased_data(data) is None:
             seeking.require_support(data)
         if read_ahead and is_stateful(data) and self._parts.given.commit == "auto":
@@ -329,7 +338,7 @@ class Run:
             raise InvalidArgument(f"limit must be None or at least 0, not {limit}")
 
         def settings() -> Settings:
-            return Settings(self.model, inputs, staleness, self._parts.given.overlaps)
+            return Settings(self.model, inputs, staleness, self._parts.overlaps)
 
         return RunBatches(Source(data, limit, read_ahead, seek, settings, threading.get_ident()), self._loops.batches)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import enum
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 #: Partition, its next offset, and whether the worker is done with it: it is finished, or a stream releases it.
 Progress = tuple[int, int, bool]
@@ -26,10 +26,30 @@ class Slot(enum.IntEnum):
     STATE = 3
 
 
+class BoundaryState(Protocol):
+    """The local state at a tick of a run with resident rows, which a commit may store later."""
+
+    #: Whether it shares no memory with the script's tensors.
+    is_copied: bool
+
+    def is_intact(self) -> bool:
+        """Whether the tensors that it shares are as they were at the tick."""
+
+    def copy(self) -> None:
+        """Begins its commit. The script may change its tensors after this."""
+
+    def store(self) -> None:
+        """Returns when the cluster has the copy on its disks. The queue's thread calls this, and `confirm`."""
+
+    def confirm(self) -> None:
+        """The job has reached its clock."""
+
+
 class Tick:
     """What a tick records besides its cursor. Hooks fill it in."""
 
     progress: Sequence[Progress] = ()
+    state: BoundaryState | None = None
     #: Surrounds the wait for the servers, unless the tick ends in the background.
     waiting: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
 

@@ -111,6 +111,11 @@ class StepQueue:
         """Whether all calls have succeeded."""
         return self._done == self._added and self._error is None
 
+    @property
+    def is_in_flight(self) -> bool:
+        """Whether a call is unfinished, and may still succeed."""
+        return self._done < self._added and not self._is_over
+
     def overlap(self, begins: bool, reads_early: bool | None = None) -> None:
         """A pipeline begins or ends. The next use of the worker or its cluster waits for its last tick.
 
@@ -148,6 +153,14 @@ class StepQueue:
     def run(self, call: Call) -> None:
         """Has the thread make any other call, in its turn."""
         self._add(call)
+
+    def commit(self, send: Call, cursor: bytes) -> None:
+        """Has the thread commit a span of resident rows. It counts as an exact tick, which no lookup waits for."""
+        if self.thread is None:
+            self._start()
+        self.is_exact = True
+        self._add(send, cursor)
+        self._unreported = None
 
     def prepare_tick(self, backlog: Backlog) -> None:
         """Waits for the calls that must be over before the hooks of the next tick run."""

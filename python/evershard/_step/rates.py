@@ -49,6 +49,8 @@ class Rates:
         self._by_name: dict[str, Rate] = {}
         self._steps = self._written_at = 0
         self._is_sent = True
+        #: False while resident rows are ahead of the servers, because a new definition would force their commit.
+        self.may_write: Callable[[], bool] = lambda: True
         # A signal handler may use the cluster while its thread writes.
         self._writing = threading.RLock()
 
@@ -84,6 +86,8 @@ class Rates:
 
     def write(self) -> None:
         """Any thread may call this. The steps go on carrying the rates."""
+        if not self.may_write():
+            return
         with self._writing:
             if due := [rate for rate in list(self._by_name.values()) if not rate.is_written]:
                 with Span(SET_OPTIONS):
@@ -92,12 +96,16 @@ class Rates:
                     rate.is_written, rate.defined = True, rate.changes["lr"]
             self._written_at = self._steps
 
+    def count_step(self) -> list[str]:
+        """Returns the tables whose rates need no longer be carried, once they are written."""
+        self._steps += 1
+        return [name for name, rate in list(self._by_name.items()) if self._steps - rate.since > CONSTANT_STEPS]
+
     def before_tick(self, has_pushed: bool) -> None:
         """A step without a push carries nothing, so other workers need the definitions."""
         if not self._by_name:
             return
-        self._steps += 1
-        constant = [name for name, rate in list(self._by_name.items()) if self._steps - rate.since > CONSTANT_STEPS]
+        constant = self.count_step()
         is_due = self._steps - self._written_at >= WRITE_EVERY_STEPS
         is_due |= any(rate.has_risen for rate in list(self._by_name.values()))
         if constant or (self._is_sent and not has_pushed) or is_due:

@@ -7,9 +7,11 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
+from evershard._step import residents
 from evershard._step.hooks import Hooks, Tick
 from evershard._step.queue import EXIT_SECONDS, FAILURE_SECONDS, StepQueue
 from evershard._step.rates import Rates
+from evershard._step.resident import Resident
 from evershard._step.result import Announcer, StepResult
 from evershard.timing import Span
 
@@ -74,6 +76,8 @@ class Step:
         self.stepped: set[int] = set()
         #: Set by `evershard.torch.resume`.
         self.tick_ranks: TickRanks | None = None
+        #: Set by `reside`. It stays after the worker's end, and then shows whether steps were dropped.
+        self.resident: Resident | None = None
         self._announcer = Announcer()
         weakref.finalize(self, self._announcer.stop).atexit = False
 
@@ -90,26 +94,45 @@ class Step:
     @property
     def open_clock(self) -> int:
         """The clock, without waiting for a pipeline's tick."""
+        if self.resident is not None:
+            return self.resident.clock
         if self.queue.clock_ahead is not None:
             return self.queue.clock_ahead
         self.drain()
         return self.handle.clock
 
     def drain(self) -> None:
-        """Waits for the pushes and ticks in flight, and raises their error."""
+        """Waits for the pushes and ticks in flight, and raises their error. It commits resident rows first."""
+        if self.resident is not None:
+            self.resident.commit("the end of a loop, a load or a function of after_step()")
         self.queue.drain()
+
+    def reside(self, resident: Resident, cluster: residents.Client) -> None:
+        """From now on the worker trains resident rows. Its `Slot.STATE` must fill in `Tick.state`."""
+        self.resident = resident
+        self.rates.may_write = lambda: not (resident.is_ahead and resident.tables)
+        residents.add(resident, cluster, cluster._unsettled().routing()["cluster_id"])
+
+    def push(self, group: list, and_wait: bool) -> None:
+        """Adds gradients to the open step."""
+        if self.resident is None:
+            self.queue.push(group, and_wait)
+        else:
+            self.resident.train(group)
 
     def send_rates(self, cluster: Any) -> None:
         """Precedes each push and tick."""
 
         def send(rates: list[tuple[Any, float]]) -> None:
             native = cluster._unsettled()
-            self.queue.set_rates([(table._in(cluster, native), rate) for table, rate in rates])
+            (self.resident or self.queue).set_rates([(table._in(cluster, native), rate) for table, rate in rates])
 
         self.rates.send(send)
 
     def end_pushes(self, cluster: Owner, tables: frozenset[str], has_peers: bool) -> None:
         """From now until the tick, lookups of these tables read the result of this summed step."""
+        if self.resident is not None:
+            return self.resident.begin_step()
         # A stale pipeline does not wait for its pushes.
         if self.queue.overlaps:
             return
@@ -125,7 +148,7 @@ class Step:
                 result.announce()
 
     def before_push(self, cluster: Owner) -> None:
-        if self._announcer.result is not None:
+        if self._announcer.result is not None or (self.resident is not None and self.stepped):
             raise RuntimeError(
                 "a run's worker cannot push between optimizer.step() and the commit, because reads may have seen the "
                 "step's result already: push before step()"
@@ -142,6 +165,8 @@ class Step:
         with Span("tick"):
             for hook in self.hooks.in_order:
                 hook.check_tick()
+            if self.resident is not None:
+                return self._tick_resident(self.resident, cursor, cluster)
             self.rates.before_tick(has_pushed=self.needs_tick or not self.is_summed)
             self.send_rates(cluster)
             self.needs_tick, tick = True, Tick(self.queue.is_behind, any(self.queue.exact_overlaps))
@@ -152,6 +177,26 @@ class Step:
             self.stepped.clear()
             self._announcer.result = None
             self.hooks.after_tick(clock)
+
+    def _tick_resident(self, resident: Resident, cursor: bytes, cluster: residents.Client) -> None:
+        self.needs_tick, tick = True, Tick()
+        for hook in self.hooks.in_order:
+            hook.before_tick(tick)
+        assert tick.state is not None
+        resident.tick(cursor, tick.state)
+        self.needs_tick, self.awaits_lookup = False, True
+        self.stepped.clear()
+        self.hooks.after_tick(resident.clock)
+        if constant := self.rates.count_step():
+            with residents.redefining(cluster, *constant):
+                self.rates.write()
+            self.rates.drop(constant)
+
+    def _end_residence(self) -> None:
+        if self.resident is not None:
+            residents.remove(self.resident)
+            self.resident.close()
+            self.rates.may_write = lambda: True
 
     def _run_hooks(self, tick: Tick) -> None:
         early = None if self.pull_ahead is None else self.queue.announce()
@@ -175,6 +220,7 @@ class Step:
         for hook in self.hooks.in_order:
             hook.check_leave()
         self.drain()
+        self._end_residence()
         self.rates.write()
         for hook in self.hooks.in_order:
             hook.before_leave()
@@ -188,6 +234,11 @@ class Step:
         """Precedes `abandon`, and gives a step in flight some time to become durable. Only the first call waits."""
         if not self._is_ending:
             self._is_ending = True
+            try:
+                if self.resident is not None:
+                    self.resident.commit_if_copied(residents.DYING_SECONDS)
+            finally:
+                self._end_residence()
             self.queue.let_commit(EXIT_SECONDS if isinstance(cause, SystemExit) else FAILURE_SECONDS)
             self.queue.finish_if_idle()
 

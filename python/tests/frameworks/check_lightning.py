@@ -136,6 +136,12 @@ CASES = {
         "scheduler": "epoch",
         "overlap": True,
     },
+    "resident rows": {
+        "trainer": {"max_epochs": 9, "accumulate_grad_batches": 2, "val_check_interval": 3},
+        "scheduler": "step",
+        "overlap": True,
+        "options": {"resident": True},
+    },
     "no length": {"trainer": {"max_epochs": 2}, "scheduler": "step", "is_unsized": True, "is_manual": True},
     "two ranks": {
         "trainer": {"max_epochs": 9, "accumulate_grad_batches": 2, "devices": 2, "strategy": "ddp"},

@@ -80,6 +80,8 @@ class Committer:
         at.move_to(place or at.place, moment)
         self.has_just_committed = bool(steps or is_forced or (self.must_commit and not self.has_ever_committed))
         if not self.has_just_committed:
+            if moment != INSIDE:
+                self.store_span()
             return
 
         # 1. Check. An error here leaves the cluster at the previous commit.
@@ -102,6 +104,8 @@ class Committer:
         # state and mirrors it. Once all ranks have ticked, the servers apply the step.
         self.member.join().tick(cursor.encode())
         progress.is_committing = False
+        if moment != INSIDE:
+            self.store_span()
 
         # 4. Drop what only a restart from the previous commit needed.
         self.weights.after_commit()
@@ -118,6 +122,11 @@ class Committer:
 
         # 5. Call the script's functions. A restart from this commit calls them again.
         progress.call_after_step()
+
+    def store_span(self) -> None:
+        """Outside its loops, a run with resident rows has nothing that the servers lack."""
+        if (step := step_of(self.member.join())).resident is not None:
+            step.drain()
 
     def may_commit_end(self) -> bool:
         """Whether a tick without a step changes nothing. Otherwise a restart repeats the code since the last step.

@@ -222,6 +222,9 @@ class Loops:
             manual.after_commit(batches)
             if loop.is_read and not (loop.open_batches or loop.is_threaded):
                 self._end(loop)
+            elif loop.is_read and not loop.open_batches:
+                # A prefetcher's loop ends only at the next one.
+                committer.store_span()
             else:
                 loop.begin_next()
 

@@ -94,7 +94,9 @@ class Progress:
     def has_open_step(self) -> bool:
         """Whether the layers may have a step that the tables lack."""
         is_training = self._steps.count() or self._optimizer.has_unpushed_gradients
-        return bool(is_training or self.is_committing or not step_of(self._worker).queue.is_idle)
+        step = step_of(self._worker)
+        is_ahead = step.resident is not None and step.resident.is_ahead
+        return bool(is_training or self.is_committing or is_ahead or not step.queue.is_idle)
 
     @property
     def open_steps(self) -> int:

@@ -38,6 +38,8 @@ class Arguments:
     launch_id: str | None
     step_timeout: float | None
     overlap: bool | None
+    resident: bool | None
+    cache_bytes: int | None
     commit: str
     start_from: str | Mapping[str, Any] | None
     stage: str | None
@@ -83,6 +85,7 @@ class Arguments:
         _check_recovery(self.launch_id, self.step_timeout)
         _check_job(self.staleness, self.distributed, self.if_lost, self.job)
         _check_overlap(self.overlap, self.staleness)
+        _check_residence(self.resident, self.cache_bytes)
         migration.check_option(self.migrate)
         check_option(self.mirror)
         watching.check_option(self.harmless)
@@ -145,6 +148,15 @@ def _check_overlap(overlap: Any, staleness: int | None) -> None:
         raise TypeError(f"overlap must be True, False or None, not {overlap!r}")
     if overlap and staleness != 0:
         raise ValueError(f"overlap=True is for synchronous steps: remove it, or staleness={staleness}")
+
+
+def _check_residence(resident: object, cache_bytes: object) -> None:
+    if not isinstance(resident, (bool, type(None))):
+        raise TypeError(f"resident must be True, False or None, not {resident!r}")
+    if isinstance(cache_bytes, bool) or not isinstance(cache_bytes, (numbers.Integral, type(None))):
+        raise TypeError(f"cache_bytes= takes a whole number, not a {type(cache_bytes).__name__}")
+    if cache_bytes is not None and not 0 <= int(cache_bytes) < 1 << 63:
+        raise InvalidArgument(f"cache_bytes must be None or from 0 to 2**63 - 1, not {cache_bytes}")
 
 
 def _check_job(staleness: int | None, distributed: Any, if_lost: str | None, job: Mapping[str, Any]) -> None:

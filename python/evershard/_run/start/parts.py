@@ -18,7 +18,7 @@ from evershard._run.ranks import launch, start_watch
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.peers import Peers
 from evershard._run.ranks.watchdog import Watchdog
-from evershard._run.start import arguments, stages, tables
+from evershard._run.start import arguments, residence, stages, tables
 from evershard._run.start.conversions import conversions_of
 from evershard._run.start.drafts import Drafts
 from evershard._run.start.fresh import starts_afresh
@@ -33,6 +33,7 @@ from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import world_size
 from evershard.catalog import Retunable
 from evershard.cluster import Cluster
+from evershard.errors import InvalidArgument
 
 
 class Parts:
@@ -42,6 +43,11 @@ class Parts:
         given.check(name, module)
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
+        self.is_resident = bool(given.resident)
+        if self.is_resident and (reason := residence.obstacle(cluster, module, given, workers, self.device)):
+            raise InvalidArgument(f"run {name!r} cannot train on resident rows, because it {reason}: remove resident=")
+        #: Whether each tick ends behind the next step. Those of resident rows are local.
+        self.overlaps = given.overlaps and not self.is_resident
         if given.is_distributed and workers > 1 and given.commit == "auto":
             automatic.require_support(name)
         options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}

@@ -21,7 +21,7 @@ from evershard._run.loop.loops import Started
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.other_optimizers import OtherOptimizers
 from evershard._run.loop.progress import Progress
-from evershard._run.start import catching_up, restoring, settings, watching
+from evershard._run.start import catching_up, residence, restoring, settings, watching
 from evershard._run.start.contents import Contents
 from evershard._run.start.model_change import ModelChange
 from evershard._run.start.parts import Parts
@@ -111,6 +111,9 @@ class Start:
         # 7. Compare the script's settings with the stored ones, prepare the commits, and record this start.
         self.is_resized = progress.at.carried.get("ranks", member.size) != member.size
         progress.at.settings = settings.compare(parts, progress.at.settings, contents.settings, self.is_resized)
+        if parts.is_resident and tracker is not None:
+            residence.begin(worker, parts.optimizer, parts.given)
+            member.describe({"has_spans": True})
         started = self._assemble(contents)
         self._announce(progress, has_loaded)
         if tracker is not None and tracker.keeper.mirror is not None:
@@ -151,7 +154,8 @@ class Start:
         worker = member.join()
         if_lost = given.if_lost or "restore"
         try:
-            return call.start(worker, kept, attached, if_lost, given.directory, replaces_live, given.mirror)
+            options = (given.directory, replaces_live, given.mirror, self._parts.is_resident)
+            return call.start(worker, kept, attached, if_lost, *options)
         except LocalStateLost as error:
             # Drafts have the rows from before a restore.
             if not may_restore or if_lost != "restore" or self._parts.drafts.numbers:

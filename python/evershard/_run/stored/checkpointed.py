@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from evershard import ctl
-from evershard._local_state.table import Note, StateTable
+from evershard._local_state.table import Note, StateTable, Stored
 from evershard._run.stored import description
 from evershard._torch.tables import KeyedRows, checkpoint_rows
 from evershard.cluster import Cluster, connect
@@ -89,9 +89,19 @@ def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Ch
                 "into es.local(), and read it there"
             )
         clocks = found.clocks.get(name)
+        if clocks and name not in found.incomplete:
+            _settle_index(state, clocks[-1])
         if name in found.incomplete or (clocks and state.read(Note.INDEX).get("clock") not in clocks):
             raise LocalStateLost(f"run {name!r} is incomplete in {where}, which lacks its layers: load another one")
         yield opened
+
+
+def _settle_index(state: StateTable, clock: int) -> None:
+    """A run with resident rows lists a state before its commit, so only the job's clock shows which one is current."""
+    index = state.read(Note.INDEX)
+    states = [Stored(*one) for one in index.get("stored", ())]
+    if any(one.clock > index["clock"] for one in states) and clock in (index["clock"], *(one.clock for one in states)):
+        state.write(Note.INDEX, {"clock": clock, "stored": [one for one in states if one.clock <= clock]})
 
 
 def _find(scratch: Cluster, url: str, checkpoint: str, namespace: str) -> _Found:

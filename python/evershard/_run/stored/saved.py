@@ -101,7 +101,8 @@ def _is_withheld(cluster: Cluster, name: str) -> bool:
 
 def _indexed(cluster: Cluster, name: str) -> tuple[int, list[Stored]]:
     """The clock and the uploads on a following cluster, which has no jobs."""
-    index = StateTable(cluster, name).read(Note.INDEX)
+    table = StateTable(cluster, name)
+    index = table.read(Note.INDEX)
     if not index:
         if _is_withheld(cluster, name):
             raise LocalStateLost(
@@ -109,7 +110,13 @@ def _indexed(cluster: Cluster, name: str) -> tuple[int, list[Stored]]:
                 "belong to its rows: start the run again, and wait for its next checkpoint"
             )
         raise UnknownJob(f"run {name!r} does not exist in this namespace: see `evershardctl run list`")
-    return index["clock"], [Stored(*one) for one in index.get("stored", ())]
+    states = [Stored(*one) for one in index.get("stored", ())]
+    if any(one.clock > index["clock"] for one in states) and table.read(Note.DESCRIPTION).get("has_spans"):
+        raise LocalStateLost(
+            f"this copy follows a checkpoint from the middle of a commit of run {name!r}, so it cannot tell which "
+            "layers belong to its rows: load the checkpoint from its URL, or wait for the next one"
+        )
+    return index["clock"], states
 
 
 def _layers(

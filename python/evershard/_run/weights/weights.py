@@ -23,6 +23,7 @@ from evershard._run.stored.membership import Membership
 from evershard._run.weights import from_files, independent
 from evershard._run.weights.ending import Ending, differ
 from evershard._run.weights.unloaded import Fit, Unloaded
+from evershard._step import residents
 from evershard._torch.grad import local_layers
 from evershard._torch.layers import Rows, assign, file_rows, find_members, local_only
 from evershard._torch.layers import state as module_state
@@ -191,6 +192,8 @@ class Weights(local_layers.Listener):
     def before_load(self, module: nn.Module, state: Any) -> None:
         if local_only.get() or not isinstance(state, Mapping):
             return
+        if any(member.effective_run() is self for member in find_members(module)):
+            self._commit_span()
         if self._is_distributed:
             found = [one for one in file_rows.references(module, state) if isinstance(one.module, Rows)]
             if found := [one for one in found if one.module.effective_run() is self]:
@@ -200,6 +203,12 @@ class Weights(local_layers.Listener):
             is_shared = not self.is_exclusive and self._progress is not None
             with contextlib.suppress(AlreadyClosed):
                 independent.check_load(self._job.name, module, state, is_shared)
+
+    def _commit_span(self) -> None:
+        """The last step of resident rows can be committed only until the load changes the layers."""
+        worker = self._job.worker
+        if worker is not None and (resident := step_of(worker).resident) is not None:
+            resident.commit_if_possible()
 
     def _load_file(self, references: list[file_rows.Reference]) -> None:
         """Precedes the load of the layers, so a file whose rows are missing changes nothing."""
@@ -285,6 +294,8 @@ class Weights(local_layers.Listener):
             )
         if job.is_alone and job.rank:
             return
+        # The journal belongs to the job's clock.
+        residents.commit(job.cluster, None, "load_state_dict()")
         if progress is None or not self.is_exclusive or (self.is_over and not checkpoint):
             return write(False)
         target = f"{progress.token}/{tables[0]}"

@@ -56,6 +56,31 @@ def preview(iterator: Iterator[Any], last: Any = None) -> list[Any]:
         raise NoPreview(f"could not be previewed ({error!r})") from None
 
 
+def preview_later(iterator: Iterator[Any], first: int, count: int) -> list[Any]:
+    """Some of the `count` batches that follow the next `first`, as far as they can be seen without waiting."""
+    try:
+        return _later(iterator, first, count)
+    except Exception:
+        # The loader raises its own errors in their turn.
+        return []
+
+
+def _later(iterator: Any, first: int, count: int) -> list[Any]:
+    kind = type(iterator)
+    if kind is enumerate:
+        inner, index = iterator.__reduce__()[1]
+        return list(enumerate(_later(inner, first, count), index + first))
+    if kind is dataloader._SingleProcessDataLoaderIter:
+        sampler = iterator._sampler_iter
+        if not iterator._auto_collation or sampler.gi_code is not data.BatchSampler.__iter__.__code__:
+            return []
+        inner, size = _source_of_batches(sampler)
+        indices = _following(inner[-1], (first + count) * size)
+        chosen = (indices[start : start + size] for start in range(first * size, len(indices), size))
+        return [batch for some in chosen for batch in _made(iterator, some)]
+    return _following(iterator, first + count)[first:]
+
+
 def is_inert(iterator: Any) -> bool:
     """Whether advancing the iterator is known to run none of the program's code in this process."""
     kind = type(iterator)
@@ -157,12 +182,17 @@ def _from_accelerate(variables: dict[str, Any]) -> list[Any]:
 
 
 def _from_batch_sampler(generator: Any) -> list[Any]:
+    inner, size = _source_of_batches(generator)
+    indices = _following(inner[-1], size) if inner else []
+    return [indices] if len(indices) >= (size if generator.gi_frame.f_locals["self"].drop_last else 1) else []
+
+
+def _source_of_batches(generator: Any) -> tuple[list[Any], int]:
+    """Of a running ``BatchSampler``: a list that ends with its sampler's iterator, and the size of a batch."""
     variables = generator.gi_frame.f_locals
-    sampler = variables["self"]
     # Older versions of PyTorch use a `for` loop, which has ended at a short last batch.
     inner = [variables["sampler_iter"]] if "sampler_iter" in variables else _iterators_in(generator)
-    indices = _following(inner[-1], sampler.batch_size) if inner else []
-    return [indices] if len(indices) >= (sampler.batch_size if sampler.drop_last else 1) else []
+    return inner, variables["self"].batch_size
 
 
 def _dataset_of(iterator: Any) -> tuple[Any, list[Any]]:
@@ -180,11 +210,14 @@ def _dataset_of(iterator: Any) -> tuple[Any, list[Any]]:
 
 def _from_dataset(iterator: Any) -> list[Any]:
     """Makes a second copy of the batch."""
-    (dataset, subsets), collate = _dataset_of(iterator), iterator._collate_fn
+    _dataset_of(iterator)
     upcoming = _preview(iterator._sampler_iter, None)
-    if not upcoming:
-        return []
-    indices = upcoming[0] if iterator._auto_collation else upcoming
+    return _made(iterator, upcoming[0] if iterator._auto_collation else upcoming) if upcoming else []
+
+
+def _made(iterator: Any, indices: list[Any]) -> list[Any]:
+    """The batch of these samples in a list."""
+    (dataset, subsets), collate = _dataset_of(iterator), iterator._collate_fn
     try:
         for subset in subsets:
             indices = [subset[at] for at in indices]

@@ -14,20 +14,23 @@ from torch import nn
 
 from evershard._data.leased_batches import LeasedBatches
 from evershard._data.open_step import open_step_of
+from evershard._step import residents
 from evershard._step.hooks import Slot
 from evershard._step.threads import AtExit
 from evershard._torch.compat.interpreter import may_reset
-from evershard._torch.compat.preview import is_patient
+from evershard._torch.compat.preview import is_patient, preview_later
 from evershard._torch.data.batches import Batches, log
 from evershard._torch.data.stand_in import stand_in
 from evershard._torch.grad import backward
 from evershard._torch.layers import Rows, members_of
-from evershard._torch.pull import Plan, ahead
+from evershard._torch.pull import Plan, Prediction, ahead, resident
 from evershard.job import step_of
 from evershard.timing import OTHER, Span, timed
 
 #: Ids that stay the same are recognized in fewer steps.
 _STEPS_BEFORE_HINT = 3
+#: Resident rows are loaded for this many batches at once, and as many batches early.
+_LOADED_BATCHES = 4
 
 
 def pipeline(
@@ -146,6 +149,7 @@ class Steps:
         self._engine: ahead.Engine | None = None
         self._cleanup = contextlib.ExitStack()
         self._is_leased = False
+        self._begun = 0
         self._pid = os.getpid()
 
     @timed(OTHER)
@@ -164,6 +168,16 @@ class Steps:
             # An error is raised again in that batch's turn.
             with contextlib.suppress(Exception):
                 engine.upcoming = settings.expect(following)
+
+    def load_later(self, iterator: Iterator[Any]) -> None:
+        """Follows `begin`. Unlike pulled rows, resident ones stay current, so they can be loaded long before."""
+        self._begun += 1
+        # The function in `inputs` would run twice for a batch.
+        if self._begun % _LOADED_BATCHES or not residents.are_open() or self._settings.inputs is not None:
+            return
+        with Span("pull"), contextlib.suppress(Exception):
+            batches = preview_later(iterator, _LOADED_BATCHES, _LOADED_BATCHES)
+            resident.prefetch_keys([key for one in batches for key in Prediction(one, self._settings.plan).expected()])
 
     def preview(self, upcoming: Callable[[], list[Any]]) -> list[Any]:
         """For a caller that previews a batch before `begin`."""
@@ -307,6 +321,7 @@ class Feed:
             self.steps.begin([batch], iterator.peek, can_peek=True)
         else:
             self.steps.begin([batch], self.batches.upcoming)
+            self.steps.load_later(iterator)
 
     def close(self) -> None:
         self.batches = Batches(iter(()))

@@ -203,7 +203,15 @@ def _worker_of(request: Request) -> Worker | None:
 def refuse_stale_rows(request: Request) -> None:
     """Raises if the rows lack a step of a run's optimizer. Outside a run, the script ticks itself."""
     member = request.member
-    if member.worker is None or not step_of(member.worker).stepped:
+    if member.worker is None:
+        return
+    resident = step_of(member.worker).resident
+    if resident is not None and resident.is_out_of_reach(request.table.name):
+        raise RuntimeError(
+            f"the rows of {request.table.name!r} would lack steps that only the parent of this forked process has: "
+            "fork at the top of the loop's body, in a function of run.after_step(), or after the loop"
+        )
+    if not step_of(member.worker).stepped:
         return
     # That may commit the step before a ``break``.
     request.table.cluster._deferred.run_due()

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from evershard._step import residents
 from evershard._step.rates import Rate
 from evershard._torch.compat import patches, private
 from evershard._torch.compat.private import eager
@@ -371,7 +372,7 @@ class Optimizer(torch.optim.Optimizer):
         self._cluster._deferred.run_due()
         if self.table_run is not None:
             self.table_run.before_whole_read(copies)
-        if self.awaits_tick():
+        if self.awaits_tick() and not self._has_resident_rows():
             in_run = "in a function of run.after_step(), or with run_trainer() in a callback of the class Checkpoint"
             remedy = "after worker.tick()" if self.table_run is None else f"at the top of the loop's body, {in_run}"
             uses = "read, copied or saved" if copies is None else "copied or saved"
@@ -379,6 +380,10 @@ class Optimizer(torch.optim.Optimizer):
                 f"weights cannot be {uses} after step() and before the job's step ends, because their stored "
                 f"rows lack this step while the local parameters have it: do that {remedy}"
             )
+
+    def _has_resident_rows(self) -> bool:
+        """They have each step at once."""
+        return any(residents.holding(self._cluster, name) for name in self._by_name)
 
     def before_table_gradients(self) -> None:
         self.has_unpushed_gradients = True
@@ -644,7 +649,8 @@ class Optimizer(torch.optim.Optimizer):
                 self._cluster._settled()
                 self._cluster._catalog.mark_scheduled([weight.table for weight, _ in rest])
                 new = [(one.table, dataclasses.replace(rules.rule_of(one.table), **wanted[2])) for one, wanted in rest]
-                self._cluster._write_optimizers(new)
+                with residents.redefining(self._cluster, *(table.name for table, _ in new)):
+                    self._cluster._write_optimizers(new)
         for weight, wanted in changed:
             weight.published = wanted
 

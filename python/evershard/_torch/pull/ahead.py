@@ -21,8 +21,10 @@ import numpy as np
 import torch
 
 from evershard._evershard import EarlyStep, PendingPush, RowsAhead
+from evershard._step import residents
 from evershard._step.threads import Lane, Local, Task
 from evershard._torch.device import Distinct, find_distinct, gather, pool_on_arrival, receive_output
+from evershard._torch.pull import resident
 from evershard._torch.pull.early import Meanwhile, Part
 from evershard._torch.pull.early import read as read_early
 from evershard._torch.pull.methods import Methods
@@ -207,6 +209,11 @@ class Engine:
         is_small = max(self._floats_before, self.current.floats) < AHEAD_FLOATS_MIN
         if is_small and any(self.workers.values()) and not self.accumulates:
             return
+        if is_small and residents.are_open() and resident.has_all(batch.prediction.expected()):
+            # Resident rows load in the background by themselves, and the reader thread would cost more than the rest.
+            batch.task = Task()
+            batch.task.set_result(_fetch(batch.prediction, _Terms(0, None, False), [], [], threading.Event()))
+            return
         ticks = self._ticks_before(batch)
         pushes = [push for cluster in self.clusters for push in cluster._deferred.older_than(self.staleness - 1)]
         pulled = threading.Event()
@@ -316,6 +323,8 @@ def _fetch(
 
 
 def _pull(cluster: Any, wanted: list[Distinct], staleness: int, step: EarlyStep | None) -> None:
+    if residents.are_open() and not (wanted := resident.prefetch(cluster, wanted)):
+        return
     native = cluster._unsettled()
     requests = [(found.table._in(cluster, native), found.ids) for found in wanted]
     if staleness:
@@ -404,6 +413,8 @@ def read_settled(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | Non
     # `meanwhile` would allocate outputs that are on their way already.
     meanwhile = None if pooled else meanwhile
     early, late, uncommitted = {}, [], read_early(cluster, parts, meanwhile)
+    if residents.are_open():
+        uncommitted.update(resident.read(cluster, parts, engine_of(cluster) is not None and torch.is_grad_enabled()))
     for at, (table, ids, found) in enumerate(parts):
         if at in uncommitted:
             rows[at] = uncommitted[at]

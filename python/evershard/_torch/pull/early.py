@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from evershard._step import residents
 from evershard._step.queue import StepQueue
 from evershard._torch.device import Distinct
 from evershard.timing import WAIT_FOR_COMMIT, Span
@@ -25,6 +26,8 @@ def has_result(table: Table) -> bool:
     """Whether `read` gives the table's rows with a step of a run that has not begun its commit."""
     # A forked child drops its parent's results here.
     table.cluster._unsettled()
+    if residents.holding(table.cluster, table.name) is not None:
+        return True
     return any(table.name in result.tables for result in table.cluster._deferred.results())
 
 

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from evershard import ctl
+from evershard._step import residents
 from evershard._torch.tables.upload import CHUNK_VALUES, read_rows, read_tensor
 from evershard.definitions import FTRL, SGD, Adagrad, Adam, AdamW, RMSprop, SparseAdam
 from evershard.errors import EvershardError
@@ -136,6 +137,7 @@ def _replace(table: Any, ids: np.ndarray, values: Any, slots: Mapping[str, Any],
     with tempfile.TemporaryDirectory(prefix="evershard-") as directory:
         path = Path(directory, "state.npz")
         np.savez(path, **{key: np.asarray(array) for key, array in arrays.items()})  # type: ignore[arg-type]
+        residents.release(table.cluster, table.name, "a write to a table")
         report = ctl.run(table.cluster, "table", "import", str(path), f"--table={table.name}", "--array=t", "--yes")
     if not report["optimizer_state"]:
         raise EvershardError(f"the optimizer state of {table.name!r} was not imported: {report['notes']}")

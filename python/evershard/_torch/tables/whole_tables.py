@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from evershard._evershard import KeptRows
+from evershard._step import residents
 from evershard.timing import Span
 
 
@@ -28,6 +29,8 @@ _copies: dict[weakref.ref, _Copy] = {}
 def read_whole(owner: Any, table: Any, count: int, max_bytes: int) -> np.ndarray:
     """A new array of the first `count` rows. The copies of this process then total at most `max_bytes`."""
     native = table.cluster._settled()
+    if residents.serving(table.cluster, table.name) is not None:
+        return np.asarray(table.pull(np.arange(count, dtype=np.uint64)))
     key, terms = weakref.ref(owner, _forget), (native, table.number, count)
     copy = _copies.pop(key, None)
     if copy is None or copy.terms != terms:
