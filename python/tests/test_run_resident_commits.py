@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from resident_programs import DIM, ROWS, Net, batches, digest
+from teams import eventually
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -349,6 +350,49 @@ def test_a_stage_with_another_model_has_the_bits_of_a_stepwise_one(small, name):
             return digest(model), model.extra.table.pull(ALL).tobytes()
 
     assert train(True) == train(False)
+
+
+def test_a_commit_inside_a_batch_has_the_frozen_layers_and_the_values_of_the_last_step(small, name, tmp_path):
+    """The script changes a large array in place before that commit."""
+
+    def train(host, crash_at=None, **options):
+        model = seeded(LARGE)
+        model.frozen = nn.Parameter(torch.rand(1 << 21), requires_grad=False)
+        average = np.zeros(1 << 16)
+        with est.Run(small, name, model, RULE, local=sgd, directory=tmp_path / host, **options) as run:
+            if not options.get("fresh"):
+                model.frozen.zero_()
+            for ids in run.batches(DATA):
+                average += run.step
+                if run.step == crash_at:
+                    model.user.table.size()
+                    raise KeyError
+                learn(run, ids)
+            return digest(model), average.sum(), model.frozen.sum().item()
+
+    expected = train("calm", fresh=True)
+    with pytest.raises(KeyError):
+        train("first", 7, fresh=True, resident=True)
+    assert clock_of(small, name) == 7 and train("second", resident=True) == expected
+
+
+def test_commits_of_the_background_thread_change_no_bit(small, name, monkeypatch):
+    """Each batch waits for one after its backward pass, while its step is still to come."""
+
+    def await_commit(optimizer, *_):
+        resident = step_of(optimizer.worker).resident
+        eventually(lambda: resident.cut_clock == resident.clock)
+
+    expected = finish(small, name, resident=False)
+    monkeypatch.setattr(Spans, "is_overdue", lambda spans: True)
+    monkeypatch.setattr("evershard._step.resident._WATCH_SECONDS", 0.001)
+    with pytest.raises(KeyError), open_run(small, name, fresh=True) as run:
+        run.optimizer.register_step_pre_hook(await_commit)
+        for ids in run.batches(DATA):
+            learn(run, ids)
+            if run.step == 8:
+                raise KeyError
+    assert clock_of(small, name) == 7 and finish(small, name) == expected
 
 
 def test_a_table_may_begin_to_train_later(small, name):
