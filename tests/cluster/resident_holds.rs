@@ -139,6 +139,27 @@ async fn the_hold_ends_with_the_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hold_whose_release_was_lost_blocks_neither_its_trainer_nor_a_writer() {
+    let mut run = Run::start(in_step(1)).await;
+    run.resident.commit().await;
+    run.cluster.kill_all();
+    run.resident.rows.close().await;
+    // The client gives the release up after two seconds.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    run.cluster.ids().into_iter().for_each(|node| run.cluster.restart(node));
+    run.cluster.wait_ready().await;
+    let mut write = tokio::spawn(run.addition());
+    assert!(timeout(Duration::from_secs(1), &mut write).await.is_err(), "the old hold stands");
+
+    let Resident { worker, rows, table } = &mut run.resident;
+    *rows = ResidentRows::open(worker, &[table], 1 << 20).await.unwrap();
+    run.resident.step(&run.ids).await;
+    run.resident.commit().await;
+    timeout(PATIENCE, write).await.expect("the write ends").unwrap();
+    assert_eq!(run.stored().await, 103.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_trainer_cannot_commit_over_later_writes() {
     let mut run = Run::start(in_step(1)).await;
     let mut successor = Resident::join(&run.job, &run.table, 1 << 20).await;

@@ -248,7 +248,7 @@ impl Protocol {
         match action {
             Joined => {
                 let is_settled = world.job().publication.is_none() || self.is(Mutant::JoinUnsettled);
-                let step = Some(world.job().step).filter(|_| is_settled)?;
+                let step = is_settled.then_some(world.job().step)?;
                 world.worker.as_mut().filter(|own| own.clock.is_none())?.clock = Some(step);
             }
             Take(at) => {
