@@ -51,7 +51,7 @@ class Net(nn.Module):
 
     def forward(self, ids):
         rows = self.user(ids[:, 0]) + self.history(ids[:, 1:])
-        return (self.layers(rows).tanh() - ids[:, :1] % 2).square().mean()
+        return (self.layers(rows).tanh() - ids[:, :1].to(rows.device) % 2).square().mean()
 
 
 def batches(count=BATCHES):
@@ -69,11 +69,11 @@ def rows_of(table):
 def digest(module):
     """Of the tables on the servers, and of the other layers."""
     arrays = [*rows_of(module.user.table), *rows_of(module.history.table)]
-    arrays += [one.numpy() for one in module.layers.state_dict().values()]
+    arrays += [one.cpu().numpy() for one in module.layers.state_dict().values()]
     return hashlib.sha256(b"".join(one.tobytes() for one in arrays)).hexdigest()
 
 
-def train(cluster, name, number, stop=None, at=0, may_round=False, **options):
+def train(cluster, name, number, stop=None, at=0, may_round=False, place="cpu", **options):
     """Returns the digest of the result, and the sum of the losses. At step `at`, it gets the signal `stop`."""
     choice = random.Random(number)
     rule, convert = RULES[number % len(RULES)], TABLES[number % len(TABLES)]
@@ -82,7 +82,8 @@ def train(cluster, name, number, stop=None, at=0, may_round=False, **options):
     schedule = choice.choice(["none", "each step", "each epoch", "by hand"])
     torch.manual_seed(number)
     loader, total = batches(), 0.0
-    with est.Run(cluster, name, Net(), rule, local=torch.optim.Adam, convert=convert, sums=sums, **options) as run:
+    model = Net().to(place)
+    with est.Run(cluster, name, model, rule, local=torch.optim.Adam, convert=convert, sums=sums, **options) as run:
         if may_round or encoding != "int8":
             run.module.user.table = run.module.user.table.with_encoding(encoding)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9) if "each" in schedule else None

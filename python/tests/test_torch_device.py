@@ -14,6 +14,7 @@ from torch.utils import backend_registration
 TESTS = Path(__file__).parent
 SELECTION = {
     "device/check_steps.py": "",
+    "device/check_resident.py": "",
     "device/check_ranks.py": "",
     "device/check_frozen.py": "",
     "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[2]",

@@ -3,6 +3,8 @@
 A tick copies everything except the large parameters, buffers and optimizer state, which it *borrows*. They rarely
 change before the next ``optimizer.step()``, so until then a commit can still copy them. It first compares their version
 counters, and a sample of their bytes, because a write through ``.data`` does not count as a version.
+
+Tensors on an accelerator are not borrowed. A tick copies them on that device, which needs no wait.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import numpy as np
 import torch
 
 from evershard._local_state.copier import Copier
+from evershard._local_state.device_copy import DeviceCopy
 from evershard._local_state.keeper import Keeper
 from evershard._local_state.objects import Objects
 from evershard._local_state.state import State
@@ -43,15 +46,18 @@ class _Recorded:
     def __init__(self, tracker: BoundaryTracker, clock: int, state: State, borrowed: list[_Borrowed]):
         self._tracker, self._clock, self._state, self._borrowed = tracker, clock, state, borrowed
         self.is_copied = not borrowed
+        self._take = tracker.device_copy.number if state.late else None
         self._wait_for_copy: Callable[[], None] | None = None
 
     def is_intact(self) -> bool:
-        return all(
+        return self._take in (None, self._tracker.device_copy.number) and all(
             private.version_of(one.tensor) == one.version and one.words.tobytes() == one.sample
             for one in self._borrowed
         )
 
     def copy(self) -> None:
+        if self._take is not None:
+            self._tracker.device_copy.fetch(self._take)
         self._wait_for_copy = self._tracker.copy(self._clock, self._state)
 
     def store(self) -> None:
@@ -69,12 +75,13 @@ class BoundaryTracker(Tracker):
     def __init__(self, objects: Objects, team: Team, copier: Copier, keeper: Keeper, clock: int):
         super().__init__(objects, team, copier, keeper, clock, _SLOTS)
         self._ticked = clock
+        self.device_copy = DeviceCopy()
 
     def before_tick(self, tick: Tick) -> None:
         clock, frozen = self._ticked + 1, self._objects.frozen
         if frozen is not None:
             frozen.clock = clock
-        state = self._objects.save(self._team, self._copier.writers, tick)
+        state = self._objects.save(self._team, self._copier.writers, tick, self.device_copy)
         tick.state = _Recorded(self, clock, state, self._detach(state))
         if frozen is not None:
             frozen.finish()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -60,44 +60,62 @@ class Staging:
         """
         # A tick that has failed may have left a transfer.
         wait(self)
-        found = {
-            at: one for at, one in enumerate(parts) if isinstance(one, torch.Tensor) and not one.is_cpu and one.numel()
-        }
-        # MPS shares the host's memory, and cannot pin any.
-        kind = accelerator() if found else None
-        found = {at: tensor for at, tensor in found.items() if tensor.device.type == kind != "mps"}
-        if not found:
+        if not (found := on_accelerator(parts)):
             return []
-        sizes = [tensor.numel() * tensor.element_size() for tensor in found.values()]
-        *starts, total = np.cumsum([0, *(-(-size // _ALIGNMENT) * _ALIGNMENT for size in sizes)]).tolist()
+        spans, total = lay_out(found.values())
         first, *others = {tensor.device for tensor in found.values()}
         with torch.inference_mode(False):
             if len(self._buffer) < total:
                 self._buffer = host_bytes(total, is_pinned=True)
             snapshot = self._snapshot_on(first, total) if takes_snapshot and not others else None
         target, memory = self._buffer if snapshot is None else snapshot, self._buffer.numpy()
-        for (at, tensor), start, size in zip(found.items(), starts, sizes):
-            target[start : start + size].view(tensor.dtype).view(tensor.shape).copy_(tensor.detach(), non_blocking=True)
-            parts[at] = memory[start : start + size]
+        for (at, tensor), span in zip(found.items(), spans):
+            target[span].view(tensor.dtype).view(tensor.shape).copy_(tensor.detach(), non_blocking=True)
+            parts[at] = memory[span]
         if snapshot is None:
-            self.waits = {device: _wait_for(device) for device in (first, *others)}
+            self.waits = {device: wait_for(device) for device in (first, *others)}
         else:
             self._stream.wait_stream(module_of(first).current_stream(first))
             with module_of(first).stream(self._stream):
                 self._buffer[:total].copy_(snapshot[:total], non_blocking=True)
-                self.waits = {first: _wait_for(first)}
+                self.waits = {first: wait_for(first)}
         return list(found)
 
     def _snapshot_on(self, device: torch.device, size: int) -> torch.Tensor | None:
         if self._snapshot is None or self._snapshot.device != device or len(self._snapshot) < size:
             self._snapshot, module = None, module_of(device)
-            # Another process may take the memory first, and some drivers cannot tell what is free.
-            with contextlib.suppress(RuntimeError):
-                is_able = all(hasattr(module, name) for name in ("Stream", "stream", "mem_get_info"))
-                if is_able and size <= _FREE_SHARE * module.mem_get_info(device)[0]:
-                    self._stream = module.Stream(device)
-                    self._snapshot = torch.empty(size, dtype=torch.uint8, device=device)
+            if hasattr(module, "Stream") and hasattr(module, "stream"):
+                self._snapshot = spare_bytes(device, size)
+            if self._snapshot is not None:
+                self._stream = module.Stream(device)
         return self._snapshot
+
+
+def on_accelerator(parts: Sequence[np.ndarray | torch.Tensor]) -> dict[int, torch.Tensor]:
+    """The parts that need a transfer, by position."""
+    found = {
+        at: one for at, one in enumerate(parts) if isinstance(one, torch.Tensor) and not one.is_cpu and one.numel()
+    }
+    # MPS shares the host's memory, and cannot pin any.
+    kind = accelerator() if found else None
+    return {at: tensor for at, tensor in found.items() if tensor.device.type == kind != "mps"}
+
+
+def lay_out(tensors: Iterable[torch.Tensor]) -> tuple[list[slice], int]:
+    """The place of each tensor in one buffer of bytes, and that buffer's size."""
+    sizes = [tensor.numel() * tensor.element_size() for tensor in tensors]
+    *starts, total = np.cumsum([0, *(-(-size // _ALIGNMENT) * _ALIGNMENT for size in sizes)]).tolist()
+    return [slice(start, start + size) for start, size in zip(starts, sizes)], total
+
+
+def spare_bytes(device: torch.device, size: int) -> torch.Tensor | None:
+    """Memory on the device, or None if the model may need it."""
+    module = module_of(device)
+    # Another process may take the memory first, and some drivers cannot tell what is free.
+    with contextlib.suppress(RuntimeError):
+        if hasattr(module, "mem_get_info") and size <= _FREE_SHARE * module.mem_get_info(device)[0]:
+            return torch.empty(size, dtype=torch.uint8, device=device)
+    return None
 
 
 def wait(*stagings: Staging) -> None:
@@ -122,7 +140,7 @@ def read_beside(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.cpu()
 
 
-def _wait_for(device: torch.device) -> Callable[[], None]:
+def wait_for(device: torch.device) -> Callable[[], None]:
     """A function that waits for what the current stream has been given so far."""
     return bus.Event(device).wait if bus.has_events(device) else functools.partial(_synchronize, device)
 

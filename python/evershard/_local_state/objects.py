@@ -25,6 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._local_state import devices, module_states, placement
 from evershard._local_state.codec import Encoder, Fetch, Section, decode, layouts_of
+from evershard._local_state.device_copy import DeviceCopy
 from evershard._local_state.digests import DIGEST_BYTES, digest_later, digest_of, sample_of, split
 from evershard._local_state.division import Division
 from evershard._local_state.frozen.keeping import Frozen, States
@@ -113,11 +114,13 @@ class Objects:
         with only_local():
             return _of_modules(self._objects, [isinstance(one, nn.Module) and _state_of(one) for one in self._objects])
 
-    def save(self, team: Team, writers: Sequence[int], tick: Tick | None = None) -> State:
+    def save(
+        self, team: Team, writers: Sequence[int], tick: Tick | None = None, kept: DeviceCopy | None = None
+    ) -> State:
         """The state, which is empty unless this rank has a part in its copy. All ranks must call this.
 
         `writers` has the writer of each rank's host. For a tick in the background, the state may have late buffers,
-        which last until the next call.
+        which last until the next call. So it may with `kept`, which a single rank passes to delay the transfer.
         """
         is_writer = writers[team.rank] == team.rank
         can_share = len(set(writers)) < len(writers)
@@ -136,12 +139,13 @@ class Objects:
         is_checked = (is_due and not tick.is_overlapped) or self._has_thawed
         is_large = common.size + rest.size >= max(_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK * team.size)
         shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
+        held = [] if kept is None else kept.take(common.parts)
         self._rest_staging.start(rest.parts)
         self._common_staging.start(common.parts if is_checked or (is_writer and not is_behind) else [])
         defers = self.frozen is not None and tick.is_overlapped and self.frozen.can_defer()
         if self.frozen is not None and not defers and not self.frozen.confirm(self._rest_staging, self._common_staging):
             self._saves -= 1
-            return self.save(team, writers, tick)
+            return self.save(team, writers, tick, kept)
         devices.wait(self._rest_staging, self._common_staging)
         earlier, self._late_digest, self._has_thawed = self._late_digest, None, False
         rest.parts[:] = buffers = rest.buffers()
@@ -198,7 +202,7 @@ class Objects:
             shards = Shards(division, version, len(header) + common.size)
             return self._state(header, common, [], is_behind, shards=shards) if is_writer else State(shards=shards)
         versions = _exchange(team, division, version, is_writer or shares) if any(of_ranks) else version
-        return self._state(header, common, versions, is_behind, shares) if is_writer or shares else State()
+        return self._state(header, common, versions, is_behind, shares, held=held) if is_writer or shares else State()
 
     def _state(
         self,
@@ -208,10 +212,11 @@ class Objects:
         is_behind: bool,
         shares: bool = False,
         shards: Shards | None = None,
+        held: Sequence[int] = (),
     ) -> State:
         is_late = is_behind and any(view is None for view in common.views)
         # Layers are sharded because the device's memory is scarce.
-        late = self._common_staging.start(common.parts, takes_snapshot=shards is None) if is_late else []
+        late = self._common_staging.start(common.parts, takes_snapshot=shards is None) if is_late else held
         buffers = [np.frombuffer(header, np.uint8), *common.buffers(), *versions]
         wait = functools.partial(devices.wait, self._common_staging)
         return State(buffers, {1 + at for at in late}, wait, shares, shards)

@@ -64,7 +64,8 @@ class State:
     def detach(self, may_borrow: Callable[[np.ndarray], bool]) -> None:
         """Replaces the views of live memory by copies, except for those that the caller watches."""
         self._buffers = [
-            one if isinstance(one.base, bytes) or may_borrow(one) else one.copy() for one in self._buffers
+            one if at in self.late or isinstance(one.base, bytes) or may_borrow(one) else one.copy()
+            for at, one in enumerate(self._buffers)
         ]
 
     def copy(self, body: np.ndarray, block: slice, is_late: bool = False) -> None:

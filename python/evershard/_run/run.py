@@ -64,7 +64,7 @@ class Run:
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
             step later. It is the default, except for independent workers. True needs a `staleness` of 0.
         resident: True keeps the rows in this process, updates them there, and commits about once a second. The bits are
-            the same, and a restart repeats the steps since that commit. It needs one rank on the CPU, and raises
+            the same, and a restart repeats the steps since that commit. It needs one rank, and raises
             `InvalidArgument` for a run that it cannot serve. See docs/guide/resident-rows.md.
         cache_bytes: the memory for resident rows with their optimizer state, by default a quarter of what is free.
         commit: with ``"manual"``, the script calls `commit` when a batch is trained. Prefetchers need that.

@@ -44,7 +44,7 @@ class Parts:
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
         self.is_resident = bool(given.resident)
-        if self.is_resident and (reason := residence.obstacle(cluster, module, given, workers, self.device)):
+        if self.is_resident and (reason := residence.obstacle(cluster, module, given, workers)):
             raise InvalidArgument(f"run {name!r} cannot train on resident rows, because it {reason}: remove resident=")
         #: Whether each tick ends behind the next step. Those of resident rows are local.
         self.overlaps = given.overlaps and not self.is_resident

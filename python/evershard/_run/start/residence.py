@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import torch
 from torch import nn
 
 from evershard._evershard import TableHandle
@@ -20,7 +19,7 @@ _VERSION_MIN = 16
 _MEMORY_SHARE = 0.25
 
 
-def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int, device: torch.device) -> str | None:
+def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int) -> str | None:
     """Why the run must be stepwise, as a predicate. None if it need not. It changes nothing."""
     embeddings = [one for one in model.modules() if isinstance(one, (nn.Embedding, nn.EmbeddingBag, Rows))]
     has_dense = given.dense is not None or any(isinstance(one, DenseParameters) for one in find_members(model))
@@ -32,7 +31,6 @@ def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int,
         (given.overlap is False, "has overlap=False, which makes each step durable before the next"),
         (given.mirror is True, "has mirror=True, which protects each step"),
         (any(one.max_norm is not None for one in embeddings), "has an embedding with max_norm"),
-        (device.type not in ("cpu", "meta"), f"has its layers on {device}"),
     )
     if reason := next((text for applies, text in reasons if applies), None):
         return reason

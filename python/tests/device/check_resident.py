@@ -1,0 +1,93 @@
+"""A run on resident rows with its layers on an accelerator. Only its commits move the layers to the host."""
+
+import copy
+import shutil
+
+import pytest
+import resident_programs as programs
+import torch
+from on_device import DEVICE, traffic
+
+import evershard as es
+import evershard.torch as est
+from evershard._local_state import devices
+from evershard._local_state.device_copy import DeviceCopy
+from evershard._step.spans import Spans
+
+pytestmark = pytest.mark.filterwarnings("ignore::evershard.errors.OptimizerWarning")
+
+
+@pytest.fixture(params=["room", "no room"])
+def room(request, monkeypatch):
+    """Without room for a copy on the device, each tick moves the layers."""
+    if request.param == "no room":
+        monkeypatch.setattr(devices, "_FREE_SHARE", 0)
+
+
+@pytest.fixture
+def long_spans(monkeypatch):
+    monkeypatch.setattr(Spans, "is_due", lambda spans, steps: False)
+    monkeypatch.setattr(Spans, "is_overdue", lambda spans: False)
+
+
+def open_run(cluster, name, **options):
+    torch.manual_seed(0)
+    model = programs.Net(width=4096).to(DEVICE)
+    return est.Run(cluster, name, model, es.Adagrad(lr=0.1), local=torch.optim.Adam, **options)
+
+
+def learn(run, ids):
+    run.model(ids).backward()
+    run.optimizer.step()
+    run.optimizer.zero_grad()
+
+
+def test_a_program_has_the_bits_of_a_stepwise_run(small, name, room):
+    expected = programs.train(small, name, 4, place=DEVICE)
+    assert programs.train(small, name, 4, place=DEVICE, fresh=True, resident=True) == expected
+
+
+def test_a_commit_inside_a_batch_has_the_layers_of_the_last_step(small, name, tmp_path, room, long_spans):
+    with open_run(small, name) as run:
+        for ids in run.batches(programs.batches(6)):
+            learn(run, ids)
+        expected = programs.digest(run.module)
+
+    options = {"resident": True, "directory": tmp_path}
+    with pytest.raises(ZeroDivisionError), open_run(small, name, fresh=True, **options) as run:
+        for ids in run.batches(programs.batches(6)):
+            if run.step == 4:
+                # No version counter shows this write.
+                run.module.layers[0].weight.data[7, 1] += 1
+                run.module.user.table.size()
+                raise ZeroDivisionError
+            learn(run, ids)
+    shutil.rmtree(tmp_path)
+    with open_run(small, name, **options) as run:
+        for ids in run.batches(programs.batches(6)):
+            assert run.step >= 4
+            learn(run, ids)
+        assert programs.digest(run.module) == expected
+
+
+@pytest.mark.skipif(traffic is None, reason="only the simulated device counts its copies")
+def test_a_step_moves_only_rows_and_their_gradients(small, name, long_spans):
+    totals = []
+    with open_run(small, name, resident=True) as run:
+        for ids in run.batches(programs.batches(6)):
+            totals.append(copy.copy(traffic))
+            learn(run, ids)
+    step = totals[-1] - totals[-2]
+    # The model's own copy of its labels waits too.
+    assert (step["down"], step["waits"]) == (1, 2)
+
+
+def test_an_overwritten_copy_is_not_fetched():
+    kept = DeviceCopy()
+    for value in (1, 2):
+        parts = [torch.full((4,), value, dtype=torch.uint8).to(DEVICE)]
+        assert kept.take(parts) == [0]
+    with pytest.raises(RuntimeError, match="overwritten"):
+        kept.fetch(kept.number - 1)
+    kept.fetch(kept.number)
+    assert parts[0].tolist() == [2] * 4
