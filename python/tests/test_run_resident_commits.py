@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
+from evershard import ctl
 from evershard._diagnostics import repeated_ids
 from evershard._local_state.keeper import Keeper
 from evershard._run.start import memory, residence
@@ -503,3 +504,21 @@ def test_the_default_cache_respects_the_limit_of_a_control_group(tmp_path):
     }.items():
         (tmp_path / path).write_text(text)
     assert memory.free_memory(tmp_path) == 5000
+
+
+def test_run_show_says_that_a_lost_host_costs_the_steps_since_the_commit(small, name):
+    def protection():
+        return ctl.run(small, "run", "show", name)["host_loss"]["protection"]
+
+    with open_run(small, name) as run:
+        for ids in run.batches(DATA):
+            if run.step == 3:
+                assert protection() == "commit"
+            learn(run, ids)
+    assert protection() == "stored"
+    with open_run(small, name, resident=False) as run:
+        for ids in run.batches([*DATA, *DATA]):
+            if run.step == len(DATA):
+                assert protection() != "commit"
+            learn(run, ids)
+        assert run.step == 2 * len(DATA)

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 from evershard._local_state import call
 from evershard._local_state.objects import Objects
+from evershard._local_state.table import Note
 from evershard._local_state.tracker import Tracker
 from evershard._run.loaders.kept_iterator import ItemCount
 from evershard._run.loaders.loaders import Loaders
@@ -113,7 +114,8 @@ class Start:
         progress.at.settings = settings.compare(parts, progress.at.settings, contents.settings, self.is_resized)
         if parts.is_resident and tracker is not None:
             residence.begin(worker, parts.optimizer, parts.given)
-            member.describe({"has_spans": True})
+        if parts.is_resident or member.table.read(Note.DESCRIPTION).get("has_spans"):
+            member.describe({"has_spans": parts.is_resident})
         started = self._assemble(contents)
         self._announce(progress, has_loaded)
         if tracker is not None and tracker.keeper.mirror is not None:

@@ -38,6 +38,8 @@ struct HostLoss {
 #[derive(Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Protection {
+    /// It has resident rows. The cluster does not know how many steps follow the last commit.
+    Commit,
     Stored,
     Mirror,
     Checkpoint,
@@ -48,6 +50,7 @@ impl HostLoss {
     fn of(run: &RunView, job: &JobDescription) -> Option<Self> {
         let step = run.step.unwrap_or(run.clock);
         let (protection, steps) = match &job.history.as_ref()?.last_checkpoint {
+            _ if job.is_state_stored && run.has_spans && run.state == RUNNING => (Protection::Commit, 0),
             _ if job.is_state_stored => (Protection::Stored, 0),
             _ if job.is_state_mirrored => (Protection::Mirror, 0),
             Some(last) => (Protection::Checkpoint, step.saturating_sub(last.step)),
@@ -58,6 +61,7 @@ impl HostLoss {
 
     fn to_text(&self) -> String {
         match self.protection {
+            Protection::Commit => "the steps since its last commit, because it has resident rows".to_owned(),
             Protection::Stored => "nothing, because the cluster has stored its state".to_owned(),
             Protection::Mirror => "nothing, because its state is mirrored".to_owned(),
             Protection::Checkpoint => format!("{} steps, back to that checkpoint", self.steps),

@@ -32,6 +32,9 @@ pub(super) struct RunView {
     /// Those of `tables` that the run has only read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) read_only: Vec<String>,
+    /// Whether its last start has resident rows, so that the cluster knows only the steps up to its last commit.
+    #[serde(skip)]
+    pub(super) has_spans: bool,
     #[serde(skip)]
     pub(super) job: Option<u64>,
     #[serde(skip)]
@@ -166,6 +169,7 @@ fn view(
         batch: position.and_then(|it| it.batch),
         tables,
         read_only,
+        has_spans: rest.get("has_spans").is_some_and(|value| value == true),
         job: job.map(|job| job.number),
         state_table: state_table.to_owned(),
     }
