@@ -50,6 +50,8 @@ class Tick:
 
     progress: Sequence[Progress] = ()
     state: BoundaryState | None = None
+    #: With resident rows, the tick returns only when it is committed, as every other tick does.
+    must_commit = False
     #: Surrounds the wait for the servers, unless the tick ends in the background.
     waiting: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from evershard._step.hooks import BoundaryState
+from evershard._step.hooks import BoundaryState, Progress, Tick
 from evershard._step.queue import StepQueue
 from evershard._step.spans import Spans
 from evershard._step.threads import Thread, owner
@@ -43,6 +43,8 @@ class Boundary(NamedTuple):
     clock: int
     cursor: bytes
     state: BoundaryState
+    #: The last entry of each partition since the previous cut.
+    progress: dict[int, Progress]
 
 
 class Resident:
@@ -129,21 +131,25 @@ class Resident:
         with self._lock:
             self.has_open_step = True
 
-    def tick(self, cursor: bytes, state: BoundaryState) -> None:
+    def tick(self, cursor: bytes, tick: Tick) -> None:
         """Ends the step, and commits if that is due."""
+        assert tick.state is not None
         self._queue.raise_failure()
         if self._is_closed:
             raise AlreadyClosed("the worker has left its job: start the run again")
         self._trainer = owner()
         with self._lock:
+            progress = {} if self._boundary is None else self._boundary.progress
+            progress.update({one[0]: one for one in tick.progress})
             self._boundary = None
             if self.rows is not None:
                 self.rows.tick()
-            self._boundary = Boundary(self.clock + 1, cursor, state)
+            self._boundary = Boundary(self.clock + 1, cursor, tick.state, progress)
             self.clock, self.cursor, self.has_open_step = self.clock + 1, cursor, False
         need = "now" if self.rows is None or self.spans.is_first else self.rows.due()
-        if need == "now":
-            self.commit("a commit")
+        if need == "now" or tick.must_commit:
+            with tick.waiting():
+                self.commit("a commit")
         elif self.spans.is_scheduled(self.clock):
             self._await_commit()
             self._begin_commit()
@@ -271,7 +277,7 @@ class Resident:
     def _cut(self, boundary: Boundary) -> None:
         """With the lock, while no commit is in flight."""
         began = monotonic()
-        clock, cursor, state = boundary
+        clock, cursor, state, progress = boundary
         steps = clock - self.committed_clock
         state.copy()
         copy_seconds = monotonic() - began
@@ -284,9 +290,9 @@ class Resident:
             state.store()
             self.spans.note_store(copy_seconds + monotonic() - began)
             if span is None:
-                handle.tick(cursor, [])
+                handle.tick(cursor, [*progress.values()])
             else:
-                handle.commit(span, cursor, [])
+                handle.commit(span, cursor, [*progress.values()])
             self.committed_clock = clock
             state.confirm()
 

@@ -182,8 +182,7 @@ class Step:
         self.needs_tick, tick = True, Tick()
         for hook in self.hooks.in_order:
             hook.before_tick(tick)
-        assert tick.state is not None
-        resident.tick(cursor, tick.state)
+        resident.tick(cursor, tick)
         self.needs_tick, self.awaits_lookup = False, True
         self.stepped.clear()
         self.hooks.after_tick(resident.clock)
