@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use evershard::Table;
-use evershard::resident::{self, Due};
+use evershard::resident::{self, Due, Lead};
 use numpy::PyArrayMethods;
 use pyo3::prelude::*;
+use pyo3::types::PyBytes;
 
 use crate::errors::{InvalidArgument, exception};
 use crate::parts::{Floats, Ids, Rows, aligned_rows};
@@ -104,6 +105,43 @@ impl ResidentRows {
             .map_err(|error| InvalidArgument::new_err(error.to_string()))?;
         let wanted = self.0.get()?.wanted();
         wait_apart(py, async move { Ok(matches!(tokio::time::timeout(limit, wanted).await, Ok(Ok(())))) })
+    }
+
+    #[getter]
+    fn hold(&self, py: Python<'_>) -> PyResult<u64> {
+        let rows = self.0.get()?;
+        Ok(py.detach(|| rows.hold()))
+    }
+
+    fn lead(&self, py: Python<'_>) -> PyResult<Lead> {
+        wait(py, self.0.get()?.lead())?.map_err(|error| exception(py, error))
+    }
+
+    fn grant<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
+        let rows = self.0.get()?;
+        let grant = py.detach(|| rows.grant()).map_err(|error| exception(py, error))?;
+        Ok(PyBytes::new(py, &grant))
+    }
+
+    #[pyo3(signature = (lead, grant))]
+    fn follow(&self, py: Python<'_>, lead: Lead, grant: Option<&[u8]>) -> PyResult<()> {
+        let rows = self.0.get()?;
+        py.detach(|| rows.follow(lead, grant)).map_err(|error| exception(py, error))
+    }
+
+    fn export_rows<'py>(
+        &self,
+        py: Python<'py>,
+        items: Vec<(Py<TableHandle>, Ids<'py>)>,
+    ) -> PyResult<Bound<'py, PyBytes>> {
+        let rows = self.0.get()?;
+        let wanted = wanted(&items)?;
+        Ok(PyBytes::new(py, &py.detach(|| rows.export(&wanted))))
+    }
+
+    fn import_rows(&self, py: Python<'_>, exported: &[u8]) -> PyResult<()> {
+        let rows = self.0.get()?;
+        py.detach(|| rows.import(exported)).map_err(|error| exception(py, error))
     }
 
     fn cut(&self, py: Python<'_>) -> PyResult<Option<Span>> {

@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError};
 use std::thread::ThreadId;
 
 use evershard::local_state::LocalStates;
+use evershard::resident::Peer;
 use evershard::step_rates::StepRates;
 use evershard::streams::Streams;
 use evershard::{
@@ -360,18 +361,23 @@ impl WorkerHandle {
         opened.map(|rows| ResidentRows(ProcessBound::new(rows))).map_err(|error| exception(py, error))
     }
 
+    #[pyo3(signature = (span, cursor, progress, peers = Vec::new()))]
     fn commit(
         &self,
         py: Python<'_>,
         span: &Span,
         cursor: &[u8],
         progress: Vec<crate::streams::Progress>,
+        peers: Vec<(u64, Vec<u8>, Vec<crate::streams::Progress>)>,
     ) -> PyResult<()> {
-        let progress = progress.into_iter().map(PartitionProgress::from).collect();
+        let entries = |progress: Vec<_>| progress.into_iter().map(PartitionProgress::from).collect();
+        let peer = |(epoch, cursor, progress)| Peer { epoch, cursor, progress: entries(progress) };
+        let peers = Vec::from_iter(peers.into_iter().map(peer));
+        let progress = entries(progress);
         let (worker, span) = (self.call()?, span.0.get()?);
         wait(py, async {
             let mut place = worker.lock().await;
-            let commit = place.as_mut().ok_or(Error::Closed)?.commit(span, cursor, progress);
+            let commit = place.as_mut().ok_or(Error::Closed)?.commit(span, cursor, progress, &peers);
             tokio::select! {
                 biased;
                 ended = commit => ended,
@@ -379,6 +385,12 @@ impl WorkerHandle {
             }
         })?
         .map_err(|error| exception(py, error))
+    }
+
+    fn advance(&self, py: Python<'_>, clock: u64, cursor: &[u8]) -> PyResult<()> {
+        let worker = self.call()?;
+        wait(py, async { worker.lock().await.as_mut().ok_or(Error::Closed)?.advance(clock, cursor) })?
+            .map_err(|error| exception(py, error))
     }
 
     fn barrier(&self, py: Python<'_>) -> PyResult<()> {

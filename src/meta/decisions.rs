@@ -103,6 +103,10 @@ pub(super) fn apply_decide(state: &mut MetaState, decide: DecideStep) -> MetaOut
     if prepared.iter().any(|one| job.workers[one.rank as usize].arriving_span != decision.span) {
         return refused(format!("the workers of step {} have not all made the same span", decision.step));
     }
+    // One worker has the records of all, so the clock must not advance without it.
+    if decision.span.is_some() && prepared.len() != job.workers.len() {
+        return refused(format!("a worker has left before the span at step {} was committed", decision.step));
+    }
     publish(job, prepared);
     state.decisions.push(decision);
     MetaOutcome::default()

@@ -87,6 +87,7 @@ mod resident_bits;
 #[cfg(feature = "failpoints")]
 mod resident_commits;
 mod resident_holds;
+mod resident_ranks;
 mod restore;
 #[cfg(feature = "failpoints")]
 mod restore_killed;

@@ -11,9 +11,11 @@ use evershard::{
 };
 use evershard_proto::v1::optimizer::Kind;
 use evershard_proto::v1::{self, NonFinitePolicy, TensorDtype, schedule};
+use futures_util::future::{join_all, try_join_all};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::support::resident::{lead, peer};
 use crate::support::trainer::{Trainer, in_step};
 use crate::support::{Cluster, setting};
 
@@ -131,7 +133,7 @@ impl Program {
     }
 
     /// Its own tables and job. The tables have been written to before, so their steps differ from the job's clock.
-    async fn set_up(&self, client: &Client, side: &str) -> (Vec<Table>, Job) {
+    async fn set_up(&self, client: &Client, side: &str, workers: u32) -> (Vec<Table>, Job) {
         let name = format!("{side}-{}", self.seed);
         let mut tables = Vec::new();
         for (at, shape) in self.shapes.iter().enumerate() {
@@ -145,7 +147,7 @@ impl Program {
             worker.tick(&[]).await.unwrap();
         }
         worker.leave().await.unwrap();
-        (tables, client.job_with_sums(&name, in_step(1), self.sums).await.unwrap())
+        (tables, client.job_with_sums(&name, in_step(workers), self.sums).await.unwrap())
     }
 
     /// They depend on the rows, so one wrong bit spreads.
@@ -188,55 +190,67 @@ impl Program {
         tables.iter().zip(&self.steps[clock as usize].ids).map(|(table, ids)| (table, &ids[..])).collect()
     }
 
-    async fn step_on_rows(&self, rows: &ResidentRows, tables: &[Table]) -> Seen {
-        let clock = rows.clock();
+    /// The ranks take turns at the lookup, so each must get the other's rows from it or from the servers.
+    async fn step_on_rows(&self, ranks: &[ResidentRows], tables: &[Table]) -> Seen {
+        let clock = ranks[0].clock();
         let wanted = self.wanted(tables, clock);
+        let reader = &ranks[clock as usize % ranks.len()];
         let mut seen = Vec::from_iter(wanted.iter().map(|(table, ids)| vec![0.0; ids.len() * table.dim()]));
-        rows.lookup(&wanted, &mut Vec::from_iter(seen.iter_mut().map(Vec::as_mut_slice))).await.unwrap();
-        rows.set_rates(
-            Vec::from_iter(self.steps[clock as usize].rate.map(|rate| (&tables[1], rate))).as_slice(),
-        )
-        .unwrap();
+        reader.lookup(&wanted, &mut Vec::from_iter(seen.iter_mut().map(Vec::as_mut_slice))).await.unwrap();
+        let exported = if clock.is_multiple_of(4) { Vec::new() } else { reader.export(&wanted) };
+        ranks.iter().for_each(|rows| rows.import(&exported).unwrap());
+        lead(ranks).await;
+        let rates = Vec::from_iter(self.steps[clock as usize].rate.map(|rate| (&tables[1], rate)));
         let gradients = self.gradients(clock, &seen);
         let pushed =
             wanted.iter().zip(&gradients).map(|((table, ids), gradients)| (*table, *ids, &gradients[..]));
-        rows.train(&Vec::from_iter(pushed)).await.unwrap();
-        rows.tick().unwrap();
+        let pushed = Vec::from_iter(pushed);
+        for rows in ranks {
+            rows.set_rates(&rates).unwrap();
+            rows.train(&pushed).await.unwrap();
+            rows.tick().unwrap();
+        }
         seen
     }
 
     /// One start of a resident run, which may die before its end. Returns whether it has reached that.
     async fn start(&self, (tables, job): &(Vec<Table>, Job), expected: &[Seen], random: &mut StdRng) -> bool {
-        let mut worker = job.worker(0).await.unwrap();
-        let capacity = pick(random, &[0, 4 << 10, 1 << 20, 1 << 30]);
-        let rows = ResidentRows::open(&mut worker, &Vec::from_iter(tables), capacity).await.unwrap();
+        let mut workers = join(job).await;
+        let mut ranks = Vec::new();
+        for worker in &mut workers {
+            let capacity = pick(random, &[0, 4 << 10, 1 << 20, 1 << 30]);
+            ranks.push(ResidentRows::open(worker, &Vec::from_iter(tables), capacity).await.unwrap());
+        }
+        let rows = &ranks[0];
         let mut in_flight: Option<Span> = None;
         while rows.clock() < RESIDENT_STEPS {
             let clock = rows.clock();
             let ahead = (clock + random.random_range(1..4)).min(STEPS - 1);
-            rows.prefetch(&self.wanted(tables, ahead));
-            let step = self.step_on_rows(&rows, tables);
+            ranks[random.random_range(0..ranks.len())].prefetch(&self.wanted(tables, ahead));
+            let step = self.step_on_rows(&ranks, tables);
             // A span that was cut is committed during this step, or during a later one.
             let seen = match in_flight.take_if(|_| random.random_bool(0.5)) {
-                Some(span) => tokio::join!(step, commit(&mut worker, &span)).0,
+                Some(span) => tokio::join!(step, commit(&mut workers, &span)).0,
                 None => step.await,
             };
             assert!(have_equal_bits(&seen, &expected[clock as usize]), "seed {}, step {clock}", self.seed);
             let is_last = rows.clock() == RESIDENT_STEPS;
             if is_last || random.random_bool(0.05) || (rows.due() == Due::Now && random.random_bool(0.3)) {
                 if let Some(span) = in_flight.take() {
-                    commit(&mut worker, &span).await;
+                    commit(&mut workers, &span).await;
                 }
-                commit(&mut worker, &rows.cut().await.unwrap().unwrap()).await;
+                commit(&mut workers, &rows.cut().await.unwrap().unwrap()).await;
                 if random.random_bool(0.3) {
-                    rows.let_go().await.unwrap();
+                    for rows in ranks.iter().rev() {
+                        rows.let_go().await.unwrap();
+                    }
                 }
             } else if in_flight.is_none() && random.random_bool(0.3) {
                 in_flight = rows.cut().await.unwrap();
             } else if random.random_bool(0.04) {
                 if let Some(span) = &in_flight {
                     let moment = Duration::from_micros(random.random_range(0..8000));
-                    let _ = tokio::time::timeout(moment, commit(&mut worker, span)).await;
+                    let _ = tokio::time::timeout(moment, commit(&mut workers, span)).await;
                 }
                 return false;
             }
@@ -246,8 +260,14 @@ impl Program {
     }
 }
 
-async fn commit(worker: &mut Worker, span: &Span) {
-    worker.commit(span, &[], Vec::new()).await.unwrap();
+async fn join(job: &Job) -> Vec<Worker> {
+    try_join_all((0..job.definition().workers).map(|rank| job.worker(rank))).await.unwrap()
+}
+
+async fn commit(workers: &mut [Worker], span: &Span) {
+    let (first, others) = workers.split_first_mut().unwrap();
+    let peers = Vec::from_iter(others.iter().map(peer));
+    first.commit(span, &[], Vec::new(), &peers).await.unwrap();
 }
 
 fn have_equal_bits(own: &Seen, other: &Seen) -> bool {
@@ -271,21 +291,24 @@ async fn contents(table: &Table) -> BTreeMap<u64, (Vec<u32>, u32, u32, u64)> {
 
 async fn compare(client: &Client, seed: u64) {
     let program = Program::draw(seed);
-    let (stepwise, job) = program.set_up(client, "stepwise").await;
+    let (stepwise, job) = program.set_up(client, "stepwise", 1).await;
     let mut worker = job.worker(0).await.unwrap();
     let mut expected = Vec::new();
     for _ in 0..STEPS {
         expected.push(program.step_on_servers(&mut worker, &stepwise).await);
     }
 
-    let resident = program.set_up(client, "resident").await;
+    let resident = program.set_up(client, "resident", if seed % 5 < 3 { 1 } else { 3 }).await;
     let random = &mut StdRng::seed_from_u64(!seed);
     while !program.start(&resident, &expected, random).await {}
     let (tables, job) = &resident;
-    let mut worker = job.worker(0).await.unwrap();
+    let mut workers = join(job).await;
+    let (worker, others) = workers.split_first_mut().unwrap();
     for clock in RESIDENT_STEPS..STEPS {
         assert_eq!(worker.clock(), clock, "seed {seed}");
-        let seen = program.step_on_servers(&mut worker, tables).await;
+        let ticks = try_join_all(others.iter_mut().map(|other| other.tick(&[])));
+        let (seen, ticked) = tokio::join!(program.step_on_servers(worker, tables), ticks);
+        ticked.unwrap();
         assert!(have_equal_bits(&seen, &expected[clock as usize]), "seed {seed}, step {clock}");
     }
     for (table, other) in tables.iter().zip(&stepwise) {
@@ -297,7 +320,7 @@ async fn compare_seeds(seeds: std::ops::Range<u64>) {
     let cluster = Cluster::with_shards(3).await;
     let trainer = Trainer::connect(&cluster.endpoints()).await;
     for seeds in Vec::from_iter(seeds).chunks(3) {
-        futures_util::future::join_all(seeds.iter().map(|seed| compare(&trainer.client, *seed))).await;
+        join_all(seeds.iter().map(|seed| compare(&trainer.client, *seed))).await;
     }
     cluster.wait_caught_up().await;
     cluster.assert_replicas_equal().await;

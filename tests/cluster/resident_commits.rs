@@ -107,9 +107,9 @@ async fn training_runs_on_while_no_server_does() {
         }
         cluster.ids().into_iter().for_each(|node| cluster.restart(node));
     };
-    tokio::join!(worker.commit(&span, &[], Vec::new()), outage).0.unwrap();
+    tokio::join!(worker.commit(&span, &[], Vec::new(), &[]), outage).0.unwrap();
     assert_eq!(uniform(&table.pull_vec(&ids).await.unwrap()), 1.0, "a span has the rows of its cut");
-    worker.commit(&rows.cut().await.unwrap().unwrap(), &[], Vec::new()).await.unwrap();
+    worker.commit(&rows.cut().await.unwrap().unwrap(), &[], Vec::new(), &[]).await.unwrap();
     assert_eq!((uniform(&table.pull_vec(&ids).await.unwrap()), worker.clock()), (11.0, 11));
 }
 

@@ -167,7 +167,7 @@ async fn a_replaced_trainer_cannot_commit_over_later_writes() {
     successor.step(&run.ids).await;
     let span = run.resident.rows.cut().await.unwrap().unwrap();
     assert_eq!(
-        run.resident.worker.commit(&span, &[], Vec::new()).await.unwrap_err().kind(),
+        run.resident.worker.commit(&span, &[], Vec::new(), &[]).await.unwrap_err().kind(),
         ErrorKind::Fenced
     );
     successor.commit().await;
@@ -199,10 +199,4 @@ async fn calls_out_of_turn_are_refused_and_change_nothing() {
     run.resident.commit().await;
     let stored = run.table.pull_vec(&[0, 1, 2]).await.unwrap();
     assert_eq!((uniform(&stored[..2 * DIM]), uniform(&stored[2 * DIM..])), (3.0, 2.0));
-
-    let mut one_of_two = run.other.client.job("two", in_step(2)).await.unwrap().worker(0).await.unwrap();
-    assert_eq!(
-        kind(ResidentRows::open(&mut one_of_two, &[&run.table], 0).await.map(drop)),
-        ErrorKind::Invalid
-    );
 }

@@ -1,5 +1,6 @@
 //! Steps in the meta group's state: who arrives, dies, is replaced or comes late, and whose gradients count then.
 
+use evershard_proto::cluster_version::CLUSTER_VERSION_RESIDENT_ROWS;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, DeadWorkerPolicy, ErrorKind, MetaCommand, MetaJob, MetaState, WorkerIdentity,
@@ -223,6 +224,24 @@ fn a_worker_that_leaves_is_not_waited_for() {
     arrive(&mut state, &first, 0, "a1");
     does(&mut state, Command::EndWorker(v1::EndWorker { worker: Some(second), left: true }));
     assert_eq!(published(&state), Some((1, vec![(0, first.epoch)])));
+}
+
+#[test]
+fn a_span_is_not_decided_without_the_worker_that_has_its_records() {
+    let mut state = state(2, DeadWorkerPolicy::Wait);
+    state.cluster_version = CLUSTER_VERSION_RESIDENT_ROWS;
+    let first = join(&mut state, 0, 1);
+    let second = join(&mut state, 1, 2);
+    does(&mut state, Command::EndWorker(v1::EndWorker { worker: Some(first), left: true }));
+    let ballot = does(&mut state, Command::ClaimBallot(second.job)).ballot;
+    let span = Some(v1::Span { steps: 5, tables: Vec::new() });
+    let decide = v1::DecideStep {
+        arrivals: vec![v1::RecordArrival { worker: Some(second), span: span.clone(), ..Default::default() }],
+        decision: Some(v1::StepDecision { job: second.job, ballot, span, ..Default::default() }),
+        contributors: vec![v1::StepContributor { rank: 1, epoch: second.epoch }],
+    };
+    assert!(does(&mut state, Command::DecideStep(decide)).error.contains("has left"));
+    assert_eq!(published(&state), None);
 }
 
 #[test]

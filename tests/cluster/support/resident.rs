@@ -1,6 +1,6 @@
 //! A trainer on resident rows whose arithmetic is exact: each step adds 1 to every value of its rows.
 
-use evershard::resident::{Due, ResidentRows};
+use evershard::resident::{Due, Peer, ResidentRows};
 use evershard::{Job, Table, Worker};
 
 use super::eventually;
@@ -33,7 +33,7 @@ impl Resident {
     /// Its cursor is the clock that it reaches.
     pub(crate) async fn commit(&mut self) {
         let span = self.rows.cut().await.unwrap().expect("a step since the last cut");
-        self.worker.commit(&span, &self.rows.clock().to_le_bytes(), Vec::new()).await.unwrap();
+        self.worker.commit(&span, &self.rows.clock().to_le_bytes(), Vec::new(), &[]).await.unwrap();
     }
 
     /// Returns when another client waits for the steps that are not committed.
@@ -42,6 +42,20 @@ impl Resident {
             || async { (self.rows.due() == Due::Now).then_some(()).ok_or_else(|| "not due".to_owned()) };
         eventually("the trainer hears of the other client", is_due).await;
     }
+}
+
+/// What the ranks tell each other before a step.
+pub(crate) async fn lead(ranks: &[ResidentRows]) {
+    for follower in &ranks[1..] {
+        let lead = ranks[0].lead().await.unwrap();
+        let grant = (follower.hold() != lead[0]).then(|| ranks[0].grant().unwrap());
+        follower.follow(lead, grant.as_deref()).unwrap();
+    }
+}
+
+/// Its cursor is its rank.
+pub(crate) fn peer(worker: &Worker) -> Peer {
+    Peer { epoch: worker.epoch(), cursor: vec![worker.rank() as u8], progress: Vec::new() }
 }
 
 /// The one value that all of these weights have.

@@ -76,16 +76,27 @@ impl Worker {
     pub(crate) fn new(client: &Client, joined: JoinJobReply) -> Result<Self, Error> {
         let internal = || Error::refused(ErrorKind::Internal, "the answer to a join names no worker");
         let identity = joined.worker.ok_or_else(internal)?;
-        let definition = joined.definition.unwrap_or_default();
-        let lease_ms = definition.lease_ms;
-        let sums = definition.aggregation() != Aggregation::Apart;
         let client = client.inner.for_worker(identity);
-        let fenced = Arc::new(Mutex::new(None));
         let stop = client.inner.stop.child_token();
+        let worker = Worker::with_lease(client, identity, joined, stop.clone());
+        let inner = &worker.client.inner;
         // The task holds no handle of the client: it ends with the last one.
-        let renewing = renew(Arc::downgrade(&client.inner), identity, lease_ms, fenced.clone(), stop.clone());
-        client.inner.tasks.spawn(renewing);
-        Ok(Worker {
+        let renewing =
+            renew(Arc::downgrade(inner), identity, worker.definition.lease_ms, worker.fenced.clone(), stop);
+        inner.tasks.spawn(renewing);
+        Ok(worker)
+    }
+
+    /// `stop` is cancelled when the worker is dropped.
+    fn with_lease(
+        client: Client,
+        identity: WorkerIdentity,
+        joined: JoinJobReply,
+        stop: CancellationToken,
+    ) -> Self {
+        let definition = joined.definition.unwrap_or_default();
+        let sums = definition.aggregation() != Aggregation::Apart;
+        Worker {
             client,
             identity,
             clock: joined.clock,
@@ -101,9 +112,9 @@ impl Worker {
             waits_no_more: Arc::default(),
             begun: VecDeque::new(),
             failed: None,
-            fenced,
+            fenced: Arc::default(),
             _renewing: stop.drop_guard(),
-        })
+        }
     }
 
     /// The worker's rank in its job.

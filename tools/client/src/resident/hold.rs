@@ -1,21 +1,20 @@
 //! Takes, watches and ends the hold on the resident tables, in a task of its own.
 //!
 //! A hold is taken when a call needs rows. It ends when the rows are dropped: at the trainer's request, or because another client
-//! waits and everything is committed.
+//! waits and everything is committed. The first of several workers ends it only at the trainer's request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use evershard_proto::v1::exchange_reply::Reply;
 use evershard_proto::v1::exchange_request::Request;
-use evershard_proto::v1::{self, ErrorKind, HoldAction, HoldReply, HoldRequest, TableDescription};
-use evershard_schema::TableSchema;
+use evershard_proto::v1::{self, HoldAction, HoldReply, HoldRequest};
 use futures_util::future::{select_all, try_join_all};
-use prost::Message;
 
-use super::ages::Ages;
+use super::grant;
 use super::state::Shared;
 use super::table_rows::TableRows;
 use crate::Error;
@@ -70,12 +69,14 @@ impl Hold<'_> {
     /// One hold from its beginning to its end.
     async fn serve(&self) {
         let shared = self.shared;
-        let taken = self.take().await;
+        let grant = self.take().await;
+        let taken = grant.clone().and_then(|grant| grant::tables_of(&grant));
         let (tables, versions) = taken.as_ref().map(versions_of).unwrap_or_default();
         let _ = shared.change(|state| {
             state.needs_hold = false;
             state.refusal = taken.as_ref().err().cloned();
             state.hold = taken.is_ok().then_some(self.number);
+            state.grant = grant.ok();
             state.cache.tables = taken.unwrap_or_default();
         });
         let watch = async {
@@ -98,28 +99,13 @@ impl Hold<'_> {
         let _ = shared.change(|state| state.released = self.number);
     }
 
-    /// Holds the tables on every shard, and returns those that exist, without rows.
-    async fn take(&self) -> Result<BTreeMap<u32, TableRows>, Error> {
+    /// Holds the tables on every shard, and returns the grant.
+    async fn take(&self) -> Result<Bytes, Error> {
         let request = HoldRequest {
             tables: self.shared.names.keys().copied().collect(),
             ..self.request(HoldAction::Take)
         };
-        let replies = self.ask_all(&request).await?;
-        let mut found = BTreeMap::<u32, (Vec<TableSchema>, Ages)>::new();
-        for (first_key, reply) in &replies {
-            for held in &reply.tables {
-                let schema = schema_of(held)?;
-                let (schemas, ages) = found.entry(schema.number()).or_default();
-                schemas.push(schema);
-                ages.push(*first_key, held);
-            }
-        }
-        // A table that is being dropped is on some shards only, and a changed definition may not be on all yet.
-        let whole = found.into_iter().filter(|(_, (schemas, _))| schemas.len() == replies.len());
-        let newest = |(number, (schemas, ages)): (u32, (Vec<TableSchema>, Ages))| {
-            Some((number, TableRows::new(schemas.into_iter().max_by_key(TableSchema::version)?, ages)))
-        };
-        Ok(whole.filter_map(newest).collect())
+        Ok(grant::of(&self.ask_all(&request).await?))
     }
 
     async fn release(&self) -> Result<(), Error> {
@@ -191,14 +177,4 @@ impl Hold<'_> {
 /// The tables' numbers, and the versions of their definitions.
 fn versions_of(tables: &BTreeMap<u32, TableRows>) -> (Vec<u32>, Vec<u64>) {
     tables.iter().map(|(number, table)| (*number, table.schema.version())).unzip()
-}
-
-fn schema_of(held: &v1::HeldTable) -> Result<TableSchema, Error> {
-    let unreadable =
-        |what: String| Error::refused(ErrorKind::Internal, format!("a held table's definition: {what}"));
-    let description =
-        TableDescription::decode(held.description.clone()).map_err(|error| unreadable(error.to_string()))?;
-    let schema =
-        TableSchema::from_description(&description).map_err(|error| unreadable(error.to_string()))?;
-    Ok(schema.ordered(held.is_ordered))
 }

@@ -38,11 +38,11 @@ pub(super) struct Load {
 }
 
 #[derive(Debug)]
-struct TableLoad {
-    schema: Arc<TableSchema>,
-    ids: Vec<u64>,
-    headers: Vec<RowHeader>,
-    floats: Vec<f32>,
+pub(super) struct TableLoad {
+    pub(super) schema: Arc<TableSchema>,
+    pub(super) ids: Vec<u64>,
+    pub(super) headers: Vec<RowHeader>,
+    pub(super) floats: Vec<f32>,
 }
 
 /// Refuses a table that cannot be resident.
@@ -170,7 +170,8 @@ impl Load {
 }
 
 impl TableLoad {
-    fn finish(&mut self, shared: &Shared, hold: Option<u64>, is_pulled: bool) {
+    /// Gives up the claim on its ids.
+    pub(super) fn finish(&mut self, shared: &Shared, hold: Option<u64>, is_pulled: bool) {
         let TableLoad { schema, ids, headers, floats } = self;
         let (number, shape) = (schema.number(), schema.shape());
         let rows = INSERTED_FLOATS_MAX.div_ceil(shape.floats());

@@ -6,7 +6,8 @@
 //!                                                                    `-> Worker::commit, on another thread
 //! ```
 //!
-//! A *resident row* is a row's whole record in this process. A *span* is the steps of one commit.
+//! A *resident row* is a row's whole record in this process. A *span* is the steps of one commit. `ranks` describes a job of
+//! several workers.
 //!
 //! Invariants:
 //! - rows get the bits that the servers would give them, because both use `evershard_schema`, at the same clocks;
@@ -17,8 +18,11 @@
 mod ages;
 mod cache;
 mod gradients;
+mod grant;
 mod hold;
 mod loading;
+mod ranks;
+mod sharing;
 mod span;
 mod state;
 mod table_rows;
@@ -30,15 +34,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evershard_proto::cluster_version::CLUSTER_VERSION_RESIDENT_ROWS;
+use futures_util::future::try_join_all;
 use tokio::sync::mpsc;
 
 use self::cache::Found;
 use self::gradients::Gradients;
 use self::loading::Prefetch;
-pub use self::span::Span;
+pub use self::ranks::Lead;
+pub use self::span::{Peer, Span};
 pub use self::state::{Due, Statistics};
-use self::state::{Shared, State};
-use crate::pull::check_output;
+use self::state::{Role, Shared, State};
+use crate::pull::{PullOptions, check_output};
 use crate::rates::Rates;
 use crate::{Error, Table, Worker};
 
@@ -58,16 +64,14 @@ impl ResidentRows {
     /// Makes the worker train these tables on about `capacity` bytes of resident rows. The first use takes the hold on them.
     ///
     /// # Errors
-    /// INVALID unless the worker is alone in a job that sums its steps, and between two steps; for a dense tensor; and below
+    /// INVALID unless the worker's job sums its steps, and it is between two steps; for a dense tensor; and below
     /// cluster version 16.
     pub async fn open(worker: &mut Worker, tables: &[&Table], capacity: usize) -> Result<Self, Error> {
         worker.check_open()?;
         worker.check_stepwise()?;
         let is_between_steps = worker.contribution.as_ref().is_some_and(|step| step.is_empty());
-        if worker.definition.workers != 1 || !is_between_steps {
-            return Err(Error::invalid(
-                "resident rows need a synchronous (BSP) job of one worker, between two steps",
-            ));
+        if !is_between_steps {
+            return Err(Error::invalid("resident rows need a synchronous (BSP) job, between two steps"));
         }
         tables.iter().try_for_each(|table| loading::check_fits(table))?;
         if worker.client().admin().confirmed_routing().await?.cluster_version < CLUSTER_VERSION_RESIDENT_ROWS
@@ -80,7 +84,11 @@ impl ResidentRows {
         let shared = Arc::new(Shared::new(worker, tables, capacity));
         worker.resident = Some(shared.closed.clone());
         let (prefetches, queue) = mpsc::channel(PREFETCHES_MAX);
-        shared.inner.tasks.spawn(hold::keep(Arc::clone(&shared)));
+        if shared.role == Role::Follower {
+            shared.has_ended.cancel();
+        } else {
+            shared.inner.tasks.spawn(hold::keep(Arc::clone(&shared)));
+        }
         shared.inner.tasks.spawn(loading::prefetch(Arc::clone(&shared), queue));
         Ok(ResidentRows { shared, prefetches })
     }
@@ -109,12 +117,15 @@ impl ResidentRows {
         for ((table, ids), output) in wanted.iter().zip(&*outputs) {
             check_output(ids, table.dim(), output)?;
         }
-        self.with_rows(wanted, |state, found| {
+        let gather = |state: &mut State, found: &[Found]| {
             state.cache.gather(found, outputs, &self.shared.threads);
             state.cache.trim();
-            Ok(())
-        })
-        .await
+        };
+        if self.with_rows(wanted, gather).await?.is_none() {
+            try_join_all(wanted.iter().zip(outputs).map(|((table, ids), output)| table.pull(ids, output)))
+                .await?;
+        }
+        Ok(())
     }
 
     /// One byte for each id: 1 if it has a row.
@@ -122,12 +133,16 @@ impl ResidentRows {
     /// # Errors
     /// As [`ResidentRows::lookup`].
     pub async fn exists(&self, table: &Table, ids: &[u64]) -> Result<Vec<u8>, Error> {
-        self.with_rows(&[(table, ids)], |state, found| {
+        let check = |state: &mut State, found: &[Found]| {
             let exists = state.cache.exist(&found[0]);
             state.cache.trim();
-            Ok(exists)
-        })
-        .await
+            exists
+        };
+        if let Some(exists) = self.with_rows(&[(table, ids)], check).await? {
+            return Ok(exists);
+        }
+        let options = PullOptions { want_exists: true, ..PullOptions::default() };
+        Ok(table.pull_with(ids, options, &mut vec![0.0; ids.len() * table.dim()]).await?.exists)
     }
 
     /// Replaces the learning rates, which take the place of those in the tables' definitions.
@@ -149,7 +164,7 @@ impl ResidentRows {
         if wanted.is_empty() {
             return Ok(());
         }
-        self.with_rows(&wanted, |state, found| {
+        let trained = self.with_rows(&wanted, |state, found| {
             let mut work = BTreeMap::new();
             for (one, found) in gradients.iter().zip(found) {
                 let is_repeated = work.insert(found.table, (one, found)).is_some();
@@ -161,10 +176,11 @@ impl ResidentRows {
                 }
             }
             state.has_open_step = true;
+            state.grant = None;
             update::train(&mut state.cache, &work, (state.clock, &state.rates), &self.shared.threads);
             Ok(())
-        })
-        .await
+        });
+        trained.await?.ok_or_else(|| Error::invalid("a worker must follow the first one before it trains"))?
     }
 
     /// Ends the open step, where a stepwise worker would tick, and evicts rows down to the capacity.
@@ -199,16 +215,21 @@ impl ResidentRows {
     /// # Errors
     /// INVALID in the middle of a step that has trained, or while the previous span is not committed.
     pub async fn cut(&self) -> Result<Option<Span>, Error> {
+        self.shared.require_first()?;
         let inner = &self.shared.inner;
         let routing = inner.routing.table(inner.deadline()).await?;
         self.shared.change(|state| Span::cut(&self.shared, state, &routing))?
     }
 
-    /// Drops all rows and ends the hold, so that this process can write to the tables without waiting.
+    /// Drops all rows and ends the hold, so that this process can write to the tables without waiting. A follower only drops its
+    /// rows: the caller must know that the first worker has committed them.
     ///
     /// # Errors
     /// INVALID if some steps are not committed.
     pub async fn let_go(&self) -> Result<(), Error> {
+        if self.shared.role == Role::Follower {
+            return self.shared.change(State::drop_rows).map(drop);
+        }
         let number = self.shared.change(|state| {
             if !state.is_committed() {
                 return Err(Error::invalid("resident rows have steps that are not committed"));
@@ -232,18 +253,23 @@ impl ResidentRows {
         self.shared.lock().statistics()
     }
 
-    /// Calls `act` once, at a moment when all of these rows are resident.
+    /// Calls `act` once, at a moment when all of these rows are resident. `None` for a follower without a hold, for which
+    /// the servers have every step.
     async fn with_rows<T>(
         &self,
         wanted: &[(&Table, &[u64])],
-        act: impl FnOnce(&mut State, &[Found]) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+        act: impl FnOnce(&mut State, &[Found]) -> T,
+    ) -> Result<Option<T>, Error> {
         let shared = &self.shared;
         let wanted = wanted.iter().map(|(table, ids)| Ok((shared.number_of(table)?, *ids)));
         let wanted = wanted.collect::<Result<Vec<_>, Error>>()?;
         let mut has_waited = false;
         loop {
-            hold::ensure(shared).await?;
+            if shared.role != Role::Follower {
+                hold::ensure(shared).await?;
+            } else if shared.change(|state| state.hold.is_none())? {
+                return Ok(None);
+            }
             let mut changes = shared.subscribe();
             let load = {
                 let mut state = shared.lock();
@@ -253,7 +279,7 @@ impl ResidentRows {
                 match loading::find(shared, &mut state, &wanted)? {
                     Ok(found) => {
                         state.counts.waits += u64::from(has_waited);
-                        return act(&mut state, &found);
+                        return Ok(Some(act(&mut state, &found)));
                     }
                     Err(load) => load,
                 }

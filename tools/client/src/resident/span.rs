@@ -9,6 +9,7 @@ use evershard_proto::push_body::{
 use evershard_proto::record::{self, HEAD_WORDS};
 use evershard_proto::v1::{self, PartitionProgress, TrainedSteps};
 use evershard_row::RowHeader;
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 
 use super::state::{Shared, State};
@@ -27,6 +28,17 @@ pub struct Span {
     bytes: usize,
     /// By group, until the worker has them.
     parts: Mutex<Option<Vec<(u64, PushBodyBuilder)>>>,
+}
+
+/// What another worker of the job would end the span with.
+#[derive(Debug, Clone)]
+pub struct Peer {
+    /// Its [`Worker::epoch`].
+    pub epoch: u64,
+    /// Its cursor.
+    pub cursor: Vec<u8>,
+    /// Its progress in leased partitions.
+    pub progress: Vec<PartitionProgress>,
 }
 
 /// The rows of one part.
@@ -102,7 +114,8 @@ impl Span {
 }
 
 impl Worker {
-    /// Stores a span's rows and `cursor` atomically, and advances the clock by its steps.
+    /// Stores a span's rows and `cursor` atomically, and advances the clock by its steps. `peers` are the job's other workers,
+    /// in the order of their ranks.
     ///
     /// # Errors
     /// As [`Worker::tick`]. After [`Error::Unavailable`], repeat the call with the same span.
@@ -112,6 +125,7 @@ impl Worker {
         span: &Span,
         cursor: &[u8],
         progress: Vec<PartitionProgress>,
+        peers: &[Peer],
     ) -> Result<(), Error> {
         self.settle().await?;
         let is_own = span.shared.worker == self.identity();
@@ -121,7 +135,24 @@ impl Worker {
         if !is_own || span.begins_at != self.clock() {
             return Err(Error::invalid("the span is of another worker, or its worker has ticked since"));
         }
-        self.end_span(span.description.clone(), || span.parts.lock().take(), cursor, progress).await?;
+        if peers.len() + 1 != self.definition.workers as usize {
+            return Err(Error::invalid("a commit needs the cursors of all of the job's workers"));
+        }
+        let parts = span.parts.lock().take();
+        self.deliver_span(parts).await?;
+        let arrivals = try_join_all((1..).zip(peers).map(|(rank, peer)| {
+            let mut stand_in = self.stand_in(rank, peer.epoch);
+            async move { stand_in.end_span(&span.description, &peer.cursor, peer.progress.clone()).await }
+        }));
+        let refusal = async {
+            arrivals.await?;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            ended = self.end_span(&span.description, cursor, progress) => ended?,
+            refused = refusal => return refused,
+        }
         span.confirm();
         Ok(())
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use evershard_proto::v1::WorkerIdentity;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -26,6 +27,25 @@ pub enum Due {
     Soon,
     /// The cache is full of changed rows, or another client waits. Training must wait for the commit.
     Now,
+}
+
+/// A worker's part in its job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Alone,
+    /// It holds the tables and commits for all.
+    First,
+    Follower,
+}
+
+impl Role {
+    fn of(worker: &Worker) -> Self {
+        match (worker.definition.workers, worker.rank()) {
+            (1, _) => Role::Alone,
+            (_, 0) => Role::First,
+            _ => Role::Follower,
+        }
+    }
 }
 
 /// What a cache holds, and what it has done.
@@ -57,6 +77,10 @@ pub(super) struct State {
     pub(super) has_open_step: bool,
     /// The number of the hold under which the rows were read.
     pub(super) hold: Option<u64>,
+    /// That of the hold, until a step has made it out of date.
+    pub(super) grant: Option<Bytes>,
+    /// No other worker has rows under the hold, so it may end without a word.
+    is_alone: bool,
     /// A call waits for a hold.
     pub(super) needs_hold: bool,
     /// Why the last attempt to take one has failed.
@@ -77,12 +101,13 @@ impl State {
     pub(super) fn drop_rows(&mut self) -> u64 {
         self.cache.clear();
         self.is_wanted = false;
+        self.grant = None;
         self.hold.take().unwrap_or(0)
     }
 
     /// Does so before the next step can change a row, which would keep the other client waiting.
     pub(super) fn drop_rows_if_wanted(&mut self) {
-        if self.is_wanted && self.is_committed() {
+        if self.is_alone && self.is_wanted && self.is_committed() {
             self.drop_rows();
         }
     }
@@ -115,6 +140,7 @@ pub(super) struct Shared {
     /// The worker's client.
     pub(super) inner: Arc<Inner>,
     pub(super) worker: WorkerIdentity,
+    pub(super) role: Role,
     /// The tables' names, by number.
     pub(super) names: BTreeMap<u32, String>,
     pub(super) has_bf16_sums: bool,
@@ -129,6 +155,7 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(worker: &Worker, tables: &[&Table], capacity: usize) -> Self {
+        let role = Role::of(worker);
         let state = State {
             cache: Cache::new(capacity),
             rates: Rates(worker.rates.0.clone()),
@@ -136,6 +163,8 @@ impl Shared {
             cut_at: worker.clock(),
             has_open_step: false,
             hold: None,
+            grant: None,
+            is_alone: role == Role::Alone,
             needs_hold: false,
             refusal: None,
             is_wanted: false,
@@ -145,6 +174,7 @@ impl Shared {
         let inner = Arc::clone(&worker.client().inner);
         Shared {
             worker: worker.identity(),
+            role,
             names: tables.iter().map(|table| (table.number(), table.name().to_owned())).collect(),
             has_bf16_sums: worker.definition.bf16_sums,
             threads: Threads::default(),
@@ -154,6 +184,13 @@ impl Shared {
             changes: watch::Sender::default(),
             inner,
         }
+    }
+
+    pub(super) fn require_first(&self) -> Result<(), Error> {
+        if self.role == Role::Follower {
+            return Err(Error::invalid("only the job's first worker holds its tables and commits"));
+        }
+        Ok(())
     }
 
     pub(super) fn number_of(&self, table: &Table) -> Result<u32, Error> {

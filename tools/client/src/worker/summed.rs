@@ -1,10 +1,13 @@
 //! Ends a step of a job that sums its steps: one step of gradients, or a span of steps on resident rows.
 
+use bytes::Bytes;
 use evershard_proto::push_body::PushBodyBuilder;
 use evershard_proto::v1::{
-    ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, ErrorKind, PartitionProgress, Span,
+    ArriveAtStepReply, ArriveAtStepRequest, CompleteStepRequest, ErrorKind, JoinJobReply, PartitionProgress,
+    Span, WorkerIdentity,
 };
 use futures_util::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
 
 use super::Worker;
 use super::meeting::{Position, WAIT_MS};
@@ -13,24 +16,56 @@ use crate::contribution::{Contribution, Progress};
 use crate::job_call::call;
 
 impl Worker {
-    /// Delivers the records of a span, and ends its steps. Only the first call gets `parts`: a repeated one sends what the
-    /// shards lack.
-    pub(crate) async fn end_span(
-        &mut self,
-        span: Span,
-        parts: impl FnOnce() -> Option<Vec<(u64, PushBodyBuilder)>>,
-        cursor: &[u8],
-        progress: Vec<PartitionProgress>,
-    ) -> Result<(), Error> {
-        let contribution =
-            self.contribution.clone().ok_or_else(|| Error::invalid("the job does not sum its steps"))?;
-        let position = Position { span: Some(span), ..Position::new(cursor, progress)? };
-        if let Some(parts) = parts()
-            && let Err(error) = contribution.begin_span(&self.client.inner, parts).await
+    /// Sends the records of a span. A repeated commit has no `parts`: its end sends what the shards lack.
+    pub(crate) async fn deliver_span(&self, parts: Option<Vec<(u64, PushBodyBuilder)>>) -> Result<(), Error> {
+        if let Some(parts) = parts
+            && let Err(error) = self.summed()?.begin_span(&self.client.inner, parts).await
         {
             return Err(self.judge(error).await);
         }
-        self.end_summed_step(&contribution, position).await
+        Ok(())
+    }
+
+    pub(crate) async fn end_span(
+        &mut self,
+        span: &Span,
+        cursor: &[u8],
+        progress: Vec<PartitionProgress>,
+    ) -> Result<(), Error> {
+        let position = Position { span: Some(span.clone()), ..Position::new(cursor, progress)? };
+        self.end_summed_step(&self.summed()?, position).await
+    }
+
+    /// Another worker of the job at this one's clock, to end a span on its behalf. It does not renew that worker's lease.
+    pub(crate) fn stand_in(&self, rank: u32, epoch: u64) -> Worker {
+        let identity = WorkerIdentity { rank, epoch, ..self.identity };
+        let joined = JoinJobReply {
+            clock: self.clock,
+            definition: Some(self.definition.clone()),
+            ..Default::default()
+        };
+        Worker::with_lease(self.client.clone(), identity, joined, CancellationToken::new())
+    }
+
+    /// Takes note that the job's first worker has committed spans up to `clock` on this one's behalf.
+    ///
+    /// # Errors
+    /// INVALID for an earlier clock, or in the middle of a step.
+    #[doc(hidden)]
+    pub fn advance(&mut self, clock: u64, cursor: &[u8]) -> Result<(), Error> {
+        self.check_open()?;
+        let contribution = self.summed()?;
+        if clock < self.clock || !contribution.is_empty() {
+            return Err(Error::invalid("a worker can advance only between two steps, and to a later one"));
+        }
+        contribution.move_to(clock, false);
+        self.clock = clock;
+        self.cursor = Bytes::copy_from_slice(cursor);
+        Ok(())
+    }
+
+    fn summed(&self) -> Result<Contribution, Error> {
+        self.contribution.clone().ok_or_else(|| Error::invalid("the job does not sum its steps"))
     }
 
     /// Normally the meta leader ends the step. Otherwise the worker delivers its parts, arrives, has the publication applied

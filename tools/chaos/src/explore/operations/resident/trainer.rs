@@ -213,7 +213,7 @@ impl Trainer<'_> {
         self.commits.update(|commits| commits + 1);
         self.largest_span_bytes.update(|bytes| bytes.max(span.bytes()));
         spans.borrow_mut().begin_commit(clock, from);
-        worker.commit(span, &clock.to_le_bytes(), Vec::new()).await?;
+        worker.commit(span, &clock.to_le_bytes(), Vec::new(), &[]).await?;
         if worker.clock() != clock {
             let what = format!("a commit up to step {clock} left its worker at {}", worker.clock());
             return Err(self.run.wrong(what).into());
