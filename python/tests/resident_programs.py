@@ -1,8 +1,10 @@
 """Small random training programs, each given by a number, that run stepwise or on resident rows.
 
-As a script, it takes endpoints, a run's name, that number, and JSON with the keywords of `train`.
+As a script, it takes endpoints, a run's name, that number, and JSON with the keywords of `train`. It may be one of
+several ranks.
 """
 
+import contextlib
 import hashlib
 import json
 import os
@@ -14,6 +16,7 @@ import time
 import numpy as np
 import torch
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import evershard as es
 import evershard.torch as est
@@ -54,8 +57,8 @@ class Net(nn.Module):
         return (self.layers(rows).tanh() - ids[:, :1].to(rows.device) % 2).square().mean()
 
 
-def batches(count=BATCHES):
-    ids = torch.rand((count, 16, 4), generator=torch.Generator().manual_seed(1)).square() * ROWS
+def batches(count=BATCHES, rank=0):
+    ids = torch.rand((count, 16, 4), generator=torch.Generator().manual_seed(1 + rank)).square() * ROWS
     return list(ids.long())
 
 
@@ -69,11 +72,22 @@ def rows_of(table):
 def digest(module):
     """Of the tables on the servers, and of the other layers."""
     arrays = [*rows_of(module.user.table), *rows_of(module.history.table)]
-    arrays += [one.cpu().numpy() for one in module.layers.state_dict().values()]
+    own = (one.to_local() if hasattr(one, "to_local") else one for one in module.layers.state_dict().values())
+    arrays += [one.cpu().numpy() for one in own]
     return hashlib.sha256(b"".join(one.tobytes() for one in arrays)).hexdigest()
 
 
-def train(cluster, name, number, stop=None, at=0, may_round=False, place="cpu", **options):
+def sharded(model, layers):
+    """The model and the factory of its optimizer, for "ddp", "zero" or "fsdp"."""
+    if layers == "fsdp":
+        from torch.distributed import fsdp
+
+        mesh = torch.distributed.init_device_mesh("cpu", (torch.distributed.get_world_size(),))
+        fsdp.fully_shard(model, mesh=mesh, ignored_params={model.user.weight, model.history.weight})
+    return model, (lambda own: ZeroRedundancyOptimizer(own, torch.optim.Adam)) if layers == "zero" else torch.optim.Adam
+
+
+def train(cluster, name, number, stop=None, at=0, may_round=False, place="cpu", layers="ddp", width=DIM, **options):
     """Returns the digest of the result, and the sum of the losses. At step `at`, it gets the signal `stop`."""
     choice = random.Random(number)
     rule, convert = RULES[number % len(RULES)], TABLES[number % len(TABLES)]
@@ -81,9 +95,11 @@ def train(cluster, name, number, stop=None, at=0, may_round=False, place="cpu", 
     accumulated, clips, sums = choice.choice([1, 1, 2]), choice.random() < 0.4, choice.choice(["f32", "f32", "bf16"])
     schedule = choice.choice(["none", "each step", "each epoch", "by hand"])
     torch.manual_seed(number)
-    loader, total = batches(), 0.0
-    model = Net().to(place)
-    with est.Run(cluster, name, model, rule, local=torch.optim.Adam, convert=convert, sums=sums, **options) as run:
+    model, local = sharded(Net(width).to(place), layers)
+    total = 0.0
+    with est.Run(cluster, name, model, rule, local=local, convert=convert, sums=sums, **options) as run:
+        loader = batches(rank=run.rank)
+        torch.manual_seed(number + run.rank)
         if may_round or encoding != "int8":
             run.module.user.table = run.module.user.table.with_encoding(encoding)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9) if "each" in schedule else None
@@ -93,10 +109,12 @@ def train(cluster, name, number, stop=None, at=0, may_round=False, place="cpu", 
                     _stop(stop)
                 if schedule == "by hand" and run.step == 5:
                     run.optimizer.table_groups[0]["lr"] = 0.03
-                loss = run.model(ids)
-                loss.backward()
+                is_last = run.batch % accumulated == accumulated - 1
+                with contextlib.nullcontext() if is_last else getattr(run.model, "no_sync", contextlib.nullcontext)():
+                    loss = run.model(ids)
+                    loss.backward()
                 total += loss.item()
-                if run.batch % accumulated == accumulated - 1:
+                if is_last:
                     if clips:
                         nn.utils.clip_grad_norm_(run.model.parameters(), 0.5)
                     run.optimizer.step()
@@ -122,4 +140,8 @@ if __name__ == "__main__":
         keywords = json.loads(sys.argv[4])
         if keywords.pop("restarts", False):
             est.restart_here(connected, sys.argv[2])
+        if (rank := int(os.environ.get("RANK", 0))) not in keywords.pop("on_ranks", [rank]):
+            del keywords["stop"]
+        if keywords.get("layers") == "fsdp":
+            est.init_process_group()
         print(train(connected, sys.argv[2], int(sys.argv[3]), **keywords))

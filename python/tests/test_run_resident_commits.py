@@ -386,7 +386,7 @@ def test_commits_of_the_background_thread_change_no_bit(small, name, monkeypatch
 
     expected = finish(small, name, resident=False)
     monkeypatch.setattr(Spans, "is_overdue", lambda spans: True)
-    monkeypatch.setattr("evershard._step.resident._WATCH_SECONDS", 0.001)
+    monkeypatch.setattr("evershard._step.holder._WATCH_SECONDS", 0.001)
     with pytest.raises(KeyError), open_run(small, name, fresh=True) as run:
         run.optimizer.register_step_pre_hook(await_commit)
         for ids in run.batches(DATA):
@@ -464,7 +464,6 @@ def test_a_restart_compares_the_ids_of_the_step_after_a_commit_long_ago(small, n
     ("options", "reason"),
     [
         ({"distributed": False}, "independent workers"),
-        ({"distributed": False, "rank": 0, "workers": 2}, "several ranks"),
         ({"distributed": False, "dense": RULE}, "dense layers on the cluster"),
         ({"distributed": "sharded"}, "sharded"),
         ({"overlap": False}, "overlap=False"),

@@ -26,6 +26,15 @@ _POLL_SECONDS_MIN, _POLL_SECONDS_MAX = 1e-4, 0.02
 _JOB_SECONDS = 1.0
 
 
+def connect(prefix: str) -> dist.Store:
+    """A connection for background threads, to the keys with this prefix."""
+    store = private.default_store()
+    # Older versions of PyTorch, and stores that are written in Python, have no clone.
+    with contextlib.suppress(AttributeError, RuntimeError):
+        store = store.clone()
+    return dist.PrefixStore(f"evershard/{prefix}", store)
+
+
 class Board:
     """Each commit may have a *round*. An exchange of the training threads must lie between two rounds.
 
@@ -49,11 +58,7 @@ class Board:
     def connect(self) -> None:
         """The training thread calls this before a round. Its own waits would block a connection that it shares."""
         if self._connection is None and self._team.size > 1:
-            store = private.default_store()
-            # Older versions of PyTorch, and stores that are written in Python, have no clone.
-            with contextlib.suppress(AttributeError, RuntimeError):
-                store = store.clone()
-            self._connection = dist.PrefixStore(f"evershard/board/{self._run}", store)
+            self._connection = connect(f"board/{self._run}")
 
     def close(self) -> None:
         self._connection = None

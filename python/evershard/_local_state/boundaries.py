@@ -5,10 +5,15 @@ change before the next ``optimizer.step()``, so until then a commit can still co
 counters, and a sample of their bytes, because a write through ``.data`` does not count as a version.
 
 Tensors on an accelerator are not borrowed. A tick copies them on that device, which needs no wait.
+
+With several ranks, a tick gives the first one the small states of the others. Of a sharded state, each rank copies its
+own version, and sends it only for a commit (shipping.py).
 """
 
 from __future__ import annotations
 
+import math
+import threading
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -16,20 +21,26 @@ import numpy as np
 import torch
 
 from evershard._local_state.copier import Copier
+from evershard._local_state.copies import body_of
 from evershard._local_state.device_copy import DeviceCopy
 from evershard._local_state.keeper import Keeper
 from evershard._local_state.objects import Objects
-from evershard._local_state.state import State
+from evershard._local_state.shipping import Shipping
+from evershard._local_state.state import Shards, State
 from evershard._local_state.team import Team
 from evershard._local_state.tracker import Tracker
 from evershard._step.hooks import Tick
 from evershard._torch.compat import private
+from evershard.cluster import Cluster
 
 #: A smaller state is copied at each tick, and so is a smaller tensor of any state. A forward pass may change a buffer.
 STATE_BYTES_MIN, TENSOR_BYTES_MIN, BUFFER_BYTES_MIN = 1 << 20, 64 << 10, 1 << 20
 _SAMPLED_WORDS = 64
 #: One for the last commit, and one for the next.
 _SLOTS = 2
+
+#: Returns when a copy is valid. It raises if it still waits for another rank when the event is set.
+Finish = Callable[[threading.Event], None]
 
 
 class _Borrowed(NamedTuple):
@@ -47,7 +58,7 @@ class _Recorded:
         self._tracker, self._clock, self._state, self._borrowed = tracker, clock, state, borrowed
         self.is_copied = not borrowed
         self._take = tracker.device_copy.number if state.late else None
-        self._wait_for_copy: Callable[[], None] | None = None
+        self._finish_copy: Finish | None = None
 
     def is_intact(self) -> bool:
         return self._take in (None, self._tracker.device_copy.number) and all(
@@ -58,40 +69,59 @@ class _Recorded:
     def copy(self) -> None:
         if self._take is not None:
             self._tracker.device_copy.fetch(self._take)
-        self._wait_for_copy = self._tracker.copy(self._clock, self._state)
+        self._finish_copy = self._tracker.copy(self._clock, self._state)
 
-    def store(self) -> None:
-        if self._wait_for_copy is not None:
-            self._wait_for_copy()
-        self._tracker.keeper.store_next(self._clock)
+    def store(self, stopped: threading.Event) -> None:
+        if self._finish_copy is not None:
+            self._finish_copy(stopped)
+            self._tracker.keeper.store_next(self._clock)
+        elif self._state.shards is not None:
+            self._tracker.shipping.send(self._clock, self._state.shards, stopped)
 
     def confirm(self) -> None:
         self._tracker.confirm(self._clock)
 
 
 class BoundaryTracker(Tracker):
-    """For a single rank. `clock` and the copies are those of the last commit."""
+    """Only the first rank writes copies. There, `clock` and the copies are those of the last commit."""
 
-    def __init__(self, objects: Objects, team: Team, copier: Copier, keeper: Keeper, clock: int):
+    def __init__(self, objects: Objects, team: Team, copier: Copier, keeper: Keeper, clock: int, shipping: Shipping):
         super().__init__(objects, team, copier, keeper, clock, _SLOTS)
         self._ticked = clock
         self.device_copy = DeviceCopy()
+        self.shipping = shipping
+
+    def last_state(
+        self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False
+    ) -> dict[str, object] | None:
+        return None if self._team.rank else super().last_state(cluster, job, at, rank, shares)
 
     def before_tick(self, tick: Tick) -> None:
         clock, frozen = self._ticked + 1, self._objects.frozen
         if frozen is not None:
             frozen.clock = clock
-        state = self._objects.save(self._team, self._copier.writers, tick, self.device_copy)
+        state = self._objects.save(self._team, [0] * self._team.size, tick, self.device_copy)
         tick.state = _Recorded(self, clock, state, self._detach(state))
         if frozen is not None:
             frozen.finish()
 
     def after_tick(self, clock: int | None) -> None:
         self._ticked += 1
+        # The first tick of a start waits for its commit.
+        if self._team.rank and self._copier.is_writer and self._ticked == self._clock + 1:
+            self._copier.copies.remove([self._before])
 
-    def copy(self, clock: int, state: State) -> Callable[[], None] | None:
-        """Writes to the slot that the last commit does not use. The result waits until the copy is valid."""
-        return self._copier.write(self._run, str(self._copy_count % _SLOTS), clock, state, is_behind=True)
+    def on_leave(self, has_left: bool) -> None:
+        self.shipping.close()
+        super().on_leave(has_left)
+
+    def copy(self, clock: int, state: State) -> Finish:
+        """Writes to the slot that the last commit does not use."""
+        slot = str(self._copy_count % _SLOTS)
+        if state.shards is not None:
+            return self._copy_sharded(slot, clock, state, state.shards)
+        wait = self._copier.write(self._run, slot, clock, state, is_behind=True)
+        return lambda _: None if wait is None else wait()
 
     def confirm(self, clock: int) -> None:
         self._clock, self._copy_count = clock, self._copy_count + 1
@@ -99,11 +129,29 @@ class BoundaryTracker(Tracker):
             self._copier.copies.remove([self._before], on_all_hosts=True)
         self.keeper.index()
 
+    def _copy_sharded(self, slot: str, clock: int, state: State, shards: Shards) -> Finish:
+        copies = self._copier.copies
+        places = shards.division.places(shards.division.kept_by(0), shards.start)
+        size = max(place.stop for place in places.values())
+        file = copies.begin(self._run, slot, size)
+        for is_late in (False, True):
+            state.copy(body_of(file), slice(0, state.size), is_late)
+
+        def finish(stopped: threading.Event) -> None:
+            targets = {version: body_of(file)[place] for version, place in places.items()}
+            targets.pop(shards.division.version_of(0))[:] = shards.own[0]
+            self.shipping.receive(clock, shards, targets, stopped)
+            copies.seal(file, clock, size)
+
+        return finish
+
     def _detach(self, state: State) -> list[_Borrowed]:
         """Gives the state its own copy of each buffer that it does not borrow."""
         borrowed: list[_Borrowed] = []
         is_large = state.size >= STATE_BYTES_MIN
-        tensors = self._objects.large_tensors(TENSOR_BYTES_MIN, BUFFER_BYTES_MIN) if is_large else {}
+        # DDP writes to the buffers in each forward pass.
+        buffer_bytes_min = BUFFER_BYTES_MIN if self._team.size == 1 else math.inf
+        tensors = self._objects.large_tensors(TENSOR_BYTES_MIN, buffer_bytes_min) if is_large else {}
 
         def may_borrow(buffer: np.ndarray) -> bool:
             if (tensor := tensors.get((buffer.ctypes.data, len(buffer))) if tensors else None) is None:
@@ -115,4 +163,6 @@ class BoundaryTracker(Tracker):
             return True
 
         state.detach(may_borrow)
+        if state.shards is not None:
+            state.shards = state.shards._replace(own=[np.concatenate(state.shards.own)])
         return borrowed

@@ -30,6 +30,7 @@ from evershard._local_state.late_changes import LateChanges
 from evershard._local_state.mirror import Mirror
 from evershard._local_state.objects import Objects
 from evershard._local_state.rescue import Rescue
+from evershard._local_state.shipping import Shipping
 from evershard._local_state.snapshot import Snapshot
 from evershard._local_state.state import State
 from evershard._local_state.store import Record, Store
@@ -84,7 +85,7 @@ def start(
         raise
     keeper = Keeper(store, copies, (run, before), team.rank, copier.is_writer, step.rates, sender)
     if is_resident:
-        tracker: Tracker = BoundaryTracker(kept, team, copier, keeper, clock)
+        tracker: Tracker = BoundaryTracker(kept, team, copier, keeper, clock, Shipping(team, store, run))
     else:
         tracker = Tracker(kept, team, copier, keeper, clock, worker.steps_in_flight + 2)
     step.hooks.add(Slot.STATE, tracker)

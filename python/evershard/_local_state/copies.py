@@ -99,7 +99,7 @@ class Copies:
         """Replaces the copy in one of the run's slots, in the calling thread."""
         mapped = self.begin(run, slot, state.size)
         state.copy(body_of(mapped), slice(0, state.size))
-        self.seal(mapped, clock, state.size, _sums(body_of(mapped)[: state.size]))
+        self.seal(mapped, clock, state.size)
 
     def begin(self, run: str, slot: int | str, size: int, token: bytes = bytes(TOKEN_BYTES)) -> np.ndarray:
         """Discards the copy in a slot, and returns its mapped file. The previous write must be over."""
@@ -133,8 +133,9 @@ class Copies:
                 self.borrowed[slot] = np.frombuffer(mmap.mmap(file.fileno(), 0), np.uint8)
         return self.borrowed[slot]
 
-    def seal(self, mapped: np.ndarray, clock: int, size: int, sums: Sequence[int]) -> None:
-        """Makes a filled file valid. Any thread may call this."""
+    def seal(self, mapped: np.ndarray, clock: int, size: int, sums: Sequence[int] | None = None) -> None:
+        """Makes a filled file valid. Any thread may call this. By default it computes the `sums` of the blocks."""
+        sums = _sums(body_of(mapped)[:size]) if sums is None else sums
         header = _HEADER.pack(self._boot, clock, size)
         body_of(mapped).data[size : size + SEAL_BYTES] = seal_of(header, sums)
         _set_header(mapped, header)

@@ -72,6 +72,7 @@ class Objects:
         self.reorder(objects)
         self.parameters = [p for module in modules for p in module.parameters() if not isinstance(p, Remote)]
         self.fsdp_units = [one for module in modules for one in module.modules() if private.is_fsdp_unit(one)]
+        self._has_shards = bool(self.fsdp_units) or self.has_optimizer_shards()
         self.device = next((one.device for one in self.parameters), torch.device("cpu"))
         #: Replaces the pairing by position: turns the saved states into pairs of an object and its state.
         self.fit: Callable[[list[Any]], list[Any]] | None = None
@@ -120,10 +121,11 @@ class Objects:
         """The state, which is empty unless this rank has a part in its copy. All ranks must call this.
 
         `writers` has the writer of each rank's host. For a tick in the background, the state may have late buffers,
-        which last until the next call. So it may with `kept`, which a single rank passes to delay the transfer.
+        which last until the next call. So it may with `kept`, which a run with resident rows passes to delay the
+        transfer. Its ranks do not share the copy.
         """
         is_writer = writers[team.rank] == team.rank
-        can_share = len(set(writers)) < len(writers)
+        can_share = kept is None and len(set(writers)) < len(writers)
         self._saves += 1
         tick = tick or Tick()
         is_behind = tick.is_behind
@@ -139,7 +141,7 @@ class Objects:
         is_checked = (is_due and not tick.is_overlapped) or self._has_thawed
         is_large = common.size + rest.size >= max(_SHARED_BYTES_MIN, _SHARED_BYTES_PER_RANK * team.size)
         shares = can_share and is_large and all(isinstance(one, torch.Tensor) and one.is_cpu for one in common.parts)
-        held = [] if kept is None else kept.take(common.parts)
+        held = kept.take(common.parts) if kept is not None and is_writer and not is_checked else []
         self._rest_staging.start(rest.parts)
         self._common_staging.start(common.parts if is_checked or (is_writer and not is_behind) else [])
         defers = self.frozen is not None and tick.is_overlapped and self.frozen.can_defer()
@@ -152,8 +154,11 @@ class Objects:
         of_ranks, differ = [0] * team.size, False
         are_deferring = [defers]
         if team.size > 1:
-            text, digests = framed(tree), [digest_of([buffer]) for buffer in buffers]
-            large = {at: digests[at] for at, buffer in enumerate(buffers) if len(buffer) >= _COMPARED_BYTES_MIN}
+            # Resident rows make a step too short for hashing the shards, which differ anyway.
+            compared = [] if kept is not None and self._has_shards else buffers
+            text, digests = framed(tree), [digest_of([buffer]) for buffer in compared]
+            text += b"" if compared is buffers else b"%d" % team.rank
+            large = {at: digests[at] for at, buffer in enumerate(compared) if len(buffer) >= _COMPARED_BYTES_MIN}
             if shares:
                 common.parts[:] = common.buffers()
             own = [
@@ -176,11 +181,11 @@ class Objects:
                 self._has_thawed = self.frozen.agree(summaries)
                 self._saves -= 1
                 self._late_digest = earlier
-                return self.save(team, writers, tick)
+                return self.save(team, writers, tick, kept)
             is_temporary = any(map(any, doubts)) and self.on_doubt()
             if len(lengths) > 1 or len(earlier_trusted) > 1 or (len(trusted) > 1 and not is_temporary):
                 self.trusts_ddp = False
-                return self.save(team, writers, tick)
+                return self.save(team, writers, tick, kept)
             if is_due and not is_checked and not is_temporary:
                 self._late_digest = digest_later(common)
             # The shares of ranks that differ would add up to a state that none of them has.
@@ -200,7 +205,9 @@ class Objects:
         if division.is_sharded:
             header = partial_prefix(division.kept_by(writers[team.rank]), len(division.sizes)) + header
             shards = Shards(division, version, len(header) + common.size)
-            return self._state(header, common, [], is_behind, shards=shards) if is_writer else State(shards=shards)
+            if not is_writer:
+                return State(shards=shards)
+            return self._state(header, common, [], is_behind, shards=shards, held=held)
         versions = _exchange(team, division, version, is_writer or shares) if any(of_ranks) else version
         return self._state(header, common, versions, is_behind, shares, held=held) if is_writer or shares else State()
 
@@ -276,7 +283,7 @@ class Objects:
                     equal.add(parameter)
         return len(equal) == len(parameters)
 
-    def large_tensors(self, size_min: int, buffer_size_min: int) -> dict[tuple[int, int], torch.Tensor]:
+    def large_tensors(self, size_min: int, buffer_size_min: float) -> dict[tuple[int, int], torch.Tensor]:
         """The parameters, optimizer state and buffers of at least these many bytes, by their address and size."""
         buffers = (buffer for one in self._objects if isinstance(one, nn.Module) for buffer in one.buffers())
         states = (one.state for one in self._objects if isinstance(one, torch.optim.Optimizer))

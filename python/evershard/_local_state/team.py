@@ -27,6 +27,7 @@ class Team:
         self.size = 1 if group is None else dist.get_world_size(group)
         self.rank = 0 if group is None else dist.get_rank(group)
         self._device = weights if group is None else device_for(group, weights)
+        self._short_bytes = 0
 
     @property
     def group(self) -> Any:
@@ -42,6 +43,16 @@ class Team:
         """Every rank's data."""
         sizes = self.numbers(len(data))
         return [one[:size] for one, size in zip(self.gather_fixed(data.ljust(max(*sizes, 1))), sizes)]
+
+    def gather_short(self, data: bytes) -> list[bytes]:
+        """As `gather`, in one exchange unless some rank has more than in any call before."""
+        while True:
+            width = self._short_bytes
+            gathered = self.gather_fixed(len(data).to_bytes(4, "little") + data[:width].ljust(width))
+            sizes = [int.from_bytes(one[:4], "little") for one in gathered]
+            if max(sizes) <= width:
+                return [one[4 : 4 + size] for one, size in zip(gathered, sizes)]
+            self._short_bytes = 2 * max(sizes)
 
     def first(self, data: bytes | None) -> bytes | None:
         """The data of the lowest rank that has any."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -38,8 +39,12 @@ class BoundaryState(Protocol):
     def copy(self) -> None:
         """Begins its commit. The script may change its tensors after this."""
 
-    def store(self) -> None:
-        """Returns when the cluster has the copy on its disks. The queue's thread calls this, and `confirm`."""
+    def store(self, stopped: threading.Event) -> None:
+        """Returns when the cluster has the copy on its disks. The queue's thread calls this, and `confirm`.
+
+        On a rank other than the first, it is the only call, and sends what the first rank lacks. It raises if it still
+        waits for another rank when `stopped` is set.
+        """
 
     def confirm(self) -> None:
         """The job has reached its clock."""

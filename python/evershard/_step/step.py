@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from evershard._step import residents
+from evershard._step.follower import Follower
 from evershard._step.hooks import Hooks, Tick
 from evershard._step.queue import EXIT_SECONDS, FAILURE_SECONDS, StepQueue
 from evershard._step.rates import Rates
@@ -104,8 +105,15 @@ class Step:
     def drain(self) -> None:
         """Waits for the pushes and ticks in flight, and raises their error. It commits resident rows first."""
         if self.resident is not None:
-            self.resident.commit("the end of a loop, a load or a function of after_step()")
+            self.resident.commit("the end of a loop, a load or a function of after_step()", is_joint=True)
         self.queue.drain()
+
+    def drain_own(self) -> None:
+        """As `drain`, but it does not wait for another rank's script to get here."""
+        if isinstance(self.resident, Follower):
+            self.queue.drain()
+        else:
+            self.drain()
 
     def reside(self, resident: Resident, cluster: residents.Client) -> None:
         """From now on the worker trains resident rows. Its `Slot.STATE` must fill in `Tick.state`."""

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import json
+import socket
+
+import torch.distributed as dist
 from torch import nn
 
 from evershard._evershard import TableHandle
+from evershard._local_state import board
+from evershard._local_state.team import Team
 from evershard._run.start.arguments import Arguments
 from evershard._run.start.memory import free_memory
-from evershard._step.resident import Resident
+from evershard._step.first_rank import FirstRank
+from evershard._step.follower import Follower
+from evershard._step.holder import Holder
+from evershard._step.notices import Notices, Peers
 from evershard._step.spans import Spans
 from evershard._torch.layers import DenseParameters, Rows, find_members
 from evershard._torch.optim import Optimizer
+from evershard._torch.ranks import world_size
 from evershard.cluster import Cluster
 from evershard.job import Worker, step_of, timeout_of
 
@@ -23,11 +33,13 @@ def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int)
     """Why the run must be stepwise, as a predicate. None if it need not. It changes nothing."""
     embeddings = [one for one in model.modules() if isinstance(one, (nn.Embedding, nn.EmbeddingBag, Rows))]
     has_dense = given.dense is not None or any(isinstance(one, DenseParameters) for one in find_members(model))
+    aggregate = given.job.get("aggregate") or "sum"
     reasons = (
-        (workers > 1, "has several ranks"),
         (has_dense, "has dense layers on the cluster"),
         (not given.is_distributed, "has independent workers"),
         (given.distributed == "sharded", "has distributed='sharded'"),
+        (workers > 1 and aggregate != "sum", f"has several ranks and aggregate={aggregate!r}"),
+        (world_size() > 1 and dist.get_backend() == "mpi", "has ranks on MPI, which has no key-value store"),
         (given.overlap is False, "has overlap=False, which makes each step durable before the next"),
         (given.mirror is True, "has mirror=True, which protects each step"),
         (any(one.max_norm is not None for one in embeddings), "has an embedding with max_norm"),
@@ -38,8 +50,11 @@ def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int)
     return f"is on cluster version {version}, which is below {_VERSION_MIN}" if version < _VERSION_MIN else None
 
 
-def begin(worker: Worker, optimizer: Optimizer, given: Arguments) -> None:
-    """Follows the load of the run's state. The worker's ticks are local from now on."""
+def begin(worker: Worker, optimizer: Optimizer, given: Arguments, team: Team, token: str) -> None:
+    """Follows the load of the run's state, on all ranks. The worker's ticks are local from now on.
+
+    `token` identifies this start.
+    """
     cluster, step = worker.job.cluster, step_of(worker)
 
     def trained() -> list[TableHandle]:
@@ -47,6 +62,19 @@ def begin(worker: Worker, optimizer: Optimizer, given: Arguments) -> None:
         return [one.table._in(cluster, native) for one in optimizer.table_weights if one.handle.is_trained]
 
     schedule = given.job.get("checkpoints")
-    capacity = int(_MEMORY_SHARE * free_memory()) if given.cache_bytes is None else given.cache_bytes
     spans = Spans(0 if schedule is None else schedule.steps)
-    step.reside(Resident(step.queue, trained, capacity, spans, timeout_of(worker.job)), cluster)
+    if team.size == 1:
+        return step.reside(Holder(step.queue, trained, _capacity(given, team), timeout_of(worker.job), spans), cluster)
+    peers = Peers(Notices(board.connect(f"notices/{token}"), team.rank, team.size), team.gather_short)
+    # This is also the collective that must follow the notices' creation.
+    common = (step.queue, trained, _capacity(given, team), timeout_of(worker.job))
+    resident = Follower(*common, peers) if team.rank else FirstRank(*common, spans, peers)
+    return step.reside(resident, cluster)
+
+
+def _capacity(given: Arguments, team: Team) -> int:
+    """The ranks' minimum. By default, those of one host divide its share."""
+    own = [socket.gethostname(), free_memory(), None if given.cache_bytes is None else int(given.cache_bytes)]
+    gathered = [json.loads(one) for one in team.gather(json.dumps(own).encode())]
+    hosts = [host for host, _, _ in gathered]
+    return min(int(_MEMORY_SHARE * free / hosts.count(host) if own is None else own) for host, free, own in gathered)

@@ -113,7 +113,7 @@ class Start:
         self.is_resized = progress.at.carried.get("ranks", member.size) != member.size
         progress.at.settings = settings.compare(parts, progress.at.settings, contents.settings, self.is_resized)
         if parts.is_resident and tracker is not None:
-            residence.begin(worker, parts.optimizer, parts.given)
+            residence.begin(worker, parts.optimizer, parts.given, parts.team, progress.token)
         if parts.is_resident or member.table.read(Note.DESCRIPTION).get("has_spans"):
             member.describe({"has_spans": parts.is_resident})
         started = self._assemble(contents)

@@ -294,8 +294,9 @@ class Weights(local_layers.Listener):
             )
         if job.is_alone and job.rank:
             return
-        # The journal belongs to the job's clock.
-        residents.commit(job.cluster, None, "load_state_dict()")
+        # The journal belongs to the job's clock, and to the first rank.
+        if not job.rank:
+            residents.commit(job.cluster, None, "load_state_dict()")
         if progress is None or not self.is_exclusive or (self.is_over and not checkpoint):
             return write(False)
         target = f"{progress.token}/{tables[0]}"

@@ -215,7 +215,7 @@ class Steps:
             for cluster in clusters:
                 cluster._deferred.settle()
             for worker in workers:
-                step_of(worker).drain()
+                step_of(worker).drain_own()
             for cluster in clusters:
                 cluster._deferred.write_rates()
 

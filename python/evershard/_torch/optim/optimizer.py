@@ -16,6 +16,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from evershard._step import residents
+from evershard._step.first_rank import FirstRank
+from evershard._step.follower import Follower
 from evershard._step.rates import Rate
 from evershard._torch.compat import patches, private
 from evershard._torch.compat.private import eager
@@ -34,7 +36,7 @@ from evershard._torch.grad import (
 from evershard._torch.layers import Rows, lookahead, members_of
 from evershard._torch.optim import groups as script_groups
 from evershard._torch.optim import optimizer_state, rebuilding, schedulers
-from evershard._torch.ranks import Ranks, pace, world_size
+from evershard._torch.ranks import Ranks, pace, resident_step, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
@@ -495,7 +497,10 @@ class Optimizer(torch.optim.Optimizer):
             pace.mark(worker)
             # Each row of the mean is pushed by one rank, and the job must not divide it again.
             factor = worker.job.workers if worker is not None and step_of(worker).is_mean else 1
-            if isinstance(ranks, ShardedRanks) and ranks.active is None:
+            resident = None if worker is None else step_of(worker).resident
+            if isinstance(resident, (FirstRank, Follower)):
+                self._send_on_all(ranks, worker, resident)
+            elif isinstance(ranks, ShardedRanks) and ranks.active is None:
                 self._send_share(ranks, worker, factor)
             else:
                 ranks.once(lambda: self._send(worker, factor))
@@ -552,6 +557,20 @@ class Optimizer(torch.optim.Optimizer):
             items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
         self._publish(worker, changed)
         push(self._cluster, worker, items)
+
+    def _send_on_all(self, ranks: Ranks, worker: Worker, resident: FirstRank | Follower) -> None:
+        """Each rank applies the whole gradient to its resident rows."""
+        cluster = self._cluster
+        items, changed = self._plan(worker, 1, Handle.pending)
+
+        def publish() -> None:
+            self._publish(worker, changed)
+            step_of(worker).send_rates(cluster)
+
+        native = cluster._unsettled()
+        pushed = [table._in(cluster, native) for table, *_ in items]
+        with resident_step(ranks, resident, pushed, [array for item in items for array in item[1:3]], publish):
+            push(cluster, worker, items)
 
     def _send_share(self, ranks: ShardedRanks, worker: Any, factor: int) -> None:
         items: list[tuple] = []

@@ -14,6 +14,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from evershard._step import residents
+from evershard._step.together import Rank
 from evershard._torch.device import bus
 from evershard._torch.ranks.waiting import waiting_for_all
 from evershard._torch.tables import Occurrences, combined
@@ -61,7 +63,7 @@ def gather(values: np.ndarray, group: Any, device: torch.device) -> list[np.ndar
 
 
 def _payload(parts: Sequence[np.ndarray], size: int, divisor: np.float32) -> np.ndarray:
-    """The bytes of each weight's `PARTS`, with the rows divided, and padded to `size`."""
+    """The bytes of each weight's `PARTS`, with the rows divided, and padded to `size`. One more part may follow."""
     payload, start = np.zeros(max(size, 1), np.uint8), 0
     for at, part in enumerate(parts):
         place, start = payload[start : start + len(part)], start + len(part)
@@ -70,6 +72,10 @@ def _payload(parts: Sequence[np.ndarray], size: int, divisor: np.float32) -> np.
         else:
             place[:] = part
     return payload
+
+
+def _new_stamp() -> int:
+    return 1 + secrets.randbits(62)
 
 
 class Ranks:
@@ -113,12 +119,17 @@ class Ranks:
             arrays = (*(gradient or (None, None)), np.concatenate(local) if local else None)
             parts += [_NO_BYTES if array is None else array.ravel().view(np.uint8) for array in arrays]
             weight.handle.grad = None
+        resident = self._resident()
+        parts.append(_NO_BYTES if resident is None else self._exported(resident, gradients))
         joined, sizes = self.meet(BACKWARD, has_joined, [len(part) for part in parts])
         sizes = sizes.astype(np.int64)
         self.active = np.flatnonzero(joined == 0).tolist() if joined.any() else None
-        self._row_bytes = sizes[:, 1::PARTS].sum(1, where=sizes[:, ::PARTS] > 0).tolist()
+        self._row_bytes = sizes[:, 1::PARTS].sum(1, where=sizes[:, :-1:PARTS] > 0).tolist()
         gathered = self._gather(_payload(parts, int(sizes.sum(1).max()), np.float32(divisor_of(joined))))
         received = [np.split(data, np.cumsum(lengths)) for lengths, data in zip(sizes, () if has_joined else gathered)]
+        for rank, pieces in enumerate(received):
+            if resident is not None and rank != dist.get_rank(self.group):
+                resident.import_rows(pieces[len(parts) - 1].tobytes())
         for at, (weight, (_, agreed)) in enumerate(zip(self.weights, occurrences)):
             terms = []
             for pieces in received:
@@ -149,19 +160,41 @@ class Ranks:
         """Whether it is true on all ranks. Inside ``join()``, only this rank counts."""
         if self.active is not None:
             return value
-        return bool(self.meet(_ONCE, False, [value] * (PARTS * len(self.weights)))[1].all())
+        return bool(self._numbers(value).all())
+
+    def are_equal(self, number: int) -> bool:
+        """Whether all ranks have this number."""
+        return bool((self._numbers(number) == number).all())
+
+    def from_first(self, action: Callable[[], Sequence[int]], count: int) -> list[int]:
+        """Runs `action` on the first rank, and returns its `count` numbers on all. A meeting must precede this."""
+        message = np.zeros(1 + count, np.int64)
+        try:
+            if self.is_first:
+                message[1:] = action()
+                message[0] = _new_stamp()
+        finally:
+            self.stamp, *numbers = self._gather(message)[0].tolist()
+        self._require_success()
+        return list(numbers)
+
+    def bytes_of_first(self, data: bytes) -> bytes:
+        """The other ranks pass no bytes."""
+        padded = np.zeros(int(self._gather(np.array([len(data)], np.int64))[0][0]), np.uint8)
+        padded[: len(data)] = np.frombuffer(data, np.uint8)
+        return self._gather(padded)[0].tobytes()
 
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
         if self.active is None:
-            self.meet(_ONCE, False, [0] * (PARTS * len(self.weights)))
+            self._numbers(0)
         else:
             self._exchange(0, to_first=True)
         stamp = 0
         try:
             if self.is_first:
                 action()
-                stamp = 1 + secrets.randbits(62)
+                stamp = _new_stamp()
         except NonFiniteGradient:
             stamp = _NON_FINITE
             raise
@@ -170,10 +203,7 @@ class Ranks:
                 self.stamp = int(self._gather(np.array([stamp], np.int64))[0][0])
             else:
                 self.stamp = self._exchange(stamp, to_first=False)
-        if self.stamp == _NON_FINITE:
-            raise NonFiniteGradient(NON_FINITE)
-        if not self.stamp:
-            raise EvershardError("the first rank could not update the tables: see its error")
+        self._require_success()
 
     def once_at_length(self, action: Callable[[], None]) -> None:
         """As `once`, for an action that may take longer than the group's timeout."""
@@ -193,6 +223,28 @@ class Ranks:
                 raise failures.pop()
 
         return self.once(report)
+
+    def _require_success(self) -> None:
+        if self.stamp == _NON_FINITE:
+            raise NonFiniteGradient(NON_FINITE)
+        if not self.stamp:
+            raise EvershardError("the first rank could not update the tables: see its error")
+
+    def _numbers(self, own: int) -> np.ndarray:
+        """Each rank's. The meeting has the size of that in `sum`, so that a wrong phase is noticed."""
+        return self.meet(_ONCE, False, [own] * (PARTS * len(self.weights) + 1))[1][:, 0]
+
+    def _resident(self) -> Rank | None:
+        """The rows of this rank, if all ranks train these weights on resident rows."""
+        if not residents.are_open():
+            return None
+        found = (residents.holding(weight.table.cluster, weight.table.name) for weight in self.weights)
+        return next((one for one in found if isinstance(one, Rank)), None)
+
+    def _exported(self, resident: Rank, gradients: Sequence[tuple[np.ndarray, np.ndarray] | None]) -> np.ndarray:
+        """This rank has looked up its gradients' rows, so the others need not pull them for the step."""
+        ids = {weight.table.name: one[0] for weight, one in zip(self.weights, gradients) if one is not None}
+        return np.frombuffer(resident.export_rows(ids), np.uint8)
 
     def _exchange(self, number: int, to_first: bool) -> int:
         """Sends a number between the first active rank and the others. Ranks that have joined take no part."""
