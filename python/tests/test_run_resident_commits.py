@@ -482,14 +482,6 @@ def test_what_cannot_be_resident_is_refused_before_anything_is_stored(small, nam
     assert (small.tables(), len(small.jobs())) == before
 
 
-def test_leased_data_and_stale_pipelines_are_refused(small, name):
-    with open_run(small, name) as run:
-        with pytest.raises(es.InvalidArgument, match="leased data"):
-            run.batches(es.Partitions([range(4)], batch_size=2))
-        with pytest.raises(es.InvalidArgument, match="staleness"):
-            run.batches(DATA, staleness=1)
-
-
 def test_the_default_cache_respects_the_limit_of_a_control_group(tmp_path):
     assert memory.free_memory(tmp_path) > 1 << 20
     (tmp_path / "memory").mkdir()

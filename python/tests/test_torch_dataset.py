@@ -101,7 +101,7 @@ def test_loader_processes_leave_partitions_for_other_workers(small, name):
     with small.job(name, 2).worker(0) as worker:
         dataset = est.PartitionDataset(worker, [range(9)] * 5, 2)
         next(iter(DataLoader(dataset, None, num_workers=2, multiprocessing_context="fork")))
-        assert open_step_of(step_of(worker)).iterator.held == {0, 1}
+        assert open_step_of(step_of(worker)).iterator.leases.held == {0, 1}
 
 
 def test_a_loader_process_that_fails_ends_the_loop(small, name):

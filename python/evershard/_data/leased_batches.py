@@ -2,6 +2,7 @@
 
 Reading and binding are separate, so that a consumer can read ahead. Under BSP the job's progress changes only when
 all workers have ticked, so the ranks of DDP see the end of an epoch after the same step without asking each other.
+With resident rows, it changes only at a commit. So a tick commits unless every rank has read its next step already.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from evershard._data.leases import Leases
 from evershard._data.open_step import Iteration, Leased, Ranks, open_step_of
 from evershard._step.hooks import Progress
 from evershard.job import Worker, step_of
@@ -34,8 +36,8 @@ class Source(Protocol):
     #: Whether the job has given this source any partition.
     has_leased: bool
 
-    def open(self, held: set[int], is_padded: bool) -> None:
-        """Leases go into `held`. With `is_padded`, all steps have the same number of micro-batches."""
+    def open(self, leases: Leases, is_padded: bool) -> None:
+        """It keeps `leases` up to date. With `is_padded`, all steps have the same number of micro-batches."""
 
     def read(self) -> Leased | None:
         """The next step's samples. None if the job has none for this worker now."""
@@ -83,6 +85,7 @@ class LeasedBatches:
             raise
         if leased is not None:
             self._ready.append(leased)
+            iteration.lacks_next = False
         return leased
 
     def peek(self) -> list[Any]:
@@ -135,7 +138,7 @@ class LeasedBatches:
             if worker.clock < max(clocks):
                 # The rank joined while the servers were applying its predecessor's step. That step is not repeated.
                 step_of(worker).handle.tick(worker.cursor, [])
-        source.open(iteration.held, ranks is not None)
+        source.open(iteration.leases, ranks is not None)
         return source, iteration
 
     def _take(self, source: Source, iteration: Iteration, is_first: bool) -> Leased | None:
@@ -143,6 +146,7 @@ class LeasedBatches:
         while True:
             step.require_room(iteration)
             leased = self._read(source.read)
+            iteration.lacks_next = not self._ready
             is_early = step.current is not None
             state = [leased is not None, source.is_finished and leased is None, source.has_leased]
             # Here the job cannot answer for all ranks: a predecessor's step or one of theirs is still to end.

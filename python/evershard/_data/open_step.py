@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
+from evershard._data.leases import UNCOMMITTED_MAX, Leases
 from evershard._step.hooks import Hook, Progress, Slot, Tick
 from evershard._step.step import Step
 from evershard._step.threads import Owner, owner
@@ -70,8 +71,9 @@ class Iteration:
     #: How many batches the loop may take beyond the one that it trains next.
     lookahead: int
     ranks: Ranks | None
-    #: The partitions that it has leased and no tick has finished. In a stream, those that a tick is to release.
-    held: set[int] = dataclasses.field(default_factory=set)
+    leases: Leases = dataclasses.field(default_factory=Leases)
+    #: Whether it has not read its next step, and so may have to ask the job whether the epoch has ended.
+    lacks_next: bool = False
     #: The worker's ticks since it began.
     ticks: int = 0
     #: Whether it was closed before its end, as by ``break``.
@@ -156,15 +158,23 @@ class OpenStep(Hook):
         # A repeated tick records the same progress.
         if self._progress:
             tick.progress = self._progress[0].progress
-        if self.iterator is not None:
-            tick.waiting = self.iterator.during_tick
+        if (loop := self.iterator) is not None:
+            tick.waiting = loop.during_tick
+            is_full = len(loop.leases.uncommitted) * (loop.ranks.count if loop.ranks else 1) >= UNCOMMITTED_MAX
+            if self._progress and (loop.lacks_next or is_full):
+                tick.must_commit = True
 
     def after_tick(self, clock: int | None) -> None:
         if self.iterator is not None:
             self.iterator.ticks += 1
         if self.iterator is not None and self._progress:
             recorded = self._progress.popleft().progress
-            self.iterator.held.difference_update([progress[0] for progress in recorded if progress[2]])
+            leases = self.iterator.leases
+            if (resident := self._step.resident) is None:
+                leases.note_commit(recorded)
+            else:
+                leases.note_tick(resident.clock, recorded)
+                leases.note_clock(resident.committed_clock)
 
     def check_barrier(self) -> None:
         if self.iterator is not None and not self._step.is_summed:

@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from evershard._data.leases import Leases
 from evershard._data.open_step import Leased
 from evershard._data.partition_lane import Reply, Request
 from evershard._step.hooks import Progress
@@ -45,7 +46,7 @@ class PartitionSource:
         self.worker, self.lookahead, self.identity = worker, lookahead, identity
         self.is_finished = self.has_leased = False
         self._lanes, self._epoch, self._order, self._fingerprint = lanes, epoch, order, fingerprint
-        self._held: set[int] = set()
+        self._leases = Leases()
         self._is_padded = self._wants_empty = False
         self._replies: Iterator[Reply] | None = None
         #: For each lane: its partitions that are not read to their end, and whether it keeps part of a step.
@@ -60,8 +61,9 @@ class PartitionSource:
         self._progress: list[Progress] = []
         self._empty: Leased | None = None
 
-    def open(self, held: set[int], is_padded: bool) -> None:
-        self._held, self._is_padded = held, is_padded
+    def open(self, leases: Leases, is_padded: bool) -> None:
+        self._leases = leases
+        self._is_padded = is_padded
 
     def read(self) -> Leased | None:
         while self._undealt or any(self._unread) or any(self._is_waiting) or self._lease():
@@ -77,6 +79,7 @@ class PartitionSource:
 
     def take_progress(self) -> list[Progress]:
         progress, self._progress = self._progress, []
+        self._leases.note_read(progress)
         return progress
 
     def empty(self) -> Leased | None:
@@ -119,9 +122,10 @@ class PartitionSource:
         return not self._none_is_free and self._unleased > (unread + 1) * (self.worker.job.workers - 1)
 
     def _lease(self) -> bool:
-        held, step = list(self._held), step_of(self.worker)
-        # A partition whose finishing tick is still in flight would be returned again.
-        step.drain()
+        held, step = list(self._leases.held), step_of(self.worker)
+        if step.resident is None:
+            # A partition whose finishing tick is still in flight would be returned again.
+            step.drain()
         leased, self.is_finished = step.handle.lease_partition(
             self._epoch, len(self._order), self._fingerprint, held
         )
@@ -130,7 +134,7 @@ class PartitionSource:
             return False
         partition, offset = leased
         self.has_leased = True
-        self._held.add(partition)
+        self._leases.held.add(partition)
         self._undealt.append((partition, self._order[partition], offset))
         self._unleased = min(self._unleased, len(self._order) - partition - 1)
         return True

@@ -305,7 +305,7 @@ class Run:
                 loader, or an :class:`evershard.Stream`.
             limit: ends the loop after this many batches. It counts those before a restart too.
             inputs, staleness, read_ahead: as for `pipeline`. A loader with a state can be read ahead only with
-                ``commit="manual"``.
+                ``commit="manual"``. Resident rows are never stale.
             seek: a restart skips the trained batches of a map-style ``DataLoader`` without loading them. For that, the
                 global generators are seeded for each batch, so the dataset draws other numbers than without this
                 option. It must have no generator or position of its own. Lists, tensor datasets, leased data and
@@ -324,9 +324,11 @@ class Run:
         for option, value in (("read_ahead", read_ahead), ("seek", seek)):
             if not isinstance(value, bool):
                 raise TypeError(f"{option} must be True or False, not {value!r}")
-        if self._parts.is_resident and (staleness or leased_data(data) is not None):
-            what = "staleness= in batches()" if staleness else "leased data or a stream"
-            raise InvalidArgument(f"a run with resident rows cannot use {what}: remove resident=")
+        if self._parts.is_resident and self._parts.member.size > 1 and leased_data(data) is not None:
+            raise InvalidArgument("with leased data or a stream, resident rows need one rank: remove resident=")
+        if self._parts.is_resident and operator.index(staleness) > 0:
+            # Resident rows are current, which every bound allows.
+            staleness = 0
         if seek and leased_data(data) is None:
             seeking.require_support(data)
         if read_ahead and is_stateful(data) and self._parts.given.commit == "auto":

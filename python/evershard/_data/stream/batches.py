@@ -1,4 +1,7 @@
-"""The iterator over a stream. It decides when a worker steps: for events, for progress, or because others wait."""
+"""The iterator over a stream. It decides when a worker steps: for events, for progress, or because others wait.
+
+A quiet stream has no ticks, so the iterator also commits the last steps of a worker with resident rows.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from typing import Any
 from evershard._data.leased_batches import LeasedBatches, lockstep_of
 from evershard._data.open_step import Iteration, Leased, open_step_of
 from evershard._data.stream.feed import Feed
-from evershard._step.step import TickRanks
+from evershard._step.step import Step, TickRanks
 from evershard.errors import StreamError
 from evershard.job import step_of
 
@@ -40,6 +43,8 @@ class StreamBatches(LeasedBatches):
         while True:
             open_step.require_room(iteration)
             source.note_clock()
+            if (resident := step_of(worker).resident) is not None:
+                iteration.leases.note_clock(resident.committed_clock)
             try:
                 leased = self._alone(source, pauses) if ranks is None else self._together(source, ranks, pauses)
             except StreamError:
@@ -56,6 +61,9 @@ class StreamBatches(LeasedBatches):
         leased = self._read(feed.read)
         if leased is not None:
             return leased
+        step = step_of(feed.worker)
+        if feed.seconds_left and _is_commit_due(step):
+            _commit(step)
         left = feed.seconds_left
         if left and not feed.demand.wait(feed.worker.clock, min(next(pauses), left)):
             return None
@@ -69,17 +77,35 @@ class StreamBatches(LeasedBatches):
         except StreamError as failed:
             error = failed
         own = [error is not None, leased is not None or not feed.seconds_left, leased is not None or feed.has_events]
-        has_failed, is_due, has_events, has_model = zip(*ranks.gather(list(map(int, [*own, bool(feed.model)]))))
+        step = step_of(feed.worker)
+        own += [bool(feed.model), _is_commit_due(step)]
+        has_failed, is_due, has_events, has_model, is_commit_due = zip(*ranks.gather(list(map(int, own))))
         if any(has_failed):
             shared = ranks.share(error, has_failed.index(1))
             raise error or shared
         if not any(is_due):
+            if any(is_commit_due):
+                _commit(step)
             time.sleep(min(next(pauses), feed.seconds_left))
             return None
         needs_batch = any(has_events) and feed.is_padded
         if needs_batch and not all(has_model):
             feed.model = ranks.share(feed.model, has_model.index(1))
         return leased or feed.flush(needs_batch)
+
+
+def _is_commit_due(step: Step) -> bool:
+    """Raises the error of a failed commit, which no tick would report."""
+    if step.resident is None:
+        return False
+    step.queue.raise_failure()
+    return step.resident.is_due
+
+
+def _commit(step: Step) -> None:
+    """It does nothing if the script has changed large layers after its own ``run.commit()``."""
+    if step.resident is not None:
+        step.resident.commit_if_possible()
 
 
 def _pauses() -> Iterator[float]:

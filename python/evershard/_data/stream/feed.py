@@ -2,7 +2,7 @@
 
 Invariants:
 - a step's progress covers exactly the events of that step and the ones before;
-- a partition's release follows all of its events, and replies count for it again only once that tick is over;
+- a partition's release follows all of its events, and replies count for it again only once that step is committed;
 - an error is raised after all events that were read before it, except those that are too few for a batch.
 """
 
@@ -16,6 +16,7 @@ import threading
 import time
 from typing import Any, NamedTuple
 
+from evershard._data.leases import Leases
 from evershard._data.open_step import Leased
 from evershard._data.partition_lane import Recipe
 from evershard._data.stream import source as sources
@@ -102,9 +103,9 @@ class Feed:
         self._is_busy = False
         self._helper = Helper()
 
-    def open(self, held: set[int], is_padded: bool) -> None:
-        """A tick removes the partitions that it releases from `held`."""
-        self._unreleased, self.is_padded = held, is_padded
+    def open(self, leases: Leases, is_padded: bool) -> None:
+        self._leases = leases
+        self.is_padded = is_padded
         # This waits for the ticks in flight, so the first reply has their offsets.
         clock = self.worker.clock
         handle = step_of(self.worker).handle.streams()
@@ -157,6 +158,7 @@ class Feed:
         """The step as it is. Without events, it has a batch only if `needs_batch`."""
         events, progress, recipe = self._events, list(self._progress.values()), self._settings.recipe
         self._events, self._progress, self._deadline = [], {}, math.inf
+        self._leases.note_read(progress)
         if events:
             return recipe.step(events, progress, events[:1] if self.is_padded else [])
         if not needs_batch:
@@ -240,9 +242,10 @@ class Feed:
 
     def _finish_releases(self) -> None:
         with self._guarded.lock:
-            ticked = self._releasing - self._unreleased
+            ticked = self._releasing - self._leases.held
         if ticked:
-            step_of(self.worker).drain()
+            if (step := step_of(self.worker)).resident is None:
+                step.drain()
             with self._guarded.lock:
                 self._releasing -= ticked
                 self._sync.renew()
@@ -292,7 +295,7 @@ class Feed:
 
     def _release(self, number: int, position: Position) -> None:
         self._releasing.add(number)
-        self._unreleased.add(number)
+        self._leases.held.add(number)
         self._progress[number], self._deadline = self._record(number, position, True), 0.0
 
     def _watch(self, held: Stored, offset: int, view: View) -> None:
@@ -316,8 +319,12 @@ class Feed:
             if self._faults.note(held.name, "it has untrained events, but this host does not see it") >= LATE_SECONDS:
                 problem = f"the partition was deleted, although it had events up to offset {held.end}. Restore it"
                 raise failure(self._settings.source.identity, held.name, offset, problem, "end")
-        # The job would refuse a later tick's progress for a partition that it has forgotten.
-        elif offset == held.committed and held.number not in self._progress:
+        # The job would refuse a later commit's progress for a partition that it has forgotten.
+        elif offset == held.committed and not self._has_uncommitted(held.number):
             can_return = held.fingerprint is not None or not offset
             if can_return or self._faults.note(held.name) >= FORGET_SECONDS:
                 view.gone.append(held.number)
+
+    def _has_uncommitted(self, number: int) -> bool:
+        """That may be progress which a seek has overtaken, or only a fingerprint."""
+        return number in self._progress or number in self._leases.uncommitted

@@ -1,0 +1,127 @@
+"""Training on leased data and on streams, stepwise or on resident rows, with a table that counts each sample.
+
+As a script, it takes endpoints, a run's name, and JSON with the keywords of `train`. It prints the result as JSON.
+"""
+
+import hashlib
+import itertools
+import json
+import os
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import evershard as es
+import evershard.torch as est
+from evershard._step.spans import Spans
+from evershard.job import step_of
+
+SAMPLES, BATCH, EPOCHS, RATE = 60, 4, 2, 0.125
+#: With the second width, a tick borrows the layers, so only the training thread can commit it.
+SMALL, LARGE = 4, 1 << 15
+#: The sizes of the partitions, and the options of the dataset.
+LAYOUTS = {
+    "mixed": ([1, 0, 2, 22, 4, 3, 1, 1, 26], {"shuffle_seed": 1}),
+    "aligned": ([4] * 15, {}),
+    "empty tail": ([7, 53, 0, 0], {}),
+    "dropped tail": ([30, 28], {"drop_last": True}),
+    "micro-batches": ([5] * 12, {"micro_batches": 2}),
+    "processes": ([5] * 12, {"shuffle_seed": 2}),
+}
+
+
+class Counting(nn.Module):
+    def __init__(self, width: int, samples: int):
+        super().__init__()
+        self.seen = nn.Embedding.from_pretrained(torch.zeros(samples, 1), freeze=False)
+        self.user = nn.Embedding(7, 8)
+        self.layers = nn.Sequential(nn.Linear(8, width), nn.Dropout(0.2), nn.Linear(width, 1))
+
+    def forward(self, samples: torch.Tensor) -> torch.Tensor:
+        return self.seen(samples).sum() + self.layers(self.user(samples % 7)).tanh().square().sum()
+
+
+def open_run(cluster: es.Cluster, name: str, width: int = SMALL, samples: int = SAMPLES, **options: object) -> est.Run:
+    torch.manual_seed(0)
+    model = Counting(width, samples)
+    return est.Run(cluster, name, model, es.SGD(lr=RATE), local=torch.optim.Adam, harmless=["*"], **options)
+
+
+def learn(run: est.Run, batch: torch.Tensor | list[torch.Tensor]) -> None:
+    for samples in batch if isinstance(batch, list) else [batch]:
+        run.model(samples).backward()
+    run.optimizer.step()
+    run.optimizer.zero_grad()
+
+
+def result_of(run: est.Run) -> dict[str, object]:
+    """`counts` says how often each sample was trained."""
+    state = run.materialize().state_dict()
+    ranks = run.optimizer.worker.job.workers
+    return {
+        "counts": (state["seen.weight"].flatten() * ranks / -RATE).tolist(),
+        "bits": hashlib.sha256(b"".join(one.numpy().tobytes() for one in state.values())).hexdigest(),
+        "steps": run.step,
+        "clock": run.optimizer.worker.clock,
+    }
+
+
+def leased(layout: str) -> est.PartitionDataset | DataLoader:
+    sizes, options = LAYOUTS[layout]
+    ranges = itertools.starmap(range, itertools.pairwise([0, *itertools.accumulate(sizes)]))
+    dataset = est.PartitionDataset(None, ranges, BATCH, **options)
+    if layout == "processes":
+        return DataLoader(dataset, None, num_workers=2, multiprocessing_context="fork")
+    return dataset
+
+
+def append(path: Path, events: range) -> None:
+    path.parent.mkdir(exist_ok=True)
+    with path.open("a") as file:
+        file.write("".join(f"{event}\n" for event in events))
+
+
+def stream(directory: str | Path, max_wait: float = 60.0) -> es.Stream:
+    return es.Stream(es.Files(directory, int), BATCH, max_wait, collate=torch.tensor)
+
+
+def train(
+    cluster: es.Cluster,
+    name: str,
+    layout: str | None = None,
+    events: str | None = None,
+    steps: int = SAMPLES // BATCH,
+    at_top: Callable[[est.Run], object] = lambda run: None,
+    **options: object,
+) -> dict[str, object]:
+    """Trains on the partitions of `layout`, or for so many `steps` on the stream in the directory `events`."""
+    with open_run(cluster, name, **options) as run:
+        for _ in run.epochs(EPOCHS if layout else 1):
+            for batch in run.batches(leased(layout)) if layout else run.batches(stream(events), limit=steps):
+                at_top(run)
+                learn(run, batch)
+        return result_of(run)
+
+
+def _main(endpoints: str, name: str, text: str) -> None:
+    """Each span has at least three steps. At step `kill_at`, the last rank gets SIGKILL."""
+    options = json.loads(text)
+    kill_at = options.pop("kill_at", None)
+    Spans.is_due = lambda spans, steps: steps >= 3
+
+    def at_top(run: est.Run) -> None:
+        if run.step == kill_at and run.rank == run.optimizer.worker.job.workers - 1:
+            step_of(run.optimizer.worker).queue.wait()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    with es.connect(endpoints) as cluster:
+        print(json.dumps(train(cluster, name, at_top=at_top, **options)))
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])
