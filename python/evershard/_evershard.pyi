@@ -111,6 +111,9 @@ class LocalStateHandle:
 class StreamHandle:
     """The partitions of a job's stream, on behalf of one worker."""
 
+    def lease_partition(
+        self, number: int, partitions: int, fingerprint: int, held: Sequence[int], clock: int
+    ) -> tuple[tuple[int, int] | None, bool]: ...
     def sync(
         self,
         fingerprint: int,

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use evershard::PartitionProgress;
 use evershard::streams::{
     IncrementalSync, PartitionFingerprint, SourcePartition, StreamPartition, Streams, SyncStreamRequest,
 };
+use evershard::{DataPass, PartitionProgress};
 use pyo3::prelude::*;
 
 use crate::errors::exception;
@@ -51,6 +51,22 @@ pub(crate) struct StreamHandle(pub(crate) ProcessBound<Streams>);
 
 #[pymethods]
 impl StreamHandle {
+    /// Returns the leased `(partition, offset)` if there is one, and whether the pass is finished.
+    fn lease_partition(
+        &self,
+        py: Python<'_>,
+        number: u64,
+        partitions: u32,
+        fingerprint: u64,
+        held: Vec<u32>,
+        clock: u64,
+    ) -> PyResult<(Option<(u32, u64)>, bool)> {
+        let pass = DataPass { number, partitions, fingerprint };
+        let reply =
+            wait(py, self.0.get()?.lease(pass, held, clock))?.map_err(|error| exception(py, error))?;
+        Ok((reply.leased.map(|leased| (leased.partition, leased.offset)), reply.pass_finished))
+    }
+
     /// `seen` has each partition's name, first offset and end, and `unavailable` the names of partitions without them.
     /// `incremental` has the fields of `IncrementalSync`.
     #[allow(clippy::too_many_arguments)]

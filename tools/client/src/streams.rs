@@ -1,16 +1,17 @@
-//! The partitions of a job's endless stream. For the Python package; not a stable interface.
+//! The partitions of a job's data or endless stream. For the Python package; not a stable interface.
 
 use std::time::Duration;
 
 use evershard_proto::limits::MESSAGE_BYTES_MAX;
 use evershard_proto::v1::stream_service_client::StreamServiceClient;
-use evershard_proto::v1::{AwaitDemandRequest, WorkerIdentity};
+use evershard_proto::v1::{AwaitDemandRequest, DataPass, LeasePartitionReply, WorkerIdentity};
 pub use evershard_proto::v1::{
     IncrementalSync, PartitionFingerprint, SourcePartition, StreamPartition, SyncStreamReply,
     SyncStreamRequest,
 };
 
 use crate::job_call::PATIENCE;
+use crate::worker::lease;
 use crate::{Client, Error, Worker};
 
 /// Makes calls for a worker, also while that worker waits in a tick.
@@ -25,6 +26,16 @@ impl Streams {
     #[must_use]
     pub fn of(worker: &Worker) -> Self {
         Streams { client: worker.client().clone(), worker: worker.identity() }
+    }
+
+    /// As [`Worker::lease_partition`], for the step at `clock`. With resident rows, that is ahead of the worker's own.
+    pub async fn lease(
+        &self,
+        pass: DataPass,
+        held: Vec<u32>,
+        clock: u64,
+    ) -> Result<LeasePartitionReply, Error> {
+        lease(&self.client, self.worker, (pass, held), clock).await
     }
 
     /// Reports what the source has, and returns the partitions that the worker holds.

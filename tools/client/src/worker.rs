@@ -301,13 +301,7 @@ impl Worker {
         held: Vec<u32>,
     ) -> Result<LeasePartitionReply, Error> {
         self.check()?;
-        let request =
-            LeasePartitionRequest { worker: Some(self.identity), pass: Some(pass), held, clock: self.clock };
-        let told = call(&self.client.inner, "lease a partition", |mut client| {
-            let request = request.clone();
-            async move { client.lease_partition(request).await }
-        });
-        told.await.map_err(|error| self.note(error))
+        lease(&self.client, self.identity, (pass, held), self.clock).await.map_err(|error| self.note(error))
     }
 
     /// Like [`Worker::tick`], and records with the step how far the worker has consumed its leased partitions.
@@ -430,4 +424,18 @@ impl Worker {
             _ => Error::Refused(refusal),
         }
     }
+}
+
+pub(crate) async fn lease(
+    client: &Client,
+    worker: WorkerIdentity,
+    (pass, held): (DataPass, Vec<u32>),
+    clock: u64,
+) -> Result<LeasePartitionReply, Error> {
+    let request = LeasePartitionRequest { worker: Some(worker), pass: Some(pass), held, clock };
+    let told = call(&client.inner, "lease a partition", |mut client| {
+        let request = request.clone();
+        async move { client.lease_partition(request).await }
+    });
+    told.await
 }
