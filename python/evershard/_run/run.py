@@ -64,9 +64,10 @@ class Run:
         overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
             step later. It is the default, except for independent workers. True needs a `staleness` of 0.
         resident: True keeps the rows in this process, updates them there, and commits about once a second. The bits are
-            the same, and a restart repeats the steps since that commit. It needs one rank, and raises
+            the same, and a restart repeats the steps since that commit. All ranks must pass it. It raises
             `InvalidArgument` for a run that it cannot serve. See docs/guide/resident-rows.md.
-        cache_bytes: the memory for resident rows with their optimizer state, by default a quarter of what is free.
+        cache_bytes: the memory for resident rows with their optimizer state, on each rank. By default, the ranks of a
+            host share a quarter of what is free.
         commit: with ``"manual"``, the script calls `commit` when a batch is trained. Prefetchers need that.
         start_from: the weights of a new run: a plain state dict, or the name of a stopped run, which is copied.
         stage: a label for the data and settings. A new one keeps the weights, the optimizer's state and `step`. Loops,
