@@ -410,9 +410,11 @@ def what_would_let_the_rows_differ_is_refused(cluster):
     def at_top(run):
         if run.step == 4:
             run.model(data()[0]).backward()
-            run.module.user.weight.grad.mul_(1 + run.rank)
-            with pytest.raises(RuntimeError, match="different gradients"):
+            table = run.module.user.table
+            run.module.user.table = table.with_encoding("bf16" if run.rank else "f32")
+            with pytest.raises(RuntimeError, match="differ in a table's encoding"):
                 run.optimizer.step()
+            run.module.user.table = table
             run.optimizer.zero_grad()
             with pytest.raises(RuntimeError, match=r"only through run.optimizer.step\(\)"):
                 run.optimizer.worker.push(run.module.user.table, [1], np.ones((1, DIM)))
@@ -429,7 +431,10 @@ def test_ranks_commit_and_fail_together(play):
 
 
 def rates_and_tables_change(cluster):
-    """The first rank's rates hold for all."""
+    """The first rank's rates and gradients hold for all."""
+
+    def scale(optimizer, *_):
+        optimizer.table_weights[0].handle.grad.mul_(1 + dist.get_rank())
 
     def at_top(run):
         run.module.history.weight.requires_grad_(run.step >= 4)
@@ -437,8 +442,11 @@ def rates_and_tables_change(cluster):
         run.optimizer.table_groups[0]["lr"] = rate + 0.01 * run.rank
         if run.step == 6:
             run.rebuild_optimizer()
+        elif run.step == 9:
+            run.optimizer.register_step_pre_hook(scale)
 
     options = {"rule": es.Adagrad(lr=0.1), "ddp": {"find_unused_parameters": True}}
+    options["convert"] = {"admission": es.Admission(filter_freq=3)}
     with mock.patch.object(rates, "CONSTANT_STEPS", 2):
         assert finish(cluster, DIM, at_top, **options) == finish(cluster, DIM, at_top, resident=False, **options)
 

@@ -153,10 +153,12 @@ class Objects:
         rest.parts[:] = buffers = rest.buffers()
         of_ranks, differ = [0] * team.size, False
         are_deferring = [defers]
+        sizes: list[int] | None = None
         if team.size > 1:
             # Resident rows make a step too short for hashing the shards, which differ anyway.
             compared = [] if kept is not None and self._has_shards else buffers
             text, digests = framed(tree), [digest_of([buffer]) for buffer in compared]
+            own_size = len(text) + sum(map(len, buffers))
             text += b"" if compared is buffers else b"%d" % team.rank
             large = {at: digests[at] for at, buffer in enumerate(compared) if len(buffer) >= _COMPARED_BYTES_MIN}
             if shares:
@@ -172,8 +174,10 @@ class Objects:
                 sample_of(common.buffers()) if shares else bytes(DIGEST_BYTES),
                 bytes(DIGEST_BYTES) if self.frozen is None else self.frozen.summary,
                 bytes([defers]) * DIGEST_BYTES,
+                own_size.to_bytes(DIGEST_BYTES, "little"),
             ]
             gathered = list(zip(*map(split, team.gather_fixed(b"".join(own)))))
+            sizes = [int.from_bytes(one, "little") for one in gathered.pop()]
             are_deferring = [any(one) for one in gathered.pop()]
             lengths, trusted, lasting, _, earlier_trusted, has_large, doubts, samples, summaries = map(set, gathered)
             if self.frozen is not None and not self.frozen.is_agreed(summaries):
@@ -195,12 +199,13 @@ class Objects:
             if any(of_ranks) and all(map(any, has_large)):
                 everywhere = set.intersection(*(set(split(one)) for one in team.gather(b"".join(large.values()))))
                 encoder.make_common({at: digest for at, digest in large.items() if digest in everywhere})
+                sizes = None
         if self.frozen is not None:
             self.frozen.deferring = [rank for rank, one in enumerate(are_deferring) if one]
         if not (any(of_ranks) or is_writer or shares):
             return State()
         version = [np.frombuffer(framed(tree), np.uint8), *encoder.sections[1].buffers()]
-        division = _divide(team, writers, of_ranks, common.size, sum(map(len, version)))
+        division = _divide(team, writers, of_ranks, common.size, sum(map(len, version)), sizes)
         header = _header(tuple(of_ranks), differ, (common.size, *division.sizes))
         if division.is_sharded:
             header = partial_prefix(division.kept_by(writers[team.rank]), len(division.sizes)) + header
@@ -356,8 +361,11 @@ def _header(of_ranks: tuple[int, ...], differ: bool, sizes: tuple[int, ...]) -> 
     return framed({"ranks": of_ranks, "differ": differ, "sizes": sizes})
 
 
-def _divide(team: Team, writers: Sequence[int], of_ranks: list[int], common_size: int, own_size: int) -> Division:
-    sizes = dict(zip(of_ranks, team.numbers(own_size))) if any(of_ranks) else {0: own_size}
+def _divide(
+    team: Team, writers: Sequence[int], of_ranks: list[int], common_size: int, own_size: int, known: list[int] | None
+) -> Division:
+    """`known` has each rank's size, which saves an exchange."""
+    sizes = dict(zip(of_ranks, known or team.numbers(own_size))) if any(of_ranks) else {0: own_size}
     return Division(of_ranks, [common_size, *sizes.values()], writers)
 
 

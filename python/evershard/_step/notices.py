@@ -51,6 +51,7 @@ class Notices:
         self._lock = threading.Lock()
         #: The newest one that this rank has written or read.
         self.last = Notice()
+        self._answered = 0
         if rank:
             self.answer(0)
         else:
@@ -69,6 +70,7 @@ class Notices:
 
     def answer(self, serial: int) -> None:
         self._set(f"answer/{self._rank}", serial)
+        self._answered = serial
 
     def await_answers(self, seconds: float, needs_all: bool = False) -> list[int]:
         """The followers that have not read the last notice in time. With `needs_all`, also those that have ended."""
@@ -93,7 +95,8 @@ class Notices:
     def close(self) -> None:
         """The run may outlive its process group, and must not keep that store open."""
         try:
-            if self._rank and not self.last.is_over:
+            # After the last answer, the store may have ended with the first rank's process.
+            if self._rank and not (self.last.is_over and self._answered == self.last.serial):
                 self.answer(_GONE)
         finally:
             self._store = None

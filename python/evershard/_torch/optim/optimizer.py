@@ -36,7 +36,7 @@ from evershard._torch.grad import (
 from evershard._torch.layers import Rows, lookahead, members_of
 from evershard._torch.optim import groups as script_groups
 from evershard._torch.optim import optimizer_state, rebuilding, schedulers
-from evershard._torch.ranks import Ranks, pace, resident_step, world_size
+from evershard._torch.ranks import Ranks, StepGradient, pace, step_on_all, world_size
 from evershard._torch.tables import Counts, Occurrences, combined, rules, with_counts
 from evershard.catalog import CorrectedRate
 from evershard.definitions import FTRL, SparseAdam
@@ -567,10 +567,10 @@ class Optimizer(torch.optim.Optimizer):
             self._publish(worker, changed)
             step_of(worker).send_rates(cluster)
 
-        native = cluster._unsettled()
-        pushed = [table._in(cluster, native) for table, *_ in items]
-        with resident_step(ranks, resident, pushed, [array for item in items for array in item[1:3]], publish):
-            push(cluster, worker, items)
+        def send(gradients: list[StepGradient]) -> None:
+            push(cluster, worker, [(*one, None) for one in gradients])
+
+        step_on_all(ranks, resident, [StepGradient(*item[:3]) for item in items], publish, send)
 
     def _send_share(self, ranks: ShardedRanks, worker: Any, factor: int) -> None:
         items: list[tuple] = []

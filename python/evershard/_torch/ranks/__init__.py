@@ -18,6 +18,6 @@ from evershard._torch.ranks.distributed import (
 )
 from evershard._torch.ranks.loading_ranks import load_once
 from evershard._torch.ranks.poll import Poll
-from evershard._torch.ranks.resident_steps import resident_step
+from evershard._torch.ranks.resident_steps import StepGradient, step_on_all
 from evershard._torch.ranks.skipped_passes import SkippedPasses
 from evershard._torch.ranks.waiting import waiting_for_all

@@ -6,34 +6,37 @@ the others its hold and its rates. Until it has opened the step, it can still co
 
 from __future__ import annotations
 
-import contextlib
+import pickle
 import zlib
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
 from evershard._step.first_rank import FirstRank
 from evershard._step.follower import Follower
 from evershard._torch.ranks.distributed import Ranks
-
-if TYPE_CHECKING:
-    from evershard._evershard import TableHandle
+from evershard.arrays import CountedIds
+from evershard.table import Table
 
 _LEAD_NUMBERS = 5
 
 
-@contextlib.contextmanager
-def resident_step(
+class StepGradient(NamedTuple):
+    table: Table
+    ids: np.ndarray
+    rows: np.ndarray
+
+
+def step_on_all(
     ranks: Ranks,
     resident: FirstRank | Follower,
-    pushed: Sequence[TableHandle],
-    gradients: Sequence[np.ndarray],
+    gradients: list[StepGradient],
     publish: Callable[[], None],
-) -> Iterator[None]:
-    """The block pushes the `gradients`. Only the first rank calls `publish`."""
+    push: Callable[[list[StepGradient]], None],
+) -> None:
+    """Only the first rank calls `publish`. All then call `push`, with its gradients."""
     names = [weight.table.name for weight in ranks.weights]
-    is_trained = [weight.handle.is_trained for weight in ranks.weights]
 
     def lead() -> list[int]:
         assert isinstance(resident, FirstRank)
@@ -43,31 +46,50 @@ def resident_step(
         return [*(resident.lead() or [0] * _LEAD_NUMBERS), *(_bits_of(rates.get(name, 0.0)) for name in names)]
 
     with resident.stepping():
-        if not ranks.are_equal(_checksum(gradients, repr((is_trained, [table.name for table in pushed])))):
-            raise RuntimeError(
-                "the ranks have different gradients for the tables, so their resident rows would differ: change or "
-                "clip those gradients alike on all ranks, or pass resident=False"
-            )
+        gradients = _of_first(ranks, gradients)
+        pushed = [one.table._in(one.table.cluster, one.table.cluster._unsettled()) for one in gradients]
         numbers = ranks.from_first(lead, _LEAD_NUMBERS + len(names))
-        hold, grant = numbers[0], None
-        if hold and hold != resident.granted:
+        grant = None
+        if (hold := numbers[0]) and hold != resident.granted:
             grant = ranks.bytes_of_first(resident.grant() if isinstance(resident, FirstRank) else b"")
             resident.granted = hold
         if isinstance(resident, Follower):
             resident.include(pushed)
             rates = {name: _float_of(bits) for name, bits in zip(names, numbers[_LEAD_NUMBERS:]) if bits}
             resident.follow(numbers[:_LEAD_NUMBERS], grant, rates)
-        yield
+        push(gradients)
 
 
-def _checksum(arrays: Sequence[np.ndarray], text: str) -> int:
-    """Sums of words take a small part of the time of a hash."""
-    sums = []
-    for array in arrays:
-        words = array.ravel().view(np.uint32)
-        end = len(words) & ~1
-        sums += [int(words[:end].view(np.uint64).sum()), *words[end:].tolist()]
-    return zlib.crc32(repr((sums, text)).encode())
+def _of_first(ranks: Ranks, gradients: list[StepGradient]) -> list[StepGradient]:
+    """The script may have changed the averaged gradients on some ranks. As in a stepwise run, the first one's count."""
+    tables = {weight.table.name: weight.table for weight in ranks.weights}
+    settings = zlib.crc32(repr([(one.handle.is_trained, one.table.encoding) for one in ranks.weights]).encode())
+    sums = [(one.table.name, _sum_of(one.ids), _sum_of(one.rows)) for one in gradients]
+    if ranks.are_equal(zlib.crc32(repr(sums).encode(), settings)):
+        return gradients
+    if not ranks.are_equal(settings):
+        raise RuntimeError(
+            "the ranks train different tables, or differ in a table's encoding, so their resident rows would differ: "
+            "set those alike on all ranks, or pass resident=False"
+        )
+    own = [(table.name, np.asarray(ids), getattr(ids, "times", None), rows) for table, ids, rows in gradients]
+    first = pickle.loads(ranks.bytes_of_first(pickle.dumps(own) if ranks.is_first else b""))
+    return [StepGradient(tables[name], _counted(ids, times), rows) for name, ids, times, rows in first]
+
+
+def _counted(ids: np.ndarray, times: np.ndarray | None) -> np.ndarray:
+    if times is None:
+        return ids
+    counted = ids.view(CountedIds)
+    counted.times = times
+    return counted
+
+
+def _sum_of(array: np.ndarray) -> int:
+    """Of its words, which takes a small part of the time of a hash."""
+    words = np.asarray(array).ravel().view(np.uint32)
+    end = len(words) & ~1
+    return int(words[:end].view(np.uint64).sum()) + sum(words[end:].tolist())
 
 
 def _bits_of(rate: float) -> int:
