@@ -12,7 +12,22 @@ import leased_programs as programs
 import numpy as np
 import pytest
 import torch
-from leased_programs import BATCH, EPOCHS, LARGE, SAMPLES, append, learn, leased, open_run, result_of, stream, train
+from leased_programs import (
+    BATCH,
+    EPOCHS,
+    LARGE,
+    SAMPLES,
+    append,
+    bytes_of,
+    clock_of,
+    learn,
+    leased,
+    offsets_of,
+    open_run,
+    result_of,
+    stream,
+    train,
+)
 from teams import eventually
 
 import evershard as es
@@ -37,23 +52,6 @@ def events(tmp_path):
     """A directory with one file of all samples."""
     append(tmp_path / "events/a", range(SAMPLES))
     return tmp_path / "events"
-
-
-def job_of(cluster, name):
-    return next(job for job in cluster.jobs() if job["name"] == name)
-
-
-def clock_of(cluster, name):
-    """On the servers."""
-    return job_of(cluster, name)["workers"][0]["clock"]
-
-
-def offsets_of(cluster, name):
-    return {one["name"]: one["offset"] for one in job_of(cluster, name)["stream"]}
-
-
-def bytes_of(events):
-    return sum(len(f"{event}\n") for event in events)
 
 
 def compare(cluster, name, monkeypatch, shares, **options):

@@ -64,6 +64,7 @@ class PartitionSource:
     def open(self, leases: Leases, is_padded: bool) -> None:
         self._leases = leases
         self._is_padded = is_padded
+        self._handle = step_of(self.worker).handle.streams()
 
     def read(self) -> Leased | None:
         while self._undealt or any(self._unread) or any(self._is_waiting) or self._lease():
@@ -122,12 +123,11 @@ class PartitionSource:
         return not self._none_is_free and self._unleased > (unread + 1) * (self.worker.job.workers - 1)
 
     def _lease(self) -> bool:
-        held, step = list(self._leases.held), step_of(self.worker)
-        if step.resident is None:
-            # A partition whose finishing tick is still in flight would be returned again.
-            step.drain()
-        leased, self.is_finished = step.handle.lease_partition(
-            self._epoch, len(self._order), self._fingerprint, held
+        held = list(self._leases.held)
+        # In a stepwise run this waits for the ticks in flight, or a partition that they finish would be returned again.
+        clock = self.worker.clock
+        leased, self.is_finished = self._handle.lease_partition(
+            self._epoch, len(self._order), self._fingerprint, held, clock
         )
         self._none_is_free = leased is None
         if leased is None:

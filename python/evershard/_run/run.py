@@ -325,8 +325,6 @@ class Run:
         for option, value in (("read_ahead", read_ahead), ("seek", seek)):
             if not isinstance(value, bool):
                 raise TypeError(f"{option} must be True or False, not {value!r}")
-        if self._parts.is_resident and self._parts.member.size > 1 and leased_data(data) is not None:
-            raise InvalidArgument("with leased data or a stream, resident rows need one rank: remove resident=")
         if self._parts.is_resident and operator.index(staleness) > 0:
             # Resident rows are current, which every bound allows.
             staleness = 0
