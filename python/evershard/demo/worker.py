@@ -1,6 +1,6 @@
 """One training process of the demo: a worker of a job that trains its share of the ratings.
 
-It trains with `est.Run`. With `--ddp` it is a DDP rank with local dense layers, and needs torchrun's
+It trains with `est.Run`. With `--ddp` it is a DDP rank with local dense layers and resident rows, and needs torchrun's
 variables. Otherwise it is an independent worker, whose dense layers are on the servers too, which works with any staleness.
 
 It writes JSON lines to stdout: `ready`, also after a restart; `joined`, with the step at which it starts; progress about four times a second
@@ -187,13 +187,12 @@ def train(
     settings = {"staleness": options.staleness, "aggregate": "sum" if options.staleness == 0 else None, "lease": LEASE_S}
     settings["sums"] = options.sums
     if options.ddp:
-        settings.update(distributed="sharded", local=functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR))
-        settings["overlap"] = True
+        settings.update(resident=True, local=functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR))
     else:
         settings.update(distributed=False, rank=options.rank, workers=options.workers)
     publishes = options.ddp and options.rank == 0
     with est.Run(cluster, options.prefix, net, directory=options.state or options.ddp, **settings) as run:
-        if not options.ddp:  # It would make each overlapped step wait for its commit.
+        if not options.ddp:  # It would make each step on resident rows a commit.
             run.after_step(reporter.acknowledged)
         released = await_start(run.rank)
         ddp = run.model if options.ddp else None
