@@ -9,7 +9,7 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 
 import evershard as es
 import evershard.torch as est
+from evershard._data.stream import batches
 from evershard._step.spans import Spans
 from evershard.job import step_of
 
@@ -138,12 +139,13 @@ def train(
 def _main(endpoints: str, name: str, text: str) -> None:
     """A span has at least `span` steps. At step `kill_at`, the last rank gets SIGKILL.
 
-    In the directory `signs`, each step notes how many samples are trained, and a file named "due" ends every span.
+    In the directory `signs`, a quiet stream notes how many samples are trained, and a file named "due" ends every span.
     """
     options = json.loads(text)
     kill_at = options.pop("kill_at", None)
     span = options.pop("span", 3)
     signs = options.pop("signs", None)
+    trained = 0
     Spans.is_due = lambda spans, steps: steps >= span or (signs is not None and Path(signs, "due").exists())
     Spans.is_overdue = lambda spans: False
 
@@ -153,9 +155,16 @@ def _main(endpoints: str, name: str, text: str) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def at_end(run: est.Run) -> None:
-        if signs is not None:
-            Path(signs, f"trained-{count_trained(run)}").touch()
+        nonlocal trained
+        trained = count_trained(run)
 
+    def pauses() -> Iterator[float]:
+        while True:
+            Path(signs, f"quiet-{trained}").touch()
+            yield 0.01
+
+    if signs is not None:
+        batches._pauses = pauses
     with es.connect(endpoints) as cluster:
         print(json.dumps(train(cluster, name, at_top=at_top, at_end=at_end, **options)))
 

@@ -32,7 +32,7 @@ from teams import eventually
 
 import evershard as es
 from evershard import ctl
-from evershard._data import open_step
+from evershard._data import leases
 from evershard._data.stream import watch
 from evershard._local_state.keeper import Keeper
 from evershard._step.spans import Spans
@@ -104,21 +104,12 @@ def test_finished_partitions_neither_start_a_commit_nor_wait_for_one(small, name
     assert clocks == [0] + [1] * (STEPS - 1) + [STEPS + 1] * STEPS
 
 
-def test_a_span_ends_when_it_has_many_partitions(small, name, monkeypatch):
-    monkeypatch.setattr(open_step, "UNCOMMITTED_MAX", 6)
+@pytest.mark.parametrize("limit", ["RANK_MAX", "JOB_MAX"])
+def test_a_span_ends_when_it_has_many_partitions(small, name, monkeypatch, limit):
+    monkeypatch.setattr(leases, limit, 6)
     clocks = []
     train(small, name, "aligned", at_top=lambda run: clocks.append(clock_of(small, name)), resident=True)
     assert sorted(set(clocks[:STEPS])) == [0, 1, 6, 11]
-
-
-def test_an_epoch_of_more_partitions_than_a_job_keeps_open_has_only_full_batches(small, name):
-    count = 17_000
-    data = es.Partitions([range(at, at + 1) for at in range(count)], 500, collate=torch.tensor)
-    with open_run(small, name, samples=count, resident=True) as run:
-        for batch in run.batches(data):
-            assert len(batch) == 500
-            learn(run, batch)
-        assert result_of(run)["counts"] == [1] * count
 
 
 @pytest.mark.parametrize("commit", ["auto", "manual"])

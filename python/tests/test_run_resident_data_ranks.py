@@ -87,7 +87,7 @@ def test_two_ranks_commit_while_their_stream_is_quiet(small, name, start, tmp_pa
     with ThreadPoolExecutor(1) as pool:
         done = pool.submit(start, 2, **options)
         try:
-            eventually((tmp_path / "trained-32").exists)
+            eventually((tmp_path / "quiet-32").exists)
             assert clock_of(small, name) == 1
             if cause == "time":
                 (tmp_path / "due").touch()

@@ -6,9 +6,9 @@ from collections import deque
 
 from evershard._step.hooks import Progress
 
-#: With resident rows, the most partitions in which all workers together have uncommitted progress. A finished partition
-#: stays open until its commit, and a job leases no more while 16,384 are open.
-UNCOMMITTED_MAX = 8192
+#: The most partitions with uncommitted progress, of one rank and of all. A finished partition stays open until its
+#: commit. Each lease lists the rank's open ones, and a job leases no more while 16,384 are open.
+RANK_MAX, JOB_MAX = 1024, 8192
 
 
 class Leases:
@@ -21,6 +21,10 @@ class Leases:
         self.uncommitted: dict[int, Progress] = {}
         #: The steps that have ended and are not committed, each with the clock after it.
         self._ticks: deque[tuple[int, list[Progress]]] = deque()
+
+    def is_full(self, ranks: int) -> bool:
+        """Whether a span of resident rows must end."""
+        return len(self.uncommitted) >= min(RANK_MAX, JOB_MAX // ranks)
 
     def note_read(self, progress: list[Progress]) -> None:
         self.uncommitted.update({one[0]: one for one in progress})

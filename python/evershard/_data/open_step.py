@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
-from evershard._data.leases import UNCOMMITTED_MAX, Leases
+from evershard._data.leases import Leases
 from evershard._step.hooks import Hook, Progress, Slot, Tick
 from evershard._step.step import Step
 from evershard._step.threads import Owner, owner
@@ -160,8 +160,7 @@ class OpenStep(Hook):
             tick.progress = self._progress[0].progress
         if (loop := self.iterator) is not None:
             tick.waiting = loop.during_tick
-            is_full = len(loop.leases.uncommitted) * (loop.ranks.count if loop.ranks else 1) >= UNCOMMITTED_MAX
-            if self._progress and (loop.lacks_next or is_full):
+            if self._progress and (loop.lacks_next or loop.leases.is_full(loop.ranks.count if loop.ranks else 1)):
                 tick.must_commit = True
 
     def after_tick(self, clock: int | None) -> None:
