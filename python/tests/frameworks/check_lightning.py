@@ -149,6 +149,13 @@ CASES = {
         "overlap": True,
         "every": 2,
     },
+    "two ranks on resident rows": {
+        "trainer": {"max_epochs": 9, "accumulate_grad_batches": 2, "devices": 2, "strategy": "ddp"},
+        "scheduler": "step",
+        "overlap": True,
+        "every": 2,
+        "options": {"resident": True},
+    },
 }
 
 

@@ -148,6 +148,12 @@ CASES = {
         "ranks": 2,
         "options": OVERLAP,
     },
+    "two ranks on resident rows": {
+        "arguments": {"num_train_epochs": 9, **ACCUMULATING, **EACH_EPOCH, **BEST},
+        "patience": 2,
+        "ranks": 2,
+        "options": {"resident": True},
+    },
     "two ranks and no length": {"arguments": {"max_steps": 7, **ACCUMULATING}, "data": Unsized, "ranks": 2},
     "two ranks that seek": {"arguments": {"max_steps": 7}, "collate": None, "ranks": 2, "options": {"seek": True}},
 }
