@@ -104,7 +104,8 @@ pub(super) fn apply_decide(state: &mut MetaState, decide: DecideStep) -> MetaOut
         return refused(format!("the workers of step {} have not all made the same span", decision.step));
     }
     // One worker has the records of all, so the clock must not advance without it.
-    if decision.span.is_some() && prepared.len() != job.workers.len() {
+    let ranks = job.definition.as_ref().map_or(0, |definition| definition.workers as usize);
+    if decision.span.is_some() && prepared.len() != ranks {
         return refused(format!("a worker has left before the span at step {} was committed", decision.step));
     }
     publish(job, prepared);

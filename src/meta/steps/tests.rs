@@ -226,22 +226,36 @@ fn a_worker_that_leaves_is_not_waited_for() {
     assert_eq!(published(&state), Some((1, vec![(0, first.epoch)])));
 }
 
+/// Has `worker` alone decide a span.
+fn decide_span(state: &mut MetaState, worker: WorkerIdentity) -> v1::MetaOutcome {
+    state.cluster_version = CLUSTER_VERSION_RESIDENT_ROWS;
+    let ballot = does(state, Command::ClaimBallot(worker.job)).ballot;
+    let span = Some(v1::Span { steps: 5, tables: Vec::new() });
+    let decide = v1::DecideStep {
+        arrivals: vec![v1::RecordArrival { worker: Some(worker), span: span.clone(), ..Default::default() }],
+        decision: Some(v1::StepDecision { job: worker.job, ballot, span, ..Default::default() }),
+        contributors: vec![v1::StepContributor { rank: worker.rank, epoch: worker.epoch }],
+    };
+    does(state, Command::DecideStep(decide))
+}
+
 #[test]
 fn a_span_is_not_decided_without_the_worker_that_has_its_records() {
     let mut state = state(2, DeadWorkerPolicy::Wait);
-    state.cluster_version = CLUSTER_VERSION_RESIDENT_ROWS;
     let first = join(&mut state, 0, 1);
     let second = join(&mut state, 1, 2);
     does(&mut state, Command::EndWorker(v1::EndWorker { worker: Some(first), left: true }));
-    let ballot = does(&mut state, Command::ClaimBallot(second.job)).ballot;
-    let span = Some(v1::Span { steps: 5, tables: Vec::new() });
-    let decide = v1::DecideStep {
-        arrivals: vec![v1::RecordArrival { worker: Some(second), span: span.clone(), ..Default::default() }],
-        decision: Some(v1::StepDecision { job: second.job, ballot, span, ..Default::default() }),
-        contributors: vec![v1::StepContributor { rank: 1, epoch: second.epoch }],
-    };
-    assert!(does(&mut state, Command::DecideStep(decide)).error.contains("has left"));
+    assert!(decide_span(&mut state, second).error.contains("has left"));
     assert_eq!(published(&state), None);
+}
+
+#[test]
+fn a_span_does_not_need_the_ranks_that_a_resize_has_removed() {
+    let mut state = state(2, DeadWorkerPolicy::Wait);
+    let definition = job(&state).definition.clone().map(|known| v1::JobDefinition { workers: 1, ..known });
+    assert_eq!(does(&mut state, Command::ResizeJob(v1::CreateJob { definition })).error, "");
+    let only = join(&mut state, 0, 1);
+    assert_eq!(decide_span(&mut state, only).error, "");
 }
 
 #[test]
