@@ -15,8 +15,8 @@ use evershard::resident::Peer;
 use evershard::step_rates::StepRates;
 use evershard::streams::Streams;
 use evershard::{
-    Aggregation, DataPass, DeadWorkerPolicy, Encoding, Error, Job, JobDescription, JobOptions,
-    PartitionProgress, Worker, WorkerState,
+    Aggregation, DeadWorkerPolicy, Encoding, Error, Job, JobDescription, JobOptions, PartitionProgress,
+    Worker, WorkerState,
 };
 use numpy::PyReadonlyArray1;
 use pyo3::exceptions::PyRuntimeError;
@@ -308,25 +308,6 @@ impl WorkerHandle {
             rates.iter().map(|(weights, lr)| Ok((weights.table()?, *lr))).collect::<PyResult<Vec<_>>>()?;
         wait(py, async { StepRates::set(worker.lock().await.as_mut().ok_or(Error::Closed)?, &rates).await })?
             .map_err(|error| exception(py, error))
-    }
-
-    /// Returns the leased `(partition, offset)` if there is one, and whether the pass is finished.
-    fn lease_partition(
-        &self,
-        py: Python<'_>,
-        number: u64,
-        partitions: u32,
-        fingerprint: u64,
-        held: Vec<u32>,
-    ) -> PyResult<(Option<(u32, u64)>, bool)> {
-        let worker = self.call()?;
-        let pass = DataPass { number, partitions, fingerprint };
-        let reply = wait(py, async {
-            let place = worker.lock().await;
-            place.as_ref().ok_or(Error::Closed)?.lease_partition(pass, held).await
-        })?
-        .map_err(|error| exception(py, error))?;
-        Ok((reply.leased.map(|leased| (leased.partition, leased.offset)), reply.pass_finished))
     }
 
     fn tick(&self, py: Python<'_>, cursor: &[u8], progress: Vec<crate::streams::Progress>) -> PyResult<()> {
