@@ -71,10 +71,10 @@ def test_two_ranks_have_the_bits_of_a_stepwise_run(play):
     play(2, (has_stepwise_bits, 2, [(TINY, 0.3)]), (has_stepwise_bits, 5, [(None, 0.0)]))
 
 
-@pytest.mark.parametrize(("size", "first"), [(2, 0), (2, 9), (3, 18), (3, 27), (4, 36)])
-def test_many_programs_have_the_bits_of_stepwise_runs(play, size, first):
-    settings = [(0, 0.1), (4 * TINY, 0.0), (None, 1.0)]
-    play(size, *((has_stepwise_bits, number, settings) for number in range(first, first + 9)))
+@pytest.mark.parametrize(("size", "number"), [(size, 18 * (size - 2) + at) for size in (2, 3, 4) for at in range(9)])
+def test_many_programs_have_the_bits_of_stepwise_runs(play, size, number):
+    """Each rule meets each number of ranks."""
+    play(size, (has_stepwise_bits, number, [(0, 0.1), (4 * TINY, 0.0), (None, 1.0)]))
 
 
 def has_stepwise_bits_with_shards(cluster, layers, width):
