@@ -18,7 +18,6 @@ from evershard import ctl
 from evershard._diagnostics import repeated_ids
 from evershard._local_state.keeper import Keeper
 from evershard._run.start import memory, residence
-from evershard._run.stored import saved
 from evershard._step import rates, spans
 from evershard._step.resident import Resident
 from evershard._step.spans import Spans
@@ -116,20 +115,23 @@ def test_functions_of_after_step_and_scheduled_checkpoints_get_their_steps(small
     assert seen == [5, 7, 10]
 
 
-def test_a_checkpoint_before_the_index_of_its_commit_gives_its_layers_or_an_error(small, name, tmp_path, monkeypatch):
+def test_a_checkpoint_before_the_index_of_its_commit_has_its_layers(small, name, tmp_path, monkeypatch):
     monkeypatch.setattr(Keeper, "index", lambda keeper: None)
-    url, reader = f"file://{tmp_path}", Net()
-    with es.connect(small.endpoints, namespace=name) as cluster, open_run(cluster, "run") as run:
-        for ids in run.batches(DATA[:4]):
-            learn(run, ids)
-        cluster.checkpoint(url, "early")
-        est.load(url, "run", reader, checkpoint="early", namespace=name)
-        torch.testing.assert_close(reader.state_dict(), run.materialize().state_dict(), rtol=0, atol=0)
-        # A following cluster has the tables without the job.
-        monkeypatch.setattr(saved, "workers_of", lambda cluster, name: [])
-        with pytest.raises(es.LocalStateLost, match="middle of a commit"):
-            est.load(cluster, "run", Net())
-        monkeypatch.undo()
+    url = f"file://{tmp_path}"
+    with (
+        es.connect(small.endpoints, namespace=name) as cluster,
+        es.connect(small.endpoints, namespace=f"{name}-copy", timeout=5) as follower,
+        open_run(cluster, "run") as run,
+    ):
+        # The follower gets the first checkpoint whole, and then changes.
+        for epoch in run.epochs(2):
+            for ids in run.batches(DATA[:4]):
+                learn(run, ids)
+            cluster.checkpoint(url, f"at-{epoch}")
+            ctl.run(follower, "checkpoint", "follow", f"--from={url}", f"--from-namespace={name}", "--once")
+            loaded = est.load(url, "run", Net(), checkpoint=f"at-{epoch}", namespace=name)
+            for model in (loaded, est.materialize(est.load(follower, "run", Net()))):
+                torch.testing.assert_close(model.state_dict(), run.materialize().state_dict(), rtol=0, atol=0)
 
 
 def test_the_script_reads_pytorchs_rows_after_each_step_without_a_commit(small, name):

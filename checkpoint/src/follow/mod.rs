@@ -7,6 +7,7 @@
 //! - the token is saved before the first change and after the last, so a copy can be interrupted anywhere;
 //! - changes set and remove rows, so they can be repeated.
 
+mod index;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -20,7 +21,7 @@ use evershard_proto::key::id_of;
 use evershard_proto::namespace::split;
 use evershard_proto::push_body::steps_to_floats;
 use evershard_proto::run::DRAFT_PREFIX;
-use evershard_proto::state_table::is_local_state;
+use evershard_proto::state_table::{Note, is_local_state};
 use evershard_proto::v1::{LocalStates, TableDefinition};
 use prost::Message;
 
@@ -42,6 +43,15 @@ pub struct Changes {
     pub rows: Vec<f32>,
     /// These may include ids that the copy does not have.
     pub removed: Vec<u64>,
+}
+
+impl Changes {
+    /// `values` begin with `dim` weights.
+    fn push<S: Sink>(&mut self, id: u64, values: &[f32], dim: usize, steps: u32) {
+        self.ids.push(id);
+        self.rows.extend_from_slice(if S::WITH_STATE { values } else { &values[..dim] });
+        self.rows.extend(S::WITH_STATE.then(|| steps_to_floats(steps)).into_iter().flatten());
+    }
 }
 
 /// What is kept equal to the checkpoints.
@@ -170,6 +180,8 @@ impl Feed {
         let dim = definition.dim as usize;
         pass.sink.begin(number, definition, is_whole).await?;
         let (mut batch, mut changes) = (Batch::default(), Changes::default());
+        let index_id = Note::Index.ids().start;
+        let mut index = self.index(pass, table).await?;
         let mut rows = self.rows(pass, table, is_whole, 0)?;
         let mut next_key = Some(0);
         while let Some(from) = next_key {
@@ -190,15 +202,9 @@ impl Feed {
                     let what = format!("a row has {} weights, not {dim}", row.weights);
                     return Err(self.contradiction(&pass.content, table, &what).into());
                 } else {
-                    changes.ids.push(id_of(number, row.key));
-                    changes.rows.extend_from_slice(if S::WITH_STATE {
-                        row.values
-                    } else {
-                        &row.values[..dim]
-                    });
-                    changes
-                        .rows
-                        .extend(S::WITH_STATE.then(|| steps_to_floats(row.head.steps)).into_iter().flatten());
+                    let id = id_of(number, row.key);
+                    let own = index.take_if(|_| id == index_id);
+                    changes.push::<S>(id, own.as_deref().unwrap_or(row.values), dim, row.head.steps);
                 }
             }
             if size_of_val(&changes.rows[..]) + size_of_val(&changes.removed[..]) >= CHANGES_BYTES {
@@ -208,8 +214,27 @@ impl Feed {
         if !changes.ids.is_empty() || !changes.removed.is_empty() {
             pass.sink.apply(changes).await?;
         }
+        // The job's clock may have moved although the note has not.
+        if let Some(index) = index.filter(|_| !is_whole) {
+            let mut changes = Changes::default();
+            changes.push::<S>(index_id, &index, dim, 0);
+            pass.sink.apply(changes).await?;
+        }
         let is_of_first = pass.token.applying.as_ref() == Some(&pass.first);
         pass.sink.end(is_of_first.then_some(table.rows)).await
+    }
+
+    async fn index<S: Sink>(
+        &mut self,
+        pass: &mut Pass<'_, S>,
+        table: &TableEntry,
+    ) -> Result<Option<Vec<f32>>, S::Error> {
+        loop {
+            match index::row_of(&self.target, &pass.content, table).await {
+                Ok(row) => return Ok(row),
+                Err(error) => self.move_on(pass, error).await?,
+            }
+        }
     }
 
     /// What the copy lacks of a table, from a key on.

@@ -57,6 +57,12 @@ impl Description {
         Ok(Self::at(clock, &description, &text_of(target, content, table.number, Note::Next).await?))
     }
 
+    /// Whether the run's last start has resident rows.
+    #[must_use]
+    pub fn has_spans(&self) -> bool {
+        self.rest.get("has_spans").is_some_and(|value| value == true)
+    }
+
     /// The tables that go back with the run.
     #[must_use]
     pub fn trained_tables(&self) -> Vec<String> {

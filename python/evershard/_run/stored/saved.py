@@ -111,11 +111,9 @@ def _indexed(cluster: Cluster, name: str) -> tuple[int, list[Stored]]:
             )
         raise UnknownJob(f"run {name!r} does not exist in this namespace: see `evershardctl run list`")
     states = [Stored(*one) for one in index.get("stored", ())]
+    # From the middle of a commit of resident rows. The follower replaces such an index.
     if any(one.clock > index["clock"] for one in states) and table.read(Note.DESCRIPTION).get("has_spans"):
-        raise LocalStateLost(
-            f"this copy follows a checkpoint from the middle of a commit of run {name!r}, so it cannot tell which "
-            "layers belong to its rows: load the checkpoint from its URL, or wait for the next one"
-        )
+        return index["clock"], []
     return index["clock"], states
 
 

@@ -143,11 +143,9 @@ pub(super) async fn read_note(table: &Table, note: Note) -> Result<Vec<u8>, ever
     Ok(text)
 }
 
-fn view(
-    Description { name, tables, read_only, rest }: Description,
-    state_table: &str,
-    jobs: &[JobView],
-) -> RunView {
+fn view(description: Description, state_table: &str, jobs: &[JobView]) -> RunView {
+    let has_spans = description.has_spans();
+    let Description { name, tables, read_only, rest } = description;
     let stage = rest.get("stage").and_then(|stage| stage.as_str()).map(str::to_owned);
     let job = jobs.iter().find(|job| job.name == name);
     let workers = job.map(|job| job.workers.as_slice()).unwrap_or_default();
@@ -169,7 +167,7 @@ fn view(
         batch: position.and_then(|it| it.batch),
         tables,
         read_only,
-        has_spans: rest.get("has_spans").is_some_and(|value| value == true),
+        has_spans,
         job: job.map(|job| job.number),
         state_table: state_table.to_owned(),
     }
