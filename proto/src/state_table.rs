@@ -1,12 +1,14 @@
 //! The layout of the table that holds a job's local state as bytes. It is a stored format.
 //!
 //! Each float holds three bytes as an integer, which is exact and finite. `python/evershard/_local_state/table.py` writes the same
-//! layout, and both are tested against `proto/golden/state-table.txt`.
+//! layout, and both are tested against `proto/golden/state-table.txt`. The states of a run on resident rows are [`packed`].
 //!
 //! ```text
 //! a state's row:  rank (12 bits) | start of the state's digest (28) | position (24)
 //! a note's row:   ffff ffff ffff | note (8 bits)                    | position (8)
 //! ```
+
+pub mod packed;
 
 use std::ops::Range;
 
@@ -58,7 +60,7 @@ pub fn is_local_state(name: &str) -> bool {
     crate::namespace::split(name).1.starts_with("evershard.state.")
 }
 
-/// The rows of a state of `size` bytes. Empty unless `digest` is hexadecimal.
+/// The rows of a state of `size` bytes, and some more if it is packed. Empty unless `digest` is hexadecimal.
 #[must_use]
 pub fn state_ids(rank: u32, digest: &str, size: u64) -> Range<u64> {
     let prefix = digest.get(..DIGEST_BITS / 4).and_then(|prefix| u64::from_str_radix(prefix, 16).ok());

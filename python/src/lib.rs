@@ -25,6 +25,7 @@ mod lookups;
 mod many_tables;
 mod mirror;
 mod optimizers;
+mod packing;
 mod parts;
 mod pending;
 mod process_bound;
@@ -72,6 +73,8 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(runs::shared_table, module)?)?;
     module.add_function(wrap_pyfunction!(rewriting::draft_name, module)?)?;
     module.add_function(wrap_pyfunction!(rewriting::copy_rows, module)?)?;
+    module.add_function(wrap_pyfunction!(packing::pack_state, module)?)?;
+    module.add_function(wrap_pyfunction!(packing::unpack_state, module)?)?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<table_handle::TableHandle>()?;
     module.add_class::<scan::ScanHandle>()?;

@@ -86,10 +86,9 @@ class Keeper:
     def store_next(self, clock: int) -> None:
         """Uploads the copy of a clock that the job is about to reach. That of its present clock stays."""
         run = self.runs[0]
-        # The slot is not reused before that commit has ended.
+        # The copy is not replaced before that commit has ended.
         view = self._copies.view(run, clock)
-        self._store.upload(run, clock, lambda: None if view is None else view.data)
-        if not self._store.read()[1].find(clock):
+        if view is None or not self._store.upload_next(run, clock, view):
             self._require_unfenced()
             raise LocalStateLost(f"the local state of clock {clock} was not stored: start the run again")
 

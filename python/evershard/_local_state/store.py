@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from evershard import _evershard
     from evershard.cluster import Cluster
 
-#: Both have the same fields. A record is written in the last one.
-_FORMATS = (1, 2)
+#: All have the same fields. A record is written in the last one only if it has a state in a slot.
+_FORMATS = (1, 2, 3)
 _ATTEMPTS = 16
 _POLL_SECONDS, _UPLOAD_SECONDS_MAX = 0.1, 1800.0
 _MIRROR_SLOTS = 2
@@ -177,7 +177,7 @@ class Store:
         ranks = range(ATTACHED + 1) if self.is_shared else own
         return self.table.remove_strays(ranks, record.stored, self.attached, arriving, frozen)
 
-    def upload(self, run: str, clock: int, read: Callable[[], bytes | memoryview | None]) -> bool:
+    def upload(self, run: str, clock: int, read: Callable[[], bytes | None]) -> bool:
         """Stores a state, and removes those that the job has passed. False if neither a node nor `read` has it."""
         if self._has_mirrored and self._node().store(run, clock, None):
             return True
@@ -188,7 +188,28 @@ class Store:
         self._upload_rows(run, clock, data)
         return True
 
-    def _upload_rows(self, run: str, clock: int, data: bytes | memoryview) -> None:
+    def upload_next(self, run: str, clock: int, data: np.ndarray) -> bool:
+        """Stores the state of a coming commit over that of the last one but one. False if another run has begun."""
+        now, record = self.read()
+        kept = [one for one in record.stored if one.clock <= now][-1:]
+        new = self.table.overwrite_slot(self.rank, run, clock, data, kept)
+        for _ in range(_ATTEMPTS):
+            now, record = self.read()
+            if record.run_of(clock) != run:
+                return False
+            earlier = [one for one in record.stored if one.slot != new.slot and one.clock <= now]
+            replaced = set(record.stored) - set(earlier[-1:])
+            record.stored = [*earlier[-1:], new]
+            try:
+                self._write(now, record)
+            except Conflict:
+                continue
+            for old in replaced:
+                self.table.remove_replaced(self.rank, old, new)
+            return True
+        raise Conflict("other workers keep changing the record of the job's local state")
+
+    def _upload_rows(self, run: str, clock: int, data: bytes) -> None:
         """Does a node's work, for a state that fits into no node's ``mirror_bytes``."""
         new = self.table.put(self.rank, run, clock, data)
         for _ in range(_ATTEMPTS):
@@ -230,7 +251,7 @@ class Store:
         self.index(clock, record)
         fields = {name: getattr(record, name) for name in ("run", "since", "before", "stored")}
         clocks = [one.clock for one in record.valid()]
-        encoded = json.dumps({"format": _FORMATS[-1], **fields}).encode()
+        encoded = json.dumps({"format": 3 if any(one.slot for one in record.stored) else 2, **fields}).encode()
         self._records.set((self.rank, self.is_shared, self.table.name), record.version + 1, clocks, encoded)
 
 

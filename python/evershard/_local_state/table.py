@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from evershard._evershard import pack_state, unpack_state
 from evershard.errors import LocalStateLost, UnknownTable
 
 if TYPE_CHECKING:
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 _DIM = 4096
 #: Each float holds three bytes as an integer, which is exact and finite.
 _ROW_BYTES = 3 * _DIM
+#: The same for the rows of a slot, whose layout proto/src/state_table/packed.rs has.
+_PACKED_ROW_BYTES = 31 * _DIM // 8
 _ROWS_PER_CALL = 512
 #: What one call moves.
 PIECE_BYTES = _ROWS_PER_CALL * _ROW_BYTES
@@ -67,11 +70,24 @@ class Stored(NamedTuple):
     run: str
     clock: int
     size: int
+    #: It begins with the part of the ids. In a slot, that part is the slot's name, and a hyphen and the digest follow.
     digest: str
 
     @classmethod
     def of(cls, run: str, clock: int, data: bytes | memoryview) -> Stored:
         return cls(run, clock, len(data), _digest(data, f"{run}/{clock}"))
+
+    @property
+    def slot(self) -> str:
+        """Empty if it has rows of its own."""
+        return self.digest.rpartition("-")[0]
+
+    @property
+    def row_bytes(self) -> int:
+        return _PACKED_ROW_BYTES if self.slot else _ROW_BYTES
+
+    def matches(self, digest: str) -> bool:
+        return digest == self.digest.rpartition("-")[2]
 
 
 class StateTable:
@@ -86,26 +102,47 @@ class StateTable:
     def create(self) -> Any:
         return self._cluster.create_table(self.name, _DIM)
 
-    def put(self, rank: int, run: str, clock: int, data: bytes | memoryview) -> Stored:
+    def put(self, rank: int, run: str, clock: int, data: bytes) -> Stored:
         stored = Stored.of(run, clock, data)
         _assign(self.create(), _ids(rank, stored), data)
         return stored
 
+    def overwrite_slot(self, rank: int, run: str, clock: int, data: np.ndarray, kept: Sequence[Stored]) -> Stored:
+        """Writes a state to that one of the run's two slots which no `kept` state is in. No other run has these ids."""
+        slots = (_digest(b"%d" % number, run)[: _DIGEST_BITS // 4] for number in range(2))
+        slot = next(name for name in slots if all(not one.digest.startswith(name) for one in kept))
+        table = self.create()
+        ids = _ids(rank, Stored(run, clock, len(data), f"{slot}-"))
+        digest = _hasher(f"{run}/{clock}")
+        for row in range(0, len(ids), _ROWS_PER_CALL):
+            piece = data[row * _PACKED_ROW_BYTES :][: _ROWS_PER_CALL * _PACKED_ROW_BYTES]
+            digest.update(piece.data)
+            table.assign(ids[row : row + _ROWS_PER_CALL], pack_state(piece).reshape(-1, _DIM))
+        return Stored(run, clock, len(data), f"{slot}-{digest.hexdigest()}")
+
     def get(self, rank: int, stored: Stored) -> bytes | None:
         """None if its rows are missing or changed."""
-        data = self._pull(_ids(rank, stored))[: stored.size]
-        return data if _digest(data, f"{stored.run}/{stored.clock}") == stored.digest else None
+        try:
+            return b"".join(self.pieces(rank, stored))
+        except LocalStateLost:
+            return None
 
     def pieces(self, rank: int, stored: Stored) -> Iterator[bytes]:
         """As `get`. If the rows are missing or changed, it raises `LocalStateLost` after the last piece."""
         ids = _ids(rank, stored)
         digest = _hasher(f"{stored.run}/{stored.clock}")
         for row in range(0, len(ids), _ROWS_PER_CALL):
-            piece = self._pull(ids[row : row + _ROWS_PER_CALL])[: stored.size - row * _ROW_BYTES]
+            piece = self._pull(ids[row : row + _ROWS_PER_CALL], bool(stored.slot))
+            piece = piece[: stored.size - row * stored.row_bytes]
             digest.update(piece)
             yield piece
-        if digest.hexdigest() != stored.digest:
+        if not stored.matches(digest.hexdigest()):
             raise LocalStateLost(f"table {self.name!r} lacks rows of the local state of clock {stored.clock}")
+
+    def remove_replaced(self, rank: int, old: Stored, new: Stored) -> None:
+        """Removes the rows of `old` that `new` has not overwritten."""
+        if len(ids := np.setdiff1d(_ids(rank, old), _ids(rank, new), assume_unique=True)):
+            self.remove_rows(ids)
 
     def remove(self, rank: int, *stored: Stored) -> None:
         self.create().remove(np.concatenate([_ids(rank, one) for one in stored]))
@@ -197,13 +234,13 @@ class StateTable:
                 break
         return text.rstrip(b"\0")
 
-    def _pull(self, ids: np.ndarray) -> bytes:
+    def _pull(self, ids: np.ndarray, is_packed: bool = False) -> bytes:
         parts = []
         try:
             table = self._cluster.table(self.name)
             for start in range(0, len(ids), _ROWS_PER_CALL):
-                words = np.asarray(table.pull(ids[start : start + _ROWS_PER_CALL]), "<u4")
-                parts.append(words.view(np.uint8).reshape(-1, 4)[:, :3].tobytes())
+                floats = np.asarray(table.pull(ids[start : start + _ROWS_PER_CALL])).ravel()
+                parts.append(unpack_state(floats) if is_packed else _triples_of(floats))
         except UnknownTable:
             return b""
         return b"".join(parts)
@@ -230,12 +267,16 @@ def _assign(table: Table, ids: np.ndarray, data: bytes | memoryview) -> None:
         table.assign(some, words.view("<u4").astype(np.float32).reshape(-1, _DIM))
 
 
+def _triples_of(floats: np.ndarray) -> bytes:
+    return floats.astype("<u4").view(np.uint8).reshape(-1, 4)[:, :3].tobytes()
+
+
 def _ids(rank: int, stored: Stored) -> np.ndarray:
     if rank == MARKS:
         first = _MARKS_PREFIX << _MARKS_BITS | int(stored.digest[: _MARKS_BITS // 4], 16) // 2
     else:
         first = (rank << _DIGEST_BITS | int(stored.digest[: _DIGEST_BITS // 4], 16)) << _POSITION_BITS
-    return np.uint64(first) + np.arange(-(-stored.size // _ROW_BYTES), dtype=np.uint64)
+    return np.uint64(first) + np.arange(-(-stored.size // stored.row_bytes), dtype=np.uint64)
 
 
 def _note_ids(note: Note) -> np.ndarray:

@@ -47,7 +47,7 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, RequestError> {
-        let known = serde_json::from_slice(bytes).ok().filter(|it: &Record| (1..=2).contains(&it.format));
+        let known = serde_json::from_slice(bytes).ok().filter(|it: &Record| (1..=3).contains(&it.format));
         known.ok_or_else(|| {
             RequestError::new(ErrorKind::Invalid, "the job's local state has an unknown format")
         })
