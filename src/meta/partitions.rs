@@ -4,6 +4,8 @@
 //! - an offset advances in the same entry that ends the step containing those samples' gradients;
 //! - a partition changes holder only when no step can still end with the previous holder's gradients.
 
+use std::collections::BTreeSet;
+
 use evershard_proto::limits::OPEN_PARTITIONS_MAX;
 use evershard_proto::v1::{
     JobData, LeasePartitionReply, LeasePartitionRequest, MetaJob, MetaOutcome, MetaState, PartitionLease,
@@ -91,7 +93,8 @@ pub(super) fn apply_lease(state: &mut MetaState, request: &LeasePartitionRequest
     if is_finished(&data) || repeats_step(job, holder, request.clock) {
         return reply(None, is_finished(&data));
     }
-    let reply_was_lost = data.open.held_by(Some(holder)).find(|number| !request.held.contains(number));
+    let held = BTreeSet::from_iter(&request.held);
+    let reply_was_lost = data.open.held_by(Some(holder)).find(|number| !held.contains(number));
     let found = reply_was_lost.or_else(|| free(job, &data).min());
     let partition = match found {
         Some(partition) => partition,
