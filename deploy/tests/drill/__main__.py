@@ -24,6 +24,10 @@ HANG_SECONDS = 600
 STEADY_STEPS = 10
 #: A later gap of this length between two steps is still part of the recovery.
 RELAPSE_SECONDS = 5
+#: Each step of the disturbed job sleeps this long.
+PAUSE_SECONDS = 0.1
+#: A job on resident rows may repeat 3 s of training.
+SPAN_STEPS_MAX = round(3 / PAUSE_SECONDS)
 
 
 class Cost(NamedTuple):
@@ -45,20 +49,26 @@ def measure(site: Deployment, fault: str) -> Cost:
         return [step.ended for step in site.steps()[first:] if step.began > ended]
 
     wait_for(f"training after {fault}", lambda: len(later()) >= STEADY_STEPS, HANG_SECONDS)
+    # Resident rows train on without the servers.
+    last = site.steps()[-1].number
+    waited_from = time.time()
+    wait_for(f"a commit after {fault}", lambda: site.committed_step() >= last, HANG_SECONDS)
+    commit_seconds = time.time() - waited_from
     site.wait_healthy()
     steps = site.steps()[first:]
     pairs = list(zip(steps, steps[1:]))
     stalled = max(after.ended - before.ended for before, after in pairs)
     relapses = [after.ended for before, after in pairs if after.ended - before.ended > RELAPSE_SECONDS]
     repeated = sum(max(before.number + 1 - after.number, 0) for before, after in pairs)
-    return Cost(stalled, max([later()[0], *relapses]) - ended, repeated)
+    return Cost(stalled, max([later()[0], *relapses]) - ended + commit_seconds, repeated)
 
 
 def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[str]:
     """Returns the requirements that were missed."""
     missed = []
+    is_resident = "--resident" in job_flags
     with contextlib.ExitStack() as cleanup:
-        site = Deployment(cleanup, home / "disturbed", "--pause=0.1", "--overlap", *job_flags)
+        site = Deployment(cleanup, home / "disturbed", f"--pause={PAUSE_SECONDS}", "--overlap", *job_flags)
         print("waiting for the first steps", flush=True)
         wait_for("the first step", site.has_started, HANG_SECONDS)
         wait_for("the first steps", lambda: len(site.steps()) >= 60, HANG_SECONDS)
@@ -68,12 +78,12 @@ def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[s
             print(f"{fault:22}{cost.stalled:14.1f}{cost.recovery:14.1f}{cost.steps:14}", flush=True)
             if cost.recovery > LIMIT_SECONDS:
                 missed.append(f"{fault}: training did not continue within {LIMIT_SECONDS} s")
-            if cost.steps and fault != LOSES_STATE:
+            if cost.steps > SPAN_STEPS_MAX if is_resident else cost.steps and fault != LOSES_STATE:
                 missed.append(f"{fault}: the job went back")
         (site.mailbox / "finish").touch()
         found = site.result(LIMIT_SECONDS)
         wait_for("all launchers to exit with status 0", site.have_trainers_succeeded, LIMIT_SECONDS)
-    print(f"repeating the {found['steps']} steps undisturbed and without overlap, on a new cluster", flush=True)
+    print(f"repeating the {found['steps']} steps undisturbed and stepwise, on a new cluster", flush=True)
     with contextlib.ExitStack() as cleanup:
         site = Deployment(cleanup, home / "undisturbed", f"--steps={found['steps']}")
         wait_for("the first step", site.has_started, HANG_SECONDS)
@@ -89,6 +99,7 @@ def main() -> None:
     parser.add_argument("faults", nargs="*", default=list(FAULTS), help=f"by default all: {', '.join(FAULTS)}")
     parser.add_argument("--restart-here", action="store_true", help="the disturbed job calls est.restart_here()")
     parser.add_argument("--scheduled", action="store_true", help="it has checkpoints= instead of recovery points")
+    parser.add_argument("--resident", action="store_true", help="it trains on resident rows")
     options = parser.parse_args()
     faults = options.faults
     if unknown := [fault for fault in faults if fault not in FAULTS]:
@@ -100,6 +111,7 @@ def main() -> None:
     print(f"building the images and starting the containers; their logs go to {home}", flush=True)
     images.build()
     job_flags = ["--restart-here"] * options.restart_here + [f"--checkpoints={TARGET}"] * options.scheduled
+    job_flags += ["--resident"] * options.resident
     try:
         missed = drill(home, faults, job_flags)
     except CannotStart as error:

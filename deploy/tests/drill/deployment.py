@@ -31,7 +31,7 @@ class CannotStart(Exception):
 
 
 class Step(NamedTuple):
-    """A step that the tables have applied, as rank 0 has reported it when the next one ended."""
+    """A step as rank 0 has reported it when the next one ended. With resident rows, its commit may come later."""
 
     number: int
     began: float
@@ -85,6 +85,10 @@ class Deployment:
                 outputs = [f"--- {trainer.name}\n{trainer.last_output(40)}" for trainer in self.trainers]
                 raise CannotStart("\n".join([*outputs, f"{host.name} failed {failures} times before the first step"]))
         return False
+
+    def committed_step(self) -> int:
+        """0 while the cluster does not answer."""
+        return int(self.ask("run", "show", "drill").get("step") or 0)
 
     def leader(self) -> Host:
         """The server that leads the meta group."""

@@ -88,5 +88,5 @@ FAULTS: dict[str, Callable[[Deployment], None]] = {
     "lose-both-trainers": lambda site: replace(*site.seated()),
     "lose-power": lose_power,
 }
-#: The only fault that may take the job back, because it also takes the mirror.
+#: The only fault that may take a stepwise job back, because it also takes the mirror.
 LOSES_STATE = "lose-power"

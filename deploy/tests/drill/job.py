@@ -42,7 +42,7 @@ def train(run: est.Run, steps: int, pause: float) -> None:
     began: dict[int, float] = {}
     for step in run.batches(range(steps)):
         began[step + 1] = time.time()
-        # A step is durable once the next has ended. `after_step` would wait for each commit, and end the overlap.
+        # Without resident rows, a step is durable once the next has ended. `after_step` would wait for each commit.
         if run.rank == 0 and (durable := step - 1) in began:
             with open(MAILBOX / "steps", "a") as file:
                 print(json.dumps([durable, began.pop(durable), time.time()]), file=file)
@@ -66,6 +66,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--pause", type=float, default=0)
     parser.add_argument("--overlap", action="store_true")
+    parser.add_argument("--resident", action="store_true")
     parser.add_argument("--restart-here", action="store_true")
     options = parser.parse_args()
 
@@ -75,6 +76,7 @@ def main() -> None:
     every = options.checkpoints and es.CheckpointEvery(options.checkpoints, steps=50, keep_last=3)
     # With an earlier start's `began`, a restart would report that start's last steps again.
     settings = {"checkpoints": every, "step_timeout": 30, "overlap": options.overlap, "harmless": ["began"]}
+    settings["resident"] = options.resident
     with es.connect(options.endpoints) as cluster:
         if options.restart_here:
             est.restart_here(cluster, "drill")
