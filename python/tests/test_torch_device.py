@@ -14,7 +14,7 @@ from torch.utils import backend_registration
 TESTS = Path(__file__).parent
 SELECTION = {
     "device/check_steps.py": "",
-    "device/check_resident.py": "",
+    "device/check_resident.py": "a_step_moves_only_rows_and_their_gradients an_overwritten_copy_is_not_fetched",
     "device/check_ranks.py": "",
     "device/check_frozen.py": "",
     "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[2]",
@@ -29,6 +29,7 @@ LONG_SELECTION = {
     "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[4]",
     "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[4]",
     "device/check_quantized.py": "",
+    "device/check_resident.py": "",
 }
 #: The simulated device has neither sparse nor complex tensors. ``options1`` has ``sparse=True``.
 EXCLUDED = "not (options1 or complex or imaginary or rotations)"
