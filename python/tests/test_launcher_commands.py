@@ -34,8 +34,8 @@ def spec_of(*words):
         ("train", "train"),
         ("--run-path train.py", "train.py"),
         ("-m train", "train.py"),
-        ("-m models.ranking.train", "models/ranking/train.py"),
-        ("-m models.ranking", "models/ranking/__main__.py"),
+        ("-m recommenders.ranking.train", "recommenders/ranking/train.py"),
+        ("-m recommenders.ranking", "recommenders/ranking/__main__.py"),
         ("--no-python python -X dev train.py", "train.py"),
         ("--no-python numactl -m 0 python -m train", "train.py"),
         ("--no-python bash train.sh", "train.sh"),
@@ -47,8 +47,8 @@ def test_a_command_is_its_script_and_its_arguments(tmp_path, monkeypatch, words,
         return command.describe(spec_of(*words.split(), "--output", "log.txt", *more)).digest
 
     monkeypatch.chdir(tmp_path)
-    Path("models/ranking").mkdir(parents=True)
-    Path("models/ranking/__init__.py").write_text("raise SystemExit('the launcher has imported this')")
+    Path("recommenders/ranking").mkdir(parents=True)
+    Path("recommenders/ranking/__init__.py").write_text("raise SystemExit('the launcher has imported this')")
     Path(script).write_text("first")
     Path(script).chmod(0o755)
     first = digest()
