@@ -328,10 +328,10 @@ async fn compare_seeds(seeds: std::ops::Range<u64>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn some_programs_get_the_bits_of_a_stepwise_run() {
-    compare_seeds(0..12).await;
+    compare_seeds(0..6).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_programs_get_the_bits_of_a_stepwise_run() {
-    compare_seeds(12..12 + setting("EVERSHARD_TEST_PROGRAMS", 60) as u64).await;
+    compare_seeds(6..6 + setting("EVERSHARD_TEST_PROGRAMS", 66) as u64).await;
 }
