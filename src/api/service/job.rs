@@ -148,6 +148,9 @@ service!(
                     self.jobs.driver.settle(Some(worker)).await?;
                     self.jobs.histories.report(&worker, &report);
                 }
+                if report.resident_clock > 0 {
+                    self.jobs.histories.report_resident_clock(worker.job, report.resident_clock);
+                }
                 self.jobs.stalls.report(&worker, &report);
             }
             Ok(Response::new(RenewWorkerReply {}))

@@ -35,7 +35,9 @@ impl Reporter {
     /// Sets what the next renewals of the lease say.
     pub fn set(&self, progress: u64, busy_us: u64) {
         if let Some(inner) = self.inner.upgrade() {
-            *inner.pace.lock() = WorkerReport { progress, busy_us, ..Default::default() };
+            let mut pace = inner.pace.lock();
+            pace.progress = progress;
+            pace.busy_us = busy_us;
         }
     }
 

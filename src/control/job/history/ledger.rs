@@ -41,6 +41,8 @@ pub(super) struct Ledger {
     silent: Vec<(usize, String)>,
     /// The restore that this leader has begun, and the location of its checkpoint.
     restoring: (Initiator, String),
+    /// The last one that the first rank has reported to this leader.
+    resident_clock: u64,
     /// Something other than a step has happened since this was last reset.
     pub(super) has_news: bool,
 }
@@ -102,6 +104,14 @@ impl Ledger {
         if let Some(start) = start.filter(|start| found > start.repeated_ids()) {
             start.set_repeated_ids(found);
             self.has_news = true;
+        }
+    }
+
+    /// Steps on resident rows end the wait for a step. They are booked only with their commit, because a restart may repeat them.
+    pub(super) fn note_resident_clock(&mut self, clock: u64) {
+        if self.is_running() && std::mem::replace(&mut self.resident_clock, clock) != clock {
+            self.history.last_step_ms = self.now();
+            self.history.waiting_since_ms = self.now();
         }
     }
 

@@ -186,6 +186,11 @@ impl Histories {
         });
     }
 
+    /// See `WorkerReport`.
+    pub fn report_resident_clock(&self, job: u64, clock: u64) {
+        self.with_ledger(job, |ledger, _| ledger.note_resident_clock(clock));
+    }
+
     /// `url` is the checkpoint's location.
     pub(crate) fn add_checkpoint(&self, content: &Content, url: &str) {
         for then in content.jobs.iter().filter(|then| !then.incomplete) {

@@ -132,6 +132,18 @@ fn a_slow_job_and_a_quiet_stream_are_not_stalled() {
 }
 
 #[test]
+fn a_long_span_is_a_stall_only_if_its_steps_stop() {
+    let mut run = Run::new();
+    run.start().train(5);
+    for (clock, stalled_ms) in [(25, 0), (45, 0), (65, 0), (65, 0), (65, 40_000)] {
+        run.now += 20_000;
+        run.ledger.observe(&run.job, run.now);
+        run.ledger.note_resident_clock(clock);
+        assert_eq!(run.ledger.stalled_ms(), stalled_ms);
+    }
+}
+
+#[test]
 fn a_week_of_checkpoints_leaves_marks_in_the_last_night() {
     let mut run = Run::new();
     for step in 0..7 * 24 * 6 {

@@ -190,6 +190,9 @@ impl ResidentRows {
     pub fn tick(&self) -> Result<(), Error> {
         self.shared.change(|state| {
             state.clock += 1;
+            if state.has_open_step && self.shared.role != Role::Follower {
+                self.shared.inner.pace.lock().resident_clock = state.clock;
+            }
             state.has_open_step = false;
             state.cache.trim();
         })

@@ -12,6 +12,10 @@ use crate::context::Inner;
 use crate::error::{Error, Refusal};
 use crate::job_call::call;
 
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// A renewal also reports progress, and a job counts as stalled after 30 s without any.
+const INTERVAL_MAX: Duration = Duration::from_secs(10);
+
 /// Keeps a worker's lease until `stop`, or until it is fenced.
 pub(super) async fn renew(
     inner: std::sync::Weak<Inner>,
@@ -20,7 +24,7 @@ pub(super) async fn renew(
     fenced: Arc<Mutex<Option<Refusal>>>,
     stop: CancellationToken,
 ) {
-    let every = Duration::from_millis(u64::from(lease_ms / 4)).max(Duration::from_millis(100));
+    let every = Duration::from_millis(u64::from(lease_ms / 4)).clamp(INTERVAL_MIN, INTERVAL_MAX);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
