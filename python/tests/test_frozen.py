@@ -20,8 +20,8 @@ from torch import nn
 import evershard as es
 import evershard.torch as est
 from evershard import ctl
-from evershard._local_state import call
-from evershard._local_state.frozen import pages, uploads
+from evershard._local_state import call, pages
+from evershard._local_state.frozen import uploads
 from evershard._local_state.table import StateTable
 from evershard._step.hooks import Slot
 from evershard.job import step_of
@@ -210,7 +210,7 @@ def test_a_changed_layer_is_uploaded_again_in_pieces_and_its_old_rows_go(team, d
 
     sizes, pieces = [], []
     with counting_uploads(monkeypatch) as uploaded:
-        run = train(team, 16, Model(large=2048), in_step)
+        run = train(team, 16, Model(large=2048), in_step, resident=False)
     assert sorted(uploaded) == [MIB // 8, 2 * MIB, 2 * MIB, 6 * MIB, 6 * MIB]
     assert sizes[0] < MIB < sizes[1] and sizes[-1] < MIB
     # The last piece follows the copy of a state that still has the layer.
@@ -230,7 +230,7 @@ def test_rows_stay_while_an_older_state_may_be_needed(team, tmp_path):
             raise Crash
 
     first = {}
-    train(team, 30, in_step=in_step, mirror=False, directory=tmp_path / "lost")
+    train(team, 30, in_step=in_step, resident=False, mirror=False, directory=tmp_path / "lost")
     with pytest.warns(es.StateWarning):
         run = train(team, 19, Model(base=7), mirror=False, directory=tmp_path / "new", if_lost="continue")
     assert_same(layers(run.module), first)

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from evershard._local_state.frozen import pages, watching
+from evershard._local_state import pages
+from evershard._local_state.frozen import watching
 from evershard._local_state.frozen.checksums import checksums_of
 from evershard._local_state.frozen.watching import Watcher
 

@@ -16,6 +16,8 @@ import evershard as es
 import evershard.torch as est
 from evershard import ctl
 from evershard._diagnostics import repeated_ids
+from evershard._local_state import pages
+from evershard._local_state.boundaries import BoundaryTracker
 from evershard._local_state.keeper import Keeper
 from evershard._run.start import memory, residence
 from evershard._step import rates, spans
@@ -29,6 +31,7 @@ RULE = es.SGD(lr=0.125)
 LARGE = 1 << 14
 ALL = np.arange(ROWS)
 DATA = batches()
+needs_pages = pytest.mark.skipif(pages.of_process() is None, reason="this kernel does not report written pages")
 
 
 @pytest.fixture(autouse=True)
@@ -220,13 +223,63 @@ def test_a_checkpoint_inside_a_batch_has_the_state_of_the_last_step(small, name,
         assert finish(cluster, "run", width) == expected
 
 
-@pytest.mark.parametrize("change", [lambda weight: weight.detach()[7, 1].add_(1), lambda weight: weight.data.mul_(2)])
+CHANGES = {
+    "one element": lambda weight: weight.detach()[7, 1].add_(1),
+    "through data": lambda weight: weight.data[4001, 1].add_(1),
+    "through NumPy": lambda weight: weight.detach().numpy()[9001].fill(0.5),
+    "the last element": lambda weight: weight.data[-1, -1].add_(1),
+}
+
+
+@needs_pages
+@pytest.mark.parametrize("change", CHANGES)
 def test_changed_large_layers_refuse_a_commit_of_the_step_before(small, name, change):
     def at_top(run):
         if run.step == 5:
-            change(run.module.layers[0].weight)
+            CHANGES[change](run.module.layers[0].weight)
             with pytest.raises(RuntimeError, match="has changed large weights"):
                 run.module.user.table.size()
+            assert clock_of(small, name) == 1
+
+    finish(small, name, LARGE, at_top)
+    assert clock_of(small, name) > len(DATA)
+
+
+@pytest.mark.parametrize("has_pages", [True, False])
+def test_a_checkpoint_after_a_usual_change_of_large_layers_is_exact(small, name, tmp_path, monkeypatch, has_pages):
+    """The run copies a tensor that the script has changed in an earlier batch, or that the kernel cannot watch."""
+    url = f"file://{tmp_path}"
+    if not has_pages:
+        monkeypatch.setattr(pages, "of_process", lambda: None)
+
+    def change(run):
+        if run.step >= (2 if has_pages else 5):
+            CHANGES["through data"](run.module.layers[0].weight)
+
+    def change_and_save(run):
+        change(run)
+        if run.step == 5:
+            cluster.checkpoint(url, "inside")
+
+    with es.connect(small.endpoints, namespace=name) as cluster:
+        expected = finish(cluster, "run", LARGE, change_and_save)
+        cluster.restore(url, "inside")
+        assert finish(cluster, "run", LARGE, change) == expected
+
+
+@needs_pages
+def test_a_write_during_the_copy_cancels_its_commit(small, name, monkeypatch):
+    copy_state = BoundaryTracker.copy
+
+    def at_top(run):
+        def write_and_copy(tracker, clock, state):
+            CHANGES["through data"](run.module.layers[0].weight)
+            return copy_state(tracker, clock, state)
+
+        if run.step == 5:
+            with monkeypatch.context() as patch:
+                patch.setattr(BoundaryTracker, "copy", write_and_copy)
+                step_of(run.optimizer.worker).resident.commit_within(5.0)
             assert clock_of(small, name) == 1
 
     finish(small, name, LARGE, at_top)
@@ -266,8 +319,8 @@ def test_an_exception_leaves_the_model_and_the_servers_at_one_step(small, name, 
                 learn(run, ids)
                 if run.step == 6 and is_after_step:
                     raise KeyError
-        # A start commits its first step. Only a small model has a copy of the last one.
-        clock = 1 if is_after_step else 6 if width == DIM else 2
+        # A start commits its first step.
+        clock = 1 if is_after_step else 6
         assert clock_of(small, name) == clock and digest(run.module) == at_step[clock]
     assert finish(small, name, width) == expected
 
@@ -282,9 +335,8 @@ def test_the_write_of_another_client_is_not_lost(small, name, width, monkeypatch
         for ids in run.batches(DATA * 1000):
             if run.step == 3:
                 write = pool.submit(other.table(table.name).add, [1], np.full((1, DIM), 1000.0))
-                # A small model commits for it even while the script waits inside a batch.
-                if width == DIM:
-                    write.result()
+                # The run commits for it even while the script waits inside a batch.
+                write.result()
             learn(run, ids.clamp(min=1))
             if write is not None and write.done():
                 break
@@ -373,7 +425,7 @@ def test_a_commit_inside_a_batch_has_the_frozen_layers_and_the_values_of_the_las
                 learn(run, ids)
             return digest(model), average.sum(), model.frozen.sum().item()
 
-    expected = train("calm", fresh=True)
+    expected = train("calm", fresh=True, resident=False)
     with pytest.raises(KeyError):
         train("first", 7, fresh=True, resident=True)
     assert clock_of(small, name) == 7 and train("second", resident=True) == expected
@@ -469,6 +521,7 @@ def test_a_restart_compares_the_ids_of_the_step_after_a_commit_long_ago(small, n
         ({"distributed": False, "dense": RULE}, "dense layers on the cluster"),
         ({"distributed": "sharded"}, "sharded"),
         ({"overlap": False}, "overlap=False"),
+        ({"overlap": True}, "overlap=True"),
         ({"mirror": True}, "mirror=True"),
         ({"max_norm": 1.0}, "max_norm"),
         ({"version": 1000}, "cluster version"),

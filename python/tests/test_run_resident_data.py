@@ -163,7 +163,7 @@ def test_many_kills_change_no_bit(small, name, layout, events, tmp_path):
 
 
 def test_a_quiet_stream_commits_its_steps_and_lets_another_client_write(small, name, tmp_path, monkeypatch):
-    """With large layers, the background thread cannot do either. Each wait ends only after that commit."""
+    """Each wait ends only after that commit."""
     path = tmp_path / "events/a"
     # The test's other connection stands for another process.
     monkeypatch.setattr(es.Table, "_before_write", lambda table: None)

@@ -79,7 +79,6 @@ def test_two_ranks_count_each_event_once_through_a_kill(small, name, start, tmp_
 
 @pytest.mark.parametrize("cause", ["time", "write"])
 def test_two_ranks_commit_while_their_stream_is_quiet(small, name, start, tmp_path, cause):
-    """With large layers, the background threads cannot do that."""
     events = tmp_path / "events"
     append(events / "a", range(20))
     append(events / "b", range(20, 32))

@@ -27,6 +27,7 @@ from torch import nn
 
 import evershard as es
 import evershard.torch as est
+from evershard._local_state import pages
 from evershard._local_state.shipping import Shipping
 from evershard._step import rates
 from evershard._step.hooks import Hook, Slot
@@ -266,14 +267,16 @@ def a_checkpoint_inside_a_batch_has_the_state_of_the_last_step(cluster, width, r
     assert finish(cluster, width, layers=layers, fresh=False) == expected
 
 
-def a_later_rank_cannot_commit_large_layers_alone(cluster):
+def a_later_rank_cannot_commit_changed_layers_alone(cluster):
     def at_top(run):
         resident, table = step_of(run.optimizer.worker).resident, run.module.user.table
-        with alone(1) as is_it:
-            if is_it and run.step == 4:
-                refusal = pytest.raises(es.DeadlineExceeded, match="on all ranks")
-                with mock.patch.object(resident, "_timeout", 0.2), refusal:
-                    table.size()
+        if run.step == 4 and pages.of_process() is not None:
+            run.module.layers[0].weight.data[7, 1].add_(1)
+            with alone(1) as is_it:
+                if is_it:
+                    refusal = pytest.raises(es.DeadlineExceeded, match="on all ranks")
+                    with mock.patch.object(resident, "_timeout", 0.2), refusal:
+                        table.size()
         if run.step == 8:
             assert table.size() == ROWS and clock_of(cluster) == 8
 
@@ -283,8 +286,8 @@ def a_later_rank_cannot_commit_large_layers_alone(cluster):
 
 def test_one_rank_validates_and_saves_while_the_others_wait(play):
     saves = a_checkpoint_inside_a_batch_has_the_state_of_the_last_step
-    scenes = [(one_rank_reads, LARGE, 0), (one_rank_reads, DIM, 1), (saves, LARGE, 0), (saves, DIM, 1)]
-    play(2, *scenes, (a_later_rank_cannot_commit_large_layers_alone,))
+    scenes = [(one_rank_reads, LARGE, 0), (one_rank_reads, DIM, 1), (saves, LARGE, 0), (saves, LARGE, 1)]
+    play(2, *scenes, (a_later_rank_cannot_commit_changed_layers_alone,))
 
 
 @pytest.mark.parametrize("layers", ["zero", pytest.param("fsdp", marks=needs_fsdp)])

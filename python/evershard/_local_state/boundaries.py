@@ -1,8 +1,6 @@
 """Records the local state at each tick of a run with resident rows, and stores it only for a commit.
 
-A tick copies everything except the large parameters, buffers and optimizer state, which it *borrows*. They rarely
-change before the next ``optimizer.step()``, so until then a commit can still copy them. It first compares their version
-counters, and a sample of their bytes, because a write through ``.data`` does not count as a version.
+A tick copies everything except the large parameters, buffers and optimizer state, which it borrows (loans.py).
 
 Tensors on an accelerator are not borrowed. A tick copies them on that device, which needs no wait.
 
@@ -12,30 +10,27 @@ own version, and sends it only for a commit (shipping.py).
 
 from __future__ import annotations
 
-import math
 import threading
 from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
-import torch
 
 from evershard._local_state.copier import Copier
 from evershard._local_state.copies import body_of
 from evershard._local_state.device_copy import DeviceCopy
 from evershard._local_state.keeper import Keeper
+from evershard._local_state.loans import Loans
 from evershard._local_state.objects import Objects
 from evershard._local_state.shipping import Shipping
 from evershard._local_state.state import Shards, State
 from evershard._local_state.team import Team
 from evershard._local_state.tracker import Tracker
 from evershard._step.hooks import Tick
-from evershard._torch.compat import private
 from evershard.cluster import Cluster
 
-#: A smaller state is copied at each tick, and so is a smaller tensor of any state. A forward pass may change a buffer.
-STATE_BYTES_MIN, TENSOR_BYTES_MIN, BUFFER_BYTES_MIN = 1 << 20, 64 << 10, 1 << 20
-_SAMPLED_WORDS = 64
+#: A smaller state is copied at each tick, and so is a smaller tensor of any state.
+STATE_BYTES_MIN = 1 << 20
+TENSOR_BYTES_MIN = 64 << 10
 #: One for the last commit, and one for the next.
 _SLOTS = 2
 
@@ -43,33 +38,35 @@ _SLOTS = 2
 Finish = Callable[[threading.Event], None]
 
 
-class _Borrowed(NamedTuple):
-    tensor: torch.Tensor
-    version: int
-    #: A view of some of its words, and their bytes at the tick.
-    words: np.ndarray
-    sample: bytes
-
-
 class _Recorded:
     """The `BoundaryState` of one clock."""
 
-    def __init__(self, tracker: BoundaryTracker, clock: int, state: State, borrowed: list[_Borrowed]):
-        self._tracker, self._clock, self._state, self._borrowed = tracker, clock, state, borrowed
-        self.is_copied = not borrowed
+    def __init__(self, tracker: BoundaryTracker, clock: int, state: State, has_loans: bool):
+        self._tracker, self._clock, self._state = tracker, clock, state
+        self._loan = tracker.loans.number if has_loans else None
         self._take = tracker.device_copy.number if state.late else None
         self._finish_copy: Finish | None = None
 
-    def is_intact(self) -> bool:
-        return self._take in (None, self._tracker.device_copy.number) and all(
-            private.version_of(one.tensor) == one.version and one.words.tobytes() == one.sample
-            for one in self._borrowed
-        )
-
-    def copy(self) -> None:
+    def copy(self) -> bool:
+        if not self._is_intact():
+            return False
         if self._take is not None:
             self._tracker.device_copy.fetch(self._take)
-        self._finish_copy = self._tracker.copy(self._clock, self._state)
+        finish = self._tracker.copy(self._clock, self._state)
+        # On another thread than the script's, a write may have come during the copy.
+        if not self._is_intact():
+            self._tracker.discard(self._state, finish)
+            return False
+        self._finish_copy = finish
+        return True
+
+    def expire(self) -> None:
+        if self._loan == self._tracker.loans.number:
+            self._tracker.loans.end()
+
+    def _is_intact(self) -> bool:
+        has_device_copy = self._take in (None, self._tracker.device_copy.number)
+        return has_device_copy and (self._loan is None or self._tracker.loans.are_intact(self._loan))
 
     def store(self, stopped: threading.Event) -> None:
         if self._finish_copy is not None:
@@ -89,7 +86,12 @@ class BoundaryTracker(Tracker):
         super().__init__(objects, team, copier, keeper, clock, _SLOTS)
         self._ticked = clock
         self.device_copy = DeviceCopy()
+        self.loans = Loans()
         self.shipping = shipping
+
+    @property
+    def _free_slot(self) -> str:
+        return str(self._copy_count % _SLOTS)
 
     def last_state(
         self, cluster: Cluster, job: str, at: int, rank: int = 0, shares: bool = False
@@ -113,15 +115,21 @@ class BoundaryTracker(Tracker):
 
     def on_leave(self, has_left: bool) -> None:
         self.shipping.close()
+        self.loans.close()
         super().on_leave(has_left)
 
     def copy(self, clock: int, state: State) -> Finish:
         """Writes to the slot that the last commit does not use."""
-        slot = str(self._copy_count % _SLOTS)
         if state.shards is not None:
-            return self._copy_sharded(slot, clock, state, state.shards)
-        wait = self._copier.write(self._run, slot, clock, state, is_behind=True)
+            return self._copy_sharded(self._free_slot, clock, state, state.shards)
+        wait = self._copier.write(self._run, self._free_slot, clock, state, is_behind=True)
         return lambda _: None if wait is None else wait()
+
+    def discard(self, state: State, finish: Finish) -> None:
+        """Undoes `copy`. A sharded copy is not valid before its `finish`."""
+        if state.shards is None:
+            finish(threading.Event())
+            self._copier.copies.begin(self._run, self._free_slot, state.size)
 
     def confirm(self, clock: int) -> None:
         self._clock, self._copy_count = clock, self._copy_count + 1
@@ -145,24 +153,12 @@ class BoundaryTracker(Tracker):
 
         return finish
 
-    def _detach(self, state: State) -> list[_Borrowed]:
-        """Gives the state its own copy of each buffer that it does not borrow."""
-        borrowed: list[_Borrowed] = []
-        is_large = state.size >= STATE_BYTES_MIN
-        # DDP writes to the buffers in each forward pass.
-        buffer_bytes_min = BUFFER_BYTES_MIN if self._team.size == 1 else math.inf
-        tensors = self._objects.large_tensors(TENSOR_BYTES_MIN, buffer_bytes_min) if is_large else {}
-
-        def may_borrow(buffer: np.ndarray) -> bool:
-            if (tensor := tensors.get((buffer.ctypes.data, len(buffer))) if tensors else None) is None:
-                return False
-            words = buffer[: len(buffer) // 4 * 4].view(np.uint32)
-            # An odd stride does not stay in one column.
-            words = words[:: len(words) // _SAMPLED_WORDS | 1]
-            borrowed.append(_Borrowed(tensor, private.version_of(tensor), words, words.tobytes()))
-            return True
-
-        state.detach(may_borrow)
+    def _detach(self, state: State) -> bool:
+        """Gives the state its own copy of each buffer that it does not borrow. Returns whether it borrows any."""
+        tensors = self._objects.large_tensors(TENSOR_BYTES_MIN) if state.size >= STATE_BYTES_MIN else {}
+        places = state.live_places() if tensors else set()
+        lent = self.loans.take({place: tensors[place] for place in places & tensors.keys()})
+        state.detach(lent)
         if state.shards is not None:
             state.shards = state.shards._replace(own=[np.concatenate(state.shards.own)])
-        return borrowed
+        return bool(lent)

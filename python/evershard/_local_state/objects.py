@@ -288,16 +288,15 @@ class Objects:
                     equal.add(parameter)
         return len(equal) == len(parameters)
 
-    def large_tensors(self, size_min: int, buffer_size_min: float) -> dict[tuple[int, int], torch.Tensor]:
-        """The parameters, optimizer state and buffers of at least these many bytes, by their address and size."""
+    def large_tensors(self, size_min: int) -> dict[tuple[int, int], torch.Tensor]:
+        """The parameters, optimizer state and buffers of at least this many bytes, by their address and size."""
         buffers = (buffer for one in self._objects if isinstance(one, nn.Module) for buffer in one.buffers())
         states = (one.state for one in self._objects if isinstance(one, torch.optim.Optimizer))
         slots = (slot for state in states for own in state.values() if isinstance(own, dict) for slot in own.values())
         return {
             (one.data_ptr(), one.nbytes): one
-            for tensors, size in ((self.parameters, size_min), (slots, size_min), (buffers, buffer_size_min))
-            for one in tensors
-            if type(one) in TENSORS and one.layout == torch.strided and one.nbytes >= size and not one.is_inference()
+            for one in (*self.parameters, *slots, *buffers)
+            if type(one) in TENSORS and one.is_cpu and one.layout == torch.strided and one.nbytes >= size_min
         }
 
     def schedulers(self) -> list[Any]:

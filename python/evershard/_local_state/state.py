@@ -61,12 +61,15 @@ class State:
         self._starts = [0, *itertools.accumulate(map(len, self._buffers))]
         self.size = self._starts[-1]
 
-    def detach(self, may_borrow: Callable[[np.ndarray], bool]) -> None:
-        """Replaces the views of live memory by copies, except for those that the caller watches."""
-        self._buffers = [
-            one if at in self.late or isinstance(one.base, bytes) or may_borrow(one) else one.copy()
-            for at, one in enumerate(self._buffers)
-        ]
+    def live_places(self) -> set[tuple[int, int]]:
+        """The addresses and sizes of the views of live memory."""
+        return {_place_of(self._buffers[at]) for at in self._live()}
+
+    def detach(self, borrowed: Collection[tuple[int, int]]) -> None:
+        """Replaces those views by copies, except for the ones that the caller watches."""
+        for at in self._live():
+            if not borrowed or _place_of(self._buffers[at]) not in borrowed:
+                self._buffers[at] = self._buffers[at].copy()
 
     def copy(self, body: np.ndarray, block: slice, is_late: bool = False) -> None:
         """Copies either the late buffers or the others, as far as they are in `block`."""
@@ -82,3 +85,10 @@ class State:
                     memory[start:end] = piece.data
                 else:
                     body[start:end] = piece
+
+    def _live(self) -> list[int]:
+        return [at for at, one in enumerate(self._buffers) if not (at in self.late or isinstance(one.base, bytes))]
+
+
+def _place_of(buffer: np.ndarray) -> tuple[int, int]:
+    return buffer.ctypes.data, len(buffer)

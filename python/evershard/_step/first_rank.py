@@ -60,7 +60,7 @@ class FirstRank(Rank, Holder):
     def grant(self) -> bytes:
         return self._open_rows().grant()
 
-    def commit_if_copied(self, seconds: float) -> None:
+    def commit_within(self, seconds: float) -> None:
         """The servers take a commit only while all ranks have their leases, so the followers wait for this."""
         self._closing_seconds = SILENCE_SECONDS
         with contextlib.suppress(RuntimeError):
@@ -69,7 +69,7 @@ class FirstRank(Rank, Holder):
                 if self._notices.await_answers(SILENCE_SECONDS, needs_all=True):
                     self._closing_seconds = 0.0
                 else:
-                    super().commit_if_copied(seconds)
+                    super().commit_within(seconds)
             self._end()
 
     def close(self) -> None:
@@ -150,7 +150,7 @@ class FirstRank(Rank, Holder):
     def _serve(self, wanted: int) -> None:
         """A follower waits for the commit of this clock. Each notice shows it that this rank is alive."""
         can_begin = self.cut_clock < wanted <= self.clock and self._queue.is_idle
-        if can_begin and not self._begin_copied() and self.cut_clock < wanted:
+        if can_begin and not self._try_to_begin() and self.cut_clock < wanted:
             self.spans.hurry()
             self._notices.announce(delayed=wanted)
         else:

@@ -89,9 +89,9 @@ class Follower(Rank):
 
     def commit_if_possible(self) -> None:
         if owner() is self._trainer and not self.has_open_step:
-            self.commit_if_copied(self._timeout)
+            self.commit_within(self._timeout)
 
-    def commit_if_copied(self, seconds: float) -> None:
+    def commit_within(self, seconds: float) -> None:
         wanted = self.clock
         if self.committed_clock >= wanted or self._is_closed or self._error is not None:
             return
@@ -143,8 +143,8 @@ class Follower(Rank):
             if waited > seconds and notice.cut <= notice.committed:
                 break
         raise DeadlineExceeded(
-            f"{purpose} has waited {seconds:g} s for a commit. With resident rows and large layers, only the first "
-            f"rank's own script can begin one: make the call on that rank or on all ranks, {REMEDY}"
+            f"{purpose} has waited {seconds:g} s for a commit. The first rank cannot begin one after its step(), or "
+            f"after it has changed large weights: make the call at the top of the loop's body on all ranks, {REMEDY}"
         )
 
     def _drop_rows(self, revoked: int) -> None:

@@ -62,6 +62,7 @@ class Holder(Resident):
         self._epoch: int = queue.handle.epoch
         #: The last one, until its commit begins.
         self._boundary: Boundary | None = None
+        self._last_state: BoundaryState | None = None
 
     @property
     def is_due(self) -> bool:
@@ -69,6 +70,11 @@ class Holder(Resident):
         if rows is None or self.clock == self.cut_clock or not self._queue.is_idle:
             return False
         return rows.due() != "no" or self.spans.is_due(self.clock - self.cut_clock)
+
+    def begin_step(self) -> None:
+        super().begin_step()
+        if (state := self._last_state) is not None:
+            state.expire()
 
     def tick(self, cursor: bytes, tick: Tick) -> None:
         assert tick.state is not None
@@ -82,6 +88,7 @@ class Holder(Resident):
             if self.rows is not None:
                 self.rows.tick()
             self._boundary = Boundary(self.clock + 1, tick.state, [*map(Arrival.after, arrivals, earlier)])
+            self._last_state = tick.state
             self.clock, self.cursor, self.has_open_step = self.clock + 1, cursor, False
         need = "now" if self.rows is None or self.spans.is_first else self.rows.due()
         if need == "now" or tick.must_commit:
@@ -103,27 +110,23 @@ class Holder(Resident):
         # The background thread may begin a commit at any time.
         while self.clock > self.committed_clock:
             self._await_commit()
-            boundary = self._boundary
-            if self.clock > self.cut_clock and (boundary is None or not boundary.state.is_intact()):
-                if self._is_cut():
-                    continue
+            if not self._begin_commit():
                 raise RuntimeError(
                     f"{purpose} needs a commit of the last step, but the script has changed large weights or buffers "
                     f"since then, and a run with resident rows has no copy of them: change them afterwards, {REMEDY}"
                 )
-            self._begin_commit()
 
     def commit_if_possible(self) -> None:
         if owner() is self._trainer and not self.has_open_step:
             with contextlib.suppress(RuntimeError, EvershardError):
                 self.commit("a commit")
 
-    def commit_if_copied(self, seconds: float) -> None:
+    def commit_within(self, seconds: float) -> None:
         deadline, wanted = monotonic() + seconds, self.clock
         while self.committed_clock < wanted and not self._is_closed and monotonic() < deadline:
             if not (self._queue.is_idle or self._queue.is_in_flight):
                 return
-            if self._queue.is_idle and not self._begin_copied() and self._queue.is_idle:
+            if self._queue.is_idle and not self._try_to_begin() and self._queue.is_idle:
                 return
             sleep(_POLL_SECONDS)
 
@@ -137,7 +140,7 @@ class Holder(Resident):
 
     def close(self) -> None:
         super().close()
-        self._boundary = None
+        self._boundary = self._last_state = None
 
     def _gather(self, own: Arrival, tick: Tick) -> Sequence[Arrival]:
         """Those of all ranks at this tick."""
@@ -150,29 +153,25 @@ class Holder(Resident):
     def _yield_if_wanted(self) -> None:
         """Ends the hold if another client waits and all is committed. A single worker's rows do that themselves."""
 
-    def _is_cut(self) -> bool:
-        """Waits for a thread that is beginning a commit."""
-        with self._lock:
-            return self.cut_clock == self.clock
-
     def _await_commit(self) -> None:
         if not self._queue.is_idle:
             with Span(WAIT_FOR_COMMIT):
                 self._queue.drain()
 
-    def _begin_commit(self) -> None:
-        """For the training thread, whose boundary is intact. It does nothing while a commit is in flight."""
+    def _begin_commit(self) -> bool:
+        """For the training thread. It does nothing while a commit is in flight. False if the last boundary is lost."""
         with self._lock:
-            if self._boundary is not None and self._queue.is_idle:
-                self._cut(self._boundary)
+            if self.cut_clock == self.clock or not self._queue.is_idle:
+                return True
+            return self._boundary is not None and self._cut(self._boundary)
 
-    def _begin_copied(self) -> bool:
-        """For any thread. The script may be changing its tensors, so only a boundary that has copied all will do."""
+    def _try_to_begin(self) -> bool:
+        """For any thread, while the script may be anywhere."""
         if not self._lock.acquire(timeout=_WATCH_SECONDS):
             return False
         try:
             boundary = self._boundary
-            if boundary is None or self.has_open_step or not (boundary.state.is_copied and self._queue.is_idle):
+            if boundary is None or self.has_open_step or not self._queue.is_idle:
                 return False
             # The training thread meets the cause at its own commit.
             with contextlib.suppress(EvershardError, OSError, RuntimeError):
@@ -181,11 +180,12 @@ class Holder(Resident):
         finally:
             self._lock.release()
 
-    def _cut(self, boundary: Boundary) -> None:
-        """With the lock, while no commit is in flight."""
+    def _cut(self, boundary: Boundary) -> bool:
+        """With the lock, while no commit is in flight. False if the boundary's state is not intact."""
         began = monotonic()
         steps = boundary.clock - self.committed_clock
-        boundary.state.copy()
+        if not boundary.state.copy():
+            return False
         copy_seconds = monotonic() - began
         span = None if self.rows is None else self.rows.cut()
         if self.rows is not None and (span is None or span.steps != steps):
@@ -193,6 +193,7 @@ class Holder(Resident):
         self._queue.commit(lambda handle: self._send(handle, boundary, span, copy_seconds), boundary.arrivals[0].cursor)
         self._boundary, self.cut_clock = None, boundary.clock
         self.spans.note_cut(steps)
+        return True
 
     def _send(self, handle: WorkerHandle, boundary: Boundary, span: Cut | None, copy_seconds: float) -> None:
         """Runs on the queue's thread."""
@@ -217,7 +218,7 @@ class Holder(Resident):
                     f"{purpose} has waited {self._timeout:g} s for the commit of a run with resident rows, whose own "
                     "thread has not ended its batch: make the call on that thread, or pass resident=False"
                 )
-            if self.cut_clock < wanted and not self._begin_copied():
+            if self.cut_clock < wanted and not self._try_to_begin():
                 self.spans.hurry()
             sleep(_POLL_SECONDS)
 
@@ -229,7 +230,7 @@ class Holder(Resident):
     def _commit_if_needed(self, seconds: float) -> None:
         """Commits while the script stays in one batch, because another client waits or the span is long over."""
         if self._is_wanted(seconds) or self.spans.is_overdue():
-            self._begin_copied()
+            self._try_to_begin()
 
     def _is_wanted(self, seconds: float) -> bool:
         # The training thread may be replacing the rows.

@@ -30,14 +30,11 @@ class Slot(enum.IntEnum):
 class BoundaryState(Protocol):
     """The local state at a tick of a run with resident rows, which a commit may store later."""
 
-    #: Whether it shares no memory with the script's tensors.
-    is_copied: bool
+    def copy(self) -> bool:
+        """Begins its commit, on any thread. False if the script has changed a tensor that it shares since the tick."""
 
-    def is_intact(self) -> bool:
-        """Whether the tensors that it shares are as they were at the tick."""
-
-    def copy(self) -> None:
-        """Begins its commit. The script may change its tensors after this."""
+    def expire(self) -> None:
+        """The next step is about to change the layers, so no commit of it can begin."""
 
     def store(self, stopped: threading.Event) -> None:
         """Returns when the cluster has the copy on its disks. The queue's thread calls this, and `confirm`.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     Ids = NDArray[np.uint64]
     Floats = NDArray[np.float32]
 
-REMEDY = "or use a function of run.after_step(), or pass resident=False"
+REMEDY = "or use a function of run.after_step() with every=, or pass resident=False"
 
 
 class Resident(abc.ABC):
@@ -152,7 +152,7 @@ class Resident(abc.ABC):
         """For a call that probably does not read the tables. Errors are left to the next step."""
 
     @abc.abstractmethod
-    def commit_if_copied(self, seconds: float) -> None:
+    def commit_within(self, seconds: float) -> None:
         """Tries for this long to commit the last boundary, while the script may be anywhere. It raises no error.
 
         The worker ends after this.

@@ -121,7 +121,7 @@ def redefining(cluster: Client, *tables: str) -> Iterator[None]:
 def commit_before_death() -> None:
     """For a thread that is about to end the process. The main thread may have stopped with any lock."""
     for resident in _residents():
-        attempt = functools.partial(resident.commit_if_copied, DYING_SECONDS)
+        attempt = functools.partial(resident.commit_within, DYING_SECONDS)
         thread = Thread("evershard-last-commit", attempt, lambda: None, may_stay=lambda: True)
         thread.start()
         thread.join(DYING_SECONDS)

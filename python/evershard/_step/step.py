@@ -243,7 +243,7 @@ class Step:
             self._is_ending = True
             try:
                 if self.resident is not None:
-                    self.resident.commit_if_copied(residents.DYING_SECONDS)
+                    self.resident.commit_within(residents.DYING_SECONDS)
             finally:
                 self._end_residence()
             self.queue.let_commit(EXIT_SECONDS if isinstance(cause, SystemExit) else FAILURE_SECONDS)

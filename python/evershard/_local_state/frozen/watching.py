@@ -16,8 +16,7 @@ from typing import NamedTuple
 
 import torch
 
-from evershard._local_state import devices
-from evershard._local_state.frozen import pages
+from evershard._local_state import devices, pages
 from evershard._local_state.frozen.checksums import checksums_of
 from evershard._local_state.frozen.fingerprints import Fingerprints
 from evershard._torch.compat import private
@@ -207,18 +206,13 @@ class Watcher:
 
 
 def _guard(pairs: list[tuple[_Watched, torch.Tensor]], clock: int) -> None:
-    pairs = [(one, tensor) for one, tensor in pairs if tensor.is_cpu and not _is_pinned(tensor)]
+    pairs = [(one, tensor) for one, tensor in pairs if pages.may_guard(tensor)]
     if not pairs or (kernel := pages.of_process()) is None:
         return
     for (one, _), guard in zip(pairs, kernel.protect([_addresses_of(tensor) for _, tensor in pairs])):
         one.guard = guard
         if guard is None:
             one.unguarded_until = clock + _UNGUARDED_COMMITS
-
-
-def _is_pinned(tensor: torch.Tensor) -> bool:
-    """A device writes to such memory unseen. In older PyTorch, the question would initialize CUDA."""
-    return bool(torch.cuda.is_initialized() and tensor.is_pinned())
 
 
 def _version_of(tensor: torch.Tensor) -> int:

@@ -5,7 +5,7 @@ continues, with no signal and no handler. ``PAGEMAP_SCAN`` then finds such pages
 every writer that uses the process's page tables, such as NumPy, native code or a system call.
 
 Other processes and devices do not use them. So shared memory gets no guard, and a private mapping of a file only while
-that file is unchanged. The caller must leave out memory that is pinned for a device.
+that file is unchanged. The caller must leave out memory that is pinned for a device: see `may_guard`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import torch
+
 _USERFAULTFD = {"x86_64": 323, "aarch64": 282}
 _USER_MODE_ONLY = 1
 _API, _REGISTER, _UNREGISTER, _WRITEPROTECT = 0xC018AA3F, 0xC020AA00, 0x8010AA01, 0xC018AA06
@@ -35,6 +37,8 @@ _PAGEMAP_SCAN = 0xC0606610
 _SCAN_CHECK_WPASYNC = 2
 _PAGE_IS_WRITTEN = 2
 _SCAN = struct.Struct("12Q")
+_MADV_COLLAPSE = 25
+_HUGE_PAGE_BYTES = 2 << 20
 
 #: A file's inode, size, and times of change.
 _Stamp = tuple[int, int, int, int]
@@ -92,6 +96,23 @@ class Pages:
         stamp_of = functools.cache(_stamp_of)
         return {one for one in guards if self._is_intact(one, stamp_of)} if self._pid == os.getpid() else set()
 
+    def suspend(self, guard: Guard) -> None:
+        """Precedes writes to the whole range, which would otherwise take a fault for each page."""
+        if self._pid == os.getpid():
+            with contextlib.suppress(OSError):
+                self._set_protection(guard, 0)
+
+    def renew(self, guard: Guard) -> bool:
+        """Forgets the writes so far. False if later ones could go unnoticed."""
+        if self._pid != os.getpid():
+            return False
+        try:
+            self._set_protection(guard, _WRITEPROTECT_MODE_WP)
+        except OSError:
+            return False
+        guard.edges = guard.read_edges()
+        return True
+
     def release(self, guard: Guard) -> None:
         # In a forked process, the descriptors still stand for the parent's memory.
         if self._pid == os.getpid():
@@ -114,12 +135,15 @@ class Pages:
                 guard.files[mapping.path] = stamp
         try:
             fcntl.ioctl(self._faults, _REGISTER, struct.pack("4Q", guard.start, size, _REGISTER_MODE_WP, 0))
-            fcntl.ioctl(self._faults, _WRITEPROTECT, struct.pack("3Q", guard.start, size, _WRITEPROTECT_MODE_WP))
+            self._set_protection(guard, _WRITEPROTECT_MODE_WP)
         except OSError:
             return None
         guard.edges = guard.read_edges()
         self._guards.add(guard)
         return guard
+
+    def _set_protection(self, guard: Guard, mode: int) -> None:
+        fcntl.ioctl(self._faults, _WRITEPROTECT, struct.pack("3Q", guard.start, guard.stop - guard.start, mode))
 
     def _is_intact(self, guard: Guard, stamp_of: Callable[[str], _Stamp | None]) -> bool:
         if any(stamp_of(path) != stamp for path, stamp in guard.files.items()):
@@ -145,6 +169,18 @@ class Pages:
         self._guards.clear()
         if not before or after:
             raise OSError("the kernel does not report written pages")
+
+
+def use_huge_pages(addresses: range) -> None:
+    """A guard that is renewed often then costs one page table entry for 2 MiB. The kernel may decline."""
+    start = addresses.start + -addresses.start % _HUGE_PAGE_BYTES
+    if (size := (addresses.stop - start) // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES) > 0:
+        ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), _MADV_COLLAPSE)
+
+
+def may_guard(tensor: torch.Tensor) -> bool:
+    """A device writes to pinned memory unseen. In older PyTorch, asking for that would initialize CUDA."""
+    return tensor.is_cpu and not (torch.cuda.is_initialized() and tensor.is_pinned())
 
 
 def of_process() -> Pages | None:
