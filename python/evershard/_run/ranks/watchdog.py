@@ -118,11 +118,12 @@ class Watchdog:
             # The output may be what the rank is stuck on.
             printer = Thread("evershard-report", lambda: self._report(reason), lambda: None)
             printer.start()
+            # The stacks end at a thread that is starting, and the save starts one.
+            printer.join(_PRINT_SECONDS)
             if self.keeper is not None:
                 self.keeper.save_before_restart(can_upload)
             if can_upload:
                 self.reports.end(f"the watchdog stopped the rank, because {reason}")
-            printer.join(_PRINT_SECONDS)
             if self._step_timeout is not None and self._peers is not None and not self._peers.lost:
                 # The rank that is really stuck must print its stack before the launcher ends it.
                 time.sleep(GRACE_SECONDS)
