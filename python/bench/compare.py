@@ -4,10 +4,10 @@ Each side has its own Python package and servers, with default settings. Ratios 
 below 1 is better. They are medians over the turns, with their range.
 
 step-r1, step-r3  the standard step of bench-peers with one worker, on 1 and 3 replicas
-run               est.Run(overlap=True) on the 26 tables of bench-training
+run               est.Run on the 26 tables of bench-training; a turn ends with a commit
 lasting           run with recovery points, in turns of 400 steps; compare the means (only on request)
 usual             run with Adam, dense layers, a scheduler and clipping (only on request)
-micro             run with each batch and its sleep divided into four micro-batches
+micro             run with overlap=True, and each batch and its sleep divided into four micro-batches
 micro-ranks       micro on two DDP ranks, with no_sync(); the worker's CPU is that of the first
 micro-long        four whole batches in each step, so that one sleep covers the commit
 hstu, ngram       its BSP steps of 15 and 60 MB

@@ -28,6 +28,8 @@ class Step(NamedTuple):
     take: runner.Operation
     #: The seconds so far of work that only stands for the rest of the model.
     left_out: Callable[[], float] = lambda: 0.0
+    #: Returns when the servers have all steps so far.
+    commit: Callable[[], object] = lambda: None
 
 
 @contextmanager
@@ -62,7 +64,7 @@ def tables(case: str, cluster: es.LocalCluster, steps: int, _scale: float) -> It
     prepare_torch()
     args = training_defaults()
     with training.started(case, cluster, training.batches(steps), args) as loop:
-        yield Step(training.stepping(*loop, args).__next__)
+        yield Step(training.stepping(*loop, args).__next__, commit=loop[0].tables[0].table.size)
 
 
 def fused_tables(steps: int, _scale: float) -> Step:
@@ -126,12 +128,12 @@ class Headline(NamedTuple):
 ALL = {
     "step-r1": Headline(standard, 1, 100, 300),
     "step-r3": Headline(standard, 3, 50, 150),
-    "run": Headline(partial(tables, "run-overlap"), 3, 10, 20, fused_tables),
-    "lasting": Headline(partial(tables, "run-overlap"), 3, 10, 400, has_directory=True),
+    "run": Headline(partial(tables, "run-default"), 3, 10, 100, fused_tables),
+    "lasting": Headline(partial(tables, "run-default"), 3, 10, 400, has_directory=True),
     "micro": Headline(partial(accumulated, 1, 1), 3, 10, 15, partial(fused_accumulated, 1)),
     "micro-ranks": Headline(partial(accumulated, 2, 1), 3, 10, 10),
     "micro-long": Headline(partial(accumulated, 1, 4), 3, 3, 6, partial(fused_accumulated, 4)),
-    "usual": Headline(partial(tables, "usual-overlap"), 3, 10, 12),
+    "usual": Headline(partial(tables, "usual-default"), 3, 10, 60),
     "hstu": Headline(partial(large, "hstu"), 3, 3, 6, partial(fused_large, "hstu")),
     "ngram": Headline(partial(large, "ngram"), 3, 3, 3, partial(fused_large, "ngram")),
 }
@@ -162,6 +164,7 @@ class Turns:
         start = self.clocks()
         for _ in range(self.steps):
             self.step.take()
+        self.step.commit()
         seconds, cpu = self.clocks() - start
         threads = usage.cpu_by_thread(before, usage.sample_cpu(self.pids))
         previous = self.last

@@ -7,10 +7,10 @@ In `speed`, `habits` and `shapes`, the sides run in alternating turns. A ratio i
 
 `--device` puts the converted model on a real accelerator. The ids stay on the host, and the peers on the CPU.
 
-`speed` runs the `--cases`. Those named `run` use `est.Run`: without overlap, with it, or one step stale. With
-`-state` they also keep `--state-mb` of unmirrored state. Those named `usual` have Adam, small dense layers, a scheduler
-and clipping. In `new-ids`, a fifth of each batch's ids have no row yet. `known-ids` has the same batches, but their
-rows exist, so the difference is the cost of new rows. The others use the lower layer.
+`speed` runs the `--cases`. Those named `run` use `est.Run`: with its defaults, or else stepwise without overlap, with
+it, or one step stale. With `-state` they also keep `--state-mb` of unmirrored state. Those named `usual` have Adam,
+small dense layers, a scheduler and clipping. In `new-ids`, a fifth of each batch's ids have no row yet. `known-ids` has
+the same batches, but their rows exist, so the difference is the cost of new rows. The others use the lower layer.
 
 `habits` compares tiny steps with those of plain PyTorch, less the sleep, as a loop gains a scheduler and clipping.
 
@@ -77,8 +77,8 @@ LOOPS = {
     "stale": Loop(False, 1),
     "stale-bsp": Loop(True, 1),
 }
-RUNS = [f"run{mode}{state}" for mode in ("", "-overlap", "-stale") for state in ("", "-state")]
-USUAL = ["usual", "usual-overlap"]
+RUNS = [f"run{mode}{state}" for mode in ("-default", "", "-overlap", "-stale") for state in ("", "-state")]
+USUAL = ["usual-default", "usual", "usual-overlap"]
 GROWING = ["new-ids", "known-ids"]
 SPEED_CASES = ["fbgemm", "torchrec", *USUAL, *RUNS, *GROWING, *LOOPS]
 #: A model, its batches, and the calls after each backward pass.
@@ -186,6 +186,10 @@ def torchrec_step(loader: list[torch.Tensor], args: cli.Args) -> Times:
         dist.destroy_process_group()
 
 
+def overlap_of(case: str) -> bool | None:
+    return None if "default" in case else "overlap" in case
+
+
 @contextmanager
 def plain_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Iterator[Training]:
     model, rule = Model(layers=0), es.Adagrad(lr=RATE)
@@ -196,14 +200,14 @@ def plain_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Arg
         model.get_buffer("state")[:1].add_(1)
 
     mirror = False if "state" in case else None
-    with est.Run(cluster, case, model, rule, device=args.device, overlap="overlap" in case, mirror=mirror) as job:
+    with est.Run(cluster, case, model, rule, device=args.device, overlap=overlap_of(case), mirror=mirror) as job:
         endings = [job.optimizer.step, job.optimizer.zero_grad, change_state]
         yield job.model, job.batches(loader, staleness=int("stale" in case)), endings
 
 
 @contextmanager
 def usual_run(case: str, cluster: Any, loader: list[torch.Tensor], args: cli.Args) -> Iterator[Training]:
-    options: dict[str, Any] = {"local": torch.optim.Adam, "device": args.device, "overlap": "overlap" in case}
+    options: dict[str, Any] = {"local": torch.optim.Adam, "device": args.device, "overlap": overlap_of(case)}
     with est.Run(cluster, case, UsualModel(), es.Adam(), **options) as job:
         endings = habits.endings("usual", job.model, job.optimizer)
         yield job.model, job.batches(loader), endings
@@ -274,7 +278,7 @@ def speed(args: cli.Args) -> None:
         recording.add_ratios(f"tables {case} ratio", (run.step for run in runs), (run.step for run in peer or ()))
     for case, run in found.items():
         bare = found.get(case.removesuffix("-state")) if "state" in case else None
-        has_overlap = "overlap" in case or case in GROWING
+        has_overlap = overlap_of(case) is not False or case in GROWING
         row = [case, *(f"{one:.1f}" if one else "" for one in run[:4])]
         row.append(f"{args.accelerator_ms / run.step:.2f}")
         # The peers have Adagrad, no dense layers and fixed ids.

@@ -19,7 +19,10 @@ from wide_models import RUN, Ranker, batches_for, one_step_script, train, warm_c
 
 import evershard.torch as est
 
-WARM_STEPS, TIMED_STEPS = 8, 40
+WARM_STEPS = 8
+#: A turn has at least this many steps and lookups, so that a run on resident rows takes a whole commit cycle.
+STEPS_MIN = 40
+LOOKUPS_MIN = 2000
 
 
 def starts(tables: int) -> Iterator[Pair]:
@@ -61,26 +64,25 @@ def starts(tables: int) -> Iterator[Pair]:
 def steps(tables: int) -> Iterator[Pair]:
     """Batches of 32, and no computation that could hide anything."""
     names = (f"model-{number}" for number in itertools.count())
+    timed_steps = max(STEPS_MIN, LOOKUPS_MIN // tables)
 
     def step_cost(
         model: torch.nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[torch.Tensor], is_ours: bool = True
     ) -> Cost:
         rest = iter(batches)
         train(model, optimizer, itertools.islice(rest, WARM_STEPS))
-        timed = partial(train, model, optimizer, itertools.islice(rest, TIMED_STEPS))
-        cost = cost_of(timed, cluster if is_ours else None)
-        train(model, optimizer, rest)
-        return cost.over(TIMED_STEPS)
+        # The end of a run's loop commits.
+        return cost_of(partial(train, model, optimizer, rest), cluster if is_ours else None).over(timed_steps)
 
     def build(has_bags: bool = False) -> tuple[Ranker, list[torch.Tensor]]:
         model = Ranker(tables, has_bags=has_bags)
-        return model, batches_for(model, 32, WARM_STEPS + TIMED_STEPS + 1)
+        return model, batches_for(model, 32, WARM_STEPS + timed_steps)
 
     def in_pytorch(has_bags: bool = False) -> Cost:
         model, batches = build(has_bags)
         return step_cost(model, torch.optim.Adagrad(model.parameters()), batches, is_ours=False)
 
-    def in_run(overlap: bool = True, has_bags: bool = False) -> Cost:
+    def in_run(overlap: bool | None = None, has_bags: bool = False) -> Cost:
         model, batches = build(has_bags)
         with est.Run(cluster, next(names), model, RULE, local=torch.optim.Adagrad, overlap=overlap) as run:
             return step_cost(run.model, run.optimizer, run.batches(batches))
