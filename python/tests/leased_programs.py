@@ -53,6 +53,7 @@ def open_run(
 ) -> est.Run:
     torch.manual_seed(0)
     model = Counting(width, samples, dropout)
+    options.setdefault("resident", False)
     return est.Run(cluster, name, model, es.SGD(lr=RATE), local=torch.optim.Adam, harmless=["*"], **options)
 
 

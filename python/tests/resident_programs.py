@@ -97,6 +97,7 @@ def train(cluster, name, number, stop=None, at=0, may_round=False, place="cpu", 
     torch.manual_seed(number)
     model, local = sharded(Net(width).to(place), layers)
     total = 0.0
+    options.setdefault("resident", False)
     with est.Run(cluster, name, model, rule, local=local, convert=convert, sums=sums, **options) as run:
         loader = batches(rank=run.rank)
         torch.manual_seed(number + run.rank)

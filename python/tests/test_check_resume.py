@@ -40,13 +40,13 @@ cluster = es.connect(endpoint, tls_ca=f"{home}/ca", token_file=f"{home}/token")
 options = {"checkpoints": es.CheckpointEvery(f"file://{home}/target", steps=2), "directory": f"{home}/state"}
 if "child" in habits:
     subprocess.run(f"setsid sleep 600 & echo $! >> {home}/pids", shell=True)
-options.update(local=torch.optim.Adam, overlap=True, fresh="fresh" in habits)
+options.update(local=torch.optim.Adam, fresh="fresh" in habits)
 if "kept" not in habits:
     options["harmless"] = ["count", "best", "data"]
 if "accepts" in habits:
     options["accept"] = ["data", "ids"]
-if "resident" in habits:
-    options["resident"] = True
+if "resident" not in habits:
+    options["overlap"] = True
 if "evicts" in habits:
     options["convert"] = {"eviction": es.Eviction(min_l2=1e-6, steps_to_live=100)}
 others = itertools.cycle([1.0, 2.0, 3.0])

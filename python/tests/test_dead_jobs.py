@@ -45,6 +45,7 @@ def train(cluster, home, host, dies_at=None, has_scheduler=True, **options):
     """Returns the steps that it has trained, and the weights. The only checkpoint is of step `EVERY`."""
     url, steps = (home / "checkpoints").as_uri(), []
     options = {"checkpoints": es.CheckpointEvery(url, steps=EVERY), "if_lost": "restore", "mirror": False, **options}
+    options["resident"] = False
     with contextlib.suppress(Crash), open_run(cluster, directory=home / host, harmless=["steps"], **options) as run:
         scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.8) if has_scheduler else None
         if "dense" in options:
@@ -229,7 +230,8 @@ def test_an_incomplete_checkpoint_says_so_and_serves_no_older_layers(binary, tmp
         return json.loads(test_health.ctl(cluster, "--namespace=serving", *words).stdout)
 
     def train_until(last, dies=False):
-        with contextlib.suppress(Crash), open_run(cluster, directory=tmp_path / "host", lease=3, mirror=False) as run:
+        options = {"directory": tmp_path / "host", "lease": 3, "mirror": False, "resident": False}
+        with contextlib.suppress(Crash), open_run(cluster, **options) as run:
             for _ in run.batches(range(9)):
                 if dies and run.step == last:
                     crash(run.optimizer.worker)

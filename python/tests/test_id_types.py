@@ -92,7 +92,7 @@ def test_only_a_large_unsigned_id_changes_a_signed_table_and_that_is_final(team,
         team.create_table("u", 2, id_dtype="int32")
 
 
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("overlap", [None, False, True])
 def test_an_export_of_a_run_joins_with_the_hashes_of_all_users(team, other, tmp_path, overlap):
     model = nn.Embedding(1, 2, max_norm=0.1)
     with est.Run(team, "run", model, SGD, convert={"unbounded": True}, overlap=overlap) as run:

@@ -173,7 +173,7 @@ def test_a_stale_mirror_never_loads(team, tmp_path, cause):
 
 def test_readers_and_restarts_wait_for_the_node_of_a_dead_run(own, client, tmp_path, monkeypatch):
     url = (tmp_path / "checkpoints").as_uri()
-    with pytest.raises(MemoryError), open_run(client, directory=tmp_path / "a", lease=3) as run:
+    with pytest.raises(MemoryError), open_run(client, directory=tmp_path / "a", lease=3, resident=False) as run:
         for ids in run.batches([IDS] * 3):
             if run.step == 2:
                 expected = weights(run.materialize())
@@ -185,7 +185,7 @@ def test_readers_and_restarts_wait_for_the_node_of_a_dead_run(own, client, tmp_p
         est.load(client, "run", new_model(), timeout=0.2)
     monkeypatch.setattr(store, "_UPLOAD_SECONDS_MAX", 0.2)
     with pytest.raises(es.DeadlineExceeded, match="has not stored it yet"):
-        train(client, [IDS] * 3, directory=tmp_path / "b", if_lost="continue", lease=3)
+        train(client, [IDS] * 3, directory=tmp_path / "b", if_lost="continue", lease=3, resident=False)
     with ThreadPoolExecutor() as pool:
         reading, saving = pool.submit(stored, client), pool.submit(client.checkpoint, url, "dead")
         threading.Timer(0.3, own.pause.unlink).start()

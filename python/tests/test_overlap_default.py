@@ -1,5 +1,6 @@
-"""Overlap is the default where it gains, and a program that does not ask for it keeps its results."""
+"""Overlap is the default of stepwise runs where it gains, and a program that does not ask for it keeps its results."""
 
+import functools
 import multiprocessing
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ from evershard._torch.pull.ahead import AHEAD_FLOATS_MIN
 from evershard.job import step_of
 
 pytestmark = pytest.mark.usefixtures("patient")
+stepwise_run = functools.partial(est.Run, resident=False)
 
 
 def clock_of(cluster, name):
@@ -34,7 +36,7 @@ def clock_of(cluster, name):
 )
 def test_a_run_overlaps_unless_its_workers_are_independent(team, name, tmp_path, options, overlaps):  # noqa: F811
     lags = []
-    with est.Run(team, name, counter(team, name), directory=tmp_path, **options) as run:
+    with stepwise_run(team, name, counter(team, name), directory=tmp_path, **options) as run:
         for ids in run.batches([ROW] * 4):
             lags.append(run.step - clock_of(team, name))
             add_one(run.model, run.optimizer, ids)
@@ -69,7 +71,7 @@ def test_the_whole_process_reads_and_writes_after_the_last_step(team, name, tmp_
         table.assign([0], 2 * table.pull([0]))
 
     module, seen = counter(team, name), []
-    with est.Run(team, name, module, directory=tmp_path) as run, team._another() as other:
+    with stepwise_run(team, name, module, directory=tmp_path) as run, team._another() as other:
         table = other.table(name)
         reader = est.Embedding(table=table)
         for ids in run.batches([ROW] * 4):
@@ -103,7 +105,7 @@ def fail_third_commit(monkeypatch, job):
 def test_a_loop_that_skips_failed_batches_ends_with_a_failed_commit(team, name, tmp_path, monkeypatch):  # noqa: F811
     fail_third_commit(monkeypatch, name)
     skipped = []
-    with pytest.raises(ZeroDivisionError), est.Run(team, name, counter(team, name), directory=tmp_path) as run:
+    with pytest.raises(ZeroDivisionError), stepwise_run(team, name, counter(team, name), directory=tmp_path) as run:
         for ids in run.batches([ROW] * 9):
             try:
                 add_one(run.model, run.optimizer, ids)
@@ -119,7 +121,7 @@ def test_a_failed_commit_spares_the_lookups_of_another_thread(team, name, tmp_pa
 
     fail_third_commit(monkeypatch, name)
     unrelated, seen = counter(team, f"{name}-unrelated"), []
-    with pytest.raises(ZeroDivisionError), est.Run(team, name, counter(team, name), directory=tmp_path) as run:
+    with pytest.raises(ZeroDivisionError), stepwise_run(team, name, counter(team, name), directory=tmp_path) as run:
         for ids in run.batches([ROW] * 4):
             if run.step == 3:
                 queue = step_of(run.optimizer.worker).queue
@@ -137,7 +139,7 @@ def test_an_exception_between_steps_leaves_the_layers_alone(team, name, tmp_path
     model = nn.Sequential(nn.Embedding(1, 1), nn.Linear(1, 1))
     with (
         pytest.raises(KeyError),
-        est.Run(team, name, model, es.SGD(lr=1), local=torch.optim.SGD, directory=tmp_path) as run,
+        stepwise_run(team, name, model, es.SGD(lr=1), local=torch.optim.SGD, directory=tmp_path) as run,
     ):
         for ids in run.batches([ROW] * 4):
             if is_in_loop and run.step == 3:
@@ -153,7 +155,7 @@ def test_only_large_batches_are_pulled_ahead(team, name, tmp_path, monkeypatch):
     monkeypatch.setattr(ahead, "AHEAD_FLOATS_MIN", AHEAD_FLOATS_MIN)
     sizes, are_ahead = [4] * 4 + [1000] * 3 + [4] * 3, []
     expected = torch.zeros(1000, 1)
-    with est.Run(team, name, counter(team, name), directory=tmp_path) as run:
+    with stepwise_run(team, name, counter(team, name), directory=tmp_path) as run:
         for ids in run.batches([torch.arange(size) for size in sizes]):
             are_ahead.append(ahead.engine_of(team).current.task is not None)
             rows = run.model(ids)
@@ -169,7 +171,7 @@ def test_only_large_batches_are_pulled_ahead(team, name, tmp_path, monkeypatch):
 def test_an_exception_undoes_a_load_after_an_overlapped_step(team, name, tmp_path):  # noqa: F811
     model = nn.Sequential(nn.Embedding(1, 1), nn.Linear(1, 1))
     initial = {key: value.clone() for key, value in model.state_dict().items()}
-    run = est.Run(team, name, model, es.SGD(lr=1), local=torch.optim.SGD, directory=tmp_path)
+    run = stepwise_run(team, name, model, es.SGD(lr=1), local=torch.optim.SGD, directory=tmp_path)
     with pytest.raises(KeyError), run:
         for ids in run.batches([ROW] * 4):
             if run.step == 3:

@@ -26,7 +26,7 @@ def train(endpoints, home, stop_at):
     """Its host's copies are in the working directory."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Embedding(8, 2), torch.nn.Linear(2, 1))
-    options = {"local": torch.optim.Adam, "directory": Path.cwd(), "mirror": False}
+    options = {"local": torch.optim.Adam, "directory": Path.cwd(), "mirror": False, "resident": False}
     with est.Run(es.connect(endpoints, timeout=4), Path(home).name, model, es.SGD(lr=0.1), **options) as run:
         for ids in run.batches(torch.arange(8)[:, None]):
             if run.step == int(stop_at):

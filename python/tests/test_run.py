@@ -428,7 +428,7 @@ def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "mistake, error, match",
     [
-        (lambda run: run.materialize(), RuntimeError, "lack this step"),
+        (lambda run: run.module[0].table.size(), RuntimeError, "needs a commit"),
         (lambda run: run.optimizer.worker.push_many([]), RuntimeError, "cannot push between"),
         (lambda run: run.keep(nn.Linear(1, 1)), RuntimeError, "before its first loop"),
         (lambda run: ExponentialLR(run.optimizer, 0.5), RuntimeError, "a scheduler was created after"),

@@ -61,7 +61,7 @@ def start(cluster, host, script, name="run", stops_at=None, loses=False, **optio
 
     torch.manual_seed(0)
     model, trained = nn.Embedding.from_pretrained(torch.zeros(len(IDS), 1), freeze=False), []
-    options = {"if_lost": "continue", "directory": host, "lease": 60, "mirror": False, **options}
+    options = {"if_lost": "continue", "directory": host, "lease": 60, "mirror": False, "resident": False, **options}
     options["harmless"] = ["trained", "caught"]
     no_handover = mock.patch.multiple(call, HANDOVER_SECONDS=0, LIVE_HANDOVER_SECONDS=0)
     with no_handover, warnings.catch_warnings(record=True) as caught, contextlib.suppress(Crash):

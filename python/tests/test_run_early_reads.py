@@ -1,4 +1,4 @@
-"""Between a run's `step()` and its commit, a read gives PyTorch's result or raises."""
+"""Between a stepwise run's `step()` and its commit, a read gives PyTorch's result or raises."""
 
 import os
 import subprocess
@@ -74,14 +74,14 @@ def test_a_forward_that_steps_does_not_reuse_its_rows(small: es.Cluster, name: s
     optimizer = sgd(plain.parameters())
     model = Stepping()
     model.load_state_dict(plain.state_dict())
-    with est.Run(small, name, model, RULE, local=sgd, harmless=["*"]) as run:
+    with est.Run(small, name, model, RULE, local=sgd, resident=False, harmless=["*"]) as run:
         for ids in run.batches([batch(seed) for seed in range(4)]):
             torch.testing.assert_close(model(ids, run.optimizer), plain(ids, optimizer))
 
 
 def test_max_norm_raises_only_where_it_would_write(small: es.Cluster, name: str) -> None:
     model = nn.Sequential(nn.Embedding(ROWS, DIM, max_norm=100.0))
-    with est.Run(small, name, model, RULE, harmless=["*"]) as run:
+    with est.Run(small, name, model, RULE, resident=False, harmless=["*"]) as run:
         for ids in run.batches([HELD_OUT]):
             learn(model, run.optimizer, ids)
             with pytest.raises(RuntimeError, match="would lack this step, because max_norm"):
@@ -92,7 +92,7 @@ def test_max_norm_raises_only_where_it_would_write(small: es.Cluster, name: str)
 
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_a_forked_child_raises(small: es.Cluster, name: str) -> None:
-    with est.Run(small, name, seeded(), RULE, local=sgd, harmless=["*"]) as run:
+    with est.Run(small, name, seeded(), RULE, local=sgd, resident=False, harmless=["*"]) as run:
         for ids in run.batches([HELD_OUT]):
             learn(run.model, run.optimizer, ids)
             if not (child := os.fork()):
@@ -108,7 +108,7 @@ def test_a_forked_child_raises(small: es.Cluster, name: str) -> None:
 def test_a_lost_announcement_is_repeated(small: es.Cluster, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(result, "ANNOUNCE_EVERY_SECONDS", 0.05)
     monkeypatch.setattr(result.StepResult, "announce", lambda _: None)
-    with est.Run(small, name, seeded(), RULE, local=sgd, harmless=["*"]) as run:
+    with est.Run(small, name, seeded(), RULE, local=sgd, resident=False, harmless=["*"]) as run:
         for ids in run.batches([HELD_OUT]):
             learn(run.model, run.optimizer, ids)
             early = reads(run.module)
@@ -122,7 +122,7 @@ def test_a_new_leader_gets_the_pushes_for_a_read(binary: str, tmp_path: Path, ev
     with (
         es.local(1, 1, str(tmp_path), server_args=[NO_RECOVERY_POINTS]) as servers,
         es.connect(servers.endpoints) as cluster,
-        est.Run(cluster, "run", seeded(), RULE, local=sgd, harmless=["*"]) as run,
+        est.Run(cluster, "run", seeded(), RULE, local=sgd, resident=False, harmless=["*"]) as run,
     ):
         for ids in run.batches([HELD_OUT]):
             learn(run.model, run.optimizer, ids)

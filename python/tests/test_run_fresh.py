@@ -41,6 +41,7 @@ def test_a_killed_run_comes_back_with_its_layers(team, tmp_path, capsys):
     with pytest.raises(Crash), open_run(team, directory=tmp_path / "lost", lease=1, **ADAM) as run:
         for ids in run.batches([IDS] * 6):
             if run.step == 4:
+                run.module[0].table.size()  # This commits.
                 crash(run.optimizer.worker)
                 raise Crash
             run.model(ids).pow(2).mean().backward()

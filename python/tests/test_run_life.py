@@ -36,9 +36,10 @@ def open_run(cluster, name="run", model=None, rule=RULE, **options):
 def loop(run, data=(IDS, IDS), crash_at=None):
     for ids in run.batches(data):
         run.model(ids).pow(2).mean().backward()
-        run.optimizer.step(), run.optimizer.zero_grad()
-        if run.step == crash_at:
+        # Before the step, so that both kinds of run continue with this batch.
+        if run.step + 1 == crash_at:
             raise Crash
+        run.optimizer.step(), run.optimizer.zero_grad()
 
 
 def train(cluster, data=(IDS, IDS), crash_at=None, **options):
@@ -218,10 +219,16 @@ def test_a_script_that_ends_before_its_resume_point_raises_each_time(team):
             train(team)
 
 
-@pytest.mark.parametrize("steps", [0, 2])
-def test_an_exception_returns_the_layers_to_the_last_commit(team, steps):
-    expected = train(team, [IDS] * steps, name="calm").materialize()
-    assert torch.equal(weights(train(team, [IDS] * 4, steps + 1).materialize()), weights(expected))
+@pytest.mark.parametrize(("resident", "crash_at", "kept"), [(None, 1, 0), (None, 3, 1), (False, 1, 0), (False, 3, 2)])
+def test_an_exception_returns_the_layers_to_the_last_commit(team, resident, crash_at, kept):
+    expected = train(team, [IDS] * kept, name="calm").materialize()
+    with pytest.raises(Crash), open_run(team, resident=resident) as run:
+        for ids in run.batches([IDS] * 4):
+            run.model(ids).pow(2).mean().backward()
+            run.optimizer.step(), run.optimizer.zero_grad()
+            if run.step == crash_at:
+                raise Crash
+    assert torch.equal(weights(run.materialize()), weights(expected))
 
 
 @pytest.mark.parametrize("has_ended", [False, True])

@@ -140,7 +140,7 @@ def test_a_checkpoint_without_the_runs_layers_is_refused(team, tmp_path, monkeyp
     url = f"file://{tmp_path}/saved"
     run = train(team)
     monkeypatch.setattr(Store, "upload", lambda *_: None)
-    train(team, [IDS] * 3, directory=tmp_path, mirror=False), team.checkpoint(url, "late")
+    train(team, [IDS] * 3, directory=tmp_path, mirror=False, resident=False), team.checkpoint(url, "late")
     for source, name, model, error, match in (
         (url, "run", new_model(), es.LocalStateLost, "is incomplete"),
         (url, "other", new_model(), es.UnknownJob, "has no run 'other'"),
@@ -171,7 +171,7 @@ def test_what_cannot_be_read_raises(team, tmp_path, monkeypatch):
     with pytest.raises(ValueError, match=r"'2\.bias' is absent"):
         est.load(team, "run", new_model().append(torch.nn.Linear(1, 1)))
     monkeypatch.setattr(Store, "upload", lambda *_: None)
-    train(team, [IDS] * 3, directory=tmp_path, mirror=False)
+    train(team, [IDS] * 3, directory=tmp_path, mirror=False, resident=False)
     with pytest.raises(es.LocalStateLost, match="without uploading"):
         stored(team)
 

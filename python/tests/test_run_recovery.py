@@ -1,4 +1,4 @@
-"""Recovery points: a run without any option goes back to one by itself, and when it must not."""
+"""Recovery points: a stepwise run without any option goes back to one by itself, and when it must not."""
 
 import contextlib
 import os
@@ -52,7 +52,7 @@ def team(servers, name):
 def train(cluster, host, dies_at=None, **options):
     """Returns the steps that it has trained, and the weights."""
     steps = []
-    options = {"local": torch.optim.Adam, "directory": host, "harmless": ["steps"], **options}
+    options = {"local": torch.optim.Adam, "directory": host, "harmless": ["steps"], "resident": False, **options}
     with contextlib.suppress(Crash), open_run(cluster, **options) as run:
         for step in run.batches(range(STEPS)):
             if run.step == 3 and dies_at and "checkpoints" in options:

@@ -73,7 +73,7 @@ def test_later_rewinds_ignore_abandoned_checkpoints(team, url):
     assert train(team, rate=2) == (list(range(4, 12)), other) and other != expected
 
 
-@pytest.mark.parametrize("options", [{"overlap": False}, {}, APART], ids=["plain", "overlap", "apart"])
+@pytest.mark.parametrize("options", [{"overlap": False}, {"overlap": True}, APART], ids=["plain", "overlap", "apart"])
 def test_a_worker_learns_of_a_rewind_at_any_point_of_its_step(team, url, options):
     def rewind(*_):
         if not done:

@@ -44,7 +44,7 @@ def train_with_features(cluster, name, url, trains_from=None, **options):
             run.optimizer.zero_grad()
 
 
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("overlap", [None, False, True])
 def test_a_rewind_takes_back_only_the_tables_that_the_run_has_trained(team, url, overlap):
     features = team.create_table("features", dim=2, optimizer=es.SGD(lr=1.0), initializer=es.Zeros())
     for reader in ("first", "second"):

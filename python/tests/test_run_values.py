@@ -376,7 +376,7 @@ def test_an_edited_script_keeps_its_settings_and_hears_of_values_without_a_place
             for ids in run.batches(BATCHES):
                 count, dropped = count + 1, dropped + 1
                 options.count, options.old = count, count
-                learn(run, ids), point()
+                point(), learn(run, ids)
 
     train(team, tmp_path, "run", script, 4)
 

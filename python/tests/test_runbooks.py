@@ -108,7 +108,7 @@ def test_a_lost_cluster_with_and_without_its_archive(shell, tmp_path):
     with es.local(1, 2, server_args=["--archive", names["ARCHIVE"], "--archive-interval-ms=100"]) as old:
         train(old.endpoints, tmp_path / "a", 3)
         old.checkpoint((tmp_path / "target").as_uri(), "nightly")
-        train_until_killed(old.endpoints, tmp_path / "a", 12, 9, mirror=False)
+        train_until_killed(old.endpoints, tmp_path / "a", 12, 9, mirror=False, resident=False)
         rows, clock = old.table("ml.0").pull(range(16)), old.jobs()[0]["workers"][0]["clock"]
         reach = with_archive.splitlines()[0]
         until(lambda: shell(old, reach, check=False, **names), lambda done: re.search(rf"ml.*\b{clock}\b", done.stdout))

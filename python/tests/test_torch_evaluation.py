@@ -92,7 +92,7 @@ def step_all(optimizers, batch):
         optimizer.zero_grad()
 
 
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("overlap", [None, False, True])
 def test_a_validation_between_epochs_sees_the_last_step(small, name, monkeypatch, overlap):
     model, used, use = Towers(), [], evaluation.use
     plain = copy.deepcopy(model)

@@ -127,7 +127,7 @@ def test_rows_that_cannot_be_saved_raise_unless_the_script_drops_them(team, opti
     ],
 )
 def test_a_step_that_is_not_committed_cannot_be_saved_or_overwritten(team, habit):
-    with pytest.raises(RuntimeError, match="after_step"), open_run(team) as run:
+    with pytest.raises(RuntimeError, match="after_step"), open_run(team, resident=False) as run:
         for step in run.batches(range(3)):
             learn(run.model, run.optimizer, batch(step))
             if step == 1:
@@ -136,7 +136,8 @@ def test_a_step_that_is_not_committed_cannot_be_saved_or_overwritten(team, habit
 
 
 def test_a_lookup_before_a_stale_commit_raises_unless_its_table_is_frozen(team):
-    with pytest.raises(RuntimeError, match=r"'run\.item' would lack this step.*staleness"), open_run(team) as run:
+    refusal = pytest.raises(RuntimeError, match=r"'run\.item' would lack this step.*staleness")
+    with refusal, open_run(team, resident=False) as run:
         run.module.user.requires_grad_(False)
         for step in run.batches(range(1), staleness=1):
             learn(run.model, run.optimizer, batch(step))

@@ -99,7 +99,7 @@ def take_steps(model, optimizer, steps):
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("overlap", [None, False, True])
 def test_tables_that_skip_steps_count_their_own_through_restarts(private, tmp_path, overlap):
     for limit in (5, 9, 12):
         with est.Run(private, "run", Tasks(), RULE, directory=tmp_path, overlap=overlap) as run:

@@ -83,7 +83,7 @@ def test_a_subclass_resets_and_loads_its_rows(small, name):
     assert_same(ours, plain)
 
 
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("overlap", [None, False, True])
 def test_a_run_of_subclasses_restarts_and_loads(small, name, tmp_path, overlap):
     plain = Model()
     optimizer = adagrad(plain)

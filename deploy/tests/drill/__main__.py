@@ -66,9 +66,9 @@ def measure(site: Deployment, fault: str) -> Cost:
 def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[str]:
     """Returns the requirements that were missed."""
     missed = []
-    is_resident = "--resident" in job_flags
+    is_resident = "--overlap" not in job_flags
     with contextlib.ExitStack() as cleanup:
-        site = Deployment(cleanup, home / "disturbed", f"--pause={PAUSE_SECONDS}", "--overlap", *job_flags)
+        site = Deployment(cleanup, home / "disturbed", f"--pause={PAUSE_SECONDS}", *job_flags)
         print("waiting for the first steps", flush=True)
         wait_for("the first step", site.has_started, HANG_SECONDS)
         wait_for("the first steps", lambda: len(site.steps()) >= 60, HANG_SECONDS)
@@ -85,7 +85,7 @@ def drill(home: pathlib.Path, faults: list[str], job_flags: list[str]) -> list[s
         wait_for("all launchers to exit with status 0", site.have_trainers_succeeded, LIMIT_SECONDS)
     print(f"repeating the {found['steps']} steps undisturbed and stepwise, on a new cluster", flush=True)
     with contextlib.ExitStack() as cleanup:
-        site = Deployment(cleanup, home / "undisturbed", f"--steps={found['steps']}")
+        site = Deployment(cleanup, home / "undisturbed", f"--steps={found['steps']}", "--no-overlap")
         wait_for("the first step", site.has_started, HANG_SECONDS)
         expected = site.result(HANG_SECONDS + found["steps"])
     if found != expected:
@@ -99,7 +99,7 @@ def main() -> None:
     parser.add_argument("faults", nargs="*", default=list(FAULTS), help=f"by default all: {', '.join(FAULTS)}")
     parser.add_argument("--restart-here", action="store_true", help="the disturbed job calls est.restart_here()")
     parser.add_argument("--scheduled", action="store_true", help="it has checkpoints= instead of recovery points")
-    parser.add_argument("--resident", action="store_true", help="it trains on resident rows")
+    parser.add_argument("--stepwise", action="store_true", help="it commits every step, with overlap")
     options = parser.parse_args()
     faults = options.faults
     if unknown := [fault for fault in faults if fault not in FAULTS]:
@@ -111,7 +111,7 @@ def main() -> None:
     print(f"building the images and starting the containers; their logs go to {home}", flush=True)
     images.build()
     job_flags = ["--restart-here"] * options.restart_here + [f"--checkpoints={TARGET}"] * options.scheduled
-    job_flags += ["--resident"] * options.resident
+    job_flags += ["--overlap"] * options.stepwise
     try:
         missed = drill(home, faults, job_flags)
     except CannotStart as error:

@@ -65,8 +65,7 @@ def main() -> None:
     parser.add_argument("--checkpoints")
     parser.add_argument("--steps", type=int, default=1_000_000)
     parser.add_argument("--pause", type=float, default=0)
-    parser.add_argument("--overlap", action="store_true")
-    parser.add_argument("--resident", action="store_true")
+    parser.add_argument("--overlap", action=argparse.BooleanOptionalAction)
     parser.add_argument("--restart-here", action="store_true")
     options = parser.parse_args()
 
@@ -76,7 +75,6 @@ def main() -> None:
     every = options.checkpoints and es.CheckpointEvery(options.checkpoints, steps=50, keep_last=3)
     # With an earlier start's `began`, a restart would report that start's last steps again.
     settings = {"checkpoints": every, "step_timeout": 30, "overlap": options.overlap, "harmless": ["began"]}
-    settings["resident"] = options.resident
     with es.connect(options.endpoints) as cluster:
         if options.restart_here:
             est.restart_here(cluster, "drill")

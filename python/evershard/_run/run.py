@@ -61,11 +61,13 @@ class Run:
             one, and :meth:`evershard.Cluster.bring_back` undoes it.
         launch_id: an id that all restarts of one launch share, like a JobSet's uid. `fresh` discards once per id.
         step_timeout: seconds for one batch. After that the rank prints its stacks, saves its state and exits with 1.
-        overlap: commits each step behind the next one's computation. The bits are the same, and a step is durable one
-            step later. It is the default, except for independent workers. True needs a `staleness` of 0.
-        resident: True keeps the rows in this process, updates them there, and commits about once a second. The bits are
-            the same, and a restart repeats the steps since that commit. All ranks must pass it. It raises
-            `InvalidArgument` for a run that it cannot serve. See docs/guide/resident-rows.md.
+        overlap: whether each step commits behind the next one's computation, and so is durable one step later. Either
+            value makes the run stepwise. Other stepwise runs overlap, unless their workers are independent. True needs
+            a `staleness` of 0.
+        resident: whether the run keeps its rows in this process, updates them there, and commits about once a second.
+            A restart repeats the steps since that commit. That is the default, except for the runs that
+            docs/guide/resident-rows.md lists, for most of which True raises `InvalidArgument`. With False the run is
+            *stepwise*: each step is a commit. On a CPU the bits are the same.
         cache_bytes: the memory for resident rows with their optimizer state, on each rank. By default, the ranks of a
             host share a quarter of what is free.
         commit: with ``"manual"``, the script calls `commit` when a batch is trained. Prefetchers need that.
@@ -85,7 +87,8 @@ class Run:
             scheduled checkpoint, unless that would undo an operator's restore or leave its stage. ``"restore"`` returns
             even then, ``"error"`` raises, and ``"continue"`` warns and loads the newest older state.
         directory: where this host keeps its copies of the local state, by default ``/dev/shm``. See `resume`.
-        mirror: whether each step sends the local state to a server, by default if it fits. See `resume`.
+        mirror: whether each step of a stepwise run sends the local state to a server, by default if it fits. True makes
+            the run stepwise. See `resume`.
         harmless: names of values that start again in each start, such as a budget of steps for one job. A name covers
             the value's parts, and ``*`` stands for any text. With ``["*"]``, the run keeps none of the script's values.
         accept: the kinds of difference with which a start continues instead of raising `InexactRestart`: ``"data"``,
@@ -164,9 +167,7 @@ class Run:
         self.state: dict[Any, Any] = {}
         start = self._start = Start(parts, self)
         is_manual = commit == "manual"
-        self._loops = Loops(
-            parts.member, parts.agreement, parts.watchdog, parts.overlaps, is_manual, lambda: start.load(self.state)
-        )
+        self._loops = Loops(parts.member, parts.agreement, parts.watchdog, is_manual, lambda: start.load(self.state))
         self._cleanup = contextlib.ExitStack()
         if _driver is not None:
             shared = (parts.weights, parts.differences, parts.say, start.get_values, lambda: start.is_resized)
@@ -249,7 +250,7 @@ class Run:
         """Calls `function` after each step, when the tables have applied it. A restart may repeat the last call.
 
         With `every`, it is called only when `step` reaches a multiple of that. Only those steps wait for their
-        commit.
+        commit. Without it the run is stepwise, which is much slower: keep a moving average in the loop's body.
         """
         self._require_unstarted("after_step()")
         if not callable(function):
@@ -262,7 +263,7 @@ class Run:
     def materialize(self) -> nn.Module:
         """An independent PyTorch copy of the model, without DDP. After ``device=``, it is on the CPU.
 
-        Without resident rows, it raises ``RuntimeError`` between ``step()`` and its commit.
+        In a stepwise run, it raises ``RuntimeError`` between ``step()`` and its commit.
         """
         if not isinstance(self._loops.error, AlreadyClosed):
             self._loops.raise_pending()
@@ -299,7 +300,7 @@ class Run:
         read_ahead: bool = False,
         seek: bool = False,
     ) -> Iterable[Any]:
-        """Yields the batches that are not trained yet. A step commits when the next is requested or the loop ends.
+        """Yields the batches that are not trained yet. A commit may fall when the next is requested or the loop ends.
 
         Args:
             data: a loader or other iterable, :class:`evershard.Partitions`, a :class:`PartitionDataset` or its
@@ -325,9 +326,6 @@ class Run:
         for option, value in (("read_ahead", read_ahead), ("seek", seek)):
             if not isinstance(value, bool):
                 raise TypeError(f"{option} must be True or False, not {value!r}")
-        if self._parts.is_resident and operator.index(staleness) > 0:
-            # Resident rows are current, which every bound allows.
-            staleness = 0
         if seek and leased_data(data) is None:
             seeking.require_support(data)
         if read_ahead and is_stateful(data) and self._parts.given.commit == "auto":
@@ -339,7 +337,9 @@ class Run:
             raise InvalidArgument(f"limit must be None or at least 0, not {limit}")
 
         def settings() -> Settings:
-            return Settings(self.model, inputs, staleness, self._parts.overlaps)
+            # Resident rows are current, which every bound allows.
+            is_current = self._parts.is_resident and operator.index(staleness) > 0
+            return Settings(self.model, inputs, 0 if is_current else staleness, self._parts.overlaps)
 
         return RunBatches(Source(data, limit, read_ahead, seek, settings, threading.get_ident()), self._loops.batches)
 
@@ -354,7 +354,7 @@ class Run:
 
         A batch is open from when `batches` yields it. If the optimizer has stepped, this call commits that step with
         the run's state as it is now, and a restart continues with the next batch. So call it last in the loop's body,
-        and also for a batch that is skipped. All ranks must commit the same steps. With overlap, the step becomes
+        and also for a batch that is skipped. All ranks must commit the same steps. The step becomes
         durable after this call has returned, so tell other programs of it in a function of `after_step`.
 
         Up to 4096 batches may be open, but only one of leased data or a stream. For each, the run records the state

@@ -187,7 +187,7 @@ def train(
     settings = {"staleness": options.staleness, "aggregate": "sum" if options.staleness == 0 else None, "lease": LEASE_S}
     settings["sums"] = options.sums
     if options.ddp:
-        settings.update(resident=True, local=functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR))
+        settings.update(local=functools.partial(torch.optim.Adagrad, lr=model.DENSE_LR))
     else:
         settings.update(distributed=False, rank=options.rank, workers=options.workers)
     publishes = options.ddp and options.rank == 0

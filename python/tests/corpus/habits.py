@@ -28,6 +28,8 @@ HABITS = "start_from load days shuffle noise accumulate unfreeze group second sc
 HABITS = [*HABITS.split(), "checkpoint", "ahead", "rebuild", "wrapper", "numpy"]
 #: Each script also has one of these kinds of data.
 LOADERS = ["loader", "rewinding", "sampler", "stream"]
+#: Half of the runs have resident rows.
+OVERLAPS = (True, None, None, False)
 #: After its training, it goes through the data without a step for each of these that it has, in this order. These
 #: passes are its last epochs, or with the habit "outside" loops after them.
 STEPLESS = ["diverge", "by_hand", "fisher", "batchnorm"]
@@ -257,7 +259,7 @@ def one_run(script, seed):
         rule = es.Adagrad(lr=rate, initial_accumulator=0.1)
         options = {"directory": directory, "local": local, "commit": "manual" if "ahead" in habits else "auto"}
         options.update(start_from=pretrained if "start_from" in habits else None, stage="later" if day else None)
-        options["overlap"] = dice.random() < 0.5
+        options["overlap"] = OVERLAPS[int(4 * dice.random())]
         own = es.connect(cluster.endpoints, namespace=cluster.namespace)
         with own, contextlib.suppress(Crash, KeyboardInterrupt):
             with est.Run(own, "run", model, rule, **options) as run:
@@ -316,7 +318,7 @@ def runs_that_share_objects(script, seed):
         return contextlib.nullcontext(Plain(new_model(1), (), 0.1, {}))
 
     def on_cluster(name, rule, pretrained):
-        options = {"local": lambda some: adagrad(some, 0.1), "overlap": dice.random() < 0.5}
+        options = {"local": lambda some: adagrad(some, 0.1), "overlap": OVERLAPS[int(4 * dice.random())]}
         return est.Run(cluster, name, new_model(0), rule, start_from=pretrained, directory=directory, **options)
 
     def point():

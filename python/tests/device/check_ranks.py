@@ -42,7 +42,7 @@ def train_run(cluster, name, directory, device, stop=None, **options):
 def check_run(cluster, name, directory, device):
     """A restart with overlap and shares, or on resident rows, ends as a plain run does."""
     options = {"overlap": True, "distributed": "sharded"}
-    expected = train_run(cluster, f"{name}-whole", directory, device)
+    expected = train_run(cluster, f"{name}-whole", directory, device, resident=False)
     train_run(cluster, name, directory, device, 2, **options)
     assert_equal(train_run(cluster, name, directory, device, **options), expected)
     # The ranks compare their layers on the host after 2 steps. After 3, the copy is still on the device.

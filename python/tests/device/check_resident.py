@@ -48,7 +48,7 @@ def test_a_program_has_the_bits_of_a_stepwise_run(small, name, room):
 
 
 def test_a_commit_inside_a_batch_has_the_layers_of_the_last_step(small, name, tmp_path, room, long_spans):
-    with open_run(small, name) as run:
+    with open_run(small, name, resident=False) as run:
         for ids in run.batches(programs.batches(6)):
             learn(run, ids)
         expected = programs.digest(run.module)

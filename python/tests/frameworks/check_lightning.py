@@ -139,8 +139,7 @@ CASES = {
     "resident rows": {
         "trainer": {"max_epochs": 9, "accumulate_grad_batches": 2, "val_check_interval": 3},
         "scheduler": "step",
-        "overlap": True,
-        "options": {"resident": True},
+        "overlap": None,
     },
     "no length": {"trainer": {"max_epochs": 2}, "scheduler": "step", "is_unsized": True, "is_manual": True},
     "two ranks": {
@@ -152,9 +151,8 @@ CASES = {
     "two ranks on resident rows": {
         "trainer": {"max_epochs": 9, "accumulate_grad_batches": 2, "devices": 2, "strategy": "ddp"},
         "scheduler": "step",
-        "overlap": True,
+        "overlap": None,
         "every": 2,
-        "options": {"resident": True},
     },
 }
 

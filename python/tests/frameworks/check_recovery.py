@@ -45,7 +45,7 @@ def test_lightning(endpoints, tmp_path):
         module = lightning_models.Ranker()
         module.training_step = training_step
         trainer = lightning_models.trainer_in(directory, max_epochs=2)
-        options = {"directory": tmp_path / host, "lease": 2, "harmless": ["*"]}
+        options = {"directory": tmp_path / host, "lease": 2, "harmless": ["*"], "resident": False}
         est.run_trainer(es.connect(endpoints), f"lightning-{directory.name}", trainer, lightning_models.RULE, **options)
         trainer.fit(module, lightning_models.LOADER, lightning_models.LOADER)
         return steps, lightning_models.outputs(module)

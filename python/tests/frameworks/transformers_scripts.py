@@ -157,7 +157,7 @@ def train(case, directory, endpoints=None, point=None, number=signal.SIGKILL):
     killer.watch(trainer)
     if endpoints is not None:
         options = {"directory": directory, **case.get("options", {})}
-        options = {"harmless": ["*.points"], **options}
+        options = {"harmless": ["*.points"], "resident": False, **options}
         est.run_trainer(es.connect(endpoints), directory.name, trainer, case.get("rule", RULE), **options)
     output = trainer.train(case.get("resume"))
     trainer.save_model(str(directory / "final"))

@@ -41,6 +41,7 @@ class Started(NamedTuple):
     loaders: Loaders
     epoch_data: EpochData
     checkpoint_waits: CheckpointWaits
+    overlaps: bool
 
 
 class Loops:
@@ -51,12 +52,11 @@ class Loops:
         member: Membership,
         agreement: Agreement | None,
         watchdog: Watchdog,
-        overlaps: bool,
         is_manual: bool,
         start: Callable[[], Started],
     ):
         self._member, self._agreement, self._watchdog = member, agreement, watchdog
-        self._overlaps, self._is_manual, self._start = overlaps, is_manual, start
+        self._is_manual, self._start = is_manual, start
         self.started: Started | None = None
         #: Raised by the next use of the run.
         self.error: BaseException | None = None
@@ -314,7 +314,7 @@ class Loops:
         """Ends the loop before its data, in one commit with its last step."""
         self._close(loop, is_exhausted=False)
         self._commit_end(loop, BROKEN, is_forced)
-        if self._overlaps:
+        if self._loaded().overlaps:
             step_of(self._member.join()).drain()
         self._member.cluster._deferred.write_rates()
         if self._agreement is not None:

@@ -43,11 +43,12 @@ class Parts:
         given.check(name, module)
         self.given, self.module, self.device = given, module, launch.find_device(module, given.device)
         rank, workers = launch.find_rank(given.rank, given.workers)
-        self.is_resident = bool(given.resident)
-        if self.is_resident and (reason := residence.obstacle(cluster, module, given, workers)):
-            raise InvalidArgument(f"run {name!r} cannot train on resident rows, because it {reason}: remove resident=")
-        #: Whether each tick ends behind the next step. Those of resident rows are local.
-        self.overlaps = given.overlaps and not self.is_resident
+        #: Why each step is a commit, as a predicate. None on resident rows. `choose_residence` may add a reason.
+        self.stepwise = residence.obstacle(cluster, module, given, workers)
+        if given.resident and self.stepwise:
+            raise InvalidArgument(
+                f"run {name!r} cannot train on resident rows, because it {self.stepwise}: remove resident="
+            )
         if given.is_distributed and workers > 1 and given.commit == "auto":
             automatic.require_support(name)
         options = given.job if attempt.current is None else {"lease": attempt.LEASE_SECONDS, **given.job}
@@ -97,6 +98,24 @@ class Parts:
             self.agreement = self.weights.agreement = Agreement(name, self.model, self.local, team, lambda: peers.lost)
         self.watchdog = Watchdog(member, self.peers, given.step_timeout)
         self.steps = OpenSteps(self.optimizer, is_summed=given.staleness == 0)
+
+    @property
+    def is_resident(self) -> bool:
+        """It is final once the first loop has begun."""
+        return self.stepwise is None
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether each tick ends behind the next step. Those of resident rows are local."""
+        return self.given.overlaps and not self.is_resident
+
+    def choose_residence(self, has_each_step_call: bool) -> None:
+        """For the first loop, on all ranks. Unless the script has chosen, one rank's reason makes all stepwise."""
+        member, own = self.member, self.stepwise
+        if own is None and self.given.resident is None:
+            own = residence.preference(member.cluster, member.name, self.optimizer, has_each_step_call, member.rank)
+        first = self.team.first(None if own is None else own.encode())
+        self.stepwise = None if first is None else first.decode()
 
     def say(self, text: str) -> None:
         """Prints once for ranks that step together."""

@@ -31,22 +31,47 @@ def tables_of(parts: Parts) -> set[str]:
 
 
 class RecoveryPoints(Observer):
+    """By itself, it serves the first rank of a run on resident rows. That needs its points only for a rewind."""
+
+    def __init__(self, parts: Parts):
+        self._parts = parts
+        self._step = step_of(parts.member.join())
+        self._states = self._step.handle.local_states()
+        self._has_committed = False
+        self._read_only: set[str] = set()
+        self._first_tables = self._own_tables()
+        self._is_scheduled, _, _ = self._states.keep_recovery_points(self._first_tables, 0)
+
+    def after_commit(self) -> None:
+        if self._is_scheduled and (self._has_new_table() or not self._has_committed):
+            self._states.keep_recovery_points(self._own_tables(), 0)
+            self._has_committed = True
+
+    def _has_new_table(self) -> bool:
+        return not self._read_only.isdisjoint(self._parts.member.cluster._catalog.written)
+
+    def _own_tables(self) -> list[str]:
+        """Independent workers must agree on them, so the stored description counts too."""
+        described = self._parts.member.table.read(Note.DESCRIPTION)
+        self._read_only = {*described.get("read_only", ())}
+        # A draft joins them with the first commit.
+        present = tables_of(self._parts) - self._parts.drafts.numbers.keys()
+        return sorted({*present, *described.get("tables", ())} - self._read_only)
+
+
+class NeededPoints(RecoveryPoints):
     """For the rank that has the `mirror`: the first of those that step together, or each independent worker."""
 
     def __init__(self, parts: Parts, mirror: Mirror, waits: CheckpointWaits):
+        super().__init__(parts)
         member = parts.member
-        self._parts = parts
         self._mirror = mirror
         self._waits = waits
-        self._step = step_of(member.join())
-        self._states = self._step.handle.local_states()
         self._began = time.monotonic()
         self._is_new = not self._step.first_clock
-        self._has_committed = False
         self._has_reported = False
-        self._read_only: set[str] = set()
-        tables = self._own_tables()
-        is_scheduled, _, _ = self._states.keep_recovery_points(tables, 0)
+        tables = self._first_tables
+        is_scheduled = self._is_scheduled
         self._due = -math.inf if is_scheduled else math.inf
         self._needs_protection = parts.given.mirror is None and not is_temporary(member.cluster_id)
         mirror.has_recovery_points = is_scheduled
@@ -58,18 +83,10 @@ class RecoveryPoints(Observer):
             member.note_beginning(tables)
 
     def after_commit(self) -> None:
-        has_new_table = not self._read_only.isdisjoint(self._parts.member.cluster._catalog.written)
+        has_new_table = self._has_new_table()
         if (has_new_table and self._mirror.has_recovery_points) or time.monotonic() >= self._due:
             self._check(has_new_table or not self._has_committed)
             self._has_committed = True
-
-    def _own_tables(self) -> list[str]:
-        """Independent workers must agree on them, so the stored description counts too."""
-        described = self._parts.member.table.read(Note.DESCRIPTION)
-        self._read_only = {*described.get("read_only", ())}
-        # A draft joins them with the first commit.
-        present = tables_of(self._parts) - self._parts.drafts.numbers.keys()
-        return sorted({*present, *described.get("tables", ())} - self._read_only)
 
     def _check(self, may_wait: bool) -> None:
         # With overlap, the commit may still be in flight.

@@ -13,6 +13,7 @@ from evershard._local_state import board
 from evershard._local_state.team import Team
 from evershard._run.start.arguments import Arguments
 from evershard._run.start.memory import free_memory
+from evershard._run.stored import ownership
 from evershard._step.first_rank import FirstRank
 from evershard._step.follower import Follower
 from evershard._step.holder import Holder
@@ -35,12 +36,13 @@ def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int)
     has_dense = given.dense is not None or any(isinstance(one, DenseParameters) for one in find_members(model))
     aggregate = given.job.get("aggregate") or "sum"
     reasons = (
+        (given.resident is False, "has resident=False"),
         (has_dense, "has dense layers on the cluster"),
         (not given.is_distributed, "has independent workers"),
         (given.distributed == "sharded", "has distributed='sharded'"),
         (workers > 1 and aggregate != "sum", f"has several ranks and aggregate={aggregate!r}"),
         (world_size() > 1 and dist.get_backend() == "mpi", "has ranks on MPI, which has no key-value store"),
-        (given.overlap is False, "has overlap=False, which makes each step durable before the next"),
+        (given.overlap is not None, f"has overlap={given.overlap}, which says when each step is durable"),
         (given.mirror is True, "has mirror=True, which protects each step"),
         (any(one.max_norm is not None for one in embeddings), "has an embedding with max_norm"),
     )
@@ -48,6 +50,17 @@ def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int)
         return reason
     version = cluster.routing()["cluster_version"]
     return f"is on cluster version {version}, which is below {_VERSION_MIN}" if version < _VERSION_MIN else None
+
+
+def preference(cluster: Cluster, name: str, optimizer: Optimizer, has_each_step_call: bool, rank: int) -> str | None:
+    """Why resident rows would only slow the run down, as a predicate. The first loop knows that."""
+    if has_each_step_call:
+        return "has a function of after_step() for every step"
+    trained = [one.table.name for one in optimizer.table_weights if one.handle.is_trained]
+    if rank or (shared := ownership.find_shared(cluster, name, trained, skips_finished=True)) is None:
+        return None
+    table, job = shared
+    return f"trains table {table!r}, which job {job!r} may train too"
 
 
 def begin(worker: Worker, optimizer: Optimizer, given: Arguments, team: Team, token: str) -> None:

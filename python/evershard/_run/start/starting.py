@@ -9,7 +9,6 @@ from typing import Any, ClassVar
 
 from evershard._local_state import call
 from evershard._local_state.objects import Objects
-from evershard._local_state.table import Note
 from evershard._local_state.tracker import Tracker
 from evershard._run.loaders.kept_iterator import ItemCount
 from evershard._run.loaders.loaders import Loaders
@@ -26,7 +25,7 @@ from evershard._run.start import catching_up, residence, restoring, settings, wa
 from evershard._run.start.contents import Contents
 from evershard._run.start.model_change import ModelChange
 from evershard._run.start.parts import Parts
-from evershard._run.start.recovery import RecoveryPoints
+from evershard._run.start.recovery import NeededPoints, RecoveryPoints
 from evershard._run.stored import description, ownership
 from evershard._run.stored.lineage import Lineage
 from evershard._run.stored.saved import is_live
@@ -85,8 +84,10 @@ class Start:
         self.values = contents.values
         kept = contents.local_state
 
-        # 3. Return the tables to the last commit, if a load_state_dict() has changed them since.
+        # 3. Choose between resident rows and a commit in each step. Return the tables to the last commit, if a
+        # load_state_dict() has changed them since.
         with parts.team.patiently():
+            parts.choose_residence(has_each_step_call=any(every == 1 for _, every in self.after_step))
             attached = parts.weights.recover(worker.clock, member.stage)
 
         # 4. Find the local state of that clock on a host or the cluster, and load it. Each tick keeps it from now on.
@@ -114,13 +115,14 @@ class Start:
         progress.at.settings = settings.compare(parts, progress.at.settings, contents.settings, self.is_resized)
         if parts.is_resident and tracker is not None:
             residence.begin(worker, parts.optimizer, parts.given, parts.team, progress.token)
-        if parts.is_resident or member.table.read(Note.DESCRIPTION).get("has_spans"):
-            member.describe({"has_spans": parts.is_resident})
+        member.describe({"has_spans": parts.is_resident, "stepwise": parts.stepwise})
         started = self._assemble(contents)
         self._announce(progress, has_loaded)
+        # These need the record of this start. The loops and the committer share this list.
         if tracker is not None and tracker.keeper.mirror is not None:
-            # It needs the record of this start. The loops and the committer share this list.
-            self._observers.append(RecoveryPoints(parts, tracker.keeper.mirror, started.checkpoint_waits))
+            self._observers.append(NeededPoints(parts, tracker.keeper.mirror, started.checkpoint_waits))
+        elif tracker is not None and not member.rank:
+            self._observers.append(RecoveryPoints(parts))
         return started
 
     def begin(self) -> None:
@@ -207,7 +209,8 @@ class Start:
         )
         committer.must_commit = changes_model
         self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, agreement)
-        return Started(progress, committer, observers, marks, loaders, EpochData(progress, loaders), self._waits)
+        epoch_data = EpochData(progress, loaders)
+        return Started(progress, committer, observers, marks, loaders, epoch_data, self._waits, parts.overlaps)
 
     def _announce(self, progress: Progress, has_loaded: bool) -> None:
         """Records this start on the cluster, and prints where it continues."""

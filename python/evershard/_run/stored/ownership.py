@@ -50,16 +50,22 @@ def own_tables(cluster: Cluster, run: str, tables: Iterable[str]) -> list[str]:
         InvalidArgument: another job may train one of them.
     """
     own = sorted({*tables} - {*StateTable(cluster, run).read(Note.DESCRIPTION).get("read_only", ())})
-    jobs = []
-    for job in cluster.jobs():
-        has_committed = any(worker["clock"] for worker in job["workers"])
-        jobs.append((job["name"], _trained_by(cluster, job["name"], has_committed)))
-    if shared := _evershard._shared_table(run, own, jobs):
+    if shared := find_shared(cluster, run, own, skips_finished=False):
         table, other = shared
         raise InvalidArgument(
             f"job {other!r} may also train its table {table!r}. Remove that job, or restore both with cluster.restore()"
         )
     return own
+
+
+def find_shared(cluster: Cluster, run: str, tables: list[str], skips_finished: bool) -> tuple[str, str] | None:
+    """One of the tables, and another job that may train it."""
+    jobs = []
+    for job in cluster.jobs():
+        if not (skips_finished and all(worker["state"] == "done" for worker in job["workers"])):
+            has_committed = any(worker["clock"] for worker in job["workers"])
+            jobs.append((job["name"], _trained_by(cluster, job["name"], has_committed)))
+    return _evershard._shared_table(run, tables, jobs)
 
 
 def _trained_by(cluster: Cluster, job: str, has_committed: bool) -> list[str] | None:

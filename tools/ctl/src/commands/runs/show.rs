@@ -109,6 +109,7 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
 fn summary(ShowView { run, host_loss, history, .. }: &ShowView<'_>, job: &JobDescription) -> Vec<String> {
     let state = history.problem.unwrap_or(if job.stalled_ms > 0 { "stalled" } else { run.state });
     let mut lines = vec![format!("{}: {state}, at {}", run.name, place(run.position(), run.clock))];
+    lines.extend(run.stepwise.iter().map(|reason| format!("commits every step, because it {reason}")));
     let Some((loss, now)) = host_loss.as_ref().zip(job.history.as_ref().map(|it| it.as_of_ms)) else {
         return lines;
     };

@@ -32,6 +32,9 @@ pub(super) struct RunView {
     /// Those of `tables` that the run has only read.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) read_only: Vec<String>,
+    /// Why its last start commits every step, such as "has dense layers on the cluster". Null with resident rows, and if release
+    /// 0.10.0 or an earlier one has made that start.
+    pub(super) stepwise: Option<String>,
     /// Whether its last start has resident rows, so that the cluster knows only the steps up to its last commit.
     #[serde(skip)]
     pub(super) has_spans: bool,
@@ -147,6 +150,7 @@ fn view(description: Description, state_table: &str, jobs: &[JobView]) -> RunVie
     let has_spans = description.has_spans();
     let Description { name, tables, read_only, rest } = description;
     let stage = rest.get("stage").and_then(|stage| stage.as_str()).map(str::to_owned);
+    let stepwise = rest.get("stepwise").and_then(|reason| reason.as_str()).map(str::to_owned);
     let job = jobs.iter().find(|job| job.name == name);
     let workers = job.map(|job| job.workers.as_slice()).unwrap_or_default();
     let state = match job {
@@ -167,6 +171,7 @@ fn view(description: Description, state_table: &str, jobs: &[JobView]) -> RunVie
         batch: position.and_then(|it| it.batch),
         tables,
         read_only,
+        stepwise,
         has_spans,
         job: job.map(|job| job.number),
         state_table: state_table.to_owned(),
