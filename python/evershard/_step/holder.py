@@ -90,14 +90,18 @@ class Holder(Resident):
             self._boundary = Boundary(self.clock + 1, tick.state, [*map(Arrival.after, arrivals, earlier)])
             self._last_state = tick.state
             self.clock, self.cursor, self.has_open_step = self.clock + 1, cursor, False
-        need = "now" if self.rows is None or self.spans.is_first else self.rows.due()
-        if need == "now" or tick.must_commit:
+        rows = self.rows
+        is_forced = rows is None or self.spans.is_first or tick.must_commit
+        need = "now" if is_forced or rows is None else rows.due()
+        if need == "now":
             with tick.waiting():
-                self.commit("a commit")
+                self._begin_next_commit()
+                # A span that was only too large needs no more.
+                if is_forced or self._open_rows().due() == "now":
+                    self.commit("a commit")
             self._yield_if_wanted()
         elif self.spans.is_scheduled(self.clock):
-            self._await_commit()
-            self._begin_commit()
+            self._begin_next_commit()
         elif need == "soon" or self.spans.is_due(self.clock - self.cut_clock):
             self._begin_commit()
 
@@ -157,6 +161,10 @@ class Holder(Resident):
         if not self._queue.is_idle:
             with Span(WAIT_FOR_COMMIT):
                 self._queue.drain()
+
+    def _begin_next_commit(self) -> None:
+        self._await_commit()
+        self._begin_commit()
 
     def _begin_commit(self) -> bool:
         """For the training thread. It does nothing while a commit is in flight. False if the last boundary is lost."""

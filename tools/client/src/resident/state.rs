@@ -25,7 +25,8 @@ pub enum Due {
     No,
     /// Many rows have changed. Training can go on during their commit.
     Soon,
-    /// The cache is full of changed rows, or another client waits. Training must wait for the commit.
+    /// The cache is full of changed rows, or another client waits. Training must wait for the commit. If the span is too large
+    /// instead, it must wait only for the cut.
     Now,
 }
 
@@ -117,7 +118,7 @@ impl State {
         let is_full = cache.pinned_bytes() > cache.capacity - cache.capacity / 8;
         if self.is_wanted || is_full || cache.changed_bytes > SPAN_BYTES_MAX {
             Due::Now
-        } else if cache.changed_bytes > cache.capacity.min(SPAN_BYTES_MAX) / 4 {
+        } else if cache.changed_bytes > cache.capacity / 4 {
             Due::Soon
         } else {
             Due::No
