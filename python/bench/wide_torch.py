@@ -22,7 +22,7 @@ import evershard.torch as est
 WARM_STEPS = 8
 #: A turn has at least this many steps and lookups, so that a run on resident rows takes a whole commit cycle.
 STEPS_MIN = 40
-LOOKUPS_MIN = 2000
+LOOKUPS_MIN = 400
 
 
 def starts(tables: int) -> Iterator[Pair]:
