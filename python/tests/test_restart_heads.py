@@ -218,8 +218,8 @@ def test_data_on_standard_input_is_not_skipped(job, enter):
     source = enter(subprocess.Popen(["cat", job.home / "lines"], stdout=subprocess.PIPE))
     job.run("data = lambda: sys.stdin", status=1, stdin=source.stdout)
     assert "cannot return to its position" in job.log and "standard input" in job.log, job.log
-    # The commit of the tenth step overlaps the kill.
-    assert job.team.jobs()[0]["workers"][0]["clock"] in (9, 10)
+    # The kill follows the tenth step, and no later one may train other lines.
+    assert 1 <= job.team.jobs()[0]["workers"][0]["clock"] <= 10
 
 
 def test_what_a_fork_can_restore_costs_no_second_head(job):

@@ -61,10 +61,11 @@ def train(cluster, until, error=None, at=None, **options):
     return times
 
 
-def test_the_lost_time_is_that_of_the_faults(team):
-    first = train(team, 20, Crash("part 17 is unreadable"), {10: lambda: time.sleep(5)})
+@pytest.mark.parametrize("resident", [True, False])
+def test_the_lost_time_is_that_of_the_faults(team, resident):
+    first = train(team, 20, Crash("part 17 is unreadable"), {10: lambda: time.sleep(5)}, resident=resident)
     time.sleep(3)
-    second = train(team, 30)
+    second = train(team, 30, resident=resident)
     found = ended(team, 2)
 
     assert [(one["step"], one["end_step"]) for one in found["history"]] == [(0, 20), (20, 30)]
@@ -72,7 +73,8 @@ def test_the_lost_time_is_that_of_the_faults(team):
     lost = {cause: ms / 1000 for cause, ms in found["lost_ms"].items()}
     gaps = [later - earlier for times in (first, second) for earlier, later in zip(times, times[1:])]
     stall, restart, elapsed = gaps.pop(9), second[0] - first[-1], second[-1] - first[0]
-    slack = SLACK_SECONDS + sum(gap for gap in gaps if gap > 0.5)
+    # On resident rows, the servers notice a stall only after the commit that follows two spans.
+    slack = SLACK_SECONDS + 2 * resident + sum(gap for gap in gaps if gap > 0.5)
     assert lost == pytest.approx({"stalls": stall, "restarts": restart, "discarded": 0}, abs=slack)
     assert 10 in [mark["step"] for mark in marks(found, "stall")]
     assert elapsed - slack < found["elapsed_ms"] / 1000 < time.time() - first[0] + slack

@@ -368,8 +368,8 @@ def an_exception_leaves_each_model_at_the_servers_step(cluster, width):
                 learn(run, ids)
                 if run.step == 6 and is_after_step:
                     raise KeyError
-        # A start commits its first step. Only a small model has a copy of the last one.
-        clock = 1 if is_after_step else 6 if width == DIM else 2
+        # A start commits its first step.
+        clock = 1 if is_after_step else 6
         assert clock_of(cluster) == clock and parameters(run) == at_step[clock]
         dist.barrier()
     assert finish(cluster, width, fresh=False) == expected
