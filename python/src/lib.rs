@@ -7,6 +7,7 @@
 //!
 //! Not here: retries, routing, sessions (tools/client).
 
+mod allocator;
 mod batches;
 mod checkpoints;
 mod connecting;
@@ -47,27 +48,12 @@ mod timeouts;
 mod top_k;
 mod worker;
 
-use std::ffi::{c_int, c_long};
-
 use pyo3::prelude::*;
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// `mi_option_purge_delay` of `mimalloc.h`, which the crate does not export.
-const PURGE_DELAY: c_int = 15;
-/// How long freed memory is kept. With the default of one second, a long step faults all of its buffers in again.
-const PURGE_DELAY_MS: c_long = 10_000;
-
-unsafe extern "C" {
-    fn mi_option_set_default(option: c_int, value: c_long);
-}
 
 /// The module `evershard._evershard`.
 #[pymodule]
 fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    // SAFETY: it stores a number, before this module has started a thread. `MIMALLOC_PURGE_DELAY` overrides it.
-    unsafe { mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
+    allocator::configure();
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_function(wrap_pyfunction!(top_k::top_k, module)?)?;
     module.add_function(wrap_pyfunction!(runs::shared_table, module)?)?;

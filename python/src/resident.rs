@@ -9,6 +9,7 @@ use numpy::PyArrayMethods;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
+use crate::allocator;
 use crate::errors::{InvalidArgument, exception};
 use crate::parts::{Floats, Ids, Rows, aligned_rows};
 use crate::process_bound::ProcessBound;
@@ -88,6 +89,17 @@ impl ResidentRows {
     fn tick(&self, py: Python<'_>) -> PyResult<()> {
         let rows = self.0.get()?;
         py.detach(|| rows.tick()).map_err(|error| exception(py, error))
+    }
+
+    /// The memory of the rows that it evicts returns to the system at once.
+    fn resize(&self, py: Python<'_>, capacity: usize) -> PyResult<()> {
+        let rows = self.0.get()?;
+        py.detach(|| {
+            if rows.resize(capacity) {
+                allocator::purge();
+            }
+        });
+        Ok(())
     }
 
     fn due(&self, py: Python<'_>) -> PyResult<&'static str> {

@@ -19,7 +19,7 @@ from evershard._diagnostics import repeated_ids
 from evershard._local_state import pages
 from evershard._local_state.boundaries import BoundaryTracker
 from evershard._local_state.keeper import Keeper
-from evershard._run.start import memory, residence
+from evershard._run.start import capacity, memory, residence
 from evershard._step import rates, spans
 from evershard._step.resident import Resident
 from evershard._step.spans import Spans
@@ -550,6 +550,27 @@ def test_the_default_cache_respects_the_limit_of_a_control_group(tmp_path):
     }.items():
         (tmp_path / path).write_text(text)
     assert memory.free_memory(tmp_path) == 5000
+
+
+@pytest.mark.parametrize("cache_bytes", [None, 1 << 20])
+def test_only_the_default_cache_shrinks_when_memory_gets_scarce(small, name, monkeypatch, cache_bytes):
+    def look():
+        looks.append(0)
+        return 0
+
+    expected = finish(small, f"{name}-stepwise", resident=False)
+    looks = []
+    with open_run(small, name, cache_bytes=cache_bytes) as run:
+        for ids in run.batches(DATA):
+            if run.step == 1:
+                rows = step_of(run.optimizer.worker).resident.rows
+                before = rows.statistics()["bytes"]
+                monkeypatch.setattr(capacity, "free_memory", look)
+                if cache_bytes is None:
+                    eventually(lambda rows=rows, before=before: rows.statistics()["bytes"] <= before // 4)
+            learn(run, ids)
+        assert digest(run.module) == expected
+    assert bool(looks) == (cache_bytes is None)
 
 
 def test_run_show_says_that_a_lost_host_costs_the_steps_since_the_commit(small, name):

@@ -10,6 +10,7 @@ from evershard._step.holder import Arrival, Boundary, Holder
 from evershard._step.hooks import Tick
 from evershard._step.notices import POLL_SECONDS, SILENCE_SECONDS, Peers
 from evershard._step.queue import StepQueue
+from evershard._step.resident import Capacity
 from evershard._step.spans import Spans
 from evershard._step.threads import owner
 from evershard._step.together import Rank
@@ -27,7 +28,7 @@ class FirstRank(Rank, Holder):
         self,
         queue: StepQueue,
         trained: Callable[[], list[TableHandle]],
-        capacity: int,
+        capacity: Capacity,
         timeout: float,
         spans: Spans,
         peers: Peers,
@@ -141,6 +142,7 @@ class FirstRank(Rank, Holder):
         # The training thread meets the loss of the store in its next collective.
         with contextlib.suppress(RuntimeError):
             while not self._stopped.wait(POLL_SECONDS):
+                self._resize()
                 self._commit_if_needed(0.0)
                 with contextlib.suppress(EvershardError):
                     self._yield_if_wanted()

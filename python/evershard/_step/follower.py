@@ -11,7 +11,7 @@ from evershard._step.holder import Arrival
 from evershard._step.hooks import BoundaryState, Tick
 from evershard._step.notices import POLL_SECONDS, SILENCE_SECONDS, Notice, Peers, polling
 from evershard._step.queue import StepQueue
-from evershard._step.resident import REMEDY
+from evershard._step.resident import REMEDY, Capacity
 from evershard._step.threads import owner
 from evershard._step.together import Rank
 from evershard.errors import DeadlineExceeded, EvershardError
@@ -28,7 +28,12 @@ class Follower(Rank):
     """While its rows have no hold, everything is committed, and they pass lookups on to the servers."""
 
     def __init__(
-        self, queue: StepQueue, trained: Callable[[], list[TableHandle]], capacity: int, timeout: float, peers: Peers
+        self,
+        queue: StepQueue,
+        trained: Callable[[], list[TableHandle]],
+        capacity: Capacity,
+        timeout: float,
+        peers: Peers,
     ):
         super().__init__(queue, trained, capacity, timeout)
         self._peers = peers
@@ -162,6 +167,7 @@ class Follower(Rank):
     def _answer_notices(self) -> None:
         answered = Notice()
         while not answered.is_over and not self._stopped.wait(POLL_SECONDS):
+            self._resize()
             notice = self._notices.read()
             self._note(notice.cut, notice.committed)
             if notice == answered:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from evershard._step.hooks import BoundaryState, Progress, Tick
 from evershard._step.queue import StepQueue
-from evershard._step.resident import REMEDY, Resident
+from evershard._step.resident import REMEDY, Capacity, Resident
 from evershard._step.spans import Spans
 from evershard._step.threads import owner
 from evershard.errors import DeadlineExceeded, EvershardError
@@ -55,7 +55,12 @@ class Holder(Resident):
     """By itself, it serves a job of one worker."""
 
     def __init__(
-        self, queue: StepQueue, trained: Callable[[], list[TableHandle]], capacity: int, timeout: float, spans: Spans
+        self,
+        queue: StepQueue,
+        trained: Callable[[], list[TableHandle]],
+        capacity: Capacity,
+        timeout: float,
+        spans: Spans,
     ):
         super().__init__(queue, trained, capacity, timeout)
         self.spans = spans
@@ -232,6 +237,7 @@ class Holder(Resident):
 
     def _watch(self) -> None:
         while not self._stopped.is_set():
+            self._resize()
             self._commit_if_needed(_WATCH_SECONDS)
             self._stopped.wait(10 * _POLL_SECONDS)
 

@@ -8,9 +8,11 @@ so it never reads older rows than a stepwise run's call would.
 from __future__ import annotations
 
 import abc
+import contextlib
 import os
 import threading
 from collections.abc import Callable, Sequence
+from time import monotonic
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -28,6 +30,11 @@ if TYPE_CHECKING:
     Floats = NDArray[np.float32]
 
 REMEDY = "or use a function of run.after_step() with every=, or pass resident=False"
+#: How often the cache is resized.
+_RESIZE_SECONDS = 0.25
+
+#: Takes the bytes that the cache holds, and returns how many it may hold.
+Capacity = Callable[[int], int]
 
 
 class Resident(abc.ABC):
@@ -35,11 +42,10 @@ class Resident(abc.ABC):
 
     Args:
         trained: returns the tables that the run trains.
-        capacity: of the cache, in bytes.
         timeout: how long a call waits for a commit that another thread or rank must begin, in seconds.
     """
 
-    def __init__(self, queue: StepQueue, trained: Callable[[], list[TableHandle]], capacity: int, timeout: float):
+    def __init__(self, queue: StepQueue, trained: Callable[[], list[TableHandle]], capacity: Capacity, timeout: float):
         self._queue, self._trained, self._capacity, self._timeout = queue, trained, capacity, timeout
         self.rows: ResidentRows | None = None
         #: The resident tables by name.
@@ -53,6 +59,7 @@ class Resident(abc.ABC):
         #: Held while a thread trains, ticks or cuts. No thread waits for the servers' commit with it.
         self._lock = threading.Lock()
         self._is_closed = False
+        self._resized_at = monotonic()
         self._pid = os.getpid()
         self._stopped = threading.Event()
         self._watcher = Thread("evershard-commits", self._watch, self._stopped.set)
@@ -119,7 +126,7 @@ class Resident(abc.ABC):
             rows, self.rows, self.tables = self.rows, None, {}
             if rows is not None:
                 rows.close()
-            self.rows = self._queue.handle.resident_rows(list(tables.values()), self._capacity)
+            self.rows = self._queue.handle.resident_rows(list(tables.values()), self._capacity(0))
             self.tables = tables
             self._send_rates(self.rows)
         if self._watcher.ident is None:
@@ -176,6 +183,15 @@ class Resident(abc.ABC):
     @abc.abstractmethod
     def _watch(self) -> None:
         """Runs on the background thread, until `_stopped`."""
+
+    def _resize(self) -> None:
+        """For the background thread, so that the cache also makes room while the script does not train."""
+        if (rows := self.rows) is None or monotonic() < self._resized_at + _RESIZE_SECONDS:
+            return
+        self._resized_at = monotonic()
+        # The training thread may be replacing the rows.
+        with contextlib.suppress(EvershardError):
+            rows.resize(self._capacity(rows.statistics()["bytes"]))
 
     def _prepare_new_rows(self) -> None:
         self.commit("the first step of a table", is_joint=True)

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
-import socket
-
 import torch.distributed as dist
 from torch import nn
 
 from evershard._evershard import TableHandle
 from evershard._local_state import board
 from evershard._local_state.team import Team
+from evershard._run.start import capacity
 from evershard._run.start.arguments import Arguments
-from evershard._run.start.memory import free_memory
 from evershard._run.stored import ownership
 from evershard._step.first_rank import FirstRank
 from evershard._step.follower import Follower
@@ -26,8 +23,6 @@ from evershard.cluster import Cluster
 from evershard.job import Worker, step_of, timeout_of
 
 _VERSION_MIN = 16
-#: The default cache's share of the free memory. A commit in flight may take as much again.
-_MEMORY_SHARE = 0.25
 
 
 def obstacle(cluster: Cluster, model: nn.Module, given: Arguments, workers: int) -> str | None:
@@ -76,18 +71,11 @@ def begin(worker: Worker, optimizer: Optimizer, given: Arguments, team: Team, to
 
     schedule = given.job.get("checkpoints")
     spans = Spans(0 if schedule is None else schedule.steps)
-    if team.size == 1:
-        return step.reside(Holder(step.queue, trained, _capacity(given, team), timeout_of(worker.job), spans), cluster)
-    peers = Peers(Notices(board.connect(f"notices/{token}"), team.rank, team.size), team.gather_short)
+    notices = None if team.size == 1 else Notices(board.connect(f"notices/{token}"), team.rank, team.size)
     # This is also the collective that must follow the notices' creation.
-    common = (step.queue, trained, _capacity(given, team), timeout_of(worker.job))
+    common = (step.queue, trained, capacity.agree(given.cache_bytes, team), timeout_of(worker.job))
+    if notices is None:
+        return step.reside(Holder(*common, spans), cluster)
+    peers = Peers(notices, team.gather_short)
     resident = Follower(*common, peers) if team.rank else FirstRank(*common, spans, peers)
     return step.reside(resident, cluster)
-
-
-def _capacity(given: Arguments, team: Team) -> int:
-    """The ranks' minimum. By default, those of one host divide its share."""
-    own = [socket.gethostname(), free_memory(), None if given.cache_bytes is None else int(given.cache_bytes)]
-    gathered = [json.loads(one) for one in team.gather(json.dumps(own).encode())]
-    hosts = [host for host, _, _ in gathered]
-    return min(int(_MEMORY_SHARE * free / hosts.count(host) if own is None else own) for host, free, own in gathered)

@@ -198,6 +198,20 @@ impl ResidentRows {
         })
     }
 
+    /// Changes the capacity, and evicts rows down to it. Returns whether it has evicted any.
+    ///
+    /// While rows are loading, the eviction is left to the next lookup or tick. Otherwise a call that needs more rows than fit
+    /// could lose some of them each time that it waits for the others.
+    pub fn resize(&self, capacity: usize) -> bool {
+        let cache = &mut self.shared.lock().cache;
+        let before = cache.bytes();
+        cache.capacity = capacity;
+        if cache.tables.values().all(|table| table.loading.is_empty()) {
+            cache.trim();
+        }
+        cache.bytes() < before
+    }
+
     /// Whether the cache or another client needs a commit.
     #[must_use]
     pub fn due(&self) -> Due {
