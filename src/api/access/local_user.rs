@@ -4,9 +4,10 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
+use std::sync::LazyLock;
 
 use axum::Router;
 use axum::extract::{ConnectInfo, Request, State};
@@ -21,6 +22,9 @@ use super::listener::Origin;
 use super::policy::{self, Need};
 
 const ROOT: u32 = 0;
+const NOBODY: u32 = 65534;
+/// The same in every network namespace.
+const LOOPBACK_INTERFACE: u32 = 1;
 const REMEDY: &str = "Other accounts need a server with TLS and tokens, or one with --insecure";
 
 // From the kernel's `sock_diag.h` and `inet_diag.h`.
@@ -30,6 +34,12 @@ const REQUEST_BYTES: u32 = 72;
 const STATE_AT: usize = 17;
 const USER_AT: usize = 80;
 const INODE_AT: usize = 84;
+
+/// An unreadable map counts as empty.
+static UNMAPPED_USER: LazyLock<Option<u32>> = LazyLock::new(|| {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    unmapped_user(&read("/proc/self/uid_map"), &read("/proc/sys/kernel/overflowuid"))
+});
 
 /// Guards the routes of the loopback port `server`. Serve them from a [`super::Listener`].
 pub fn for_own_user(router: Router, server: SocketAddr, protocol: Protocol) -> Router {
@@ -71,7 +81,30 @@ fn users(client: SocketAddr, server: SocketAddr) -> io::Result<(u32, u32)> {
     if !is_found || word(INODE_AT) == 0 || reply[STATE_AT] == TCP_LISTEN {
         return Err(io::Error::other("the kernel does not list the connection"));
     }
-    Ok((word(USER_AT), kernel.metadata()?.uid()))
+    let own = kernel.metadata()?.uid();
+    if *UNMAPPED_USER == Some(own) {
+        return Err(io::Error::other(format!(
+            "its user namespace shows all other accounts as its own user, {own}"
+        )));
+    }
+    Ok((word(USER_AT), own))
+}
+
+/// Whether a server of this process could admit its own user without TLS.
+#[must_use]
+pub fn can_tell_users() -> bool {
+    let try_own = || {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let client = TcpStream::connect(listener.local_addr()?)?;
+        users(client.local_addr()?, listener.local_addr()?)
+    };
+    try_own().is_ok_and(|(client, own)| client == own)
+}
+
+/// The id that the kernel reports for the accounts which a user namespace with this `uid_map` lacks. `None` if it has all.
+fn unmapped_user(uid_map: &str, overflow_uid: &str) -> Option<u32> {
+    let counts = uid_map.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u64>().ok());
+    (counts.sum::<u64>() < u32::MAX.into()).then(|| overflow_uid.trim().parse().unwrap_or(NOBODY))
 }
 
 /// An `nlmsghdr` and an `inet_diag_req_v2` for one TCP socket.
@@ -83,7 +116,8 @@ fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     };
     let sequence_and_port = [0; 8];
     let all_states = [0xff; 4];
-    let any_interface = [0; 4];
+    // This also finds a socket that is bound to no interface.
+    let interface = LOOPBACK_INTERFACE.to_ne_bytes();
     let no_cookie = [0xff; 8];
     [
         &REQUEST_BYTES.to_ne_bytes()[..],
@@ -96,7 +130,7 @@ fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
         &server.port().to_be_bytes(),
         &address(client),
         &address(server),
-        &any_interface,
+        &interface,
         &no_cookie,
     ]
     .concat()
@@ -104,8 +138,6 @@ fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream};
-
     use super::*;
 
     #[test]
@@ -119,5 +151,14 @@ mod tests {
         drop(client);
         assert!(users(address, server).is_err(), "a closed socket must not pass for root's");
         assert!(users(server, "127.0.0.1:1".parse().unwrap()).is_err(), "a listener is no client");
+        assert!(can_tell_users());
+    }
+
+    #[test]
+    fn only_a_namespace_that_lacks_accounts_has_an_ambiguous_user() {
+        assert_eq!(unmapped_user("         0          0 4294967295\n", "65534\n"), None);
+        assert_eq!(unmapped_user("65534 1000 1\n", "65534\n"), Some(65534));
+        assert_eq!(unmapped_user("0 1000 1\n1 100000 65536\n", "99\n"), Some(99));
+        assert_eq!(unmapped_user("", ""), Some(NOBODY));
     }
 }

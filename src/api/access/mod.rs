@@ -28,7 +28,7 @@ pub use guard::guarded;
 pub use host_names::for_own_names;
 pub use keyring::Keyring;
 pub use listener::{Listener, Origin};
-pub use local_user::for_own_user;
+pub use local_user::{can_tell_users, for_own_user};
 pub use misdirected::{IsElsewhere, refuse_misdirected};
 pub(crate) use strangers::refuse_strangers;
 pub(crate) use tenant::{KnownCluster, Tenant, in_scope, with_tenants};

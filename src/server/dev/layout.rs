@@ -10,6 +10,7 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use evershard_api::access::can_tell_users;
 use evershard_config::Durability;
 use evershard_security::Authority;
 use serde::{Deserialize, Serialize};
@@ -181,7 +182,7 @@ impl Settings {
 
     /// What `args` ask for, reconciled with what the directory's cluster already is.
     pub(crate) fn resolve(layout: &Layout, args: &DevArgs) -> Result<Self, DevError> {
-        let settings = match Self::load(layout)? {
+        let mut settings = match Self::load(layout)? {
             Some(existing) => existing.keep(layout, args)?,
             None => {
                 let nodes = args.nodes.unwrap_or(3);
@@ -198,6 +199,9 @@ impl Settings {
                 }
             }
         };
+        // Without TLS, such a machine's servers would refuse their own user. The nodes' addresses cannot change later.
+        let is_open = settings.server_args.iter().any(|flag| flag.starts_with("--insecure"));
+        settings.tls |= !settings.created && !is_open && !can_tell_users();
         settings.validate()?;
         Ok(settings)
     }
