@@ -9,6 +9,7 @@ mod error;
 mod footprint;
 pub(crate) mod hot_rows;
 mod journal;
+mod journals;
 mod metadata;
 mod metadata_codec;
 mod non_finite_journal;

@@ -37,8 +37,8 @@ pub(crate) fn begin_scan_now(rows: &Rows, id: ScanId, index: u64, beside: Digest
     begun
 }
 
-/// Begins to keep the state as of a cut, the entry at `index` just applied. Its ticket runs the scan. One that reads `only` some
-/// tables leaves the journal alone, which covers all.
+/// Begins to keep the state as of a cut, the entry at `index` just applied. Its ticket runs the scan, which may read `only` some
+/// tables.
 pub(crate) fn begin_cut(
     rows: &Rows,
     checkpoint: u64,
@@ -50,10 +50,10 @@ pub(crate) fn begin_cut(
         return Err(SkipReason::Replaying);
     }
     begin_claimed(rows, ScanId::Cut(checkpoint), index, above)?;
-    match only {
-        Some(is_wanted) => rows.read().scans().narrow(ScanId::Cut(checkpoint), is_wanted),
-        None => rows.write().begin_journal(index),
+    if let Some(is_wanted) = only {
+        rows.read().scans().narrow(ScanId::Cut(checkpoint), is_wanted);
     }
+    rows.write().begin_journal(index);
     Ok(())
 }
 

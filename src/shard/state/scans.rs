@@ -34,6 +34,7 @@ use super::cold::rows_a_lock;
 use super::cut::CutCopies;
 use super::digest::Digest;
 use super::journal::{Journal, Tally};
+use super::journals::Journals;
 use super::rows::Floors;
 use super::scan_outcome::{ScanId, ScrubResult, SkipReason};
 
@@ -136,8 +137,8 @@ struct Scan {
 pub struct Scans {
     /// Locked only by scans, which hold the rows' lock for reading; apply holds that for writing and needs no lock here.
     running: Mutex<Vec<Scan>>,
-    /// With the scan that has yet to count its rows. Locked like `running`.
-    journal: Mutex<Option<(Journal, Option<ScanId>)>>,
+    /// Locked like `running`.
+    journals: Mutex<Journals>,
 }
 
 impl Scans {
@@ -188,15 +189,14 @@ impl Scans {
         true
     }
 
-    /// Makes the scan that has just begun start a journal of the changes after `since`. It uses up the previous one.
+    /// Makes the scan that has just begun start a journal of the changes after `since`. It uses up the previous one of its tables.
     pub(super) fn begin_journal(&mut self, since: u64, keys_max: u64) {
         let Some(scan) = self.running.get_mut().last_mut() else { return };
         scan.gathered.changed = Some(Journal::new(since, keys_max));
         let above = scan.gathered.copies.as_ref().map_or(0, CutCopies::threshold);
-        let previous = self.journal.get_mut().replace((Journal::new(since, keys_max), Some(scan.id)));
-        let Some((previous, None)) = previous.filter(|(it, _)| !it.is_full() && it.since <= above) else {
-            return;
-        };
+        let tables = scan.is_narrow.then(|| scan.gathered.tables.keys().copied().collect());
+        let previous = self.journals.get_mut().begin(tables, Journal::new(since, keys_max), scan.id);
+        let Some(previous) = previous.filter(|previous| previous.since <= above) else { return };
         scan.gathered.counted_to = Some(previous.since);
         let keys = scan.keys.insert(BTreeMap::new());
         for (number, changed) in previous.tables {
@@ -209,34 +209,32 @@ impl Scans {
 
     /// Completes the journal that a scan began, unless another has replaced it.
     pub(super) fn complete_journal(&self, id: ScanId, gathered: &mut Gathered) {
-        if let Some((journal, scan)) = self.journal.lock().as_mut().filter(|(_, scan)| *scan == Some(id))
-            && let Some(earlier) = gathered.changed.take()
+        if let Some(earlier) = gathered.changed.take()
+            && let Some(journal) = self.journals.lock().counted(id)
         {
             journal.complete(gathered.tables.iter().map(|(number, table)| (*number, table.tally)), earlier);
-            *scan = None;
         }
     }
 
     /// Ends a scan, and drops its journal unless that is complete.
     pub(super) fn abandon(&self, id: ScanId) {
         self.finish(id);
-        self.journal.lock().take_if(|(_, scan)| *scan == Some(id));
+        self.journals.lock().abandon(id);
     }
 
+    /// Whether there is one of all tables.
     pub(super) fn has_journal(&mut self) -> bool {
-        self.journal.get_mut().is_some()
+        self.journals.get_mut().has_whole()
     }
 
     /// To be told before rows change without getting a new version.
     pub(crate) fn forget_journal(&mut self) {
-        *self.journal.get_mut() = None;
+        *self.journals.get_mut() = Journals::default();
     }
 
-    /// The memory that the journal takes. A full one is dropped first.
+    /// The memory that the journals take. Full ones are dropped first.
     pub(super) fn journal_bytes(&mut self) -> u64 {
-        let journal = self.journal.get_mut();
-        journal.take_if(|(journal, _)| journal.is_full());
-        journal.as_ref().map_or(0, |(journal, _)| journal.bytes())
+        self.journals.get_mut().bytes()
     }
 
     /// The only keys that a scan has to read from the store, and its index; `None` if it has to read all.
@@ -264,23 +262,17 @@ impl Scans {
     /// To be told before a row is made for an absent key.
     #[inline]
     pub(crate) fn before_insert(&mut self, number: u32, key: u64) {
-        if let Some((journal, _)) = self.journal.get_mut() {
-            journal.before_change(number, key, None);
-        }
+        self.journals.get_mut().of_table(number, |journal| journal.before_change(number, key, None));
     }
 
     fn clear_journal(&mut self, number: u32) {
-        if let Some((journal, _)) = self.journal.get_mut() {
-            journal.clear_table(number);
-        }
+        self.journals.get_mut().of_table(number, |journal| journal.clear_table(number));
     }
 
     /// To be told before a row changes.
     #[inline]
     pub(crate) fn before_change(&mut self, number: u32, slot: Slot, key: u64, row: RowRef<'_>) {
-        if let Some((journal, _)) = self.journal.get_mut() {
-            journal.before_change(number, key, Some(&row));
-        }
+        self.journals.get_mut().of_table(number, |journal| journal.before_change(number, key, Some(&row)));
         for scan in self.running.get_mut() {
             let Some(table) = scan.gathered.tables.get_mut(&number) else { continue };
             if table.dropped.is_some() {

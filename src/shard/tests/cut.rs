@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use evershard_model::{CommandOutcome, KeyRange};
+use evershard_proto::namespace::Scope;
 use evershard_proto::push_body::Operation;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_raft::state_machine::CommittedEntry;
@@ -402,8 +403,19 @@ fn a_rewrite_keeps_clean_rows_and_waits_until_no_delta_needs_a_tombstone() {
 
 /// How many slices a cut's scan takes. Each is three rows.
 fn slices_of_cut(machine: &ShardMachine, index: u64, above: u64, chain: &mut Chain) -> usize {
-    let mut ticket = cut::await_cut(machine, index);
-    apply(machine, cut(index, index, above));
+    slices_of_part(machine, &Scope::all(), (index, above), above, chain)
+}
+
+/// The same for the part of a scope that has `TABLE`. The entry retains the removals above `retained`.
+fn slices_of_part(
+    machine: &ShardMachine,
+    scope: &Scope,
+    (index, above): (u64, u64),
+    retained: u64,
+    chain: &mut Chain,
+) -> usize {
+    let mut ticket = cut::await_cut_above(machine, index, scope, above);
+    apply(machine, cut(index, index, retained));
     let (begun, mut link, mut slices) = (begun(&mut ticket).expect("begun"), Link::default(), 0);
     let mut count = || {
         slices += 1;
@@ -445,4 +457,29 @@ fn a_delta_reads_only_what_changed_also_after_a_restart() {
     apply(replica.machine(), command(16, one(1, 12, TABLE, Operation::Gradient, &rows[..300])));
     flush(replica.machine());
     assert!(slices_of_cut(replica.machine(), 17, 15, &mut chain) > 200);
+}
+
+#[test]
+fn deltas_of_some_tables_and_of_all_each_read_only_what_changed() {
+    let replica = filled();
+    let machine = replica.machine();
+    let rows: Vec<(u64, &[f32])> = (100..700).map(|id| (id, &[-1.0][..])).collect();
+    apply(machine, command(6, one(1, 5, TABLE, Operation::Gradient, &rows)));
+    flush(machine);
+    let run = Scope::default().narrowed_to([format!("table-{TABLE}")]);
+    let (mut whole, mut points) = (Chain::default(), Chain::default());
+    assert!(slices_of_cut(machine, 7, 0, &mut whole) > 200);
+    assert!(slices_of_part(machine, &run, (8, 0), 7, &mut points) > 200);
+    for (round, above) in (0..).zip([8, 11, 14]) {
+        let (index, seq, id) = (9 + 3 * round, 6 + 2 * round, 100 + 10 * round);
+        apply(
+            machine,
+            command(index, one(1, seq, TABLE, Operation::Gradient, &[(id, &[-1.0]), (id + 1000, &[-1.0])])),
+        );
+        apply(machine, command(index + 1, one(1, seq + 1, TABLE, Operation::Remove, &[(id + 1, &[])])));
+        flush(machine);
+        machine.rows().let_go(u32::MAX);
+        assert!(slices_of_part(machine, &run, (index + 2, above), 7, &mut points) < 5);
+    }
+    assert!(slices_of_cut(machine, 18, 7, &mut whole) < 8);
 }
