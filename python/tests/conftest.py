@@ -30,6 +30,7 @@ import pytest
 import tiers
 
 import evershard as es
+from evershard._temporary import add_temporary
 from evershard.demo import data
 from evershard.local import _free, find_binary
 
@@ -134,6 +135,7 @@ def binary():
 def cluster(binary, tmp_path_factory):
     """Three nodes, four shards; kept for the session, so no test may kill its nodes."""
     with es.local(3, 4, str(tmp_path_factory.mktemp("cluster")), server_args=[*CALM, NO_RECOVERY_POINTS]) as cluster:
+        add_temporary(cluster.routing()["cluster_id"])
         yield cluster
 
 
@@ -172,6 +174,7 @@ def small(binary, tmp_path_factory):
     """One node and two shards without fsync, for tests that take many steps."""
     home = str(tmp_path_factory.mktemp("small"))
     with es.local(1, 2, home, durability="memory", server_args=[NO_RECOVERY_POINTS]) as cluster:
+        add_temporary(cluster.routing()["cluster_id"])
         yield cluster
 
 

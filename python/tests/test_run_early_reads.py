@@ -122,7 +122,7 @@ def test_a_new_leader_gets_the_pushes_for_a_read(binary: str, tmp_path: Path, ev
     with (
         es.local(1, 1, str(tmp_path), server_args=[NO_RECOVERY_POINTS]) as servers,
         es.connect(servers.endpoints) as cluster,
-        est.Run(cluster, "run", seeded(), RULE, local=sgd, resident=False, harmless=["*"]) as run,
+        est.Run(cluster, "run", seeded(), RULE, local=sgd, mirror=True, harmless=["*"]) as run,
     ):
         for ids in run.batches([HELD_OUT]):
             learn(run.model, run.optimizer, ids)

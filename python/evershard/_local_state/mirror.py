@@ -49,9 +49,8 @@ class Mirror:
         self._said: set[str] = set()
         self._is_closed = False
         self.has_mirrored_a_step = False
-        #: A `Run` sets these two: whether it can go back after a loss, and whether it must otherwise have a mirror.
+        #: Whether a `Run` can go back after a loss.
         self.has_recovery_points = False
-        self.is_required = False
         self._sent_at: float | None = None
         #: For recent steps: the seconds of the mirror, and of the whole step.
         self._timings: list[tuple[float, float]] = []
@@ -123,7 +122,7 @@ class Mirror:
 
     def _must_fit(self) -> bool:
         """Once a step has had its room, a refusal may be due to a server's restart, which must not end the run."""
-        return bool(self._option or self.is_required) and not self.has_mirrored_a_step
+        return bool(self._option) and not self.has_mirrored_a_step
 
     def _put(self, run: str, clock: int, data: np.ndarray) -> None:
         try:
@@ -138,13 +137,7 @@ class Mirror:
         if self._is_closed or "unmirrored" in self._said:
             return
         if self._must_fit():
-            if self._option:
-                raise error
-            raise TooLarge(
-                f"run {self._store.job!r} would not survive the loss of its hosts, because it has neither recovery "
-                "points nor a mirror. Set the servers' checkpoint_target, pass checkpoints=, or accept the risk with "
-                f"mirror=False. The servers have refused the mirror, because {error}"
-            ) from None
+            raise error
         if self.has_recovery_points or self._store.handle.has_schedule():
             cost = "the steps since its last checkpoint or recovery point"
         else:

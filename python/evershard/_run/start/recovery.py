@@ -12,7 +12,7 @@ from evershard._run.loop.observer import Observer
 from evershard._run.start.parts import Parts
 from evershard._run.stored import description
 from evershard._temporary import is_temporary
-from evershard.errors import Unavailable
+from evershard.errors import InvalidArgument, Unavailable
 from evershard.job import step_of
 
 #: For a point that the run lacks. The servers wait only if its tables are small.
@@ -75,7 +75,12 @@ class NeededPoints(RecoveryPoints):
         self._due = -math.inf if is_scheduled else math.inf
         self._needs_protection = parts.given.mirror is None and not is_temporary(member.cluster_id)
         mirror.has_recovery_points = is_scheduled
-        mirror.is_required = self._needs_protection and not is_scheduled
+        if self._needs_protection and not is_scheduled:
+            raise InvalidArgument(
+                f"run {member.name!r} would not survive a power failure of its hosts and the servers. It commits every "
+                f"step, because it {parts.stepwise}, and it has no recovery points. Set the servers' "
+                "checkpoint_target, pass checkpoints=, or accept the risk with mirror=True"
+            )
         has_made_all = self._is_new and parts.team.size == member.size and member.tables_before.isdisjoint(tables)
         #: Whether a loss makes the run begin again. See restoring.py.
         self._is_beginning = is_scheduled and has_made_all
