@@ -45,6 +45,8 @@ class Membership:
         self.worker: Worker | None = None
         #: That of the worker. Unlike the worker, any thread may use it.
         self.reporter: Any = None
+        #: Identifies the worker, also after it has left.
+        self._ticket = ""
         #: The job's workers before this start.
         self.found = saved.workers_of(self.cluster, self.name)
         self._launch = os.environ.get("SLURM_JOB_ID") or os.environ.get("TORCHELASTIC_RUN_ID")
@@ -129,6 +131,7 @@ class Membership:
             attempt.require_no_rewind(self.cluster, self.name)
             self.worker = self._definition.worker(self.rank)
             opened.record(self._key, self.worker, self.stage)
+            self._ticket = step_of(self.worker).fence.ticket
             self.reporter = step_of(self.worker).handle.reporter()
             self.lease = lease_of(self._definition)
             self.silence_seconds = silence_seconds(self._definition)
@@ -144,6 +147,19 @@ class Membership:
     def writing(self) -> contextlib.AbstractContextManager[None]:
         """The block's writes to rows end with the worker, if the rank has joined."""
         return fenced_writes(self.worker)
+
+    def require_last_start(self) -> None:
+        """Precedes a write to the tables of a run that this process has closed."""
+        workers = saved.workers_of(self.cluster, self.name)
+        if self.worker is None or not workers:
+            return
+        job = self.cluster._connection().job_number(self.name)
+        tickets = [f"{job}:{one['rank']}:{one['epoch']}" for one in workers]
+        if self._ticket not in tickets:
+            raise Fenced(
+                f"run {self.name!r} was started again or restored after this start had ended, so these weights would "
+                "replace later ones: load them inside the with block of the run's last start"
+            )
 
     def join_restored(self) -> Worker:
         """Follows a restore of the job, which has fenced the worker and brought back an older list of launches."""
@@ -174,20 +190,20 @@ class Membership:
         if not self.rank:
             known = self.table.read(Note.IDENTITY)
             for note in (Note.LOADS, Note.INDEX, Note.NEXT, Note.DESCRIPTION) if is_new and known else ():
-                self.table.write(note, {})
+                self._write_note(note, {})
             identity = {"id": secrets.token_hex(8) if is_new or not known else known["id"], "launch": self._launch}
             if ids := list(filter(None, dict.fromkeys([*self._launch_ids, self.launch_id]))):
                 identity["launch_ids"] = ids[-_LAUNCH_IDS_MAX:]
             if self.is_repetition:
                 identity["is_repetition"] = True
             if identity != known:
-                self.table.write(Note.IDENTITY, identity)
+                self._write_note(Note.IDENTITY, identity)
 
     def note_beginning(self, tables: Collection[str] | None) -> None:
         """Records that this start has made the run and its `tables`, and that nothing has saved them. None ends it."""
         identity = self.table.read(Note.IDENTITY)
         identity["beginning"] = None if tables is None else self._digest(tables)
-        self.table.write(Note.IDENTITY, identity)
+        self._write_note(Note.IDENTITY, identity)
 
     def is_beginning(self, tables: Collection[str]) -> bool:
         """Whether that record holds. A restore gives the job or a table another number."""
@@ -202,13 +218,12 @@ class Membership:
         if not self.rank:
             known = self.table.read(Note.DESCRIPTION)
             if (updated := self._updated(known, fields)) != known:
-                self.table.write(Note.DESCRIPTION, updated)
+                self._write_note(Note.DESCRIPTION, updated)
 
     def describe_next(self, fields: dict[str, Any], drafts: Collection[str]) -> None:
         """As `describe`, but the fields hold only once the next tick has succeeded. `settle` follows that."""
         updated = self._updated(self.table.read(Note.DESCRIPTION), fields)
-        with self.writing():
-            self.table.write(Note.NEXT, {"clock": self.join().clock + 1, "drafts": [*drafts], "description": updated})
+        self._write_note(Note.NEXT, {"clock": self.join().clock + 1, "drafts": [*drafts], "description": updated})
 
     def settle(self) -> None:
         """Follows a join. Completes a committed change of the model, and removes what any other has left."""
@@ -221,6 +236,10 @@ class Membership:
             for draft in {*following.get("drafts", ())} & {*self.cluster.tables()}:
                 self.cluster.drop_table(draft)
             self.table.write(Note.NEXT, {})
+
+    def _write_note(self, note: Note, fields: dict[str, Any]) -> None:
+        with self.writing():
+            self.table.write(note, fields)
 
     def _updated(self, known: dict[str, Any], fields: dict[str, Any]) -> dict[str, Any]:
         if "tables" not in fields:

@@ -261,9 +261,12 @@ class Weights(local_layers.Listener):
         return True
 
     def _writing(self) -> contextlib.AbstractContextManager[None]:
+        if self.is_over:
+            self._job.require_last_start()
+            return contextlib.nullcontext()
         if self._job.joins_to_write:
             self.join()
-        return contextlib.nullcontext() if self.is_over else self._job.writing()
+        return self._job.writing()
 
     def _protect(self, table: Any, ids: np.ndarray) -> None:
         """Precedes a load's write to these rows."""
