@@ -442,7 +442,8 @@ class Cluster:
 
         Returns:
             ``{"name", "shards", "rows", "bytes", "tables": [{"name", "rows", "digest"}], "jobs"}``, and ``"incomplete"``
-            as for :meth:`checkpoint`.
+            as for :meth:`checkpoint`. ``"deleted_runs"`` names the discarded runs that a restore of all shards has
+            deleted, because the checkpoint lacks their tables.
 
         Raises:
             Conflict: the namespace has a table or job that the checkpoint lacks, and that is not the package's own.
@@ -455,6 +456,8 @@ class Cluster:
         with restores.announced(changes_jobs=not names):
             done = self._connection().restore(sandbox.target(str(url)), name, names, shards, replicas, from_namespace)
         self._deferred.forget_rates(tables)
+        for run in done.get("deleted_runs", ()):
+            logging.getLogger("evershard").warning("restore() has deleted the discarded run %r, which %s lacks", run, name)
         return _log_incomplete(done)
 
     def rewind(
@@ -516,7 +519,8 @@ class Cluster:
             checkpoint: copies the run as it is in this checkpoint. By default the servers take a temporary one.
             url: the target of that checkpoint. By default that of the run's schedule, or the servers'
                 ``checkpoint_target``. A temporary :func:`local` cluster uses a temporary directory.
-            replace: takes the place of a stopped run of this name, which :meth:`bring_back` undoes.
+            replace: takes the place of a stopped run of this name, which :meth:`bring_back` undoes. If both descend
+                from one run, the copy continues the replaced one's checkpoint schedule and history.
             dry_run: only returns what it would do.
 
         Returns:

@@ -40,6 +40,9 @@ pub(crate) fn restored<'py>(py: Python<'py>, done: &RestoreDone) -> PyResult<Bou
     if !done.incomplete.is_empty() {
         all.set_item("incomplete", &done.incomplete)?;
     }
+    if !done.deleted_runs.is_empty() {
+        all.set_item("deleted_runs", &done.deleted_runs)?;
+    }
     Ok(all)
 }
 

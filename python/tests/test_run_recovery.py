@@ -155,6 +155,49 @@ def test_a_discarded_run_keeps_its_points(team, tmp_path):
     assert train(team, tmp_path / "a") == ([1, 2, 3, 4, 5], expected)
 
 
+def test_a_discarded_run_keeps_its_points_from_a_restored_copy(team, tmp_path):
+    url = (tmp_path / "saved").as_uri()
+    expected = [train(team, tmp_path / "calm", name="calm", stage=day)[1] for day in ("one", "two")][1]
+    train(team, tmp_path / "a", stage="one")
+    team.checkpoint(url, "one")
+    train(team, tmp_path / "a", STEPS + 4, stage="two", lease=1)
+    train(team, tmp_path / "b", stage="one", fresh=True)
+    team.restore(url, "one")
+    with open_run(team, local=torch.optim.Adam, directory=tmp_path / "b", stage="two", resident=False) as copy:
+        for _ in copy.batches(range(2)):
+            copy.model(IDS).sum().backward(), copy.optimizer.step(), copy.optimizer.zero_grad()
+    team.bring_back("run")
+    assert train(team, tmp_path / "c", stage="two") == ([1, 2, 3, 4, 5], expected)
+
+
+def test_the_points_return_when_a_schedule_ends(team, servers, tmp_path):
+    every = es.CheckpointEvery((tmp_path / "saved").as_uri(), steps=2)
+    folders = f"recovery-points/run-*/evershard-namespaces/{team.namespace}"
+    with open_run(team, directory=tmp_path, resident=False, checkpoints=every) as run:
+        for _ in run.batches(range(4)):
+            if run.step == 3:
+                eventually(lambda: team.checkpoints(every.url) and not [*servers.dir.glob(folders)])
+                ctl.run(team, "job", "schedule", "run", "--off")
+                eventually(lambda: points(team) == {"run": 3})
+            run.model(IDS).sum().backward(), run.optimizer.step(), run.optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("resident", [False, True])
+def test_a_schedule_saves_a_new_stage_at_once_if_the_run_can_lose_it(team, tmp_path, resident):
+    def stage(label):
+        with open_run(team, directory=tmp_path, resident=resident, checkpoints=every, stage=label) as run:
+            for _ in run.batches(range(STEPS)):
+                if run.step == STEPS + 1 and not resident:
+                    eventually(lambda: len(team.checkpoints(every.url)) == 2)
+                run.model(IDS).sum().backward(), run.optimizer.step(), run.optimizer.zero_grad()
+
+    every = es.CheckpointEvery((tmp_path / "saved").as_uri(), steps=STEPS)
+    stage("one")
+    eventually(lambda: team.checkpoints(every.url))
+    stage("two")
+    eventually(lambda: len(team.checkpoints(every.url)) == (2 if resident else 3))
+
+
 def test_an_independent_worker_gets_a_point_without_waiting_for_it(team, tmp_path):
     with open_run(team, directory=tmp_path, **APART) as run:
         for _ in run.batches(range(100_000)):
@@ -164,10 +207,10 @@ def test_an_independent_worker_gets_a_point_without_waiting_for_it(team, tmp_pat
     assert run.step < 100_000
 
 
-def test_a_run_without_any_protection_is_refused_at_its_first_commit(binary, tmp_path):
+def test_a_run_without_recovery_points_is_refused_at_its_start(binary, tmp_path):
     flags = [NO_MIRROR, "--checkpoint-target=none"]
     with es.local(1, 1, str(tmp_path / "cluster"), durability="memory", server_args=flags) as cluster:
-        with pytest.raises(es.TooLarge, match=r"neither recovery points nor a mirror.*mirror=False"):
+        with pytest.raises(es.InvalidArgument, match=r"has resident=False.*checkpoint_target.*mirror=True"):
             train(cluster, tmp_path / "a")
         assert cluster.jobs()[0]["workers"][0]["clock"] == 0
         every = es.CheckpointEvery((tmp_path / "saved").as_uri(), steps=100)

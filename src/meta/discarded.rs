@@ -3,14 +3,17 @@
 //! No row moves. The job leaves the list of jobs, and its tables move to the namespace [`DISCARDED`], where no client,
 //! checkpoint or follower of their own namespace finds them. They still count in that one's quota of bytes.
 
+use std::collections::BTreeSet;
+
+use evershard_proto::cluster_version::CLUSTER_VERSION_HISTORIES;
 use evershard_proto::namespace::{DISCARDED, Scope, split};
 use evershard_proto::v1::{
-    ErrorKind, FormerName, MetaJob, MetaOutcome, MetaState, MetaTable, SetAside, SwapRun, TableDefinition,
-    WorkerState,
+    BeginRestore, ErrorKind, FormerName, JobSteps, MetaJob, MetaOutcome, MetaState, MetaTable, SetAside,
+    SwapRun, TableDefinition, WorkerState,
 };
 
 use super::state::{conflict, find_table};
-use super::{jobs, local_state, progress, table_restore};
+use super::{jobs, local_state, progress, recoveries, schedule_progress, table_restore};
 
 /// The stored name of the run.
 pub fn name_of(run: &SetAside) -> &str {
@@ -46,12 +49,18 @@ pub(super) fn apply_swap(state: &mut MetaState, swap: &SwapRun) -> MetaOutcome {
         return refusal;
     }
     let returning = returning.map(|at| state.discarded.remove(at));
+    let successor = current.map(|at| state.jobs[at].clone());
     make_way(state, swap);
     if let Some(run) = returning {
         for former in run.tables {
             rename(state, former.table, former.name);
         }
-        state.jobs.push(run.job.unwrap_or_default());
+        let mut job = run.job.unwrap_or_default();
+        recoveries::bring_back(state, &job);
+        if let Some(successor) = successor.filter(|_| state.cluster_version >= CLUSTER_VERSION_HISTORIES) {
+            schedule_progress::after_return(&mut job, &successor);
+        }
+        state.jobs.push(job);
     }
     state.version += 1;
     MetaOutcome::default()
@@ -62,7 +71,7 @@ pub(super) fn make_way(state: &mut MetaState, swap: &SwapRun) {
     let current = state.jobs.iter().position(|job| jobs::name_of(job) == swap.name);
     let leaving = leaving_tables(state, swap, current.map(|at| &state.jobs[at]));
     match current.map(|at| jobs::take(state, at)).filter(|job| progress::clock(job) > 0) {
-        Some(job) => set_aside(state, job, &leaving, swap.at_ms),
+        Some(job) => set_aside(state, job, &leaving, swap),
         None => drop_tables(state, &leaving),
     }
 }
@@ -116,7 +125,7 @@ fn obstacle(
     }
     let is_stepping =
         job.is_some_and(|job| job.publication.is_some()) || state.decisions.numbered(swap.job).is_some();
-    if is_stepping || state.restore.is_some() || table_restore::running(state).is_some() {
+    if is_stepping || state.restore.is_some() || table_restore::concerns(state, &Scope::of(&swap.name)) {
         let what = format!("a step of run {name:?} or a restore is in progress: try again");
         return Some(jobs::of_kind(ErrorKind::Unavailable, what));
     }
@@ -132,7 +141,7 @@ fn obstacle(
     ))
 }
 
-fn set_aside(state: &mut MetaState, mut job: MetaJob, tables: &[u32], at_ms: u64) {
+fn set_aside(state: &mut MetaState, mut job: MetaJob, tables: &[u32], swap: &SwapRun) {
     let earlier =
         state.discarded.iter().find(|run| name_of(run) == jobs::name_of(&job)).map(|run| run.number);
     if let Some(earlier) = earlier {
@@ -141,12 +150,15 @@ fn set_aside(state: &mut MetaState, mut job: MetaJob, tables: &[u32], at_ms: u64
     for worker in job.workers.iter_mut().filter(|worker| worker.state() == WorkerState::Live) {
         worker.set_state(WorkerState::Dead);
     }
-    let move_out = |table: &u32| FormerName {
-        table: *table,
-        name: rename(state, *table, format!(" {DISCARDED}/{table}")),
-    };
+    let move_out =
+        |table: &u32| FormerName { table: *table, name: rename(state, *table, hidden_name(*table, swap.id)) };
     let tables = tables.iter().map(move_out).collect();
-    state.discarded.push(SetAside { number: job.number, job: Some(job), tables, at_ms });
+    recoveries::set_aside(state, &job);
+    state.discarded.push(SetAside { number: job.number, job: Some(job), tables, at_ms: swap.at_ms });
+}
+
+fn hidden_name(table: u32, swap: u64) -> String {
+    if swap == 0 { format!(" {DISCARDED}/{table}") } else { format!(" {DISCARDED}/{table}-{swap:016x}") }
 }
 
 /// Returns the former name. The meta leader tells the shards.
@@ -174,12 +186,24 @@ pub(super) fn apply_remove(state: &mut MetaState, job: u64) -> MetaOutcome {
     MetaOutcome::default()
 }
 
-/// Follows a restore of the whole cluster, whose checkpoint has the tables of discarded runs, but not their jobs.
-pub(super) fn forget_all(state: &mut MetaState) {
-    state.discarded.clear();
-    state.replacements.clear();
+/// Whether a restore of the whole cluster has the run's tables. Their names identify the swap, and no row changes after that.
+pub fn survives(state: &MetaState, run: &SetAside, begin: &BeginRestore) -> bool {
+    let is_restored = |table: &MetaTable| {
+        table_restore::name_of(table) != hidden_name(table.number, 0)
+            && begin.tables.iter().any(|new| new.number == table.number && new.definition == table.definition)
+    };
+    state.cluster_version >= CLUSTER_VERSION_HISTORIES
+        && tables(state, run).count() == run.tables.len()
+        && tables(state, run).all(is_restored)
+}
+
+/// Follows a restore of the whole cluster. Its checkpoint has no discarded jobs, but may have their tables.
+pub(super) fn keep_only(state: &mut MetaState, kept: &[JobSteps]) {
+    state.discarded.retain(|run| kept.iter().any(|steps| steps.job == run.number));
+    let owned = state.discarded.iter().flat_map(|run| &run.tables).map(|former| former.table);
+    let owned = BTreeSet::from_iter(owned);
     let orphans = state.tables.iter().filter(|table| split(table_restore::name_of(table)).0 == DISCARDED);
-    let orphans = Vec::from_iter(orphans.map(|table| table.number));
+    let orphans = Vec::from_iter(orphans.map(|table| table.number).filter(|number| !owned.contains(number)));
     if !orphans.is_empty() {
         drop_tables(state, &orphans);
     }

@@ -5,7 +5,7 @@
 
 use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
-use evershard_proto::v1::{MetaOutcome, MetaState, NamespaceRestore, TableDefinition};
+use evershard_proto::v1::{MetaJob, MetaOutcome, MetaState, NamespaceRestore, TableDefinition};
 
 use super::bookkeeping::is_disposable;
 use super::jobs::{self, check_definition, name_of};
@@ -106,7 +106,11 @@ pub(super) fn begin(state: &mut MetaState, mut restore: NamespaceRestore) {
 pub(super) fn finish(state: &mut MetaState, id: u64) {
     let Some(restore) = state.namespace_restore.take_if(|restore| restore.id == id) else { return };
     let is_whole = is_whole(&restore);
+    // A copy that replaces a run of the same descent continues that one's schedule and history.
+    let mut predecessor = None;
     if let Some(swap) = &restore.fork {
+        let is_related = |old: &&MetaJob| restore.jobs.iter().any(|new| new.id == old.id);
+        predecessor = jobs::find_job(state, &swap.name).filter(is_related).cloned();
         discarded::make_way(state, swap);
     }
     if !restore.dropped_tables.is_empty() {
@@ -137,7 +141,7 @@ pub(super) fn finish(state: &mut MetaState, id: u64) {
     for job in restore.jobs {
         let (number, at) = (job.number, state.jobs.iter().position(|old| name_of(old) == name_of(&job)));
         let old = at.map(|at| jobs::take(state, at));
-        let mut job = job_of(job, number, old.as_ref());
+        let mut job = job_of(job, number, old.as_ref().or(predecessor.as_ref()));
         if let Some(old) = old {
             job.former_numbers =
                 [old.number].into_iter().chain(old.former_numbers).take(FORMER_NUMBERS_MAX).collect();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use evershard_proto::cluster_version::CLUSTER_VERSION_NAMESPACES;
-use evershard_proto::namespace::{DISCARDED, Scope};
+use evershard_proto::namespace::{DISCARDED, Scope, split};
 use evershard_proto::v1::{ErrorKind, MetaJob, MetaOutcome, MetaState, MetaTable, Quota, TableDefinition};
 
 use super::discarded;
@@ -26,14 +26,11 @@ pub fn all(state: &MetaState) -> BTreeSet<Scope> {
         .collect()
 }
 
-/// Whether no table or job is outside the scope.
+/// Whether no table, job or discarded run is outside the scope.
 pub fn has_everything(state: &MetaState, scope: &Scope) -> bool {
-    state
-        .tables
-        .iter()
-        .map(name_of)
-        .chain(state.jobs.iter().map(jobs::name_of))
-        .all(|name| scope.contains(name))
+    let tables = state.tables.iter().map(name_of).filter(|name| split(name).0 != DISCARDED);
+    let jobs = state.jobs.iter().map(jobs::name_of);
+    tables.chain(jobs).chain(state.discarded.iter().map(discarded::name_of)).all(|name| scope.contains(name))
 }
 
 /// Without those that are dropped or being restored.

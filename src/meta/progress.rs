@@ -30,9 +30,10 @@ pub fn width(job: &MetaJob) -> u32 {
     job.definition.as_ref().filter(|_| !job_sums_steps(job)).map_or(1, |definition| definition.workers.max(1))
 }
 
-/// Identifies the job's latest restore. 0 if it had none.
+/// Identifies the job's latest restore, and so the branch of its history. 0 if it had none.
 pub fn restore(job: &MetaJob) -> u64 {
-    job.rollback.map_or(0, |rollback| rollback.at_unix_ms)
+    job.rollback
+        .map_or(0, |rollback| if rollback.branch == 0 { rollback.at_unix_ms } else { rollback.branch })
 }
 
 pub(super) fn apply_history(state: &mut MetaState, record: RecordHistory) -> MetaOutcome {

@@ -18,16 +18,19 @@ use std::collections::BTreeSet;
 use evershard_model::TableSchema;
 use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::cluster_version::{
-    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_EXACT_COPIES, CLUSTER_VERSION_HISTORIES, CLUSTER_VERSION_RESTORES,
+    CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::limits::{SHARDS_MAX, TABLES_MAX};
+use evershard_proto::namespace::{DISCARDED, split};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    self, BeginRestore, DeadWorkerPolicy, ErrorKind, GroupStanding, MetaJob, MetaOutcome, MetaRestore,
-    MetaState, MetaTable, MetaWorker, WorkerState,
+    self, BeginRestore, DeadWorkerPolicy, ErrorKind, GroupStanding, JobSteps, MetaJob, MetaOutcome,
+    MetaRestore, MetaState, MetaTable, MetaWorker, WorkerState,
 };
 
 use super::bookkeeping::is_disposable;
+use super::discarded;
 use super::jobs::{check_definition, find_job, of_kind};
 use super::placement::plan_shards;
 use super::state::{META_SHARD, conflict, refused};
@@ -94,7 +97,11 @@ pub(super) fn apply_begin(state: &mut MetaState, begin: BeginRestore) -> MetaOut
             state.next_job
         }));
     }
-    state.restore = Some(MetaRestore { begun: Some(begin), job_numbers, ..MetaRestore::default() });
+    let kept = state.discarded.iter().filter(|run| discarded::survives(state, run, &begin));
+    let steps_of = |job: &MetaJob| JobSteps { job: job.number, steps: job.step };
+    let kept_runs = kept.filter_map(|run| run.job.as_ref()).map(steps_of).collect();
+    state.restore =
+        Some(MetaRestore { begun: Some(begin), job_numbers, kept_runs, ..MetaRestore::default() });
     MetaOutcome::default()
 }
 
@@ -170,7 +177,9 @@ fn check_present(state: &MetaState, begin: &BeginRestore) -> Result<(), Box<Meta
         }
         // The number may be another: the table was restored by itself, or dropped and made again. But who has a table open knows it by
         // its number, and must not find another one there.
-        if begin.tables.iter().any(|new| new.number == table.number && !new_name(new)) {
+        // A discarded table has the number that it had in the checkpoints of its run, and nobody can use it.
+        let is_discarded = state.cluster_version >= CLUSTER_VERSION_HISTORIES && split(name).0 == DISCARDED;
+        if !is_discarded && begin.tables.iter().any(|new| new.number == table.number && !new_name(new)) {
             return no(conflict(format!(
                 "table {name:?} has the number {} of another table of the checkpoint, which is of another cluster: drop the table first",
                 table.number
@@ -222,7 +231,7 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
         // Finished already.
         None => return MetaOutcome::default(),
     }
-    let Some(MetaRestore { begun: Some(begun), job_numbers, .. }) = state.restore.take() else {
+    let Some(MetaRestore { begun: Some(begun), job_numbers, kept_runs, .. }) = state.restore.take() else {
         return MetaOutcome::default();
     };
     let stays =
@@ -252,7 +261,8 @@ pub(super) fn apply_finish(state: &mut MetaState, finish: &v1::FinishRestore) ->
     state.decisions.clear();
     state.guards.clear();
     if state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS {
-        super::discarded::forget_all(state);
+        state.replacements.clear();
+        discarded::keep_only(state, &kept_runs);
     }
     state.version += 1;
     MetaOutcome::default()

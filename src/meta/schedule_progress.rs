@@ -22,6 +22,16 @@ pub(super) fn apply_record(state: &mut MetaState, record: RecordSchedule) -> Met
     MetaOutcome::default()
 }
 
+/// A discarded job returns. If its `successor` was a copy, the newest checkpoints are that one's, so the schedule owes another.
+pub(super) fn after_return(job: &mut MetaJob, successor: &MetaJob) {
+    let newest = of(successor).filter(|_| successor.id == job.id);
+    if let Some((own, newest)) = job.schedule_progress.as_mut().zip(newest)
+        && own.url == newest.url
+    {
+        own.restore = newest.restore.or(own.restore);
+    }
+}
+
 /// A restore changes the step. If it replaces a `known` job, this cluster's relation to the target stays.
 pub(super) fn after_restore(restored: &MetaJob, known: Option<&MetaJob>) -> Option<ScheduleProgress> {
     let before = known.filter(|known| known.id == restored.id).and_then(of);

@@ -16,10 +16,11 @@ use std::collections::BTreeSet;
 
 use evershard_model::TableSchema;
 use evershard_proto::cluster_version::{
-    CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS, CLUSTER_VERSION_SAFE_DEFAULTS,
-    CLUSTER_VERSION_WHOLE_JOBS,
+    CLUSTER_VERSION_HISTORIES, CLUSTER_VERSION_RESTORES, CLUSTER_VERSION_SAFE_BACKUPS,
+    CLUSTER_VERSION_SAFE_DEFAULTS, CLUSTER_VERSION_WHOLE_JOBS,
 };
 use evershard_proto::limits::TABLES_MAX;
+use evershard_proto::namespace::Scope;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
     self, AbortTables, BeginTables, ErrorKind, FinishTables, MetaOutcome, MetaState, MetaTable,
@@ -41,6 +42,15 @@ pub fn name_of(table: &MetaTable) -> &str {
 pub fn running(state: &MetaState) -> Option<u64> {
     let whole = state.namespace_restore.as_ref().map(|restore| restore.id);
     whole.or_else(|| state.tables.iter().map(|table| table.restoring).find(|id| *id > 0))
+}
+
+/// Whether the restore in progress, if any, may touch this namespace.
+pub(super) fn concerns(state: &MetaState, scope: &Scope) -> bool {
+    if state.cluster_version < CLUSTER_VERSION_HISTORIES {
+        return running(state).is_some();
+    }
+    state.namespace_restore.as_ref().is_some_and(|restore| restore.namespace == scope.as_str())
+        || restoring(state).into_iter().any(|name| scope.contains(name))
 }
 
 /// Names of the tables that are being restored.

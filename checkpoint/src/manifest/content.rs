@@ -131,7 +131,10 @@ pub struct JobEntry {
     /// The cluster in which it began, if it was restored since.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub first_cluster: String,
-    /// Random, and preserved by restores. 0 if it was created below cluster version 10.
+    /// The name under which it began, if it descends from a fork. From cluster version 16 on.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub first_name: String,
+    /// Random, and preserved by restores and, from cluster version 16 on, by forks. 0 if it was created below cluster version 10.
     #[serde(default, with = "text::key", skip_serializing_if = "is_zero")]
     pub id: u64,
     /// Of a job with an id: identifies its latest restore, if it had one.

@@ -1,4 +1,4 @@
-//! Which checkpoints a job descends from. Each restore begins a branch, and abandons what followed the restored checkpoint:
+//! Which checkpoints a job descends from. Each restore or fork begins a branch, and abandons what followed the restored checkpoint:
 //!
 //! ```text
 //! 100 - 200 - 300             200 and 300 are abandoned
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::content::JobEntry;
 
 /// Beyond these, branches are told apart only by clock and time.
-const ANCESTORS_MAX: usize = 64;
+const ANCESTORS_MAX: usize = 512;
 const ANY_BRANCH: u64 = u64::MAX;
 
 /// The place of a checkpoint in a job's history.

@@ -93,6 +93,7 @@ pub(crate) fn sample() -> Content {
         jobs: vec![JobEntry {
             ancestors: Vec::new(),
             first_cluster: String::new(),
+            first_name: String::new(),
             id: 0,
             restore: 0,
             incomplete: false,

@@ -59,7 +59,11 @@ pub struct Checkpoint {
 
 #[derive(Debug, Serialize)]
 pub struct Start {
+    /// "start", "rewind", "fork" or "promotion".
     pub kind: &'static str,
+    /// Counted from 0.
+    pub stage: Option<u64>,
+    pub copy_of: Option<String>,
     pub time_ms: u64,
     pub host: String,
     pub step: u64,
@@ -86,6 +90,18 @@ fn unless_zero(number: u64) -> Option<u64> {
     Some(number).filter(|number| *number > 0)
 }
 
+fn kind_of(start: &JobStart) -> &'static str {
+    if !start.is_restore {
+        "start"
+    } else if start.is_promotion {
+        "promotion"
+    } else if start.copy_of.is_empty() {
+        "rewind"
+    } else {
+        "fork"
+    }
+}
+
 impl HistoryView {
     #[must_use]
     pub fn of(history: &JobHistory) -> Self {
@@ -93,7 +109,9 @@ impl HistoryView {
         let has_all = history.starts.iter().filter(|it| is_start(it)).count() as u64 >= history.starts_total;
         let first = history.starts.iter().position(is_start).filter(|_| has_all);
         let start = |(at, start): (usize, &JobStart)| Start {
-            kind: if start.is_restore { "rewind" } else { "start" },
+            kind: kind_of(start),
+            stage: start.stage,
+            copy_of: Some(start.copy_of.clone()).filter(|name| !name.is_empty()),
             time_ms: start.time_ms,
             // The clients' label is "process 7 on host".
             host: start.worker.split_once(" on ").map_or(&*start.worker, |(_, host)| host).to_owned(),

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 pub use certificates::has_expired;
 pub use finding::{Finding, Health, Verdict};
 pub use groups::{GroupHealth, META_GROUP, META_REPLICAS_MAX};
-pub use history::{HistoryView, PositionView};
+pub use history::{HistoryView, PositionView, Start};
 pub use launch::LaunchView;
 pub use links::{LinkFault, link_faults};
 pub use namespaces::{display_name, usage};

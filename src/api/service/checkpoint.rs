@@ -196,19 +196,23 @@ service!(
             Tenant::of(&request).check_worker(request.get_ref().worker)?;
             let worker = RequestError::need_worker(request.get_ref().worker)?;
             self.view.expect_current().await?;
-            let state = self.view.meta_state();
-            let job = jobs::live_worker(&state, &worker)
-                .map_err(|(kind, what)| RequestError::new(kind, what))?
-                .0
-                .clone();
+            let view = self.view.clone();
+            let own_job = move || {
+                let found = jobs::live_worker(&view.meta_state(), &worker).map(|(job, _)| job.clone());
+                found.map_err(|(kind, what)| RequestError::new(kind, what))
+            };
+            let job = own_job()?;
             set_subject(&request, |_| evershard_health::display_name(jobs::name_of(&job)));
             let (audit, backups) = (Audit::of_stream(&request), self.backups.clone());
             let RestoreJobRequest { tables, is_automatic, .. } = request.into_inner();
             let events = events_of(|events| async move {
+                // Nobody watches a run that recovers, so another tenant's fork must not fail it.
+                let Some(turn) = backups.restorer.await_turn(&events).await else { return Ok(()) };
+                let job = own_job()?;
                 let found = backups.schedules.last_complete(&job, &tables, is_automatic).await?;
                 let restore = RestoreCheckpointRequest { tables, ..found };
                 let source = Scope::of(jobs::name_of(&job));
-                backups.restorer.restore_job(&job, &source, Initiator::Job, restore, &events).await
+                backups.restorer.restore_job(&job, &source, Initiator::Job, restore, Some(turn), &events).await
             });
             let is_done =
                 |it: &RestoreCheckpointEvent| matches!(it.event, Some(restore_checkpoint_event::Event::Done(_)));
@@ -244,7 +248,7 @@ service!(
                 };
                 // If the caller is gone, the restore notices.
                 let _ = events.send(Ok(RestoreCheckpointEvent { event: Some(Event::Rewind(point)) })).await;
-                backups.restorer.restore_job(&job, &source, Initiator::Operator, restore, &events).await
+                backups.restorer.restore_job(&job, &source, Initiator::Operator, restore, None, &events).await
             });
             Ok(audited(audit, events, move |it| {
                 matches!((&it.event, dry_run), (Some(Event::Done(_)), _) | (Some(Event::Plan(_)), true))

@@ -9,18 +9,24 @@ use evershard_node::Usage;
 use evershard_node::error::RequestError;
 use evershard_node::group::{Proposer, expect_short_name};
 use evershard_node::replica::MetaView;
-use evershard_process::now_ms;
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
+use evershard_process::{now_ms, random_id};
+use evershard_proto::cluster_version::{CLUSTER_VERSION_HISTORIES, CLUSTER_VERSION_SAFE_DEFAULTS};
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    DiscardedRun, ErrorKind, ListKeptReply, Recovery, RecoveryPoints, SetAside, SwapRun, SwapRunRequest,
+    DiscardedRun, ErrorKind, ListKeptReply, MetaState, Recovery, RecoveryPoints, SetAside, SwapRun,
+    SwapRunRequest,
 };
 
 use crate::catalog::Catalog;
 use crate::job::MirrorFinder;
 
 const RECORD_WITHIN: Duration = Duration::from_secs(10);
+
+/// See [`SwapRun::id`].
+pub(super) fn swap_id(state: &MetaState) -> u64 {
+    if state.cluster_version >= CLUSTER_VERSION_HISTORIES { random_id() } else { 0 }
+}
 
 #[derive(new)]
 pub struct Discarding {
@@ -56,6 +62,7 @@ impl Discarding {
             stopped_epoch,
             returning_job,
             at_ms: now_ms(),
+            id: swap_id(&self.view.meta_state()),
         }))
         .await
     }

@@ -13,12 +13,12 @@ pub(super) fn origin_of(state: &MetaState) -> String {
     origin(&state.cluster_id, serving(state).map(|shard| shard.group))
 }
 
-/// Whether a restore has discarded the steps that a job has in a checkpoint, where it is `then`.
+/// Whether a job does not descend from a checkpoint, where it is `then`: a restore has discarded those steps, or they are a copy's.
 pub(super) fn has_abandoned(job: &MetaJob, then: &JobEntry, content: &Content) -> bool {
-    let Some(back) = job.rollback else { return false };
     let state_ms = content.rank().state_ms;
     // Below cluster version 12, only the latest restore is recorded.
     let descends = descent_of(job).contains(Ancestor::of(then, state_ms)).unwrap_or_else(|| {
+        let back = job.rollback.unwrap_or_default();
         // Without an id, only the clock tells.
         let is_later =
             if job.id == 0 { content.created_ms > back.at_unix_ms } else { then.restore == back.at_unix_ms };

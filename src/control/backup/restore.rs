@@ -79,6 +79,9 @@ async fn release(restoring: Option<Restoring>) {
     }
 }
 
+/// The right to drive the cluster's one restore.
+type Turn<'a> = MutexGuard<'a, ()>;
+
 /// Coordinates restores.
 #[derive(new)]
 pub struct Restorer {
@@ -152,8 +155,10 @@ impl Restorer {
             (self.view.meta_state(), if request.tables.is_empty() { plan.content.jobs.len() } else { 0 });
         let wanted: Vec<_> = plan.reports().into_iter().filter(|table| is_wanted(&table.name)).collect();
         namespace::check_quota(&state, scope, &wanted, jobs)?;
-        let is_cluster = scope.is_all()
-            || (scope.is_default() && !source.is_all() && namespaces::has_everything(&state, scope));
+        let is_alone = scope.is_default() && !source.is_all() && namespaces::has_everything(&state, scope);
+        // A namespace's checkpoint lacks its discarded runs, so they stay only if the shards do.
+        let needs_shards = request.shards > 0 || request.replicas > 0 || request.force;
+        let is_cluster = scope.is_all() || (is_alone && (needs_shards || state.discarded.is_empty()));
         if request.tables.is_empty() {
             namespace::check_newer(&state, scope, &plan.content)?;
             expect_complete(&state, scope, &plan.content)?;
@@ -163,7 +168,7 @@ impl Restorer {
         let done = if request.tables.is_empty() && is_cluster {
             self.restore_cluster(order).await?
         } else {
-            self.restore_tables(order, request.tables.is_empty().then(|| jobs_of(scope))).await?
+            self.restore_tables(order, request.tables.is_empty().then(|| jobs_of(scope)), None).await?
         };
         let Some(done) = done else { return Ok(()) };
         if request.tables.is_empty() {
@@ -176,14 +181,23 @@ impl Restorer {
         order.tell(Event::Done(done)).await
     }
 
+    /// Waits for the restores that came earlier, each of which fails if it stalls. `None` if the caller has left meanwhile.
+    pub async fn await_turn(&self, events: &RestoreEvents) -> Option<Turn<'_>> {
+        tokio::select! {
+            turn = self.driving.lock() => Some(turn),
+            () = events.closed() => None,
+        }
+    }
+
     /// Restores one job with its local state and `request.tables`. `request.url` is the location of `source`, which is the
-    /// job's namespace or the whole cluster.
+    /// job's namespace or the whole cluster. Without a `turn`, it is refused while another restore runs.
     pub async fn restore_job(
         &self,
         job: &MetaJob,
         source: &Scope,
         initiator: Initiator,
         mut request: RestoreCheckpointRequest,
+        turn: Option<Turn<'_>>,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
         let scope = Scope::of(jobs::name_of(job));
@@ -209,7 +223,7 @@ impl Restorer {
         }
         let order = Order { request: &request, target: &target, plan: &plan, events };
         let whole = NamespaceRestore { only_job: job.number, dropped_tables, ..jobs_of(&scope) };
-        let Some(done) = self.restore_tables(order, Some(whole)).await? else { return Ok(()) };
+        let Some(done) = self.restore_tables(order, Some(whole), turn).await? else { return Ok(()) };
         let state = self.view.meta_state();
         if branches::is_own(&state, &plan.content, source, &scope) {
             branches::note(&state, &target, &plan.content, source, &scope).await;
@@ -279,9 +293,14 @@ impl Restorer {
         }
         let answering = self.context.filler.answering_nodes().await;
         let (begin, outline) = plan.begin(&self.view.meta_state(), &answering, request)?;
-        let Some(_driving) = self.announce(order, outline).await? else { return Ok(None) };
+        let deleted_runs = outline.deleted_runs.clone();
+        let Some(_turn) = self.announce(order, outline, None).await? else { return Ok(None) };
         let away = cluster::restore(&self.context, order, begin).await?;
-        Ok(Some(RestoreDone { away_ms: away.as_secs_f64() * 1e3, ..plan.done(&self.view.meta_state()) }))
+        Ok(Some(RestoreDone {
+            away_ms: away.as_secs_f64() * 1e3,
+            deleted_runs,
+            ..plan.done(&self.view.meta_state())
+        }))
     }
 
     /// With `whole`, the checkpoint's jobs are restored too.
@@ -289,12 +308,13 @@ impl Restorer {
         &self,
         order: Order<'_>,
         whole: Option<NamespaceRestore>,
+        turn: Option<Turn<'_>>,
     ) -> Result<Option<RestoreDone>, RequestError> {
         let Order { request, plan, .. } = order;
         let wanted = Wanted::of(plan, request)?;
         self.context.finish_table_changes().await;
         let (begin, outline) = wanted.begin(&self.view.meta_state(), plan, whole)?;
-        let Some(_driving) = self.announce(order, outline.clone()).await? else { return Ok(None) };
+        let Some(_turn) = self.announce(order, outline.clone(), turn).await? else { return Ok(None) };
         let numbers = some_tables::restore(&self.context, order, &wanted.entries, begin).await?;
         let RestorePlan { rows, bytes, mut tables, jobs, .. } = outline;
         tables.iter_mut().zip(numbers).for_each(|(table, number)| table.number = number);
@@ -302,11 +322,12 @@ impl Restorer {
     }
 
     /// Tells the caller what will happen. Returns the right to do it, or `None` after a dry run.
-    async fn announce(
-        &self,
+    async fn announce<'a>(
+        &'a self,
         order: Order<'_>,
         outline: RestorePlan,
-    ) -> Result<Option<MutexGuard<'_, ()>>, RequestError> {
+        turn: Option<Turn<'a>>,
+    ) -> Result<Option<Turn<'a>>, RequestError> {
         if order.request.dry_run {
             order.plan.look_at_files(order.target, &order.request.tables).await?;
         }
@@ -315,6 +336,8 @@ impl Restorer {
             let what = "another restore is in progress on this node: try again when it ends";
             RequestError::new(ErrorKind::Unavailable, what).retry_soon()
         };
-        (!order.request.dry_run).then(|| self.driving.try_lock().map_err(busy)).transpose()
+        (!order.request.dry_run)
+            .then(|| turn.map_or_else(|| self.driving.try_lock().map_err(busy), Ok))
+            .transpose()
     }
 }

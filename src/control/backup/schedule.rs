@@ -193,6 +193,8 @@ impl CheckpointScheduler {
 
     async fn tend_lane(&self, lane: Lane, jobs: Vec<u64>, mut progress: Progress) -> (Lane, Progress) {
         let (state, scope) = (self.view.meta_state(), &lane.0);
+        // While a job is discarded, a copy may add checkpoints under its name.
+        progress.last.retain(|number, _| find(&state, *number).is_some());
         for number in jobs {
             let found = find(&state, number);
             let Some((job, schedule)) = found.filter(|(job, it)| lane_of(job, it) == lane) else { continue };
@@ -342,10 +344,14 @@ impl CheckpointScheduler {
     ) -> Result<Last, RequestError> {
         let steps = steps_of(job);
         let known = known.map(|last| last.not_after(steps));
+        let is_due = |last: &Last| {
+            last.is_due(schedule, steps, Instant::now())
+                || last.is_rolled_back(job)
+                || last.is_of_earlier_stage(job)
+        };
         // The job could not resume from a checkpoint without its local state.
         if let Some(last) = &known
-            && (!(last.is_due(schedule, steps, Instant::now()) || last.is_rolled_back(job))
-                || local_state::is_stranded(job))
+            && (!is_due(last) || local_state::is_stranded(job))
         {
             return Ok(last.clone());
         }

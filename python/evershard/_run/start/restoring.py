@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 
 from evershard._run.start import fresh
@@ -17,7 +18,7 @@ from evershard.errors import Conflict, EvershardError, InvalidArgument, LocalSta
 from evershard.job import step_of
 from evershard.table import Table
 
-_RETRY_SECONDS, _TURN_SECONDS_MAX = 0.5, 300.0
+_RETRY_SECONDS, _FAILING_SECONDS_MAX = 0.5, 300.0
 #: Servers below this cluster version may not tell whether a return would undo an operator's restore.
 _AUTOMATIC_VERSION_MIN = 15
 
@@ -114,12 +115,13 @@ def _require_harmless(job: Membership) -> None:
 
 
 def _request(job: Membership, tables: list[str], is_automatic: bool) -> str:
-    """The servers run one restore at a time. A repeated request cannot restore twice, because its worker is fenced."""
-    deadline = time.monotonic() + _TURN_SECONDS_MAX
+    """The request waits for earlier restores. A repeated one cannot restore twice, because its worker is fenced."""
+    deadline = math.inf
     while True:
         try:
             return step_of(job.join()).handle.local_states().restore_job(tables, is_automatic)
         except Unavailable:
+            deadline = min(deadline, time.monotonic() + _FAILING_SECONDS_MAX)
             if time.monotonic() > deadline:
                 raise
         time.sleep(_RETRY_SECONDS)

@@ -11,6 +11,8 @@ const NARROWEST_PERCENT = 0.25;
 const KINDS = {
   restart: { symbol: "↻", label: "restart" },
   rewind: { symbol: "◀", label: "rewind" },
+  fork: { symbol: "◈", label: "fork" },
+  promotion: { symbol: "◈", label: "promotion" },
   stall: { symbol: "‖", label: "stall" },
   failover: { symbol: "▼", label: "server failover" },
   checkpoint: { symbol: "◆", label: "checkpoint" },
@@ -25,7 +27,8 @@ function historyEvents({ history, starts }, unit) {
   const kept = history.filter(({ kind }) => kind === "start");
   const first = starts <= kept.length && kept[0];
   return history.flatMap((entry) => {
-    const { kind, time_ms, host, step, end_ms, end_step, cause, lost_ms } = entry;
+    const { kind, copy_of, time_ms, host, step, end_ms, end_step, cause, lost_ms } = entry;
+    if (copy_of) return { kind, time_ms, step, text: `of ${copy_of}, at ${unit} ${count(end_step)}` };
     if (kind === "rewind") return { kind, time_ms, step, text: joined(`to ${unit} ${count(end_step)}`, lost(lost_ms)) };
     const text = joined(host && `on ${host}`, lost(lost_ms));
     const start = { kind: entry === first ? "start" : "restart", time_ms, step, text };

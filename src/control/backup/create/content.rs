@@ -7,7 +7,7 @@ use evershard_checkpoint::manifest::{
     Content, JobEntry, Link, LinkKind, ShardEntry, Standing, TableEntry, WorkerEntry,
 };
 use evershard_checkpoint::name::CheckpointName;
-use evershard_meta::{jobs, partitions, steps, table_restore};
+use evershard_meta::{jobs, partitions, progress, steps, table_restore};
 use evershard_node::error::RequestError;
 use evershard_proto::digest::Digest;
 use evershard_proto::v1::{
@@ -170,13 +170,14 @@ pub(crate) fn job_entry(job: &MetaJob) -> JobEntry {
         number: job.number,
         id: job.id,
         incomplete: evershard_meta::local_state::unsaved(job).next().is_some(),
-        restore: job.rollback.filter(|_| job.id != 0).map_or(0, |rollback| rollback.at_unix_ms),
+        restore: if job.id == 0 { 0 } else { progress::restore(job) },
         ancestors: descent_of(job).ancestors,
         definition: definition.encode_to_vec(),
         step,
         workers: (0..).zip(&job.workers).map(worker).collect(),
         data: partitions::encode_committed(job),
         first_cluster: job.lineage.as_ref().map(|lineage| lineage.first_cluster.clone()).unwrap_or_default(),
+        first_name: job.lineage.as_ref().map(|lineage| lineage.first_name.clone()).unwrap_or_default(),
         local_states: LocalStates { states: job.local_states.clone() }.encode_to_vec(),
     }
 }

@@ -7,9 +7,8 @@ use evershard_process::random_id;
 use evershard_proto::namespace::Scope;
 use evershard_proto::run::is_named_for;
 use evershard_proto::state_table::{Note, table_of};
-use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
-    ErrorKind, ForkJobRequest, LocalStates, NamespaceRestore, RestoreCheckpointRequest, SwapRun,
+    ErrorKind, ForkJobRequest, LocalStates, NamespaceRestore, RestoreCheckpointRequest, RestoreDone, SwapRun,
 };
 use prost::Message;
 use serde_json::json;
@@ -26,14 +25,14 @@ fn refused(fork: &ForkJobRequest, why: &str) -> RequestError {
 
 impl Restorer {
     /// `request` has the location of a checkpoint of `saved`, which is the `source` namespace or the whole cluster. The copy is in
-    /// the namespace of `swap`.
+    /// the namespace of `swap`. `None` after a dry run.
     pub(crate) async fn restore_fork(
         &self,
         (saved, source): (&Scope, &Scope),
         (fork, swap): (&ForkJobRequest, SwapRun),
         mut request: RestoreCheckpointRequest,
         events: &RestoreEvents,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Option<RestoreDone>, RequestError> {
         request.no_schedules = true;
         let (target, restoring) = self.open(&request).await?;
         let mut plan = Plan::of(&target, &request).await?;
@@ -52,6 +51,7 @@ impl Restorer {
         let mut tables = plan.content.tables.iter();
         let number = tables.find(|table| table.name == state_table).map_or(0, |table| table.number);
         plan.notes = Some((number, notes(&described, fork)));
+        plan.copy_of.clone_from(&fork.source);
         names.push((state_table, new_state_table.clone()));
         rename_tables(&mut plan.content, &names).map_err(|table| lacks(&format!("table {table:?}")))?;
         rename_job(&mut plan.content, &fork.name, &new_state_table)?;
@@ -60,9 +60,9 @@ impl Restorer {
         namespace::check_quota(&self.view.meta_state(), &scope, &plan.reports(), 1)?;
         let order = Order { request: &request, target: &target, plan: &plan, events };
         let whole = NamespaceRestore { fork: Some(swap), ..jobs_of(&scope) };
-        let Some(done) = self.restore_tables(order, Some(whole)).await? else { return Ok(()) };
+        let done = self.restore_tables(order, Some(whole), None).await?;
         release(restoring).await;
-        order.tell(Event::Done(done)).await
+        Ok(done)
     }
 }
 

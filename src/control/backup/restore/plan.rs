@@ -9,10 +9,11 @@ use evershard_checkpoint::name::CheckpointName;
 use evershard_checkpoint::target::Target;
 use evershard_meta::state::serving;
 use evershard_meta::steps::sums_steps;
-use evershard_meta::{capacity, local_state, restore};
+use evershard_meta::{capacity, discarded, local_state, restore};
 use evershard_model::KeyRange;
 use evershard_node::error::RequestError;
-use evershard_process::now_ms;
+use evershard_process::{now_ms, random_id};
+use evershard_proto::cluster_version::CLUSTER_VERSION_HISTORIES;
 use evershard_proto::digest::Digest;
 use evershard_proto::state_table::Note;
 use evershard_proto::v1::{
@@ -32,6 +33,8 @@ pub(super) struct Plan {
     pub(super) ages: Ages,
     /// In a fork: the old number of the state table, and notes that replace the checkpoint's.
     pub(super) notes: Option<(u32, Vec<(Note, String)>)>,
+    /// In a fork: the name of the run that is copied.
+    pub(super) copy_of: String,
     clock_ms: u64,
     /// By table.
     clocks: BTreeMap<u32, u64>,
@@ -84,7 +87,7 @@ impl Plan {
                 .map_err(|error| {
                 RequestError::new(ErrorKind::Internal, format!("cannot decode the jobs: {error}"))
             })?;
-        Ok(Plan { content, ages, notes: None, clock_ms, clocks, job_data })
+        Ok(Plan { content, ages, notes: None, copy_of: String::new(), clock_ms, clocks, job_data })
     }
 
     /// That the files of these tables are there, as long as they should be; those of all tables when none is named.
@@ -149,6 +152,7 @@ impl Plan {
         }
         let is_live = |worker: &&MetaWorker| worker.state() == WorkerState::Live;
         let fenced = state.jobs.iter().flat_map(|job| &job.workers).filter(is_live).count();
+        let deleted = state.discarded.iter().filter(|run| !discarded::survives(state, run, &begin));
         let outline = RestorePlan {
             rows: self.content.tables.iter().map(|table| table.rows).sum(),
             bytes: self.content.bytes_total,
@@ -160,6 +164,7 @@ impl Plan {
             replaced_tables: u32::try_from(state.tables.len()).unwrap_or(u32::MAX),
             fenced_workers: u32::try_from(fenced).unwrap_or(u32::MAX),
             dropped_tables: Vec::new(),
+            deleted_runs: deleted.map(|run| discarded::name_of(run).to_owned()).collect(),
         };
         Ok((begin, outline))
     }
@@ -180,6 +185,9 @@ impl Plan {
 
     pub(super) fn jobs(&self, state: &MetaState) -> Result<Vec<MetaJob>, RequestError> {
         let at_unix_ms = now_ms();
+        let has_histories = state.cluster_version >= CLUSTER_VERSION_HISTORIES;
+        // Most readers of a manifest take its numbers for doubles.
+        let branch = if has_histories { random_id() >> (u64::BITS - f64::MANTISSA_DIGITS) } else { 0 };
         let job = |job: &evershard_checkpoint::manifest::JobEntry| {
             let definition = job.decode().map_err(|error| corrupt(&job.name, &error))?;
             let ancestors = Descent::of(job).continued(Ancestor::of(job, self.content.rank().state_ms));
@@ -207,11 +215,13 @@ impl Plan {
             let LocalStates { states: local_states } =
                 prost::Message::decode(&job.local_states[..]).map_err(|error| corrupt(&job.name, &error))?;
             local_states.iter().try_for_each(local_state::check).map_err(|what| corrupt(&job.name, &what))?;
-            let rollback = Some(Rollback { step: job.step, at_unix_ms });
+            let rollback = Some(Rollback { step: job.step, at_unix_ms, branch });
             let lineage = Some(JobLineage {
                 first_cluster: self.content.first_cluster_of(job).to_owned(),
                 state_ms: self.content.rank().state_ms,
                 ancestors: ancestors.collect(),
+                first_name: if has_histories { job.first_name.clone() } else { String::new() },
+                copy_of: String::new(),
             });
             let schedule = definition.checkpoints.as_ref();
             let schedule_progress = schedule.map(|it| {
@@ -246,8 +256,9 @@ impl Plan {
                 .map(|(table, clock)| TableClock { table: *table, clock: *clock })
                 .collect(),
             steps: jobs
-                .filter(|(job, _)| job.step > 0)
                 .map(|(job, number)| JobSteps { job: *number, steps: job.step })
+                .chain(restore.kept_runs.iter().copied())
+                .filter(|job| job.steps > 0)
                 .collect(),
         }
     }
@@ -317,6 +328,7 @@ impl Plan {
             tables,
             jobs: self.content.jobs.iter().map(|job| job.name.clone()).collect(),
             away_ms: 0.0,
+            deleted_runs: Vec::new(),
             incomplete: self.content.incomplete_jobs(),
         }
     }

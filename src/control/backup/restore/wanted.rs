@@ -5,9 +5,10 @@ use evershard_meta::state::{find_table, serving};
 use evershard_meta::{namespaces, table_restore};
 use evershard_node::error::RequestError;
 use evershard_process::random_id;
+use evershard_proto::cluster_version::CLUSTER_VERSION_HISTORIES;
 use evershard_proto::namespace::{Scope, split};
 use evershard_proto::v1::{
-    BeginTables, ErrorKind, MetaState, NamespaceRestore, RestoreCheckpointRequest, RestorePlan,
+    BeginTables, ErrorKind, MetaJob, MetaState, NamespaceRestore, RestoreCheckpointRequest, RestorePlan,
     RestoredTable, TableDefinition, WorkerState,
 };
 
@@ -78,10 +79,8 @@ impl<'a> Wanted<'a> {
         };
         if let Some(whole) = whole {
             let mut jobs = plan.jobs(state)?;
-            // A copy is another job, whose checkpoints and recovery points are its own.
             for job in jobs.iter_mut().filter(|_| whole.fork.is_some()) {
-                job.id = random_id();
-                job.lineage = None;
+                mark_copy(state, job, &plan.copy_of);
             }
             outline.jobs = plan.content.jobs.iter().map(|job| job.name.clone()).collect();
             let dropped =
@@ -98,5 +97,19 @@ impl<'a> Wanted<'a> {
         }
         table_restore::check(state, &begin).map_err(|outcome| refused(&outcome))?;
         Ok((begin, outline))
+    }
+}
+
+/// A copy keeps the id of its `source`, as any restored job does, and is another branch of the same history.
+fn mark_copy(state: &MetaState, job: &mut MetaJob, source: &str) {
+    let has_descent = job.id != 0 && state.cluster_version >= CLUSTER_VERSION_HISTORIES;
+    let Some(lineage) = job.lineage.as_mut().filter(|_| has_descent) else {
+        job.id = random_id();
+        job.lineage = None;
+        return;
+    };
+    source.clone_into(&mut lineage.copy_of);
+    if lineage.first_name.is_empty() {
+        source.clone_into(&mut lineage.first_name);
     }
 }

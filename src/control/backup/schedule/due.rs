@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use evershard_checkpoint::manifest::Content;
+use evershard_checkpoint::manifest::{Content, JobEntry};
 use evershard_checkpoint::target::Need;
 use evershard_meta::{cluster_schedule, jobs, local_state, schedule_progress, steps};
 use evershard_proto::v1::{CheckpointSchedule, MetaJob, ScheduleProgress, WorkerState};
@@ -21,6 +21,8 @@ pub(super) struct Last {
     is_own: bool,
     /// The job's latest restore then. Only if this cluster made it, and the manifest records that.
     restore: Option<u64>,
+    /// The run's stage then.
+    stage: Option<u64>,
 }
 
 impl Last {
@@ -36,9 +38,19 @@ impl Last {
         let step = entry.map_or(0, |entry| entry.step);
         let is_recorded = is_own && content.records_restores();
         let restore = entry.filter(|entry| is_recorded && entry.id != 0).map(|entry| entry.restore);
+        let stage = entry.and_then(JobEntry::position).map(|position| position.stage);
         let (name, created_ms) = (content.name.to_string(), content.created_ms);
         // An age above the machine's uptime may not fit an `Instant`. The next one is then due.
-        Last { at: Instant::now().checked_sub(age), step, number: None, name, created_ms, is_own, restore }
+        Last {
+            at: Instant::now().checked_sub(age),
+            step,
+            number: None,
+            name,
+            created_ms,
+            is_own,
+            restore,
+            stage,
+        }
     }
 
     /// A restore may have taken the job back.
@@ -48,6 +60,11 @@ impl Last {
 
     pub(super) fn is_rolled_back(&self, job: &MetaJob) -> bool {
         is_restored_since(self.saved_restore(job), job)
+    }
+
+    /// Whether the run could lose its local state in a stage that has no checkpoint. It goes back by itself only within its stage.
+    pub(super) fn is_of_earlier_stage(&self, job: &MetaJob) -> bool {
+        self.stage.is_some_and(|stage| stage < stage_of(job)) && local_state::awaits_upload(job)
     }
 
     fn saved_restore(&self, job: &MetaJob) -> Option<u64> {
@@ -83,6 +100,10 @@ fn is_restored_since(saved: Option<u64>, job: &MetaJob) -> bool {
 /// Whether the meta group records the progress of this job's schedule.
 pub(super) fn is_recorded(job: &MetaJob) -> bool {
     job.number != cluster_schedule::NUMBER
+}
+
+pub(super) fn stage_of(job: &MetaJob) -> u64 {
+    evershard_meta::progress::position(job).map_or(0, |position| position.stage)
 }
 
 /// Steps that all of its workers have done. The whole cluster has always advanced.

@@ -13,13 +13,15 @@ use evershard_node::replica::MetaView;
 use evershard_process::{now_ms, random_id};
 use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::namespace::Scope;
+use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
-    CreateCheckpointRequest, ErrorKind, ForkJobRequest, MetaJob, RestoreCheckpointRequest, RewindJobRequest,
-    SwapRun,
+    CreateCheckpointRequest, ErrorKind, ForkJobRequest, MetaJob, RestoreCheckpointEvent,
+    RestoreCheckpointRequest, RestoreDone, RewindJobRequest, SwapRun,
 };
 use tokio::sync::Mutex;
 
 use super::{CheckpointScheduler, rewind, with_schedule};
+use crate::backup::discarding::swap_id;
 use crate::backup::restore::Restorer;
 use crate::backup::restore::filling::RestoreEvents;
 use crate::backup::target::{create_target, target_error};
@@ -46,6 +48,22 @@ impl Forker {
         may_read_all: bool,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
+        // The caller may fork again at once, so it hears of the end only after the temporary checkpoint is gone.
+        if let Some(done) = self.copy(source, scope, request, may_read_all, events).await? {
+            let _ = events.send(Ok(RestoreCheckpointEvent { event: Some(Event::Done(done)) })).await;
+        }
+        Ok(())
+    }
+
+    /// `None` after a dry run.
+    async fn copy(
+        &self,
+        source: &Scope,
+        scope: &Scope,
+        request: ForkJobRequest,
+        may_read_all: bool,
+        events: &RestoreEvents,
+    ) -> Result<Option<RestoreDone>, RequestError> {
         let refused = |why: &str| {
             RequestError::new(ErrorKind::Invalid, format!("cannot fork run {:?}: {why}", request.source))
         };
@@ -60,7 +78,14 @@ impl Forker {
         }
         let replaced = scope.clone().narrowed_to(request.replaced_tables.clone());
         let tables = namespaces::tables(&state, &replaced).map(|table| table.number).collect();
-        let swap = SwapRun { name, job: request.replaced_job, tables, at_ms: now_ms(), ..SwapRun::default() };
+        let swap = SwapRun {
+            name,
+            job: request.replaced_job,
+            tables,
+            at_ms: now_ms(),
+            id: swap_id(&state),
+            ..SwapRun::default()
+        };
         // A node drops the mirror of a job that is gone.
         self.mirrors.await_stored(&[request.replaced_job]).await;
         let mut saved = source.clone();
@@ -102,7 +127,7 @@ impl Forker {
         url: String,
         (request, swap): (&ForkJobRequest, SwapRun),
         events: &RestoreEvents,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Option<RestoreDone>, RequestError> {
         let source = Scope::of(jobs::name_of(job));
         if request.dry_run {
             let what = "a dry run of a fork needs a checkpoint";

@@ -68,13 +68,20 @@ pub(crate) struct Leases {
     places: Mutex<HashMap<String, Place>>,
 }
 
-/// Names a job in every cluster that it is restored to.
+/// Names a job in every cluster that it is restored to. A fork under another name has checkpoints, and so a lease, of its own.
 fn key_of(state: &MetaState, job: &MetaJob) -> String {
     if job.number == cluster_schedule::NUMBER {
         return format!("{}/{}", origin_of(state), name_of(job));
     }
     let first_cluster = job.lineage.as_ref().map_or(&state.cluster_id, |lineage| &lineage.first_cluster);
-    if job.id == 0 { format!("{first_cluster}/{}", name_of(job)) } else { format!("{:016x}", job.id) }
+    let first_name = job.lineage.as_ref().map_or("", |lineage| &lineage.first_name);
+    if job.id == 0 {
+        format!("{first_cluster}/{}", name_of(job))
+    } else if first_name.is_empty() || first_name == name_of(job) {
+        format!("{:016x}", job.id)
+    } else {
+        format!("{:016x}/{}", job.id, name_of(job))
+    }
 }
 
 fn url_of(job: &MetaJob, schedule: &CheckpointSchedule) -> String {

@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::due::steps_of;
+use super::due::{stage_of, steps_of};
 use super::names::numbered;
 use super::retention::{Owner, Removal, SCHEDULED_BY};
 use super::retry::{Retry, with_time_held};
@@ -62,10 +62,6 @@ fn scope_of(recovery: &Recovery, job: &MetaJob) -> Scope {
     let states = job.local_states.iter().map(|state| &state.table);
     Scope::of(&recovery.job)
         .narrowed_to(recovery.tables.iter().chain(states).cloned().chain([name_of(job).to_owned()]))
-}
-
-fn stage_of(job: &MetaJob) -> u64 {
-    progress::position(job).map_or(0, |position| position.stage)
 }
 
 /// Whether the last point has the run's present stage and tables, and follows its latest restore.
@@ -142,10 +138,15 @@ impl RecoveryPoints {
         let may_try =
             |(retry, _): &(Retry, String)| retry.is_due(state, &Scope::of(&recovery.job), Instant::now());
         let has_target = self.config.recovery_target().is_some();
-        failures.get(&recovery.number).is_none_or(may_try)
-            && (!recoveries::is_needed(state, recovery)
-                || recoveries::job_of(state, recovery)
-                    .is_some_and(|job| has_target && is_due(state, recovery, job)))
+        let failure = failures.get(&recovery.number);
+        let is_wanted = if recoveries::is_needed(state, recovery) {
+            recoveries::job_of(state, recovery).is_some_and(|job| has_target && is_due(state, recovery, job))
+        } else {
+            recovery.last.is_some()
+                || failure.is_some()
+                || recoveries::owners(state, recovery).next().is_none()
+        };
+        is_wanted && failure.is_none_or(may_try)
     }
 
     /// Returns the number of the record.
@@ -156,7 +157,7 @@ impl RecoveryPoints {
                 let scope = scope_of(&recovery, job);
                 with_time_held(&self.scheduler.holds, &scope, self.take(&recovery, job, &scope, url)).await
             }
-            None => (self.delete(&recovery).await, Duration::ZERO),
+            None => (self.delete(&state, &recovery).await, Duration::ZERO),
         };
         let mut failures = self.failures.lock();
         match outcome {
@@ -187,9 +188,10 @@ impl RecoveryPoints {
         let created = named(&name)?;
         let stop = self.scheduler.markers.stop.clone();
         let watch = || if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
-        if self.failures.lock().contains_key(&recovery.number) {
-            // The files of the failed attempt may be what fills the target.
-            prune::remove(&target, &[], |_| watch()).await.map_err(|error| target_error(&error))?;
+        // The files of a failed attempt may be what fills the target.
+        let has_failed = self.failures.lock().contains_key(&recovery.number);
+        if has_failed && let Err(error) = prune::remove(&target, &[], |_| watch()).await {
+            tracing::warn!(job = recovery.job, %error, "the files of a failed recovery point stay");
         }
         let metadata = [(SCHEDULED_BY.to_owned(), name_of(job).to_owned())].into();
         let request = CreateCheckpointRequest { url, name, metadata, ..CreateCheckpointRequest::default() };
@@ -202,21 +204,28 @@ impl RecoveryPoints {
         let is_restored = recovery.last.as_ref().is_some_and(|last| last.restore != point.restore);
         let is_diverged =
             self.scheduler.histories.describe(job.number).is_some_and(|it| it.skipped_batches > 0);
-        if let Some(keep) = Keep::new(KEEP_LAST, KEEP_HOURLY, 0).ok().filter(|_| !made.is_empty()) {
-            let names = made.into_iter().map(|(_, name)| name).chain([created]).collect();
-            let removal = Removal::after(keep, is_restored, is_diverged);
-            owner.remove_older(&target, names, removal, watch).await.map_err(|error| target_error(&error))?;
+        let clean_up = async {
+            if let Some(keep) = Keep::new(KEEP_LAST, KEEP_HOURLY, 0).ok().filter(|_| !made.is_empty()) {
+                let names = made.into_iter().map(|(_, name)| name).chain([created]).collect();
+                owner
+                    .remove_older(&target, names, Removal::after(keep, is_restored, is_diverged), watch)
+                    .await?;
+            }
+            target.bytes_stored().await
+        };
+        let before = recovery.last.as_ref().map_or(0, |last| last.bytes);
+        point.bytes = before.saturating_add(content.bytes_added);
+        self.record_point(recovery, Some(point.clone())).await?;
+        match clean_up.await {
+            Ok(bytes) => self.record_point(recovery, Some(RecoveryPoint { bytes, ..point })).await,
+            Err(error) => {
+                tracing::warn!(job = recovery.job, %error, "older recovery points stay until the next one");
+                Ok(())
+            }
         }
-        point.bytes = target.bytes_stored().await.map_err(|error| target_error(&error))?;
-        self.record(Command::RecordRecoveryPoint(Recovery {
-            number: recovery.number,
-            last: Some(point),
-            ..Recovery::default()
-        }))
-        .await
     }
 
-    async fn delete(&self, recovery: &Recovery) -> Result<(), RequestError> {
+    async fn delete(&self, state: &MetaState, recovery: &Recovery) -> Result<(), RequestError> {
         if let Some(url) = url_of(&self.config, recovery) {
             let target = self.open(&Scope::of(&recovery.job).location(&url)).await?;
             let names = Vec::from_iter(numbered(&target, SLUG).await?.into_iter().map(|(_, name)| name));
@@ -233,7 +242,23 @@ impl RecoveryPoints {
                 let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(path)).await;
             }
         }
+        if recoveries::owners(state, recovery).next().is_some() {
+            return self.record_point(recovery, None).await;
+        }
         self.record(Command::ForgetRecovery(recovery.number)).await
+    }
+
+    async fn record_point(
+        &self,
+        recovery: &Recovery,
+        last: Option<RecoveryPoint>,
+    ) -> Result<(), RequestError> {
+        self.record(Command::RecordRecoveryPoint(Recovery {
+            number: recovery.number,
+            last,
+            ..Recovery::default()
+        }))
+        .await
     }
 
     async fn record(&self, command: Command) -> Result<(), RequestError> {
@@ -253,7 +278,7 @@ impl RecoveryPoints {
             jobs::live_worker(&state, worker).map_err(|(kind, what)| RequestError::new(kind, what))?;
         let can_keep =
             self.config.recovery_target().is_some() && state.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS;
-        if !can_keep || recoveries::is_replaced(job) {
+        if !can_keep {
             let is_scheduled = schedule_progress::schedule_of(job).is_some();
             return Ok(RecoveryStatus {
                 is_scheduled,
@@ -273,7 +298,7 @@ impl RecoveryPoints {
                 job: jobs::name_of(job).to_owned(),
                 job_id: job.id,
                 tables,
-                last: None,
+                ..Recovery::default()
             };
             self.record(Command::KeepRecovery(new)).await?;
         }
@@ -303,7 +328,9 @@ impl RecoveryPoints {
             found.and_then(|(_, recovery)| Some(self.failures.lock().get(&recovery.number)?.1.clone()));
         RecoveryStatus {
             is_scheduled: true,
-            is_saved: found.is_some_and(|(job, recovery)| is_current(&state, recovery, job)),
+            is_saved: found.is_some_and(|(job, recovery)| {
+                recoveries::is_replaced(job) || is_current(&state, recovery, job)
+            }),
             failure: failure.unwrap_or_default(),
         }
     }

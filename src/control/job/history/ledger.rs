@@ -52,6 +52,10 @@ fn joined(job: &MetaJob) -> impl Iterator<Item = (usize, &MetaWorker)> {
     job.workers.iter().enumerate().filter(|(_, worker)| !worker.nonce.is_empty())
 }
 
+fn stage_of(job: &MetaJob) -> Option<u64> {
+    progress::position(job).map(|position| position.stage)
+}
+
 fn is_shared(job: &MetaJob) -> bool {
     job.local_states.iter().any(|state| state.shared)
 }
@@ -123,9 +127,12 @@ impl Ledger {
         let ((step, work), restore) = (progress::step_and_work(job), progress::restore(job));
         let is_first = std::mem::replace(&mut self.history.as_of_ms, now) == 0;
         if restore != self.seen.restore {
-            self.restored(job, if is_first { step } else { self.seen.step }, (step, work));
+            self.restored(job, (!is_first).then_some(self.seen.step), (step, work));
         } else if work != self.seen.work && !is_first {
             self.stepped(step, work.saturating_sub(self.seen.work).max(1), progress::width(job));
+            if let Some(start) = self.history.starts.last_mut().filter(|start| !start.is_restore) {
+                start.stage = stage_of(job);
+            }
             // Without a restore, less work means that the job has fewer workers.
             if work < self.seen.work || work > self.seen.highest_work {
                 self.seen.highest_work = work;
@@ -192,7 +199,8 @@ impl Ledger {
         self.has_news |= !is_steady;
     }
 
-    fn restored(&mut self, job: &MetaJob, from: u64, (step, work): (u64, u64)) {
+    /// `from` is the step before, unless the history begins here.
+    fn restored(&mut self, job: &MetaJob, from: Option<u64>, (step, work): (u64, u64)) {
         self.end("the job was restored", false);
         let (initiator, url) = std::mem::take(&mut self.restoring);
         let descent = descent_of(job);
@@ -227,9 +235,19 @@ impl Ledger {
         }
         history.last_checkpoint =
             evershard_meta::local_state::unsaved(job).next().is_none().then_some(restored);
-        let restore =
-            JobStart { is_restore: true, step: from, end_step: step, lost_ms, ..Default::default() };
-        self.add_start(JobStart { time_ms: now, end_ms: now, ..restore });
+        let copy_of = job.lineage.as_ref().map(|lineage| lineage.copy_of.clone()).unwrap_or_default();
+        self.add_start(JobStart {
+            is_restore: true,
+            time_ms: now,
+            end_ms: now,
+            step: from.unwrap_or(step),
+            end_step: step,
+            lost_ms,
+            stage: stage_of(job),
+            is_promotion: from.is_some() && !copy_of.is_empty(),
+            copy_of,
+            ..Default::default()
+        });
     }
 
     fn note_joins(&mut self, job: &MetaJob) {

@@ -65,7 +65,7 @@ impl Run {
     }
 
     fn rewind(&mut self, step: u64) -> &mut Self {
-        (self.step, self.job.rollback) = (step, Some(Rollback { step, at_unix_ms: self.now }));
+        (self.step, self.job.rollback) = (step, Some(Rollback { step, at_unix_ms: self.now, branch: 0 }));
         self.job.workers.fill(Default::default());
         self.wait(0)
     }
@@ -74,7 +74,7 @@ impl Run {
     fn restore_itself(&mut self, step: u64) -> &mut Self {
         self.now += 1;
         self.step = step;
-        self.job.rollback = Some(Rollback { step, at_unix_ms: self.now });
+        self.job.rollback = Some(Rollback { step, at_unix_ms: self.now, branch: 0 });
         self.job.workers.fill(Default::default());
         self.job.workers[0].cursor = format!("evershard.run step={step}").into();
         self.ledger.expect_restore(Initiator::Job, "");

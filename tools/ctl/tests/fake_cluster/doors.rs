@@ -312,6 +312,7 @@ impl CheckpointService for FakeNode {
         let plan = pb::RestorePlan {
             incomplete: Vec::new(),
             dropped_tables: Vec::new(),
+            deleted_runs: Vec::new(),
             rows: 100,
             bytes: 4096,
             shards: 1,
@@ -331,6 +332,7 @@ impl CheckpointService for FakeNode {
             tables,
             jobs,
             away_ms: 12.5,
+            deleted_runs: Vec::new(),
         };
         let mut all = vec![Restored::Plan(plan)];
         if !asked.dry_run {

@@ -117,6 +117,8 @@ struct RestoredView {
     jobs: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     incomplete: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    deleted_runs: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -147,6 +149,7 @@ impl RestoredView {
             tables,
             jobs: plan.jobs,
             incomplete: plan.incomplete,
+            deleted_runs: plan.deleted_runs,
         }
     }
 }
@@ -164,6 +167,7 @@ impl From<RestoreDone> for RestoredView {
             tables: done.tables.into_iter().map(TableView::from).collect(),
             jobs: done.jobs,
             incomplete: done.incomplete,
+            deleted_runs: done.deleted_runs,
         }
     }
 }
@@ -200,6 +204,12 @@ async fn restore(global: &Global, args: &RestoreArgs) -> Result<ExitCode, CtlErr
         (events, _) => return Err(events.no_result()),
     };
     super::warn_incomplete(args.name.as_str(), &plan.incomplete);
+    for run in &plan.deleted_runs {
+        eprintln!(
+            "warning: this deletes the discarded run {:?}, whose tables the checkpoint lacks",
+            evershard_health::display_name(run)
+        );
+    }
     if args.dry_run {
         return print(global, &RestoredView::planned(&args.name, plan));
     }
@@ -421,6 +431,7 @@ mod tests {
             tables: vec![table()],
             jobs: vec!["ml".into()],
             away_ms: 1.5,
+            deleted_runs: Vec::new(),
             incomplete: Vec::new(),
         };
         let json = serde_json::to_string(&RestoredView::from(done)).unwrap();

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use evershard_checkpoint::when::when;
-use evershard_health::{HistoryView, LaunchView};
+use evershard_health::{HistoryView, LaunchView, Start};
 use evershard_proto::v1::JobDescription;
 use serde::Serialize;
 
@@ -84,10 +84,10 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
         return output::json(&view).map(|()| ExitCode::SUCCESS);
     }
     summary(&view, &job).iter().try_for_each(|line| output::text_line(&printable(line)))?;
-    let rows = view.history.history.iter().map(|start| {
+    let rows = view.history.history.iter().enumerate().map(|(at, start)| {
         [
             when(start.time_ms),
-            start.kind.to_owned(),
+            printable(&event(start, &view.history.history[at + 1..], &run.stages)),
             printable(&start.host),
             format!("{} to {}", start.step, start.end_step),
             duration(start.lost_ms),
@@ -104,6 +104,21 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<ExitCode, CtlErro
     }
     view.launch.as_ref().map(super::hosts::print).transpose()?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Such as "start of day-3" or "promotion of trial". A stage that a `later` restore has undone has only its number.
+fn event(start: &Start, later: &[Start], stages: &[Option<String>]) -> String {
+    let stage = start.stage.filter(|_| !stages.is_empty()).map(|stage| {
+        let is_undone = later.iter().any(|other| other.stage.is_some_and(|other| other < stage));
+        let label = stages.get(stage as usize).filter(|_| !is_undone).cloned().flatten();
+        label.unwrap_or_else(|| format!("stage {}", stage + 1))
+    });
+    match (&start.copy_of, stage) {
+        (Some(source), _) => format!("{} of {source}", start.kind),
+        (None, Some(stage)) if start.kind == "start" => format!("start of {stage}"),
+        (None, Some(stage)) => format!("{} to {stage}", start.kind),
+        (None, None) => start.kind.to_owned(),
+    }
 }
 
 fn summary(ShowView { run, host_loss, history, .. }: &ShowView<'_>, job: &JobDescription) -> Vec<String> {

@@ -21,6 +21,9 @@ pub(super) struct RunView {
     /// "running", "finished", "stopped", or "no job" before its first loop and on a following cluster.
     pub(super) state: &'static str,
     pub(super) stage: Option<String>,
+    /// The labels of the stages that it descends from, and of its own. A stage without one has null.
+    #[serde(skip)]
+    pub(super) stages: Vec<Option<String>>,
     pub(super) workers: usize,
     /// The commits of its fastest worker.
     pub(super) clock: u64,
@@ -150,6 +153,8 @@ fn view(description: Description, state_table: &str, jobs: &[JobView]) -> RunVie
     let has_spans = description.has_spans();
     let Description { name, tables, read_only, rest } = description;
     let stage = rest.get("stage").and_then(|stage| stage.as_str()).map(str::to_owned);
+    let stages = rest.get("stages").and_then(|stages| stages.as_array()).into_iter().flatten();
+    let stages = stages.map(|stage| stage.as_str().map(str::to_owned)).collect();
     let stepwise = rest.get("stepwise").and_then(|reason| reason.as_str()).map(str::to_owned);
     let job = jobs.iter().find(|job| job.name == name);
     let workers = job.map(|job| job.workers.as_slice()).unwrap_or_default();
@@ -164,6 +169,7 @@ fn view(description: Description, state_table: &str, jobs: &[JobView]) -> RunVie
         name,
         state,
         stage,
+        stages,
         workers: workers.len(),
         clock: workers.iter().map(|worker| worker.clock).max().unwrap_or(0),
         step: position.map(|it| it.step),
