@@ -38,7 +38,7 @@ from evershard._torch.compat import libraries, local_state, private
 from evershard._torch.device import generators_of
 from evershard._torch.grad import Remote
 from evershard._torch.layers import DenseParameters, find_members, hidden_state, only_local
-from evershard._torch.optim import own_state
+from evershard._torch.optim import own_state, state_types
 from evershard.errors import StateWarning
 
 #: A smaller tensor is not worth the exchange that finds out whether it is equal on all ranks.
@@ -253,12 +253,16 @@ class Objects:
             states = (_with_all_shards(state, at, snapshot, places) for at, state in enumerate(states))
         generators = [one for one in self._objects if isinstance(one, torch.Generator)]
         pulled = [(dense.shared_buffers, dense.shared_buffers.copy()) for dense in self._dense]
+        retyped: dict[torch.Tensor, torch.dtype] = {}
         with only_local():
             for one, state in zip(self._objects, states) if self.fit is None else self.fit(list(states)):
                 if not isinstance(one, torch.Generator):
                     inner = placement.unwrapped(one)
                     placement.load(inner, places.for_loading(inner, state))
                     local_state.spare_generators(one, generators)
+                    if isinstance(inner, nn.Module):
+                        retyped.update(state_types.former_types(inner, state))
+        state_types.follow(retyped)
         for one, encoded in zip(self._objects, tree):
             if isinstance(one, torch.Generator):
                 self._set_generator(one, decode(encoded, sections))

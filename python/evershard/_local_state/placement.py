@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._local_state import devices, module_states
 from evershard._local_state.layout import TENSORS
 from evershard._torch.compat.private import COMPILED, children_of, is_dtensor
-from evershard._torch.optim import Optimizer, own_state
+from evershard._torch.optim import Optimizer, own_state, state_types
 
 
 class Placement:
@@ -67,12 +67,13 @@ def unwrapped(one: Any) -> Any:
 
 
 def load(one: Any, state: Any) -> None:
-    if isinstance(one, torch.optim.Optimizer):
-        own_state.load(one, state)
-    elif isinstance(one, nn.Module):
-        module_states.load(one, state)
-    else:
-        one.load_state_dict(state)
+    with state_types.keeping():
+        if isinstance(one, torch.optim.Optimizer):
+            own_state.load(one, state)
+        elif isinstance(one, nn.Module):
+            module_states.load(one, state)
+        else:
+            one.load_state_dict(state)
 
 
 def free_slots(one: Any) -> None:

@@ -33,6 +33,11 @@ def is_plain(run: TableRun | None) -> bool:
     return run is not None and (not _is_checkpoint.get() if run.plain_files is None else run.plain_files)
 
 
+def is_final(run: TableRun | None) -> bool:
+    """Whether an export is only for use elsewhere. The run may continue from any other, which needs the exact rows."""
+    return is_plain(run) and not _is_checkpoint.get()
+
+
 def sharing(weights: list[torch.Tensor], duplicates: frozenset[str]) -> contextlib.AbstractContextManager[None]:
     """In this block, all keys of one of these weights get the same tensor."""
     return setting(_sharing, _Sharing(duplicates, dict.fromkeys(map(id, weights))))
@@ -43,13 +48,13 @@ def is_duplicate(key: str) -> bool:
     return current is not None and key in current.duplicates
 
 
-def read_rows(weight: Handle) -> torch.Tensor:
+def read_rows(weight: Handle, dtype: torch.dtype) -> torch.Tensor:
     """The values of a module's `weight`."""
     current = _sharing.get()
     if current is None or id(weight) not in current.rows:
-        return weight.source.all_rows()
+        return weight.source.all_rows().to(dtype)
     rows = current.rows[id(weight)]
     if rows is None:
-        rows = weight.source.all_rows()
+        rows = weight.source.all_rows().to(dtype)
         current.rows[id(weight)] = rows
     return rows

@@ -130,7 +130,8 @@ def save(module: Any, state: dict[str, Any], prefix: str) -> None:
     module.before_whole_read(copies={})
     record: dict[str, Any] = {}
     if has_rows:
-        state[prefix + "weight"] = exports.read_rows(module.weight_handle)
+        dtype = module.weight_handle.like.dtype if is_export and exports.is_final(run) else torch.float32
+        state[prefix + "weight"] = exports.read_rows(module.weight_handle, dtype)
         record["origin"] = module.state_origins[-1] if module.state_origins else 0
         if run is not None and run.lacks_layers:
             record["lacks_layers"] = True

@@ -4,6 +4,6 @@ Its parameter groups stand for the tables' update rules, which run on the server
 PyTorch's optimizers, schedulers and DDP to handles.
 """
 
-from evershard._torch.optim import own_state, patches, schedulers
+from evershard._torch.optim import own_state, patches, schedulers, state_types
 from evershard._torch.optim.optimizer import Optimizer, current_optimizers
 from evershard._torch.optim.rebuilding import restart_in_place
