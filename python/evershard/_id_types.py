@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 #: Names of the package's own tables begin with this.
 OWN_TABLES = "evershard."
+#: Those of drafts do too, but a draft becomes a table of the script's model.
+_DRAFTS = "evershard.draft."
 
 
 class IdType(enum.IntEnum):
@@ -32,7 +34,7 @@ class IdType(enum.IntEnum):
 
 def declared(name: str, id_dtype: DTypeLike | None) -> IdType:
     """That of a table at its creation."""
-    if name.startswith(OWN_TABLES):
+    if name.startswith(OWN_TABLES) and not name.startswith(_DRAFTS):
         return IdType.UNSIGNED
     if id_dtype is None:
         return IdType.UNKNOWN

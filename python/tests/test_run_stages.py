@@ -32,7 +32,8 @@ from torch.optim.swa_utils import AveragedModel
 
 import evershard as es
 import evershard.torch as est
-from evershard import ctl
+from evershard import _id_types, ctl
+from evershard._run.start import drafts, model_change
 from evershard._run.stored.journal import Journal
 
 # ruff: noqa: F811
@@ -212,6 +213,60 @@ def test_a_wider_table_from_the_meta_device_gets_only_the_rows_that_exist(team):
     after = team.table("large.0").pull(range(5))
     assert team.table("large.0").size() == 5 and np.array_equal(after[:, :2], before)
     assert after[1:, 2].all() and not after[0].any()
+
+
+def id_types(cluster):
+    return {name.rpartition(".")[2]: cluster.table(name).export()[0].dtype.name for name in tables_of(cluster)}
+
+
+def test_a_stage_keeps_the_types_of_ids(team):
+    train(team, FIRST)
+    team.create_table("daily.tables.user", 4, RULE, id_dtype="uint64")
+    wider = dataclasses.replace(SECOND, tables={**SECOND.tables, "user": 5}, migrate={**MIGRATE, "tables": resize})
+    train(team, wider)
+    train(team, wider.next())
+    assert id_types(team) == {"user": "uint64", "item": "int64", "region": "int64"}
+
+
+def test_the_next_stage_repairs_the_unsigned_drafts_of_an_earlier_release(team, monkeypatch):
+    days = [FIRST, SECOND, SECOND.next()]
+    expected = [train(team, day, "calm") for day in days]
+    ctl.run(team, "run", "remove", "calm", "--yes")
+    train(team, FIRST)
+    team.create_table("daily.tables.user", 4, RULE, id_dtype="uint64")
+    with monkeypatch.context() as patch:
+        patch.setattr(_id_types, "_DRAFTS", "none")
+        patch.setattr(model_change, "HAS_ID_TYPES", "unknown")
+        train(team, SECOND)
+    assert set(id_types(team).values()) == {"uint64"}
+    assert train(team, days[2]) == expected[2]
+    assert id_types(team) == {"user": "uint64", "item": "int64", "region": "int64"}
+
+
+def test_a_stage_may_reset_the_only_table(team):
+    train(team, Day(1))
+    assert train(team, Day(2, {"user": 5}, migrate={"": None})).startswith(f"{2 * STEPS} ")
+
+
+def test_a_label_that_is_no_text_is_refused(team):
+    train(team, FIRST)
+    for fresh in (False, True):
+        with pytest.raises(es.InvalidArgument, match="not valid Unicode"):
+            train(team, FIRST, stage="day-\udcff", fresh=fresh)
+    assert [run["stage"] for run in ctl.run(team, "run", "list")["runs"]] == ["day-1"]
+
+
+def test_the_drafts_of_a_killed_stage_are_set_aside_with_their_run(team, monkeypatch):
+    train(team, FIRST)
+    with monkeypatch.context() as patch, pytest.raises(Crash):
+        patch.setattr(drafts.Drafts, "discard", lambda self: None)
+        train(team, dataclasses.replace(SECOND, migrate={**MIGRATE, "tables.item": failing}))
+    assert any("draft" in name for name in tables_of(team))
+    train(team, FIRST, fresh=True)
+    assert not any("draft" in name for name in tables_of(team))
+    team.bring_back("daily")
+    train(team, SECOND)
+    assert not any("draft" in name for name in tables_of(team))
 
 
 def test_each_module_may_have_its_own_rule(team):

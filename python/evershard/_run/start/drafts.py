@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from evershard import rewriting
+from evershard._id_types import IdType
 from evershard._local_state.table import Note
 from evershard._run.start.migration import Migration, Misfit, misfits_of
 from evershard._run.stored import description, layers, saved
@@ -24,7 +25,7 @@ from evershard._run.stored.cursor import decode, label_of
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.lineage import Lineage, suffix_of
 from evershard._run.stored.membership import Membership
-from evershard._torch.layers import Rows
+from evershard._torch.layers import Rows, restarts
 from evershard._torch.model import Settings, Wanted, create_as, initial_weight, initializers
 from evershard._torch.ranks import on_first_rank
 from evershard._torch.tables import plain_integer
@@ -35,6 +36,8 @@ from evershard.table import Table
 _VERSION_MIN = 15
 _FETCH_SECONDS = 120.0
 _EMBEDDINGS = (Rows, nn.Embedding, nn.EmbeddingBag)
+#: A field of the description. Without it, the run may have drafts of release 0.10.0, which declared them all unsigned.
+HAS_ID_TYPES = "has_id_types"
 
 
 class _Plan(NamedTuple):
@@ -46,6 +49,8 @@ class _Plan(NamedTuple):
     #: The table that it replaces, and the fields of that definition which change.
     source: Table | None = None
     fields: Sequence[str] = ()
+    #: Whether the source's ids are unsigned by mistake.
+    is_mistyped: bool = False
 
     @property
     def misfit(self) -> Misfit | None:
@@ -73,6 +78,8 @@ class Drafts:
         self.dropped: list[str] = []
         #: The drafts that begin without the state and the count of steps of a SparseAdam.
         self.uncounted: set[str] = set()
+        #: The drafts for tables that the run has trained, and that no longer exist.
+        self._lost: set[str] = set()
         #: Whether the servers were asked to replace the tables.
         self.is_submitted = False
 
@@ -94,8 +101,9 @@ class Drafts:
         lineage = Lineage(member.cluster, member.name)
         paths = {module: layers.plain_key(path) for path, module in self._model.named_modules()}
         seeded = [one._replace(seeded_as=lineage.seed_name(one.name)) for one in wanted]
-        plans = [plan for one in seeded if (plan := _plan(one, paths[one.module], settings, one.name in existing))]
-        if plans:
+        mistyped = self._mistyped({one.name for one in wanted} & existing)
+        found = (_plan(one, paths[one.module], settings, one.name in existing, one.name in mistyped) for one in seeded)
+        if plans := [plan for plan in found if plan is not None]:
             self._check(plans)
             # That ends the steps of the previous stage, which a copy would miss.
             member.join()
@@ -114,6 +122,9 @@ class Drafts:
             if isinstance(module, Rows) and (name := final.get(module.table.name)) is not None:
                 catalog.rename(module.table.name, name)
                 module.table.name = name
+                if name not in self._lost:
+                    # The stage has asked for these rows, so they are no sign of a lost table.
+                    module.rows_begin_with = restarts.LOADED_ROWS
         if not self.begins_stage:
             return
         now = description.describe(member.name, self._model)
@@ -159,6 +170,26 @@ class Drafts:
                 "new stage= to change its model"
             )
 
+    def _mistyped(self, names: Collection[str]) -> set[str]:
+        """The unsigned tables that a stage of release 0.10.0 has made. A first start creates the state table last."""
+        member = self._member
+        if self.described.get(HAS_ID_TYPES) or len(self.described.get("stages", ())) < 2:
+            return set()
+        numbers = {table["name"]: table["number"] for table in member.cluster.routing()["tables"]}
+        later = [name for name in names if numbers[name] > numbers[member.table.name]]
+        unsigned = {name for name in later if _is_unsigned(member.cluster.table(name))}
+        # A table that another run trains cannot be replaced.
+        return unsigned.difference(*(trained for _, _, trained in self._other_runs())) if unsigned else set()
+
+    def _other_runs(self) -> Iterator[tuple[str, set[str], set[str]]]:
+        """Their names, the tables that they use, and those of them that they train."""
+        member = self._member
+        for job in member.cluster.jobs():
+            if job["name"] != member.name:
+                other = description.stored(member.cluster, job["name"])
+                used = {*other.get("tables", ())}
+                yield job["name"], used, used - {*other.get("read_only", ())}
+
     def _tables_outside(self, paths: Collection[str]) -> dict[str, str]:
         """By path: the tables that the run has trained, except at these paths."""
         read_only = self.described.get("read_only", ())
@@ -192,13 +223,10 @@ class Drafts:
 
     def _require_unshared(self, replaced: Collection[str], unreadable: Collection[str]) -> None:
         """Another run cannot train a table that is `replaced`, and cannot even read one that becomes `unreadable`."""
-        member = self._member
-        for job in member.cluster.jobs() if replaced else ():
-            other = {} if job["name"] == member.name else description.stored(member.cluster, job["name"])
-            used = {*other.get("tables", ())}
-            if shared := (used - {*other.get("read_only", ())}) & {*replaced} | used & {*unreadable}:
+        for other, used, trained in self._other_runs() if replaced else ():
+            if shared := trained & {*replaced} | used & {*unreadable}:
                 raise Conflict(
-                    f"run {member.name!r} is unchanged, because run {job['name']!r} also uses its table "
+                    f"run {self._member.name!r} is unchanged, because run {other!r} also uses its table "
                     f"{min(shared)!r}: leave that table as it is, or remove the other run"
                 )
 
@@ -223,6 +251,9 @@ class Drafts:
                 member.cluster.drop_table(name)
             draft = create_as(name, plan.wanted, settings, plan.initializer)
             self.numbers[plan.wanted.name] = draft.number
+            if plan.source is not None and not plan.is_mistyped and _is_unsigned(plan.source):
+                native = member.cluster._unsettled()
+                native.raise_id_type(draft._in(member.cluster, native), IdType.UNSIGNED)
             self._fill(plan, settings, draft, worker.clock)
 
     def _fill(self, plan: _Plan, settings: Settings, draft: Table, clock: int) -> None:
@@ -256,12 +287,14 @@ class Drafts:
         name = plan.wanted.name
         self.numbers[name] = self._member.cluster.table(rewriting.draft_name(name)).number
         cluster = self._member.cluster
+        if plan.source is None and name in self.described["tables"]:
+            self._lost.add(name)
         if plan.source is None or plan.misfit or not plan.source._in(cluster, cluster._unsettled()).needs_steps:
             self.uncounted.add(name)
         if (misfit := plan.misfit) is not None:
             is_kept = self._migration.function_for(misfit.key) is not None
             self._migration.note("Reshaped" if is_kept else "Reset", f"{misfit.key} from {misfit.shapes}")
-        if others := [field for field in plan.fields if field != "dim"]:
+        if others := [field for field in plan.fields if field != "dim"] + ["id type"] * plan.is_mistyped:
             self._migration.note("Rewritten", f"{plan.path} for its {' and '.join(others)}")
 
 
@@ -273,15 +306,20 @@ def require_version(member: Membership) -> None:
         )
 
 
-def _plan(one: Wanted, path: str, settings: Settings, exists: bool) -> _Plan | None:
+def _is_unsigned(table: Table) -> bool:
+    native = table.cluster._unsettled()
+    return native.id_type(table._in(table.cluster, native)) == IdType.UNSIGNED
+
+
+def _plan(one: Wanted, path: str, settings: Settings, exists: bool, is_mistyped: bool) -> _Plan | None:
     """None if the table has the script's definition. A draft keeps the initializer if the script allows that."""
     tried: list[tuple[Initializer | None, list[str]]] = []
     for initializer in initializers(one, settings):
         if not exists:
             return _Plan(one, path, initializer)
         try:
-            create_as(one.name, one, settings, initializer)
-            return None
+            table = create_as(one.name, one, settings, initializer)
+            return _Plan(one, path, initializer, table, (), True) if is_mistyped else None
         except Conflict as conflict:
             fields = re.findall(r"[:;] (\w+) is ", str(conflict))
             if not fields or "kind" in fields:
@@ -290,4 +328,4 @@ def _plan(one: Wanted, path: str, settings: Settings, exists: bool) -> _Plan | N
             if not tried or initializer is not None or not one.module.weight.is_meta:
                 tried.append((initializer, fields))
     initializer, fields = min(tried, key=lambda attempt: "initializer" in attempt[1])
-    return _Plan(one, path, initializer, settings.cluster.table(one.name), fields)
+    return _Plan(one, path, initializer, settings.cluster.table(one.name), fields, is_mistyped)

@@ -12,6 +12,7 @@ from torch import nn
 
 from evershard import _seat
 from evershard._local_state.store import Record
+from evershard._local_state.table import Note
 from evershard._run.ranks import launch
 from evershard._run.stored import description, saved
 from evershard._run.stored.cursor import decode
@@ -91,10 +92,11 @@ def undo(member: Membership) -> None:
 
 
 def set_aside(member: Membership, tables: Collection[str], stopped_epoch: int) -> None:
-    """With the job and its local state. The workers up to `stopped_epoch` may be live."""
+    """With the job, its local state and the drafts of a killed stage. The workers up to `stopped_epoch` may be live."""
     cluster = member.cluster
     connection = cluster._connection()
-    names = sorted({*tables, member.table.name})
+    drafts = {*member.table.read(Note.NEXT).get("drafts", ())} & {*cluster.tables()}
+    names = sorted({*tables, *drafts, member.table.name})
     try:
         connection.discard_run(member.name, connection.job_number(member.name), names, stopped_epoch)
     except AccessDenied as error:

@@ -7,7 +7,7 @@ import json
 from evershard import rewriting
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.progress import Progress
-from evershard._run.start.drafts import require_version
+from evershard._run.start.drafts import HAS_ID_TYPES, require_version
 from evershard._run.start.parts import Parts
 from evershard._run.stored import description
 from evershard._torch.layers import Rows
@@ -42,7 +42,8 @@ class ModelChange(Observer):
         if any(member.cluster.table(names[name]).number != number for name, number in drafts.numbers.items()):
             raise Conflict(f"another process has also started stage {member.stage!r} of run {member.name!r}: stop it")
         stages = {"stage": member.stage, "stages": json.loads(self._progress.at.stages)}
-        member.describe_next({**description.describe(member.name, parts.module), **stages}, names.values())
+        fields = {**description.describe(member.name, parts.module), **stages, HAS_ID_TYPES: True}
+        member.describe_next(fields, names.values())
         if names or drafts.dropped:
             # From here on, only the servers know whether a draft has become a table.
             drafts.is_submitted = True

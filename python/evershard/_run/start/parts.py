@@ -133,8 +133,7 @@ class Parts:
         """Moves the model's weights to the cluster, and its layers to their device."""
         member, model, given = self.member, self.module, self.given
         fresh = given.fresh and starts_afresh(member, given.launch_id is not None, self.device)
-        if member.found and not fresh:
-            stages.require_open(member.name, given.stage, self.drafts.described.get("stages", []))
+        stages.require_open(member.name, given.stage, [] if fresh else self.drafts.described.get("stages", []))
         own = member.found if given.is_distributed else member.found[member.rank :][:1] or member.found
         is_new = fresh or not any(worker["clock"] for worker in own)
         warm = None

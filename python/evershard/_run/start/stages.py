@@ -12,7 +12,7 @@ from evershard._run.loop.progress import Progress
 from evershard._run.start import slots
 from evershard._run.start.migration import Migration, Misfit
 from evershard._torch.optim import own_state
-from evershard.errors import Conflict
+from evershard.errors import Conflict, InvalidArgument
 
 #: Stands for the state of an object that the script has begun to keep.
 NEW = object()
@@ -33,6 +33,9 @@ class Script(NamedTuple):
 
 def require_open(name: str, stage: str | None, history: Sequence[str | None]) -> None:
     """`history` has the run's stages so far, the current one last."""
+    # The servers cannot read a description with a lone surrogate, as Python has for a file name that is not UTF-8.
+    if stage is not None and stage not in history and stage.encode(errors="replace").decode() != stage:
+        raise InvalidArgument(f"stage={stage!r} of run {name!r} is not valid Unicode: pass ascii() of that label")
     if history and stage != history[-1] and (stage is None or stage in history):
         raise Conflict(
             f"run {name!r} is in stage {history[-1]!r}, and cannot return to stage={stage!r}: pass the current stage "
