@@ -21,7 +21,7 @@ from test_streams import (
 )
 
 import evershard as es
-from evershard._data.stream import feed, watch
+from evershard._data.stream import feed, files, watch
 from evershard._data.stream import source as sources
 
 
@@ -136,8 +136,8 @@ def test_forgotten_files_continue_when_they_return_after_a_restart(small, name, 
     assert counts(table, 6) == [1] * 6
 
 
-def test_a_partition_without_a_fingerprint_is_forgotten_late_and_its_return_is_logged(
-    small, name, syncs, monkeypatch, caplog
+def test_a_partition_without_a_fingerprint_is_forgotten_late_and_continues_when_it_returns(
+    small, name, syncs, monkeypatch
 ):
     monkeypatch.setattr(feed, "FORGET_SECONDS", 3600)
     table, job, log = counter(small, name), small.job(name, 1), Log(a=[0])
@@ -150,9 +150,28 @@ def test_a_partition_without_a_fingerprint_is_forgotten_late_and_its_return_is_l
         monkeypatch.setattr(feed, "FORGET_SECONDS", 0)
         del log.partitions["a"]
         team.until(lambda: not partitions(job))
-        log.partitions["a"] = [2]
-        team.until(lambda: counts(table, 3)[2])
-    assert counts(table, 3) == [1, 1, 1] and "partition a was trained up to offset 20" in caplog.text
+        log.partitions["a"] = [0, 1, 2]
+        team.until(lambda: counts(table, 3)[2] and is_trained(job, 1))
+        del log.partitions["a"]
+        team.until(lambda: not partitions(job))
+    assert counts(table, 3) == [1, 1, 1]
+    with pytest.raises(es.StreamError, match=r"trained up to offset 30 and deleted.*an end of 10"):
+        train(job, Log(a=[3]), 1)
+
+
+@pytest.mark.parametrize("events, match", [([*range(399), 400], "rewritten"), (range(350), "truncated")])
+def test_a_forgotten_file_that_returns_with_other_lines_raises(small, name, tmp_path, monkeypatch, events, match):
+    monkeypatch.setattr(files, "COPY_SECONDS", 0)
+    table, job, source = counter(small, name), small.job(name, 1), es.Files(tmp_path, int)
+    write(tmp_path / "a", range(400))
+    train(job, source, 400)
+    (tmp_path / "a").unlink()
+    with Team(job, source).start(0) as team:
+        team.until(lambda: not partitions(job))
+    write(tmp_path / "a", events)
+    with pytest.raises(es.StreamError, match=f"{match}.*job seek JOB a 0"):
+        train(job, source, 1)
+    assert counts(table, 400) == [1] * 400
 
 
 def test_a_partition_that_its_worker_sees_late_is_waited_for(small, name, monkeypatch, caplog):

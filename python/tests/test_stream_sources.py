@@ -230,31 +230,35 @@ def recognized(directory, stored, reader=None):
 def test_a_returning_file_is_told_from_a_new_one_of_its_name(tmp_path, monkeypatch):
     stored, reader = trained(tmp_path, "a", LINES), es.Files(tmp_path).open()
     cases = [(b"", {}), (LINES[:2000], {}), (LINES, {"a": stored}), (LINES + b"1\n", {"a": stored})]
-    for data, expected in [*cases, (b"1\n", {"a": None}), (LINES[:-2] + b"0\n", {"a": None})]:
+    for data, expected in [*cases, (b"1\n", {"a": None}), (LINES[:-2] + b"0\n", {"a": stored})]:
         (tmp_path / "a").write_bytes(data)
         assert recognized(tmp_path, stored, reader) == expected
     monkeypatch.setattr(files, "COPY_SECONDS", 0)
     (tmp_path / "a").write_bytes(LINES[:2000])
-    assert recognized(tmp_path, stored, reader) == {"a": None}
+    assert recognized(tmp_path, stored, reader) == {"a": stored}
 
 
 @pytest.mark.parametrize(
-    ("data", "appended", "is_touched", "is_refused"),
-    [(LINES, b"", False, True), (LINES, b"1\n", True, True), (LINES, b"", True, False), (b"id\n", b"1\n", True, False)],
+    ("data", "appended", "is_touched", "refusal"),
+    [
+        (LINES, b"", False, "a was renamed or linked to b"),
+        (LINES, b"1\n", True, "a was renamed or linked to b"),
+        (LINES, b"", True, "trained bytes of the deleted file a"),
+        (b"id\n", b"1\n", True, None),
+    ],
     ids=["renamed", "renamed and grown", "a copy with the same inode", "only the same header and inode"],
 )
-def test_a_renamed_file_is_told_from_a_similar_one(tmp_path, caplog, data, appended, is_touched, is_refused):
+def test_a_renamed_file_is_told_from_a_similar_one(tmp_path, data, appended, is_touched, refusal):
     stored = trained(tmp_path, "a", data)
     (tmp_path / "a").rename(tmp_path / "b")
     if is_touched:
         append(tmp_path / "b", appended)
         os.utime(tmp_path / "b", (0, 0))
-    if is_refused:
-        with pytest.raises(es.StreamError, match="a was renamed or linked to b"):
+    if refusal:
+        with pytest.raises(es.StreamError, match=refusal):
             recognized(tmp_path, stored)
     else:
         assert recognized(tmp_path, stored) == {"b": None}
-        assert ("begins like the deleted file a" in caplog.text) == (data is LINES)
 
 
 def test_a_file_that_cannot_be_read_is_retried_up_to_a_deadline(tmp_path, monkeypatch):

@@ -66,10 +66,10 @@ class Files:
     even if its batch is then short.
 
     A file's fingerprint covers its first 1,024 bytes and the 1,024 before the offset. A file that is replaced by a
-    longer copy, or that disappears and returns, continues at its offset. Recognizing a rename after a restart needs
-    inode numbers that are equal on all hosts, as on NFS; otherwise it counts as a copy, which is trained again. The job
-    remembers a deleted file until 1,024 new ones were added, and while it knows no more files than a source may list. A
-    new file with the name of a forgotten one is trained from its start. A restored job does not miss a deleted file
+    longer copy, or that disappears and returns, continues at its offset. A file raises if it has the name and the first
+    bytes of a deleted one but differs later, or has another name and all of its trained lines. The job remembers a
+    deleted file until 1,024 new ones were added, and while it knows no more files than a source may list. Any other new
+    file is trained from its start, as is a copy of one that still exists. A restored job does not miss a deleted file
     that its checkpoint never knew.
 
     Each worker checks every file's size in the background, and pauses 20 times as long as that takes, between 1 and
@@ -236,8 +236,9 @@ class _Reader(CheckedReader):
                     if not head or time.monotonic() - since < COPY_SECONDS:
                         self._undecided[name] = (version.size, since)
                         continue
-                self._check_new(name, version, head, equal, namesake if namesake in similar else None)
-                found[name] = None
+                self._check_new(name, version, head, equal)
+                # A file that is back with other contents raises when it is read, and a seek then decides.
+                found[name] = namesake if namesake in similar else None
         return found
 
     def read(self, count: int) -> tuple[list[Any], dict[str, int]]:
@@ -291,11 +292,11 @@ class _Reader(CheckedReader):
             if name != new and 0 < old.version.size <= size and self._head(new, old.head[0]) == old.head:
                 raise self._renamed(name, new)
 
-    def _check_new(self, name: str, version: _Version, head: bytes, equal: list[Stored], like: Stored | None) -> None:
-        """`equal` are the partitions with whose trained bytes the file begins. `like` had its name and its start.
+    def _check_new(self, name: str, version: _Version, head: bytes, equal: list[Stored]) -> None:
+        """`equal` are the partitions with whose trained bytes the file begins.
 
-        A copy is new data, and can have the inode of a deleted file. It then has another modification time. So does a
-        renamed file that has grown, which more than a header line must prove.
+        A copy of a file that still exists is new data. If the original is gone, the file has moved, which more than a
+        header line must prove.
         """
         for stored in equal:
             assert stored.fingerprint is not None
@@ -304,10 +305,13 @@ class _Reader(CheckedReader):
             if origin == version.origin or (origin >> 32 == version.origin >> 32 and has_grown):
                 raise self._renamed(stored.name, name)
             if stored.name not in self._listing and not is_header:
-                like = stored
-        if like is not None:
-            message = "%s begins like the deleted file %s, of which %d bytes were trained. It is trained from its start"
-            log.warning(message, self._path(name), like.name, like.committed)
+                raise StreamError(
+                    f"{self._source.identity}: {name} begins with the {stored.committed} trained bytes of the deleted "
+                    f"file {stored.name}, whose events would count again: give it that name, or leave it out with "
+                    "pattern=. To train them again, put an empty line before them",
+                    name,
+                    0,
+                )
 
     def _renamed(self, old: str, new: str) -> StreamError:
         return StreamError(

@@ -27,8 +27,8 @@ class StreamSource(Protocol):
     An offset must denote the same event for every worker and in every run.
 
     A source of your own has no fingerprints, even if it wraps a built-in one, so give new contents a new partition
-    name. The job forgets a trained partition that is missing for 20 s. If its name returns after that, it starts at 0
-    with a logged warning.
+    name. The job forgets a trained partition that is missing for 20 s. If its name returns after that, it continues at
+    its offset, or raises `StreamError` if it now ends before that.
     """
 
     #: Names the data, without addresses that may change. A job refuses a source with another identity.

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from evershard._data.stream.ledger import Ledger, Reply
 from evershard._data.stream.source import CheckedReader, Stored, StreamReader, log
 from evershard._step.threads import Thread
+from evershard.errors import StreamError
 
 if TYPE_CHECKING:
     from evershard._evershard import StreamHandle
@@ -182,13 +183,20 @@ class Sync(_Watcher):
             return {}
         current, forgotten = list(self._ledger.open.values()), list(self._ledger.forgotten.values())
         found = self._checked.recognize(names, current, forgotten) if self._checked else dict.fromkeys(names)
-        unchecked = {stored.name: stored for stored in forgotten if stored.fingerprint is None}
-        for name, former in found.items():
-            if former is not None:
-                log.warning("the stream's partition %s is back, and continues at offset %d", name, former.committed)
-            elif name in unchecked:
-                message = "the stream's partition %s was trained up to offset %d and deleted. Its name is back, at 0"
-                log.warning(message, name, unchecked[name].committed)
+        # Without a fingerprint, only its name and its length identify a partition.
+        unchecked = {stored.name: stored for stored in forgotten if stored.fingerprint is None and stored.committed}
+        for name in found:
+            if (former := found[name] or unchecked.get(name)) is None:
+                continue
+            if former.fingerprint is None and (end := self._ledger.listing[name][1]) < former.committed:
+                raise StreamError(
+                    f"the stream's partition {name} was trained up to offset {former.committed} and deleted, and is "
+                    f"back with an end of {end}: restore its events, or give new contents a new name",
+                    name,
+                    former.committed,
+                )
+            log.warning("the stream's partition %s is back, and continues at offset %d", name, former.committed)
+            found[name] = former
         return found
 
 
