@@ -90,9 +90,29 @@ def one_loads_and_trains_on(cluster):
     torch.testing.assert_close(stored(cluster, "loaded"), weights(plain(4)))
 
 
+def each_initializes_its_layers(cluster):
+    with pytest.raises(RuntimeError, match=r"such as '1\.weight'"), open_run(cluster, "initialized") as run:
+        torch.manual_seed(run.rank)
+        nn.init.normal_(run.module[1].weight)
+        loop(run, own_batches())
+    assert not cluster.job("initialized", 2).describe()["workers"][0]["clock"]
+
+
+def rounding_differs_until_ddp_is_bypassed(cluster):
+    with pytest.raises(RuntimeError, match="have different layers"), open_run(cluster, "rounded") as run:
+        for parameter in run.module[1].parameters():
+            parameter.data += 1e-6 * run.rank
+        loop(run, own_batches(4))
+        run.model = run.module
+        loop(run, [IDS[run.rank][None]] * 8)
+    assert run.step >= 4
+
+
 def each_has_its_own_bias(cluster):
     for _ in range(2):
-        with pytest.raises(RuntimeError, match=r"such as '1\.weight'"), open_run(cluster, "own") as run:
+        model = new_model()
+        model[1].bias.requires_grad = False
+        with pytest.raises(RuntimeError, match=r"such as '1\.weight'"), open_run(cluster, "own", model) as run:
             run.module[1].bias.data += run.rank
             loop(run, own_batches())
             run.module[1].load_state_dict(run.module[1].state_dict())
@@ -215,6 +235,8 @@ def main(endpoints, namespace, home):
     a_layer_is_unfrozen(cluster)
     ddp_is_bypassed(cluster)
     one_loads_and_trains_on(cluster)
+    each_initializes_its_layers(cluster)
+    rounding_differs_until_ddp_is_bypassed(cluster)
     each_has_its_own_bias(cluster)
     the_second_loads_rows_alone(cluster)
     weights_are_swapped_and_the_first_loads_the_best(cluster)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-import warnings
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -27,7 +26,6 @@ from evershard._torch.compat import local_state, private
 from evershard._torch.grad import Remote, local_layers
 from evershard._torch.layers import local_only
 from evershard._torch.ranks import pace
-from evershard.errors import LoopWarning
 
 #: How long a rank must stay in an extra pass to count as waiting.
 STALL_SECONDS = 5.0
@@ -56,9 +54,12 @@ class Agreement(local_layers.Listener):
         self._is_in_forward = False
         #: The commits and meetings that this rank has begun.
         self._boundaries = 0
-        self._is_in_loop = self._has_stepped = self._has_warned = self._owes_sync = self.is_meeting = False
+        self._is_in_loop = self._has_stepped = self._owes_sync = self.is_meeting = False
         #: Whether the layers may have come to differ since they were compared, and whether each step may cause that.
         self._has_doubt = self._lacks_mean = False
+        #: Whether the next step compares them without a doubt: the first one, and the first after they begin to differ.
+        self._is_check_due = True
+        self._has_differed = False
         #: Whether any rank had such a doubt at this commit.
         self._was_doubted = False
         self._evaluations: list[str] = []
@@ -193,12 +194,16 @@ class Agreement(local_layers.Listener):
         if has_stepped:
             self._has_doubt |= self._lacks_mean or not self.has_open_pass
             self._committed_passes = self._passes
-        self._has_stepped, self._objects.has_doubt = has_stepped, self._has_doubt and self._ddp is not None
+        self._has_stepped = has_stepped
+        self._objects.has_doubt = self._ddp is not None and (self._has_doubt or (has_stepped and self._is_check_due))
         self.pass_boundary()
 
     def after_commit(self) -> None:
         was_doubted, self._was_doubted = self._was_doubted, False
+        self._is_check_due &= not self._has_stepped
         if not (was_doubted or self._objects.trusts_ddp or self._ddp is None):
+            self._is_check_due |= not self._has_differed
+            self._has_differed = True
             self._divergence.accept()
 
     def pass_boundary(self) -> None:
@@ -216,24 +221,21 @@ class Agreement(local_layers.Listener):
 
     def _compare(self) -> bool:
         """Refuses the commit of a step. Until the next step, one rank may have other weights, as for validation."""
-        self._was_doubted = True
+        self._was_doubted |= not (self._has_stepped and self._is_check_due) or self.on_any_rank(self._has_doubt)
         if not self._has_stepped:
             return True
         self._has_doubt = False
         if local_state.uses_local_sgd(self._ddp):
             return False
         if ranks := self._objects.differing_ranks(self._team):
-            who = f"the ranks {ranks} of run {self._name!r}"
-            remedy = "train through run.model, load states on all ranks, and freeze layers only after Run wraps them"
-            if names := self._divergence.find():
+            names = self._divergence.find() if self._was_doubted else []
+            if names := names or self._divergence.find_distant():
                 raise RuntimeError(
-                    f"{who} have different layers than rank 0, such as {names[0]!r}, so this step is not committed: "
-                    f"{remedy}"
+                    f"the ranks {ranks} of run {self._name!r} have different layers than rank 0, such as {names[0]!r}, "
+                    "so this step is not committed: initialize layers before Run, train through run.model, load states "
+                    "on all ranks, and freeze layers only after Run wraps them. Make DDP ignore a parameter that each "
+                    "rank trains for itself"
                 )
-            # All differed already without any of these causes, so the script may intend it.
-            if not (self._has_warned or self._divergence.shared()):
-                self._has_warned = True
-                warnings.warn(f"{who} have different layers than rank 0: {remedy}", LoopWarning, stacklevel=1)
         return False
 
     def _mean(self, gradient: torch.Tensor) -> torch.Tensor:
