@@ -40,17 +40,18 @@ class Regression(nn.Module):
         return {"loss": (self.head(self.items(ids)) - 1).square().mean()}
 
 
-def train_with_transformers(model, attach):
+def train_with_transformers(model, attach, is_mistaken):
     from transformers import Trainer, TrainingArguments
 
     options = {"optim": "sgd", "learning_rate": RULE.lr, "per_device_train_batch_size": 4, "max_steps": STEPS}
     arguments = TrainingArguments("output", use_cpu=True, save_strategy="no", report_to=[], **options)
-    trainer = Trainer(model, arguments, train_dataset=[{"ids": at} for at in range(16)])
+    optimizer = torch.optim.SGD(model.head.parameters(), lr=RULE.lr) if is_mistaken else None
+    trainer = Trainer(model, arguments, train_dataset=[{"ids": at} for at in range(16)], optimizers=(optimizer, None))
     attach(trainer)
     trainer.train()
 
 
-def train_with_lightning(model, attach):
+def train_with_lightning(model, attach, is_mistaken):
     import pytorch_lightning as pl
 
     class Module(pl.LightningModule):
@@ -58,7 +59,7 @@ def train_with_lightning(model, attach):
             return self.model(ids)["loss"]
 
         def configure_optimizers(self):
-            local = torch.optim.SGD(self.parameters(), lr=RULE.lr)
+            local = torch.optim.SGD(self.parameters(), lr=0.5 if is_mistaken else RULE.lr)
             return est.Optimizer(self, local=local) if hasattr(model.items, "table") else local
 
     module = Module()
@@ -72,13 +73,20 @@ TRAINERS = {"transformers": train_with_transformers, "pytorch_lightning": train_
 
 
 def compare_starts(library, endpoints):
-    def start(name, crash_at=0):
+    def start(name, crash_at=0, is_mistaken=False):
+        def attach(trainer):
+            if name:
+                est.run_trainer(cluster, name, trainer, RULE, **options)
+
         model = Regression(crash_at)
-        TRAINERS[library](model, lambda trainer: name and est.run_trainer(cluster, name, trainer, RULE, **options))
+        TRAINERS[library](model, attach, is_mistaken)
         return est.materialize(model).state_dict(), -model.calls_left
 
     options = {"directory": ".", "harmless": ["*.calls_left"]}
     cluster = es.connect(endpoints.split(","), namespace=library)
+    # The script's optimizer would train the table at another rate than the rule, or not at all.
+    with pytest.raises(ValueError, match=r"would (still )?train"):
+        start("failed", is_mistaken=True)
     with pytest.raises(MemoryError):
         start("failed", crash_at=6)
     weights, steps = start("failed")

@@ -127,14 +127,14 @@ def test_an_unfrozen_layer_gets_its_rate_from_the_scripts_group(fit):
     assert module.trainer.optimizers[0].local_optimizer.param_groups[-1]["lr"] == 0.01
 
 
-def test_options_that_miss_the_tables_are_reported(fit):
+def test_options_that_miss_the_tables_are_refused(fit):
     class Apart(Ranker):
         def make_local(self):
             return torch.optim.Adagrad(self.head.parameters(), lr=0.1)
 
     warnings.filterwarnings("ignore", ".* updates only the rows.*weight_decay may need raising")
     other = es.Adagrad(lr=0.5, weight_decay=0.25)
-    with pytest.raises(es.OptimizerWarning, match=r"lr=0\.5, not 0\.1, and weight_decay=0\.25, not 0:"):
+    with pytest.raises(ValueError, match=r"lr=0\.5, not 0\.1, and weight_decay=0\.25, not 0:"):
         fit(Ranker(crash_at=0), rule=other)
     plain = fit(Ranker(), rule=None)
     assert fit(Ranker()) == plain

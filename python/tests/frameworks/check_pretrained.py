@@ -36,15 +36,14 @@ def test_an_optimizer_of_the_head_is_refused_until_the_embedding_is_frozen(small
     assert torch.equal(weights[EMBEDDING], llama().state_dict()[EMBEDDING])
 
 
-def test_an_optimizer_of_all_layers_leaves_the_tables_to_their_rule(small, name, tmp_path, capsys):
+def test_an_optimizer_of_all_layers_is_refused_until_it_has_the_tables(small, name, tmp_path):
     model = llama()
     layers = [one for key, one in model.named_parameters() if key != EMBEDDING]
-    weights = finish(small, name, with_optimizer(tmp_path, model, layers))
-    assert "by the rule, although the trainer's optimizer lacks them" in capsys.readouterr().err
+    with pytest.raises(ValueError, match="give their weights to the optimizer"):
+        finish(small, name, with_optimizer(tmp_path, model, layers))
     model = llama()
-    expected = finish(small, f"{name}-all", with_optimizer(tmp_path, model, model.parameters()))
-    assert "lacks them" not in capsys.readouterr().err
-    torch.testing.assert_close(weights, expected, rtol=0, atol=0)
+    weights = finish(small, name, with_optimizer(tmp_path, model, model.parameters()))
+    assert not torch.equal(weights[EMBEDDING], llama().state_dict()[EMBEDDING])
 
 
 def test_a_later_trainer_raises_and_both_remedies_train_the_tables(small, name, tmp_path):

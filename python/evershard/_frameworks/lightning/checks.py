@@ -1,4 +1,4 @@
-"""Reports, before training starts, what would fail or differ from plain Lightning under `run_trainer`."""
+"""Refuses or reports, before training starts, what would fail or differ from plain Lightning under `run_trainer`."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def check_rates(trainer: Any, package: Any, optimizer: Optimizer) -> None:
             ours, theirs = _options(used[key], weight.options), _options(asked[key], {})
             if found := [f"{name}={ours[name]:g}, not {one:g}" for name, one in theirs.items() if one != ours[name]]:
                 differing.setdefault(", and ".join(found), []).append(weight.table.name)
-    for options, tables in differing.items():
-        warnings.warn(
-            f"the options in configure_optimizers() do not reach the tables {tables}, which train with {options}: "
-            "give run_trainer() a rule with the same values, or give the local optimizer only the other parameters",
-            OptimizerWarning,
-            stacklevel=1,
+    if differing:
+        found_options, tables = next(iter(differing.items()))
+        raise ValueError(
+            f"the options in configure_optimizers() do not reach the tables {tables}, which would train with "
+            f"{found_options}: give run_trainer() a rule with the same values, or give the local optimizer only the "
+            "other parameters"
         )
     frozen = [one for one in optimizer.table_weights if id(one.handle) not in asked and not one.handle.is_trained]
     tuners = [one for one in trainer.callbacks if isinstance(one, package.callbacks.BaseFinetuning)]

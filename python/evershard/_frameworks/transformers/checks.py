@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -59,20 +58,16 @@ def check_tables(trainer: Any) -> None:
         )
 
 
-def check_optimizer(trainer: Any, say: Callable[[str], None]) -> None:
-    """The rule also trains the tables that the trainer's optimizer was not given, unlike the plain ``Trainer``."""
+def check_optimizer(trainer: Any) -> None:
+    """The rule would also train the tables that the trainer's optimizer was not given, unlike the plain ``Trainer``."""
     given = {id(one) for group in local_optimizers.plain_groups(trainer.optimizer) for one in group}
     left_out = [one for one in trainer.model.parameters() if id(one) not in given]
     tables = sorted(one.source.table.name for one in left_out if isinstance(one, Handle) and one.is_trained)
-    if not tables:
-        return
-    remedy = "call requires_grad_(False) of those that must not change, or give their weights to the optimizer"
-    # A script that leaves out only the tables probably means to leave them to their rule.
-    if any(one.requires_grad and not isinstance(one, Handle) for one in left_out):
-        problem = f"the trainer's optimizer has only a part of the model, but the rule would still train {tables}"
-        raise ValueError(f"{problem}: {remedy}")
-    else:
-        say(f"trains {tables} by the rule, although the trainer's optimizer lacks them: {remedy}")
+    if tables:
+        raise ValueError(
+            f"the trainer's optimizer has only a part of the model, but the rule would still train {tables}: call "
+            "requires_grad_(False) of those that must not change, or give their weights to the optimizer"
+        )
 
 
 def refuse_own_loop(trainer: Any, name: str) -> RemovableHandle:

@@ -192,7 +192,7 @@ class _Training:
         trainer = self._trainer
         create(*args, **kwargs)
         if not isinstance(trainer.optimizer, Optimizer):
-            transformers_checks.check_optimizer(trainer, self._say)
+            transformers_checks.check_optimizer(trainer)
             trainer.optimizer = _with_tables(trainer.model, trainer.optimizer, trainer.lr_scheduler)
         optimizer: Optimizer = trainer.optimizer
         self._optimizer = optimizer
