@@ -5,11 +5,12 @@ import math
 
 import torch
 
-from corpus import program
+from corpus import Difference, program
 from corpus.parts import BATCHES, IDS, loss_of, new_model, open_run, step, train
 
 #: With this, the table is too large for an operation on its whole weight.
 LARGE = {"max_pull_bytes": 200}
+LEFT = [Difference("Readers and the next stage get the layers with which the script leaves", fields=("stored",))]
 
 
 def evaluate(run, is_training=False):
@@ -73,22 +74,21 @@ def swaps_back_and_prunes_for_an_export(script, put):
         put(run, head_of(run, 0.5))
         evaluate(run)
         put(run, trained)
-        prune(run)
-        torch.save(plain_state(run), "pruned.pt")
+    prune(run)
+    torch.save(plain_state(run), "pruned.pt")
     script.expect_stored(new_model(), like=result)
 
 
-@program()
+@program(differences=LEFT)
 def compares_several_heads(script):
     """It ends with one that no loop has seen."""
     with open_run(script) as run:
         train(run, 1)
-        result = plain_state(run)
         for head in [head_of(run, factor) for factor in (0.5, 2.0)]:
             by_loading(run, head)
             evaluate(run)
         by_loading(run, head_of(run, 0.0))
-    script.expect_stored(new_model(), like=result)
+    script.expect_stored(new_model(), like=run.materialize())
 
 
 @program(quick=["load"], each=SWAPS)
@@ -115,12 +115,26 @@ def keeps_averaged_layers_with_new_statistics(script):
 AFTERWARDS = {
     "prune": {"change": prune},
     "load": {"change": lambda run: by_loading(run, head_of(run, 0.0))},
-    "halve": {"change": lambda run: run.module[2].half()},
 }
 
 
-@program(quick=["prune"], each=AFTERWARDS)
-def tunes_by_hand_and_then_experiments(script, change):
+@program(quick=["prune"], each=AFTERWARDS, differences=LEFT)
+def tunes_by_hand_and_then_changes_a_layer(script, change):
+    with open_run(script) as run:
+        train(run, 1)
+        update_by_hand(run)
+        change(run)
+    script.expect_stored(new_model(), like=run.materialize())
+
+
+EXPORTS = {
+    "halve": {"change": lambda run: run.module[2].half()},
+    "replace": {"change": lambda run: run.module.pop(2)},
+}
+
+
+@program(each=EXPORTS)
+def tunes_by_hand_and_then_exports(script, change):
     with open_run(script) as run:
         train(run, 1)
         update_by_hand(run)

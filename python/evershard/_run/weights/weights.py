@@ -20,8 +20,7 @@ from evershard._run.ranks.agreement import Agreement
 from evershard._run.stored import layers, saved
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
-from evershard._run.weights import from_files, independent
-from evershard._run.weights.ending import Ending, differ
+from evershard._run.weights import ending, from_files, independent
 from evershard._run.weights.unloaded import Fit, Unloaded
 from evershard._step import residents
 from evershard._torch.grad import local_layers
@@ -30,7 +29,7 @@ from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import load_once
 from evershard._torch.tables import KeyedRows
-from evershard.errors import AlreadyClosed, EvershardError, Fenced, Unavailable
+from evershard.errors import AlreadyClosed, Conflict, EvershardError, Fenced, Unavailable
 from evershard.job import require_current, step_of
 
 
@@ -64,10 +63,8 @@ class Weights(local_layers.Listener):
         #: The layers before the first commit.
         self._initial: dict[str, Any] | None = None
         self._stage: str | None = None
-        #: Until the next commit, or load of rows.
-        self._ending: Ending | None = None
-        #: Since the last commit.
-        self._has_loaded_layers = False
+        #: The layers with which a loop has ended, until the next commit or load of rows.
+        self._ending: ending.Tensors = {}
         #: How many tables were loaded since the last commit.
         self.loads = 0
         #: Counts this start's commits and loads.
@@ -76,6 +73,8 @@ class Weights(local_layers.Listener):
         self._rewritten_at: dict[str, int] = {}
         #: Whether a restart has ignored a load before its first loop, and one of other rows after it.
         self.has_loaded_early = self.has_discarded = False
+        #: Until that loop: for each of the former, whether its rows differ from the table's.
+        self._early_loads: list[Callable[[], bool]] = []
         #: Whether the script has copied or saved the model before its first loop, and also while it lacked its layers.
         self.has_copied_early = False
         self.has_copied_unloaded = False
@@ -147,6 +146,7 @@ class Weights(local_layers.Listener):
         """Follows it. Returns whether the weights are those of a load."""
         self._progress, self._tracker = progress, tracker
         self._unloaded.note_loaded()
+        self._early_loads.clear()
         self._awaits_model_change = changes_model
         journal = self._journal
         final = None if journal is None else journal.layers(with_pending=journal.lasts_into(self._stage))
@@ -163,8 +163,8 @@ class Weights(local_layers.Listener):
     def after_commit(self) -> None:
         journal, has_loaded = self._journal, self.loads > 0
         self._journal, self._initial, self.loads = None, None, 0
-        self._ending = None
-        self._has_loaded_layers = self._awaits_model_change = False
+        self._ending = {}
+        self._awaits_model_change = False
         self.changes += 1
         if journal is not None and not self._job.rank and (has_loaded or journal.attached or journal.is_paused):
             step_of(self._job.join()).drain()
@@ -255,7 +255,9 @@ class Weights(local_layers.Listener):
         self._job.cluster._deferred.run_due()
         if not self._ignores_loads():
             return False
-        self.has_loaded_early |= self._progress is None
+        if self._progress is None:
+            self.has_loaded_early = True
+            self._early_loads.append(differs)
         self._is_discarding = self._progress is not None
         self.has_discarded |= self._is_discarding and differs()
         return True
@@ -279,7 +281,7 @@ class Weights(local_layers.Listener):
 
     def _note_load(self, tables: list[str]) -> None:
         self.loads, self.changes = self.loads + len(tables), self.changes + 1
-        self._ending = None
+        self._ending = {}
         self._rewritten_at.update({name: steps for name, steps in self._steps_by_table().items() if name in tables})
 
     def _write_once(self, tables: list[str], write: Callable[[bool], None], checkpoint: str) -> None:
@@ -312,9 +314,6 @@ class Weights(local_layers.Listener):
         """Follows the ``load_state_dict()`` of any module, whose parameters have these ids."""
         if local_only.get() or self._progress is None or loaded.isdisjoint(map(id, self._model.parameters())):
             return
-        self._has_loaded_layers = True
-        if self._ending is not None:
-            self._ending.note_load()
         if not (self.loads or self._is_discarding):
             return
         if self._is_discarding:
@@ -330,9 +329,14 @@ class Weights(local_layers.Listener):
                 self.confirm()
 
     def confirm(self) -> None:
-        """The script ends with the weights that it has loaded, or that its last loop has left."""
+        """The script ends, and the run keeps the weights that its model has now."""
         if self._progress is None and self._unloaded.end():
             self._say("has ended without a loop or a use of its model, so its layers have been untrained until now")
+        if self.is_exclusive and any(differs() for differs in self._early_loads):
+            raise Conflict(
+                f"run {self._job.name!r} has ended without a loop, so load_state_dict() has changed no rows, and "
+                "the model has kept its trained ones: load after the run's loops, or into run.materialize()"
+            )
         if self._progress is None and self.has_loaded_early:
             self._say("has kept its trained weights, and has ignored those that the script loaded without a loop")
         if self.loads and self._journal is not None and not self._job.rank:
@@ -342,13 +346,25 @@ class Weights(local_layers.Listener):
 
     def note_ending(self) -> None:
         """An outermost loop has ended, and no commit has the layers of this moment."""
-        if self._tracker is not None and self.is_exclusive and not self._job.rank and not self.is_over:
-            self._ending = Ending(self._model, self._ending, self._has_loaded_layers)
+        if self._tracker is not None and self._keeps_ending and not self.is_over:
+            self._ending = ending.copy_of(self._model)
+
+    @property
+    def _keeps_ending(self) -> bool:
+        return self.is_exclusive and not self._job.rank
 
     def _store_ending(self) -> None:
-        ending = self._ending
-        self._ending = None
-        if ending is None or self._tracker is None or not self._tracker.clock:
+        progress = self._progress
+        after_loop = self._ending
+        self._ending = {}
+        if progress is None or self._tracker is None or not self._tracker.clock or not self._keeps_ending:
+            return
+        if progress.target is not None or self._awaits_model_change or not self._has_layers:
+            return
+        # Otherwise the layers have a step that the rows lack.
+        final = {} if progress.open_steps else ending.tensors_of(self._model)
+        # The comparison would join the shards of all ranks, in the memory of one.
+        if not (after_loop or (final and not self._is_sharded)):
             return
         worker = self._job.join()
         step_of(worker).drain()
@@ -356,10 +372,12 @@ class Weights(local_layers.Listener):
         committed = journal.layers()
         if committed is None:
             committed = self._tracker.last_state(self._job.cluster, self._job.name, saved.MODEL, shares=True)
-        if committed is None or journal.is_loading or (merged := ending.merged(committed, self._say)) is None:
+        if committed is None or journal.is_loading:
+            return
+        if (merged := ending.merged(committed, after_loop, final, self._say)) is None:
             return
         # An earlier start may have stored an ending.
-        if differ(merged, (journal.layers(with_pending=True) if journal.has_ending else None) or committed):
+        if ending.differ(merged, (journal.layers(with_pending=True) if journal.has_ending else None) or committed):
             require_current(worker)
             with self._job.writing():
                 journal.save_ending(merged, self._stage)
