@@ -24,6 +24,8 @@ ROWS = 24
 IDS = torch.arange(ROWS)
 RULE = es.SGD(lr=0.1)
 APART = {"staleness": 2, "local": None, "dense": RULE}
+#: For a start of a finished run whose data cannot be compared.
+SAME_DATA = {"accept": ["data"]}
 
 
 class Crash(Exception):
@@ -184,7 +186,10 @@ def over(make_loader, epochs=3):
 
 def assert_resumes(team, tmp_path, script, expected=None, gaps=(2, 1, 3), **options):
     """Crashes once after each of `gaps` points. The result must be that of plain PyTorch, or `expected`."""
-    results = [train(team, tmp_path, "run", script, at, **options) for at in (*gaps, None)]
+    results = []
+    for at in (*gaps, None):
+        has_finished = bool(results) and results[-1] is not None
+        results.append(train(team, tmp_path, "run", script, at, **{**(SAME_DATA if has_finished else {}), **options}))
     assert results[0] is None
     torch.testing.assert_close(results[-1], plain(script) if expected is None else expected)
     return results[-1]
@@ -195,7 +200,7 @@ def assert_restarts_exactly(team, tmp_path, script):
     for offset, crashes in enumerate((itertools.repeat(set()), itertools.cycle([3, 5]))):
         results = (train(team, tmp_path, f"crashed{offset}", script, at) for at in itertools.islice(crashes, 60))
         assert torch.equal(next(one for one in results if one is not None), calm)
-    assert torch.equal(train(team, tmp_path, "calm", script), calm), "a finished run trains nothing"
+    assert torch.equal(train(team, tmp_path, "calm", script, **SAME_DATA), calm), "a finished run trains nothing"
     return calm
 
 
@@ -419,7 +424,7 @@ def test_tables_and_job_start_again_together(team, tmp_path, monkeypatch):
     for model, options in ((converted, {}), (new_model(), {"convert": {"exclude": "absent"}})):
         with pytest.raises((es.Conflict, AttributeError)):
             est.Run(team, "run", model, RULE, local=sgd, fresh=True, **options)
-    assert torch.equal(train(team, tmp_path, "run", over(Endless, 1)), once), "a refused start discards nothing"
+    assert torch.equal(train(team, tmp_path, "run", over(Endless, 1), **SAME_DATA), once), "refusals discard nothing"
     team.drop_table("run.0")
     with pytest.raises(es.Conflict, match="its tables do not exist"):
         train(team, tmp_path, "run", over(Endless))

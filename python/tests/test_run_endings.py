@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from test_run import IDS, RULE, backward, new_model, sgd, step, team  # noqa: F401
+from test_run import IDS, RULE, SAME_DATA, backward, new_model, sgd, step, team  # noqa: F401
 from torch import nn
 
 import evershard as es
@@ -68,7 +68,7 @@ def start(team, script, work, rule=RULE, **options):
 def test_the_stored_run_is_the_live_model(team, script, work, rule):
     live = start(team, script, work, rule, overlap=True)
     assert stored(team) == live
-    assert start(team, script, work, rule) == live == stored(team)
+    assert start(team, script, work, rule, **SAME_DATA) == live == stored(team)
 
 
 def test_a_new_stage_starts_from_it_once(team):
@@ -94,14 +94,17 @@ def test_further_training_and_a_load_replace_it(team):
     assert start(team, loading, estimate) == stored(team) == values(build())
 
 
-def test_code_after_the_last_loop_stores_nothing(team):
-    def ablating(run, work):
-        in_a_later_loop(run, work)
-        trained.extend(values(run.materialize()))
-        run.module[2].weight.data.zero_()
+@pytest.mark.parametrize("resident", [None, False])
+def test_code_after_the_last_loop_is_stored_once(team, resident):
+    def calibrating(run, work):
+        train_epoch(run)
+        work(run, IDS.split(8))
+        run.module[2].weight.data.mul_(2)
 
-    trained = []
-    assert start(team, ablating, estimate) != stored(team) == trained
+    live = start(team, calibrating, estimate, resident=resident)
+    assert stored(team) == live
+    assert start(team, calibrating, estimate, resident=resident) == live == stored(team)
+    assert start(team, lambda run, _: list(run.batches([])), None, stage="next") == live
 
 
 @pytest.mark.parametrize("set_to_none", [False, True])

@@ -162,9 +162,26 @@ def test_a_comparison_that_gives_up_says_so(team, options, why, capsys):
         train(team, Cursor(IDS[:20], **options))
 
 
-def test_finished_epochs_say_that_their_data_was_not_compared(team, capsys):
-    two_epochs(team, Shuffled(IDS)), two_epochs(team, Shuffled(IDS // 2))
-    assert "was not compared, which needs run.epochs(data=loader)" in capsys.readouterr().err
+def test_a_finished_run_refuses_data_that_it_cannot_compare(team):
+    def day(ids, **options):
+        with open_run(team, **options) as run:
+            for _ in run.epochs(2):
+                loop(run, list(ids.split(12)))
+
+    day(IDS, launch_id="first")
+    day(IDS, launch_id="first")
+    with pytest.raises(es.InexactRestart, match=r"whether this start has new data.*run\.epochs\(data=loader\)"):
+        day(IDS // 2, launch_id="second")
+    assert team.jobs()[0]["workers"][0]["state"] == "done"
+    day(IDS, accept=["data"])
+
+
+def test_a_load_without_a_loop_raises_unless_the_run_has_its_rows(team):
+    trained = train(team).materialize().state_dict()
+    with open_run(team) as run:
+        run.module.load_state_dict(trained)
+    with pytest.raises(es.Conflict, match="has changed no rows"), open_run(team) as run:
+        run.module.load_state_dict(new_model(1).state_dict())
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     A start raises `InexactRestart` if its data or its trainer's arguments differ, as in the next fold of a
     cross-validation. Data may grow if steps are left. It compares the dataset's length and 16 samples, which it reads
     from the dataset's lists, arrays or Arrow table. For other data, such as a stream, pass a name or a list of files,
-    as in ``data="fold-2"``, or a dataset to compare in its place.
+    as in ``data="fold-2"``, or a dataset to compare in its place. Without that, a start of a finished run raises,
+    unless a launcher has restarted it.
 
     If a callback stops the training, the next start calls that hook once more, with the values from before its last
     call. Unless that stops it again, it trains on from the next batch. So it continues after a time limit, and early
@@ -43,7 +44,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     steps needs. With ``"finish"``, every stop is final. Each trainer's section lists the hooks that this covers.
 
     **Lightning.** ``fit()`` moves the model's embeddings to the cluster. ``configure_optimizers()`` must return
-    ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers.
+    ``est.Optimizer(self, local=optimizer)`` in place of its optimizer, and give that to its schedulers. The fit
+    raises ``ValueError`` if ``optimizer`` is of the rule's kind, and was given a table with another rate or decay.
 
     Besides what `Run` keeps, this keeps the trainer's counters, the values of ``self.log()``, and the ``state_dict()``
     of the callbacks, the data module and the precision plugin. It keeps all metrics of torchmetrics in the module. One
@@ -120,8 +122,8 @@ def run_trainer(cluster: Cluster, name: str, trainer: Any, rule: Any = None, **o
     - After ``load_best_model_at_end``, a start that trains on first loads the trainer's checkpoint of the last step.
       Without that, it raises `InexactRestart`.
     - A restart may change the batch size and the accumulation if their product stays the same.
-    - The rule trains every table that requires a gradient. If the trainer's optimizer lacks such a table and also some
-      layers, ``train()`` raises ``ValueError``.
+    - The rule trains every table that requires a gradient. If the trainer's optimizer lacks such a table,
+      ``train()`` raises ``ValueError``.
     - A subclass with a training loop of its own raises ``RuntimeError`` at its first step.
     - The trainer's files cannot hold tables that are dynamic, or are too large and were never in its memory. These
       need ``save_strategy="no"``, and cannot use ``load_best_model_at_end``.

@@ -63,9 +63,9 @@ class Sources:
         if not self._has_stepped:
             self._compare(controls, may_grow=False)
             if not self.trained.keys() & self.current.keys() & {_CHECKSUM, _NAME}:
-                controls.say(
-                    "cannot compare its data with that of its last step: name the data with run_trainer(data=)"
-                )
+                remedy = "name the data with run_trainer(data=)"
+                controls.say(f"cannot compare its data with that of its last step: {remedy}")
+                controls.differences.note_unchecked(remedy)
 
     def _compare(self, controls: Controls, may_grow: bool) -> None:
         """With another number of ranks, a script may choose other arguments, and give each rank other data."""

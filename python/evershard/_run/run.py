@@ -95,7 +95,8 @@ class Run:
             ``"ids"``, ``"order"``, ``"position"``, ``"settings"`` and ``"values"``.
         plain_files: whether ``save_pretrained()`` and ``save_model()`` write files that load strictly without
             Evershard, with a shared table once. By default they do, except in a trainer's periodic checkpoints. Those
-            name their tables, so that loading one beside the run cannot undo its training.
+            name their tables, so that loading one beside the run cannot undo its training. Checkpoints, and files that
+            name tables, have the rows in float32. Other files have the model's dtype.
         job: ``lease``, ``aggregate``, ``sums`` and ``checkpoints`` of :meth:`evershard.Cluster.job`.
 
     The run keeps the model, the optimizer, its schedulers, the position in the data, and the script's own values that
@@ -274,14 +275,14 @@ class Run:
 
         `data` is what the epochs give to `batches`. A restart raises if it differs, even if no epoch is left.
         Without it, the run can only sample a dataset or list that the script has in a variable before its first loop.
+        If it has no sample, a start of a finished run that trains nothing raises, unless a launcher has restarted it.
 
         The end of an epoch is not committed while gradients are accumulated across it, or if a table has
         ``SparseAdam`` or a ``schedule``. A restart then repeats the code since the last step.
         It also repeats the random draws between an epoch's loops, for which the cluster keeps a few KB per loop.
 
-        In any case, `load` and a new stage get the layers with which a finished run's last loop has ended, except
-        for those that the script then swaps back. They get the last commit's if that loop has left new NaNs or
-        overflows, and for the sharded parameters of FSDP2.
+        In any case, `load` and a new stage get the layers with which the script leaves the run's ``with`` block.
+        They get the last commit's if those have new NaNs or overflows, and for the sharded parameters of FSDP2.
 
         An epoch that drops all of its training batches, at least two, gets a `LoopWarning`, as do 1,000 such batches in
         a row. ``health`` reports the run as diverged if its gradients are not finite, if its weights are NaN or above
@@ -392,6 +393,7 @@ class Run:
             parts.member.raise_if_restored(error)
             if kind is None:
                 is_finished = self._finish()
+                self._report_idle_start()
             elif isinstance(error, SystemExit) and not error.code and self._loops.open_loop is None:
                 parts.weights.confirm()
         except BaseException as raised:
@@ -466,11 +468,19 @@ class Run:
         elif not is_distributed:
             # A counter may have gained a tensor.
             member.describe(description.describe(member.name, self.module))
-        if self._start.is_resumed and not started.committer.has_ever_committed:
-            gap = ". The data of finished epochs was not compared, which needs run.epochs(data=loader) in each start"
-            gap *= started.epoch_data.has_gap and parts.given.driver is None
-            parts.say(f"has nothing left to train at step {self.step}{gap}: for new data, pass a new stage=")
         return True
+
+    def _report_idle_start(self) -> None:
+        """Follows `_finish`, so a refusal leaves the run finished."""
+        parts = self._parts
+        started = self._loops.started
+        if started is None or started.progress.target is not None or started.committer.has_ever_committed:
+            return
+        if self._start.is_resumed:
+            # A restart after a failure has the data of the start that it repeats.
+            if parts.member.had_finished and not parts.member.is_own_restart():
+                parts.differences.require_checked_data()
+            parts.say(f"has nothing left to train at step {self.step}: for new data, pass a new stage=")
 
     @property
     def _progress(self) -> Progress | None:

@@ -248,7 +248,7 @@ def one_run(script, seed):
         if dice.random() < 0.15:
             raise dice.choice([Crash, KeyboardInterrupt])
 
-    def start(day, rate, point):
+    def start(day, rate, point, accept=()):
         """Returns the scores and the live model, or None after an interruption."""
 
         def local(_):
@@ -262,7 +262,7 @@ def one_run(script, seed):
         options["overlap"] = OVERLAPS[int(4 * dice.random())]
         own = es.connect(cluster.endpoints, namespace=cluster.namespace)
         with own, contextlib.suppress(Crash, KeyboardInterrupt):
-            with est.Run(own, "run", model, rule, **options) as run:
+            with est.Run(own, "run", model, rule, accept=accept, **options) as run:
                 if "load" in habits:
                     model.load_state_dict(pretrained)
                 point()
@@ -287,7 +287,8 @@ def one_run(script, seed):
         scores = one_day(Plain(expected.train(), habits, rate, slots), habits, day, lambda: None, lambda name: None)
         found, live = next(filter(None, (start(day, rate, point) for _ in range(200))))
         script.require(np.allclose(found, scores, rtol=0, atol=1e-4), "the scores differ from plain PyTorch's")
-        again, same = start(day, rate, lambda: None)
+        # A finished run cannot compare these kinds of data.
+        again, same = start(day, rate, lambda: None, ["data"] if habits & {"rewinding", "stream"} else [])
         script.require((again, digest_of(same)) == (found, digest_of(live)), "a finished script changes its run")
         compare(script, day, expected, live, est.materialize(est.load(cluster, "run", new_model(2, habits))))
     script.expect("is diverged", eventually(is_diverged, 10 * diverges), diverges)

@@ -141,7 +141,13 @@ CASES = {
         "scheduler": "step",
         "overlap": None,
     },
-    "no length": {"trainer": {"max_epochs": 2}, "scheduler": "step", "is_unsized": True, "is_manual": True},
+    "no length": {
+        "trainer": {"max_epochs": 2},
+        "scheduler": "step",
+        "is_unsized": True,
+        "is_manual": True,
+        "options": {"data": "unsized"},
+    },
     "two ranks": {
         "trainer": {"max_epochs": 9, "accumulate_grad_batches": 2, "devices": 2, "strategy": "ddp"},
         "scheduler": "epoch",

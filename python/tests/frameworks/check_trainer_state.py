@@ -239,8 +239,8 @@ def test_a_stream_is_named_with_data(small, name, tmp_path, capsys):
         return capsys.readouterr().err
 
     attempt(f"{name}-unnamed")
-    assert "name the data with run_trainer(data=)" in (said := attempt(f"{name}-unnamed"))
-    assert "run.epochs" not in said
+    with pytest.raises(es.InexactRestart, match=r"name the data with run_trainer\(data=\)"):
+        attempt(f"{name}-unnamed")
     attempt(name, data=[tmp_path / "a.txt"])
     assert "cannot compare its data" not in attempt(name, data=[tmp_path / "a.txt"])
     with pytest.raises(es.InexactRestart, match="checksum of data="):

@@ -109,7 +109,11 @@ CASES = {
         "arguments": {"max_steps": 7, **ACCUMULATING, **EVERY_TWO, **BEST, "include_num_input_tokens_seen": "all"},
         "options": OVERLAP,
     },
-    "no length": {"arguments": {"max_steps": 7, **ACCUMULATING, **EACH_EPOCH}, "data": Unsized, "options": OVERLAP},
+    "no length": {
+        "arguments": {"max_steps": 7, **ACCUMULATING, **EACH_EPOCH},
+        "data": Unsized,
+        "options": {**OVERLAP, "data": "unsized"},
+    },
     "workers and a plateau": {
         "arguments": {
             "max_steps": 12,
@@ -154,7 +158,12 @@ CASES = {
         "ranks": 2,
         "options": {"resident": True},
     },
-    "two ranks and no length": {"arguments": {"max_steps": 7, **ACCUMULATING}, "data": Unsized, "ranks": 2},
+    "two ranks and no length": {
+        "arguments": {"max_steps": 7, **ACCUMULATING},
+        "data": Unsized,
+        "ranks": 2,
+        "options": {"data": "unsized"},
+    },
     "two ranks that seek": {"arguments": {"max_steps": 7}, "collate": None, "ranks": 2, "options": {"seek": True}},
 }
 

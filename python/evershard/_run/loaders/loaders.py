@@ -271,6 +271,7 @@ class Loaders:
 
     def _give_up(self, what: str, reason: str) -> None:
         """This is no warning, because the script and its data may be unchanged."""
+        self.differences.note_unchecked("give run.batches() a list, or a DataLoader with one of PyTorch's samplers")
         self.replays.say(
             f"cannot compare {what} of its data between starts ({reason}): for new data, pass a new stage="
         )

@@ -20,8 +20,6 @@ class EpochData:
         self._progress, self._loaders = progress, loaders
         self._previous: Any = None
         self._is_compared = False
-        #: Whether this start has skipped epochs without a look at their data.
-        self.has_gap = False
 
     def check(self, data: Any, outer: int, has_epochs_left: bool) -> None:
         """Precedes the loop over epochs of this number."""
@@ -31,7 +29,10 @@ class EpochData:
             is_readable = data is not None and leased_data(data) is None
             self._previous = data
             self._is_compared = is_repeated and is_readable and self._compare(data, outer, has_epochs_left)
-        self.has_gap |= target is not None and not self._is_compared
+        # A trainer compares its data itself, and leased data has no samples.
+        is_exempt = self._progress.is_driven or self._progress.at.leased_epochs or leased_data(data) is not None
+        if target is not None and not self._is_compared and not is_exempt:
+            self._loaders.differences.note_unchecked("train it with run.epochs(data=loader)")
 
     def _compare(self, data: Any, outer: int, may_grow: bool) -> bool:
         """Returns whether there was a sample. A new one lasts only if the run trains on."""

@@ -29,6 +29,9 @@ class Differences:
         self._said: set[str] = set()
         self._foreseen = 0
         self._error: InexactRestart | None = None
+        #: Why some data could not be compared, and whether samples of any data were.
+        self._unchecked = ""
+        self._has_checked = False
 
     def accepts(self, kind: str) -> bool:
         return kind in self._accepted
@@ -55,9 +58,22 @@ class Differences:
 
     def compare_data(self, facts: Sequence[tuple[str, object, object]], remedy: str = NEW_DATA) -> bool:
         """A fact is a description, its stored value and its present one. Returns whether any differs."""
+        self._has_checked |= any(what.startswith("the checksum") for what, _, _ in facts)
         if changes := [f"{what} was {old} and is now {new}" for what, old, new in facts if old != new]:
             self.stop("data", f"has other data than in its last start ({'; '.join(changes)})", remedy)
         return bool(changes)
+
+    def note_unchecked(self, remedy: str) -> None:
+        """Data could not be compared. `remedy` makes that possible."""
+        self._unchecked = self._unchecked or remedy
+
+    def require_checked_data(self) -> None:
+        """For a start that trains nothing. With new data, it would pass the old model off as its result."""
+        if self._unchecked and not self._has_checked:
+            cause = "has finished before, and cannot tell whether this start has new data, which it would not train"
+            self.stop(
+                "data", cause, f"for new data, pass a new stage=. To let a run compare its data, {self._unchecked}"
+            )
 
     def raise_if_stopped(self) -> None:
         """A script that catches the error must not commit afterwards."""
