@@ -120,7 +120,8 @@ pub(crate) fn spawn(layout: &Layout, settings: &Settings, node: u64, tie: Tie) -
         .map_err(|source| DevError::File { action: "open", path: layout.log(node), source })?;
     command
         .args(["--durability", settings.durability_flag()])
-        .args(["--nodes-on-host", &settings.node_count().to_string()])
+        // This leaves half of the host to the workers, which keep their layers and resident rows there.
+        .args(["--nodes-on-host", &(2 * settings.node_count()).to_string()])
         .args(if settings.tls { layout.authority().server_flags("127.0.0.1") } else { Vec::new() })
         .args(settings.server_args_of(node))
         // A Ctrl-C on the terminal is for the parent: it ends the children in order.
