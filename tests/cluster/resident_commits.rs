@@ -138,6 +138,21 @@ async fn a_table_far_larger_than_the_cache_and_the_servers_memory_is_trained() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_span_ends_at_what_the_servers_have_memory_for() {
+    const BATCH: u64 = 10_000;
+    let options = Options { nodes: 1, replicas: 1, shards: 2, ..Options::default() };
+    let cluster = Cluster::start(options.arg("--memory-budget", "160MiB")).await;
+    let (_trainer, table, job) = set_up(&cluster).await;
+    let resident = Resident::join(&job, &table, LARGE).await;
+    for step in 0..20 {
+        resident.step(&Vec::from_iter(step * BATCH..(step + 1) * BATCH)).await;
+        let is_too_large = resident.rows.statistics().changed_bytes > 40 << 20;
+        assert_eq!(resident.rows.due() == Due::Now, is_too_large, "step {step}");
+    }
+    assert_eq!(resident.rows.due(), Due::Now);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoints_and_replays_have_the_rows_of_a_commit() {
     let place = Place::new();
     let mut cluster = start(&place, archiving(&place, 2)).await;

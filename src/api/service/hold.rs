@@ -30,6 +30,10 @@ use crate::access::Tenant;
 const WAIT_MAX: Duration = Duration::from_secs(2);
 /// A watch checks this often for a changed definition or leader.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
+/// This much fits into what a node needs besides its budget.
+const NODE_SPAN_BYTES_MIN: u64 = 32 << 20;
+/// A flush stores the prepared records with the shard's metadata, which may have 2 GiB.
+const SHARD_SPAN_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) async fn serve(
     handler: &StepHandler,
@@ -53,7 +57,10 @@ pub(super) async fn serve(
         HoldAction::Take => {
             handler.check_worker(tenant, group, &worker)?;
             handler.writes.check_hold(&request.tables)?;
-            take(&replica, hold, &request.tables).await
+            let tables = take(&replica, hold, &request.tables).await?;
+            let span_bytes =
+                span_bytes(replica.machine.rows().budget().limit(), handler.replicas.shards().len());
+            Ok(HoldReply { tables, span_bytes, is_wanted: false })
         }
         HoldAction::Watch => watch(handler, hold, &request).await,
         HoldAction::Release if propose(&replica, hold, &[]).await? => Ok(HoldReply::default()),
@@ -77,7 +84,7 @@ pub(super) fn check_held(replica: &ShardReplica, job: u64, body: &PushBody<'_>) 
     Err(RequestError::new(ErrorKind::Fenced, what).in_group(replica.listed.group))
 }
 
-async fn take(replica: &ShardReplica, hold: Hold, tables: &[u32]) -> Result<HoldReply, RequestError> {
+async fn take(replica: &ShardReplica, hold: Hold, tables: &[u32]) -> Result<Vec<HeldTable>, RequestError> {
     let group = replica.listed.group;
     let holds = replica.machine.holds();
     if let Some(table) = replica.writers.refuse(holds.obstacles(hold, tables)) {
@@ -103,7 +110,13 @@ async fn take(replica: &ShardReplica, hold: Hold, tables: &[u32]) -> Result<Hold
             expired_below: metadata.expired_below(*table),
         })
     };
-    Ok(HoldReply { tables: tables.iter().filter_map(describe).collect(), is_wanted: false })
+    Ok(tables.iter().filter_map(describe).collect())
+}
+
+/// The replicas of a node share a quarter as much as its `memory_budget`. The leader takes its followers' nodes to be alike.
+fn span_bytes(memory_budget: Option<u64>, replicas: usize) -> u64 {
+    let of_node = (memory_budget.unwrap_or(u64::MAX) / 4).max(NODE_SPAN_BYTES_MIN);
+    (of_node / replicas.max(1) as u64).min(SHARD_SPAN_BYTES_MAX)
 }
 
 async fn watch(handler: &StepHandler, hold: Hold, request: &HoldRequest) -> Result<HoldReply, RequestError> {
@@ -120,7 +133,7 @@ async fn watch(handler: &StepHandler, hold: Hold, request: &HoldRequest) -> Resu
             || !request.tables.iter().zip(&request.versions).all(is_intact);
         let left = until.saturating_duration_since(Instant::now());
         if is_wanted || left.is_zero() {
-            return Ok(HoldReply { tables: Vec::new(), is_wanted });
+            return Ok(HoldReply { is_wanted, ..HoldReply::default() });
         }
         let _ = tokio::time::timeout(left.min(CHECK_EVERY), replica.writers.refused()).await;
     }

@@ -20,6 +20,15 @@ pub(super) fn of(replies: &[(u64, HoldReply)]) -> Bytes {
     grant.into()
 }
 
+/// The size of a span at which the first shard's share exceeds what that has memory for. Keys are spread evenly.
+pub(super) fn span_bytes_max(replies: &[(u64, HoldReply)]) -> usize {
+    let ends = replies.iter().skip(1).map(|(first_key, _)| u128::from(*first_key)).chain([1 << u64::BITS]);
+    let of_shard = |((first_key, reply), end): (&(u64, HoldReply), u128)| {
+        (u128::from(reply.span_bytes) << u64::BITS) / end.saturating_sub((*first_key).into()).max(1)
+    };
+    replies.iter().zip(ends).map(of_shard).min().and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX)
+}
+
 /// The held tables that exist, without rows.
 pub(super) fn tables_of(mut grant: &[u8]) -> Result<BTreeMap<u32, TableRows>, Error> {
     let mut found = BTreeMap::<u32, (Vec<TableSchema>, Ages)>::new();

@@ -105,7 +105,9 @@ impl Hold<'_> {
             tables: self.shared.names.keys().copied().collect(),
             ..self.request(HoldAction::Take)
         };
-        Ok(grant::of(&self.ask_all(&request).await?))
+        let replies = self.ask_all(&request).await?;
+        self.shared.lock().span_bytes_max = grant::span_bytes_max(&replies);
+        Ok(grant::of(&replies))
     }
 
     async fn release(&self) -> Result<(), Error> {

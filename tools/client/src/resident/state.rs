@@ -15,9 +15,6 @@ use crate::context::Inner;
 use crate::rates::Rates;
 use crate::{Error, Table, Worker};
 
-/// The servers keep a span's records in memory until it is applied, so training waits rather than let a span outgrow this.
-const SPAN_BYTES_MAX: usize = 1 << 30;
-
 /// Whether a commit is needed, apart from the time since the last one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
@@ -74,6 +71,8 @@ pub(super) struct State {
     pub(super) clock: u64,
     /// The clock at the last cut.
     pub(super) cut_at: u64,
+    /// The servers keep a span's records in memory until it is applied, so training waits rather than let a span outgrow this.
+    pub(super) span_bytes_max: usize,
     /// The open step has changed rows.
     pub(super) has_open_step: bool,
     /// The number of the hold under which the rows were read.
@@ -116,7 +115,7 @@ impl State {
     pub(super) fn due(&self) -> Due {
         let cache = &self.cache;
         let is_full = cache.pinned_bytes() > cache.capacity - cache.capacity / 8;
-        if self.is_wanted || is_full || cache.changed_bytes > SPAN_BYTES_MAX {
+        if self.is_wanted || is_full || cache.changed_bytes > self.span_bytes_max {
             Due::Now
         } else if cache.changed_bytes > cache.capacity / 4 {
             Due::Soon
@@ -162,6 +161,7 @@ impl Shared {
             rates: Rates(worker.rates.0.clone()),
             clock: worker.clock(),
             cut_at: worker.clock(),
+            span_bytes_max: usize::MAX,
             has_open_step: false,
             hold: None,
             grant: None,
