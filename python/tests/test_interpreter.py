@@ -1,68 +1,101 @@
-"""What compat/interpreter.py concludes from bytecode. It needs only pytest, so that any Python can run it:
+"""What compat/ concludes from bytecode and the heap. It needs only pytest, so that any Python can run it:
 
-    python -m pytest --noconftest python/tests/test_interpreter.py
+python -m pytest --noconftest python/tests/test_interpreter.py
 """
 
-import contextlib
+import gc
 import itertools
 import runpy
-import signal
+import sys
+import threading
 import types
 from pathlib import Path
 
 import pytest
 
-SOURCE = Path(__file__).parents[1] / "evershard/_torch/compat/interpreter.py"
-interpreter = types.SimpleNamespace(**runpy.run_path(str(SOURCE)))
-pytestmark = pytest.mark.skipif(not interpreter.IS_KNOWN, reason="the package does not read this Python's bytecode")
+COMPAT = Path(__file__).parents[1] / "evershard/_torch/compat"
 
-SCRIPT = """
-def script():
-    try:
-        for _ in {}:
-            try:
-                float("n/a")
-            except ValueError as error:
-                kept.append(error)
-            {}
-    except (ZeroDivisionError, KeyboardInterrupt):
+
+def loaded(name):
+    return types.SimpleNamespace(**runpy.run_path(str(COMPAT / name)))
+
+
+interpreter = loaded("interpreter.py")
+iterators = loaded("iterators.py")
+
+
+def test_only_an_exception_that_leaves_the_loop_counts():
+    assert interpreter.failed_tests() == []
+
+
+def test_a_later_python_is_known_if_it_passes_the_self_test(monkeypatch):
+    monkeypatch.setattr(sys, "version_info", (3, 99))
+    assert loaded("interpreter.py").IS_KNOWN
+    monkeypatch.setattr(gc, "get_referrers", lambda *_: [])
+    assert not loaded("interpreter.py").IS_KNOWN
+
+
+def passed_on(items):
+    for item in items:  # noqa: UP028
+        yield item
+
+
+def delegated(items, is_quiet=True):
+    if is_quiet:
+        yield from items
+    for item in items:
+        yield print(item)
+
+
+def doubled(items):
+    for item in items:
+        yield from (item, item)
+
+
+def drained(items):
+    for _ in items:
         pass
-"""
+    yield
+
+
+class Reader:
+    def __init__(self, items):
+        self.items = items
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        return next(self.items)
 
 
 @pytest.mark.parametrize(
-    "loop, body, is_raising",
+    "wrap, expected",
     [
-        ("batches()", "break", False),
-        ("batches()", "return kept", False),
-        ("enumerate(batches())", "with nullcontext(): break", False),
-        ("islice(batches(), 2)", "pass", False),
-        ("zip(range(2), batches())", "pass", False),
-        ("batches()", "1 / 0", True),
-        ("batches()", "(lambda: 1 / 0)()", True),
-        ("batches()", "[1 / n for n in (1, 0)]", True),
-        ("batches()", "raise ZeroDivisionError", True),
-        ("batches()", "signal.default_int_handler(2, None)", True),
-        ("batches()", "with nullcontext(): 1 / 0", True),
-        ("batches()", "try: 1 / 0\nfinally: len(kept)", True),
-        ("batches()", "try: 1 / 0\nexcept KeyError: pass", True),
-        ("batches()", "try: 1 / 0\nexcept Exception as error: raise", True),
-        ("zip((1 / n for n in (1, 0)), batches())", "pass", True),
-        ("(one for one in batches())", "1 / 0", True),
+        (lambda items: itertools.islice(passed_on(enumerate(items)), 3), [("enumerate", True), ("islice", True)]),
+        (lambda items: enumerate(Reader(zip(items, "ab"))), [("zip", True), ("enumerate", True)]),
+        (lambda items: enumerate(filter(None, items)), [("filter", True), ("enumerate", False)]),
+        (lambda items: enumerate(delegated(items)), [("enumerate", True)]),
+        (lambda items: enumerate(doubled(items)), [("enumerate", False)]),
+        (lambda items: enumerate(drained(items)), []),
     ],
 )
-def test_only_an_exception_that_leaves_the_loop_counts(loop, body, is_raising):
-    def batches():
-        try:
-            yield from range(9)
-        except GeneratorExit:
-            seen.append(interpreter.is_raising(interpreter.consumers()))
+def test_the_wrappers_of_a_running_generator_are_found(wrap, expected):
+    def source():
+        wrappers = iterators.wrappers_of(iterators.readers(iterators.stack(threading.get_ident())))
+        found.extend((type(one.iterator).__name__, one.is_in_step) for one in wrappers)
+        yield 1
 
-    seen, names = [], {"islice": itertools.islice, "nullcontext": contextlib.nullcontext, "signal": signal}
-    names.update(batches=batches, kept=[])
-    exec(SCRIPT.format(loop, body.replace("\n", "\n" + " " * 12)), names)
-    names["script"]()
-    assert seen == [is_raising]
+    found = []
+    for _ in wrap(source()):
+        break
+    assert found == expected and iterators.can_count()
+
+
+def test_an_iterator_in_a_variable_is_shared():
+    named = iter("ab")
+    assert [iterators.is_shared(zip(named, "ab"), at) for at in range(2)] == [True, False]
+    assert [iterators.is_shared(itertools.islice(one, 1), 0) for one in (named, "ab")] == [True, False]
 
 
 def test_an_iter_method_that_only_returns_the_iterator_resets_nothing():

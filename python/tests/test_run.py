@@ -274,7 +274,10 @@ def test_an_error_inside_a_generator_does_not_pass_for_break(team, tmp_path):
             backward(run, ids), step(run), point()
             yield
 
-    train(team, tmp_path, "run", lambda run, point: list(steps(run, point)), 1)
+    def script(run, point):
+        list(steps(run, point))
+
+    train(team, tmp_path, "run", script, 1)
     assert team.jobs()[0]["workers"][0]["clock"] == 1
 
 

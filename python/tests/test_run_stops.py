@@ -6,6 +6,7 @@ import os
 import random
 import secrets
 import signal
+import sys
 import time
 import types
 
@@ -225,11 +226,6 @@ def optimizer_of_an_earlier_epoch(run, point):
         optimizer = optimizer or torch.optim.Adam([bias])
 
 
-def zipped_loader(run, point):
-    for ids, others in zip(run.batches(BATCHES * 2), DataLoader(IDS, 4)):
-        point(), learn(run, torch.cat([ids, others]))
-
-
 @pytest.mark.parametrize(
     "script, name",
     [
@@ -237,12 +233,11 @@ def zipped_loader(run, point):
         (stream_of_several_epochs, "stream"),
         (object_of_an_earlier_epoch, "augment"),
         (optimizer_of_an_earlier_epoch, "optimizer"),
-        (zipped_loader, "zip"),
     ],
 )
 def test_a_value_that_could_not_be_kept_stops_each_restart_until_it_is_accepted(team, tmp_path, capsys, script, name):
     train(team, tmp_path, "run", script, 4)
-    assert name == "zip" or f"cannot keep {name}, " in capsys.readouterr().err
+    assert f"cannot keep {name}, " in capsys.readouterr().err
     clock = clock_of(team)
     for _ in range(2):
         with pytest.raises(es.InexactRestart, match=rf" {name}\b.*accept=\['values'\]") as raised:
@@ -250,6 +245,53 @@ def test_a_value_that_could_not_be_kept_stops_each_restart_until_it_is_accepted(
     assert raised.value.kind == "values" and clock_of(team) == clock
     train(team, tmp_path, "run", script, accept=["values"])
     assert clock_of(team) > clock
+
+
+def zipped_loader(run, point):
+    for ids, others in zip(run.batches(BATCHES * 2), DataLoader(IDS, 4)):
+        learn(run, torch.cat([ids, others]))
+
+
+def count_over_all_epochs(run, point):
+    for count, ids in enumerate(ids for _ in run.epochs(2) for ids in run.batches(BATCHES)):
+        learn(run, ids, count)
+
+
+def comprehension(run, point):
+    return [learn(run, ids) for ids in run.batches(BATCHES)]
+
+
+def total(run, point):
+    return sum(learn(run, ids) or 1 for ids in run.batches(BATCHES))
+
+
+@pytest.mark.parametrize("script", [zipped_loader, count_over_all_epochs, comprehension, total])
+def test_a_loop_that_no_restart_could_continue_raises_before_its_first_step(team, tmp_path, script):
+    if script is total and sys.version_info < (3, 11):
+        pytest.skip("this Python records no columns")
+    with pytest.raises(es.InexactRestart, match=rf"test_run_stops.py:{script.__code__.co_firstlineno + 1} "):
+        train(team, tmp_path, "run", script)
+    assert clock_of(team) == 0
+    train(team, tmp_path, "run", script, accept=["values"])
+    assert clock_of(team) >= 3
+
+
+def test_expressions_that_only_read_or_discard_may_have_the_loop(team, tmp_path):
+    def trained(run):
+        for ids in run.batches(BATCHES):
+            yield learn(run, ids)
+
+    def script(run, point):
+        sizes = [len(ids) for _, ids in zip(range(2), run.batches(BATCHES))]
+        [learn(run, ids) for ids in run.batches(BATCHES)]
+        batches = iter(run.batches(BATCHES))
+        for _ in BATCHES:
+            learn(run, torch.cat([ids + 1 for ids in itertools.islice(batches, 1)]))
+        for _ in trained(run):
+            sizes = list(sizes)
+        return run.step
+
+    assert train(team, tmp_path, "run", script) == 9
 
 
 def test_a_script_that_catches_the_error_commits_nothing(team, tmp_path):

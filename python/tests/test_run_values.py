@@ -1,6 +1,7 @@
 """A run keeps the values that its script changes, so a restart anywhere has the result of an undisturbed run."""
 
 import argparse
+import builtins
 import collections
 import copy
 import dataclasses
@@ -252,6 +253,16 @@ def counts_of_wrappers(run, point):
     return seen
 
 
+def counts_of_a_library(run, point):
+    """A library looks up `enumerate` in its own module, and a compiler expects the real one in the script's."""
+    seen = []
+    for _ in run.epochs(2):
+        assert (enumerate, zip, islice) == (builtins.enumerate, builtins.zip, sys.modules["itertools"].islice)
+        for index, (ids, weight) in builtins.enumerate(map(Line, run.batches(BATCHES), range(1, 9))):
+            learn(run, ids, weight), point(), seen.append((index, weight))
+    return seen
+
+
 def slices_of_one_loop(run, point):
     batches, sizes = iter(run.batches(IDS.split(3))), []
     while some := list(itertools.islice(batches, 1)):
@@ -289,7 +300,7 @@ def parameter_group(run, point):
 
 SCRIPTS = [counters, reports, best_model, further_optimizer, attributes_of_the_first_step, data_with_a_state]
 SCRIPTS += [data_of_each_epoch, another_object, plain_epochs, two_loops_in_an_epoch, counts_of_wrappers]
-SCRIPTS += [slices_of_one_loop, flag_of_the_last_step, views_that_are_replaced, parameter_group]
+SCRIPTS += [slices_of_one_loop, flag_of_the_last_step, views_that_are_replaced, parameter_group, counts_of_a_library]
 
 
 def with_weights(script):
@@ -302,7 +313,6 @@ def test_a_restart_at_each_point_is_exact(team, tmp_path, capsys, script):
     results = (train(team, tmp_path, "run", with_weights(script), crashed, harmless=["crashed"]) for _ in range(60))
     assert next(filter(None, results)) == expected and len(crashed) > 3
     assert "cannot keep" not in (said := capsys.readouterr().err) and "no place" not in said
-    assert "enumerate" not in globals() and itertools is sys.modules["itertools"] and islice is itertools.islice
 
 
 def test_without_the_values_a_restart_differs(team, tmp_path):

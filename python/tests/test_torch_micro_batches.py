@@ -55,10 +55,10 @@ def step_ends(seed):
 
 
 def in_step(run, loader, ends):
-    """Yields the batches, and steps after those that end a step."""
-    for ids, is_last in zip(run.batches(loader), ends):
+    """Yields the batches, and steps after those that end a step. The pattern `ends` repeats."""
+    for ids in run.batches(loader):
         yield ids
-        if is_last:
+        if ends[run.batch % len(ends)]:
             run.optimizer.step()
             run.optimizer.zero_grad()
 
@@ -133,7 +133,7 @@ def test_a_micro_batch_pulls_its_rows_again_only_after_another_write(
             "write": lambda: other.table(name).add([1], [[100.0]]),
             "commit": lambda: step_of(run.optimizer.worker).queue.drain(),
         }
-        for at, ids in enumerate(in_step(run, loader, itertools.cycle([False] * 3 + [True]))):
+        for at, ids in enumerate(in_step(run, loader, [False] * 3 + [True])):
             if at == 8:
                 before = private.stats()["rows_pulled"]
             with monkeypatch.context() as patch:
@@ -196,7 +196,7 @@ def test_a_micro_batch_sees_an_eviction_that_precedes_the_commit(evicting, name,
     seen = []
     with est.Run(evicting, name, module, overlap=True, directory=tmp_path) as run, evicting._another() as other:
         table = other.table(name)
-        for at, ids in enumerate(in_step(run, [ROW] * 6, itertools.cycle([False, True]))):
+        for at, ids in enumerate(in_step(run, [ROW] * 6, [False, True])):
             if at == 5:
                 table.set_rules(eviction=es.Eviction(expire_seconds=1))
                 deadline = time.monotonic() + 60
@@ -214,7 +214,7 @@ def test_rows_are_pulled_one_batch_ahead_however_long_the_commit_takes(team, nam
     loader = list(torch.arange(1200).view(12, 100))
     module.table.assign(range(1200), torch.ones(1200, 1))
     with est.Run(team, name, module, overlap=True, directory=tmp_path) as run:
-        for at, ids in enumerate(in_step(run, loader, itertools.cycle([False] * 3 + [True]))):
+        for at, ids in enumerate(in_step(run, loader, [False] * 3 + [True])):
             run.model(ids).sum().backward()
             if at == 7:
                 before = team.stats()["rows_pulled"]

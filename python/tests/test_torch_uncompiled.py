@@ -4,6 +4,7 @@ import pickle
 import subprocess
 import sys
 
+import pytest
 import torch
 from torch import nn
 
@@ -52,6 +53,32 @@ def test_the_first_request_does_not_load_the_compiler(small, name):
     said = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
     with torch.no_grad():
         assert said.strip() == str(est.load(small, name, Model())(IDS).tolist())
+
+
+def test_the_compiler_skips_the_loops_of_a_compiled_function(small, name):
+    def train(run, fail_at):
+        total = 0
+        for _ in run.epochs(2):
+            for index, ids in enumerate(run.batches([IDS] * 4)):
+                if run.step == fail_at:
+                    raise MemoryError
+                run.model(ids).sum().backward()
+                run.optimizer.step()
+                run.optimizer.zero_grad()
+                total += index
+                if index == 2:
+                    break
+        return total
+
+    def start(name, function, fail_at=None):
+        torch.manual_seed(0)
+        with est.Run(small, name, nn.Embedding(5, 4), es.SGD(lr=0.1)) as run:
+            return function(run, fail_at), run.materialize()(IDS).tolist()
+
+    compiled = torch.compile(train, backend="eager")
+    with pytest.raises(MemoryError):
+        start(name, compiled, fail_at=4)
+    assert start(name, compiled) == start(f"{name}-plain", train)
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from evershard._local_state.table import Note
 from evershard._run.loaders import generators, seeking
 from evershard._run.loaders.kept_iterator import ItemCount, KeptIterator
 from evershard._run.loaders.loader_traits import is_stateful
+from evershard._run.loop import loop_source
 from evershard._run.loop.loop import RunBatches, Source, leased_data
 from evershard._run.loop.loops import Loops
 from evershard._run.loop.progress import Progress
@@ -30,6 +31,7 @@ from evershard._run.start.starting import Start
 from evershard._run.stored import description
 from evershard._run.stored.position import BROKEN, INSIDE
 from evershard._step.threads import AtExit
+from evershard._torch.compat import uncompiled
 from evershard._torch.data import Settings
 from evershard._torch.layers import DenseParameters
 from evershard._torch.model import materialize, materialize_on_host
@@ -166,7 +168,7 @@ class Run:
         self.optimizer: Optimizer = parts.optimizer
         #: This rank's values, such as the best score. They are kept, and those before the first loop are initial.
         self.state: dict[Any, Any] = {}
-        start = self._start = Start(parts, self)
+        start = self._start = Start(parts)
         is_manual = commit == "manual"
         self._loops = Loops(parts.member, parts.agreement, parts.watchdog, is_manual, lambda: start.load(self.state))
         self._cleanup = contextlib.ExitStack()
@@ -289,8 +291,9 @@ class Run:
         1e19, or after two such epochs of forward passes with gradients enabled. The end of an epoch with any of these
         signs is not committed, so a repaired script trains it again.
         """
-        yield from self._loops.epochs(operator.index(count), data)
+        yield from uncompiled.iterate(self._loops.epochs(operator.index(count), data))
 
+    @uncompiled.eager
     def batches(
         self,
         data: Any,
@@ -342,8 +345,10 @@ class Run:
             is_current = self._parts.is_resident and operator.index(staleness) > 0
             return Settings(self.model, inputs, 0 if is_current else staleness, self._parts.overlaps)
 
-        return RunBatches(Source(data, limit, read_ahead, seek, settings, threading.get_ident()), self._loops.batches)
+        source = Source(data, limit, read_ahead, seek, settings, threading.get_ident(), loop_source.caller())
+        return RunBatches(source, self._loops.batches)
 
+    @uncompiled.eager
     def commit(self, batches: int = 1, *, last: bool = False) -> None:
         """Says that the oldest batch that is still open is trained. It needs ``Run(commit="manual")``::
 
@@ -383,7 +388,6 @@ class Run:
 
     def __enter__(self) -> Run:
         self._cleanup.enter_context(self._parts.member.cluster._catalog.marking_checkpoints(self._checkpoint_mark))
-        self._start.begin()
         self._parts.watchdog.start(self._is_timed, self._needs_peers)
         return self
 

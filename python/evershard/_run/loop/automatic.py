@@ -16,8 +16,8 @@ def require_support(name: str) -> None:
     if not interpreter.IS_KNOWN:
         raise RuntimeError(
             f"run {name!r} has several ranks, and this version of Evershard cannot commit at a break under "
-            f"{platform.python_implementation()} {platform.python_version()}, so they could deadlock: use CPython 3.15 "
-            "or older, upgrade Evershard, or pass commit='manual' to Run"
+            f"{platform.python_implementation()} {platform.python_version()}, which fails its self-test, so they could "
+            "deadlock: use CPython 3.15 or older, upgrade Evershard, or pass commit='manual' to Run"
         )
 
 

@@ -13,7 +13,7 @@ import collections
 import copy
 import dataclasses
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from evershard._run.loop.progress import Gap, Progress
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.cursor import Cursor, cursor_of
 from evershard._run.stored.position import Draws, LoopStart, Place
+from evershard._torch.compat import uncompiled
 from evershard._torch.compat.libraries import is_prepared
 from evershard._torch.data import Batches, Feed, PartitionDataset, Settings, partitions_of
 from evershard._torch.ranks import pace
@@ -50,6 +51,8 @@ class Source(NamedTuple):
     settings: Callable[[], Settings]
     #: The caller's. Only a prefetcher reads on another one.
     thread: int
+    #: The file and line of the call.
+    caller: tuple[str, int]
 
 
 @dataclasses.dataclass
@@ -118,6 +121,10 @@ class Loop:
     @property
     def data(self) -> Any:
         return self._data
+
+    @property
+    def source(self) -> Source:
+        return self._source
 
     @property
     def reads_ahead(self) -> bool:
@@ -355,17 +362,17 @@ class Loop:
 class RunBatches:
     """What `Run.batches` returns. It has the length of its data, and each iteration is a new loop."""
 
-    def __init__(self, source: Source, iterate: Callable[[Source, bool], Iterator[Any]]):
+    def __init__(self, source: Source, iterate: Callable[[Source, bool], Generator[Any, None, None]]):
         self._source, self._iterate = source, iterate
         self._begun: Iterator[Any] | None = None
 
     def open(self) -> bool:
         """Starts the loop without reading a batch, so that a restart arrives. Returns False if it skips the loop."""
-        self._begun = self._iterate(self._source, True)
+        self._begun = uncompiled.iterate(self._iterate(self._source, True))
         return next(self._begun, False)
 
     def __iter__(self) -> Iterator[Any]:
-        return self._begun or self._iterate(self._source, False)
+        return self._begun or uncompiled.iterate(self._iterate(self._source, False))
 
     def __next__(self) -> Any:
         self._begun = iter(self)

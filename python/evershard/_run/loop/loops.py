@@ -6,7 +6,7 @@ import contextlib
 import functools
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from evershard._run.loaders.evidence import has_grown
@@ -21,6 +21,7 @@ from evershard._run.loop.manual import ManualChecks
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.pausing import paused
 from evershard._run.loop.progress import Progress
+from evershard._run.loop.wrappers import Wrappers
 from evershard._run.ranks.agreement import Agreement
 from evershard._run.ranks.watchdog import Watchdog
 from evershard._run.stored.membership import Membership
@@ -42,6 +43,8 @@ class Started(NamedTuple):
     epoch_data: EpochData
     checkpoint_waits: CheckpointWaits
     overlaps: bool
+    #: None under a trainer, which counts its batches itself.
+    wrappers: Wrappers | None
 
 
 class Loops:
@@ -82,6 +85,8 @@ class Loops:
             self._member.cluster._catalog.checkpoint_pauses.remove(self._pause)
         if self._loop is not None:
             self._loop.stop()
+        if self.started is not None and self.started.wrappers is not None:
+            self.started.wrappers.close()
 
     def between_loops(self, is_at_end_of_run: bool = False) -> Started:
         """Loads the state the first time, and ends a loop that was left without notice."""
@@ -101,7 +106,7 @@ class Loops:
             observer.between_loops()
         return started
 
-    def epochs(self, count: int, data: Any) -> Iterator[int]:
+    def epochs(self, count: int, data: Any) -> Generator[int, None, None]:
         if self._next is not None:
             raise RuntimeError("epochs() does not nest: end the other loop over epochs first")
         started = self.between_loops()
@@ -122,6 +127,8 @@ class Loops:
             committer.differences.stop("position", cause, "train another experiment under another name")
         progress.begin_outer()
         values.begin_outer()
+        if started.wrappers is not None and first < count:
+            started.wrappers.begin(None, first, is_open=lambda: self._next is not None and self._next[0] == outer)
         try:
             for epoch in range(first, count):
                 if progress.target is None or progress.target <= (outer, epoch, -1):
@@ -132,7 +139,7 @@ class Loops:
                     progress.pass_place((outer, epoch, -1))
                     progress.generators.set(progress.at.marks[EPOCH_START])
                 self._next = (outer, epoch, 0)
-                values.begin_epoch(self._next, skipped=first * (epoch == first))
+                values.begin_epoch(self._next, is_last=epoch == count - 1)
                 steps_before = progress.at.steps + progress.open_steps if progress.target is None else None
                 for observer in started.observers:
                     observer.begin_epoch()
@@ -156,7 +163,7 @@ class Loops:
             self._next = None
             progress.end_outer(progress.generators.get())
 
-    def batches(self, source: Source, pauses: bool) -> Iterator[Any]:
+    def batches(self, source: Source, pauses: bool) -> Generator[Any, None, None]:
         """With `pauses`, it yields True once the loop has started."""
         started = self.between_loops()
         values = started.progress.values
@@ -167,7 +174,8 @@ class Loops:
         try:
             self._begin(started, loop)
             first = started.progress.at.batches
-            values.continue_counts(loop, skipped=first)
+            if started.wrappers is not None:
+                started.wrappers.begin(loop, first, is_open=lambda: loop.is_open)
             if pauses:
                 yield True
             while loop.is_open and (batch := loop.next()):

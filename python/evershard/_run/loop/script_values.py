@@ -34,17 +34,14 @@ class ScriptValues(Protocol):
     def end_outer(self, outer: int) -> None:
         """A loop over epochs ends."""
 
-    def begin_epoch(self, place: Place, skipped: int) -> None:
-        """Precedes the script's code for an epoch. A restart has `skipped` this many directly before it."""
+    def begin_epoch(self, place: Place, is_last: bool) -> None:
+        """Precedes the script's code for an epoch."""
 
     def begin_loop(self, loop: Any) -> None:
         """Precedes the arrival of a restart at this loop."""
 
     def start_loop(self, loop: Any, is_resumed: bool) -> None:
         """Precedes the first use of its data."""
-
-    def continue_counts(self, loop: Any, skipped: int) -> None:
-        """Precedes its first batch, before which a restart has `skipped` this many."""
 
     def after_first_read(self) -> None:
         """The script is about to get that batch."""

@@ -22,7 +22,6 @@ from evershard._run.start.migration import Misfit
 from evershard._run.start.parts import Parts
 from evershard._run.stored.position import Position
 from evershard._run.values import names, variables
-from evershard._run.values.counts import Counts
 from evershard._run.values.keeping import Subject, Values
 from evershard._run.values.names import Label
 from evershard._run.values.search import Scope
@@ -48,7 +47,6 @@ class Contents:
         values: dict[Any, Any],
         after_step: Sequence[tuple[Callable[[], object], int]],
         thread: int,
-        counts: Counts,
     ):
         self._parts = parts
         self._values = values
@@ -79,7 +77,6 @@ class Contents:
             has_called=parts.weights.has_called_early and not is_driven,
             harmless=parts.given.harmless,
             differences=parts.differences,
-            counts=counts,
             say=parts.say,
         )
         self.values = self.progress.values = Values(subject, self.progress)

@@ -21,6 +21,7 @@ from evershard._run.loop.loops import Started
 from evershard._run.loop.observer import Observer
 from evershard._run.loop.other_optimizers import OtherOptimizers
 from evershard._run.loop.progress import Progress
+from evershard._run.loop.wrappers import Wrappers
 from evershard._run.start import catching_up, residence, restoring, settings, watching
 from evershard._run.start.contents import Contents
 from evershard._run.start.model_change import ModelChange
@@ -29,7 +30,6 @@ from evershard._run.start.recovery import NeededPoints, RecoveryPoints
 from evershard._run.stored import description, ownership
 from evershard._run.stored.lineage import Lineage
 from evershard._run.stored.saved import is_live
-from evershard._run.values.counts import Counts
 from evershard._run.values.keeping import Values
 from evershard._torch.ranks import pace
 from evershard.errors import LocalStateLost, StateWarning
@@ -41,9 +41,8 @@ class Start:
     #: Makes the checks of _diagnostics/, which the run does not import. `evershard.torch` sets it.
     make_observers: ClassVar[Callable[[watching.LoadedRun], list[Observer]]]
 
-    def __init__(self, parts: Parts, run: object):
+    def __init__(self, parts: Parts):
         self._parts = parts
-        self.counts = Counts(parts.differences, id(run))
         self._thread = threading.get_ident()
         self.replays = Replays(parts.watchdog.beat, parts.say)
         self.kept: list[Any] = []
@@ -79,7 +78,7 @@ class Start:
             member.settle()
 
         # 2. List what the run keeps. The load pairs the stored states with these objects, also in a new stage.
-        contents = Contents(parts, self.kept, values, self.after_step, self._thread, self.counts)
+        contents = Contents(parts, self.kept, values, self.after_step, self._thread)
         progress = contents.progress
         self.values = contents.values
         kept = contents.local_state
@@ -125,11 +124,6 @@ class Start:
             self._observers.append(RecoveryPoints(parts))
         return started
 
-    def begin(self) -> None:
-        """The script enters the run's ``with`` block."""
-        if self._parts.member.has_trained and self._parts.given.driver is None:
-            self.counts.install(threading.get_ident())
-
     def is_still_finished(self, progress: Progress | None) -> bool:
         """A start that is refused before it arrives leaves a finished run as it was."""
         member = self._parts.member
@@ -141,7 +135,6 @@ class Start:
         return self.values
 
     def close(self) -> None:
-        self.counts.close()
         if self.values is not None:
             self.values.close()
         for observer in self._observers:
@@ -210,7 +203,10 @@ class Start:
         committer.must_commit = changes_model
         self._waits = CheckpointWaits(parts.given.step_timeout, parts.watchdog.beat, agreement)
         epoch_data = EpochData(progress, loaders)
-        return Started(progress, committer, observers, marks, loaders, epoch_data, self._waits, parts.overlaps)
+        wrappers = None if progress.is_driven else Wrappers(parts.differences, parts.optimizer)
+        return Started(
+            progress, committer, observers, marks, loaders, epoch_data, self._waits, parts.overlaps, wrappers
+        )
 
     def _announce(self, progress: Progress, has_loaded: bool) -> None:
         """Records this start on the cluster, and prints where it continues."""

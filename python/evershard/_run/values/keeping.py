@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -33,7 +32,6 @@ from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import BEFORE, BROKEN, INSIDE, Place
 from evershard._run.values import constants, copies, marks, records, variables
 from evershard._run.values.blobs import Blobs, Log
-from evershard._run.values.counts import Counts
 from evershard._run.values.encoding import Context, Record
 from evershard._run.values.kinds import Kind, Known
 from evershard._run.values.records import Entry, Flag, Records
@@ -68,7 +66,6 @@ class Subject(NamedTuple):
     has_called: bool
     harmless: Collection[str]
     differences: Differences
-    counts: Counts
     say: Callable[[str], None]
 
 
@@ -104,6 +101,7 @@ class Values(ScriptValues):
         self._is_frozen = False
         self._loop: Loop | None = None
         self._epoch: Epoch = None
+        self._is_in_last_epoch = False
         self._sites: set[object] = set()
         self._commits = 0
         self._users: list[Stored | Log] = []
@@ -135,8 +133,6 @@ class Values(ScriptValues):
             self._search(thread)
         self._watcher.thread = thread
         self._loop = None
-        calls = self._context.known.script.calls
-        self._subject.counts.enter(lambda: [call for one in {thread, threading.get_ident()} for call in calls(one)])
 
     def check_data(self, has_epochs_left: bool) -> None:
         now = self._data_now
@@ -169,12 +165,11 @@ class Values(ScriptValues):
         self._mark(marks.AFTER_OUTER, (outer, 0, 0), Phase.OTHER)
         self._epoch = None
 
-    def begin_epoch(self, place: Place, skipped: int) -> None:
-        self._subject.counts.skip(skipped, None)
+    def begin_epoch(self, place: Place, is_last: bool) -> None:
+        self._is_in_last_epoch = is_last
         self._epoch = place[:2]
         self._loop = None
         if self._progress.target is None:
-            self._subject.counts.close()
             self._mark(marks.EPOCH, place, Phase.OTHER)
         elif self._marks.place_of(marks.EPOCH) == place and self._committed_later:
             with self._looking(Phase.OTHER):
@@ -206,10 +201,6 @@ class Values(ScriptValues):
             with self._looking(Phase.REPEATED):
                 outcome = self._write(self._marks.entries(marks.LOOP, self._committed))
             self._stop_for([one for one in outcome.lost if one.entry.record.tree.startswith('["iterator"')])
-
-    def continue_counts(self, loop: Loop, skipped: int) -> None:
-        self._subject.counts.skip(skipped, loop)
-        self._subject.counts.close()
 
     def after_first_read(self) -> None:
         with self._looking(Phase.READING):
@@ -264,7 +255,6 @@ class Values(ScriptValues):
         self._is_frozen = True
 
     def close(self) -> None:
-        self._subject.counts.close()
         self._loop = self._state = None
         for value, stamp in self._left.values():
             self._survivors.add(value, stamp)

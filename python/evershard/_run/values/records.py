@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import itertools
 import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
@@ -190,9 +189,6 @@ class Records:
         is_computed = (slot.is_read and holder.is_in_data) or (kind is Kind.TENSOR and _is_result(value))
         if is_computed and not slot.rules.is_scripts and kind is not Kind.GENERATOR:
             # A library computes it again.
-            return None
-        if value is itertools or value is itertools.islice:
-            # counts.py has put it back.
             return None
         if slot.traits.of is int or slot.traits.of is float:
             slot.is_record_valid = True

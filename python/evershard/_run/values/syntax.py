@@ -52,7 +52,6 @@ class Syntax:
         self.exiting: set[Key] = set()
         #: Those that are assigned if they are None or absent.
         self.lazy: set[Key] = set()
-        self._calls: list[tuple[ast.Call, _Scope]] = []
         try:
             self._visit(ast.parse(text), _Scope())
         except (SyntaxError, ValueError, RecursionError):
@@ -65,29 +64,6 @@ class Syntax:
     def computes(self, key: Key) -> bool:
         """Whether it gets anything but constants."""
         return any(not isinstance(found.value, ast.Constant) for found in self.assignments.get(key, ()))
-
-    def counts_from_run(self, line: int, function: str, runs: Collection[str]) -> bool:
-        """Whether a call of `function` in this line has an argument that follows from ``run.step`` or ``run.batch``."""
-        seen: set[Key] = set()
-
-        def follows(value: ast.expr, scope: _Scope) -> bool:
-            for node in ast.walk(value):
-                is_counter = isinstance(node, ast.Attribute) and node.attr in ("step", "batch")
-                if is_counter and (owner := _key_of(getattr(node, "value", node), scope)) and owner[1] in runs:
-                    return True
-                if isinstance(node, ast.Name) and (key := _key_of(node, scope)) and key not in seen:
-                    seen.add(key)
-                    stated = [one for one in self.assignments.get(key, ()) if not isinstance(one.value, ast.Constant)]
-                    if stated and all(follows(*one) for one in stated):
-                        return True
-            return False
-
-        return any(
-            follows(argument, scope)
-            for call, scope in self._calls
-            if call.lineno <= line <= (call.end_lineno or line) and ast.unparse(call.func).endswith(function)
-            for argument in (*call.args[1:], *(keyword.value for keyword in call.keywords))
-        )
 
     def _visit(self, node: ast.AST, scope: _Scope) -> None:
         if isinstance(node, _FUNCTIONS):
@@ -104,8 +80,6 @@ class Syntax:
         elif isinstance(node, (ast.Assign, ast.AugAssign, ast.AnnAssign, ast.NamedExpr)) and node.value is not None:
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 self._assign(target, node if isinstance(node, ast.AugAssign) else None, node.value, scope)
-        elif isinstance(node, ast.Call) and node.args[1:] + node.keywords:
-            self._calls.append((node, scope))
         if isinstance(getattr(node, "ctx", None), ast.Load) and (key := _key_of(node, scope)):
             self.read.add(key[1])
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):

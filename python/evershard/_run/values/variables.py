@@ -197,18 +197,6 @@ def unsaved_buffers(attributes: Mapping[str, Any]) -> Any:
     return attributes.get("_non_persistent_buffers_set", ())
 
 
-def caller_site() -> tuple[int, tuple[int, int]]:
-    """The id of the frame that has called the caller, and its `Call.site`."""
-    frame = sys._getframe(2)
-    return id(frame), (id(frame.f_code), frame.f_lasti)
-
-
-def caller_line() -> tuple[str, int]:
-    """The file and line that have called the caller."""
-    frame = sys._getframe(2)
-    return frame.f_code.co_filename, frame.f_lineno
-
-
 def position_of(generator: GeneratorType[Any, Any, Any]) -> dict[str, object] | None:
     """The variables of a suspended generator. None if it runs, has ended, or belongs to this package."""
     frame = generator.gi_frame

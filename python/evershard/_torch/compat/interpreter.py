@@ -5,16 +5,19 @@ Functions that depend on how code is compiled answer only if `IS_KNOWN`. The oth
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import gc
 import inspect
+import itertools
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType, TracebackType
 from typing import Any
 
-#: Add a version when python/tests/test_interpreter.py passes on it.
-IS_KNOWN = sys.implementation.name == "cpython" and sys.version_info[:2] <= (3, 15)
+#: python/tests/test_interpreter.py has passed up to this version. A later one runs `failed_tests` at the import.
+_TESTED = (3, 15)
 #: Instructions that raise an exception again, and add nothing to its traceback.
 _RERAISING = ("RERAISE", "RAISE_VARARGS", "END_ASYNC_FOR", "CLEANUP_THROW")
 
@@ -92,3 +95,74 @@ def live_objects(is_wanted: Callable[[Any], bool]) -> dict[int, Any]:
       an epoch builds starts afresh. A commit cannot record which kind the next epoch will use.
     """
     return {id(one): one for one in gc.get_objects() if is_wanted(one)}
+
+
+_SCRIPT = """
+def script():
+    try:
+        for _ in {}:
+            try:
+                float("n/a")
+            except ValueError as error:
+                kept.append(error)
+            {}
+    except (ZeroDivisionError, KeyboardInterrupt):
+        pass
+"""
+#: A loop and its body. The first ones end without an exception.
+_BREAKING = (
+    ("batches()", "break"),
+    ("batches()", "return kept"),
+    ("enumerate(batches())", "with contextlib.nullcontext(): break"),
+    ("itertools.islice(batches(), 2)", "pass"),
+    ("zip(range(2), batches())", "pass"),
+)
+_RAISING = (
+    ("batches()", "1 / 0"),
+    ("batches()", "(lambda: 1 / 0)()"),
+    ("batches()", "[1 / n for n in (1, 0)]"),
+    ("batches()", "raise ZeroDivisionError"),
+    ("batches()", "signal.default_int_handler(2, None)"),
+    ("batches()", "with contextlib.nullcontext(): 1 / 0"),
+    ("batches()", "try: 1 / 0\nfinally: len(kept)"),
+    ("batches()", "try: 1 / 0\nexcept KeyError: pass"),
+    ("batches()", "try: 1 / 0\nexcept Exception as error: raise"),
+    ("zip((1 / n for n in (1, 0)), batches())", "pass"),
+    ("(one for one in batches())", "1 / 0"),
+)
+
+
+def failed_tests() -> list[str]:
+    """What this package would misjudge on this interpreter."""
+    cases = [*((*case, False) for case in _BREAKING), *((*case, True) for case in _RAISING)]
+    failed = [f"for _ in {loop}: {body}" for loop, body, expected in cases if _judged(loop, body) != [expected]]
+    names = [method.__code__.co_names for method in (lambda self: self, lambda self: self.rewound())]
+    failed += ["the names in __iter__"] * (names != [(), ("rewound",)])
+    inner = iter([0])
+    outer = (enumerate(inner), itertools.islice(inner, 1), itertools.cycle(inner))
+    return failed + [f"the source of {one}" for one in outer if inner not in gc.get_referents(one)]
+
+
+def _judged(loop: str, body: str) -> list[bool]:
+    """The answers of `is_raising` when this loop ends."""
+
+    def batches() -> Iterator[int]:
+        try:
+            yield from range(9)
+        except GeneratorExit:
+            answers.append(is_raising(consumers()))
+
+    answers: list[bool] = []
+    names = {"contextlib": contextlib, "itertools": itertools, "signal": signal, "batches": batches, "kept": []}
+    exec(_SCRIPT.format(loop, body.replace("\n", "\n" + " " * 12)) + "script()", names)
+    return answers
+
+
+def _passes_tests() -> bool:
+    try:
+        return not failed_tests()
+    except (AttributeError, LookupError, TypeError, ValueError):
+        return False
+
+
+IS_KNOWN = sys.implementation.name == "cpython" and (sys.version_info[:2] <= _TESTED or _passes_tests())

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
+from types import GeneratorType
 from typing import TypeVar, cast
 
 import torch
 
 Function = TypeVar("Function", bound=Callable[..., object])
+Item = TypeVar("Item")
 #: The attribute in which PyTorch's wrapper caches what it calls. With another name, it would only import the compiler.
 _CACHE = "__dynamo_disable"
 
@@ -45,3 +47,38 @@ def eager(function: Function) -> Function:
 def untraced(function: Function) -> Function:
     """As `eager`, but ``torch.compile`` still watches the calls that the function makes."""
     return _disabled(function, False)
+
+
+@eager
+def _compiler_switch() -> Callable[[object], object]:
+    """It sets what watches this thread's calls. A compiler that traces `iterate` stops here, without a warning."""
+    return cast(Callable[[object], object], torch._C._dynamo.eval_frame.set_eval_frame)
+
+
+def iterate(items: Generator[Item, None, None]) -> Iterator[Item]:
+    """As `eager`, for a generator. It adds only a generator's frame to the stack, and keeps no item alive."""
+    set_compiler = _compiler_switch()
+    waiting: list[Item] = []
+    is_closed = False
+    while not is_closed:
+        compiler = set_compiler(None)
+        try:
+            waiting.append(next(items))
+        except StopIteration:
+            return
+        finally:
+            set_compiler(compiler)
+        try:
+            yield waiting.pop()
+        except GeneratorExit:
+            is_closed = True
+    compiler = set_compiler(None)
+    try:
+        items.close()
+    finally:
+        set_compiler(compiler)
+
+
+def is_iterating(iterator: object) -> bool:
+    """Whether it is a result of `iterate`."""
+    return type(iterator) is GeneratorType and iterator.gi_code is iterate.__code__
