@@ -5,6 +5,7 @@ python -m pytest --noconftest python/tests/test_interpreter.py
 
 import gc
 import itertools
+import random
 import runpy
 import sys
 import threading
@@ -96,6 +97,19 @@ def test_an_iterator_in_a_variable_is_shared():
     named = iter("ab")
     assert [iterators.is_shared(zip(named, "ab"), at) for at in range(2)] == [True, False]
     assert [iterators.is_shared(itertools.islice(one, 1), 0) for one in (named, "ab")] == [True, False]
+
+
+@pytest.mark.parametrize("size", [0, 3, 9, 40, 3000])
+def test_a_restored_set_yields_the_same_items(size):
+    pytest.importorskip("numpy")
+    sets, dice = loaded("sets.py"), random.Random(size)
+    first, second = {dice.randrange(10**6) for _ in range(size)}, {"other"}
+    [first.pop() for _ in range(size // 2)]
+    sets.fill(second, [int(str(one)) for one in first], sets.layout_of(first))
+    for number in dice.sample(range(10**6), 3 * size):
+        first.add(number), second.add(number)
+        assert number % 3 or first.pop() == second.pop()
+    assert list(first) == list(second) and first == second and sets.is_supported()
 
 
 def test_an_iter_method_that_only_returns_the_iterator_resets_nothing():

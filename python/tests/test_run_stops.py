@@ -1,6 +1,7 @@
 """What a run must not write back or store, and the starts that it stops because they could not be exact."""
 
 import contextlib
+import inspect
 import itertools
 import os
 import random
@@ -235,16 +236,31 @@ def optimizer_of_an_earlier_epoch(run, point):
         (optimizer_of_an_earlier_epoch, "optimizer"),
     ],
 )
-def test_a_value_that_could_not_be_kept_stops_each_restart_until_it_is_accepted(team, tmp_path, capsys, script, name):
-    train(team, tmp_path, "run", script, 4)
-    assert f"cannot keep {name}, " in capsys.readouterr().err
-    clock = clock_of(team)
-    for _ in range(2):
-        with pytest.raises(es.InexactRestart, match=rf" {name}\b.*accept=\['values'\]") as raised:
-            train(team, tmp_path, "run", script)
-    assert raised.value.kind == "values" and clock_of(team) == clock
-    train(team, tmp_path, "run", script, accept=["values"])
-    assert clock_of(team) > clock
+def test_a_value_that_cannot_be_kept_raises_when_it_is_first_seen(team, tmp_path, script, name):
+    lines, first = inspect.getsourcelines(script)
+    line = first + max(at for at, text in enumerate(lines) if f" {name} = " in text)
+    with pytest.raises(es.InexactRestart, match=rf"cannot keep {name}, .*test_run_stops.py:{line}\).*harmless="):
+        train(team, tmp_path, "run", script)
+    assert clock_of(team) <= 3
+    train(team, tmp_path, "accepted", script, 4, accept=["values"])
+    clock = clock_of(team, "accepted")
+    with pytest.raises(es.InexactRestart, match=rf" {name}\b.*accept=\['values'\]") as raised:
+        train(team, tmp_path, "accepted", script)
+    assert raised.value.kind == "values" and clock_of(team, "accepted") == clock
+    train(team, tmp_path, "accepted", script, accept=["values"])
+    assert clock_of(team, "accepted") > clock
+
+
+def test_a_value_of_the_last_epochs_end_does_not_cost_the_result(team, tmp_path):
+    def script(run, point):
+        report = None
+        for _ in run.epochs(1):
+            for ids in run.batches(BATCHES):
+                learn(run, ids)
+            report = lambda: run.step  # noqa: E731
+        return report()
+
+    assert train(team, tmp_path, "run", script) == 3
 
 
 def zipped_loader(run, point):
@@ -300,7 +316,7 @@ def test_a_script_that_catches_the_error_commits_nothing(team, tmp_path):
             list(run.epochs(1))
         second_iterator(run, point)
 
-    train(team, tmp_path, "run", second_iterator, 4)
+    train(team, tmp_path, "run", second_iterator, 4, accept=["values"])
     clock = clock_of(team)
     with pytest.raises(es.InexactRestart, match="beyond the script's 1 epochs"):
         train(team, tmp_path, "run", catching, accept=["values"])

@@ -5,8 +5,11 @@ import builtins
 import collections
 import copy
 import dataclasses
+import datetime
+import decimal
 import enum
 import functools
+import hashlib
 import itertools
 import math
 import random
@@ -25,6 +28,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler, TensorDataset
 
 from evershard._local_state.table import MARKS, StateTable
 from evershard._run.values import watching
+from evershard._torch.compat import reductions
 from evershard.errors import InexactRestart
 
 # ruff: noqa: F811
@@ -298,7 +302,109 @@ def parameter_group(run, point):
     return group["lr"]
 
 
-SCRIPTS = [counters, reports, best_model, further_optimizer, attributes_of_the_first_step, data_with_a_state]
+def dates_and_records(run, point):
+    """The clock's reading is part of a list, and no timer."""
+    day, times, price = datetime.date(2030, 1, 31), [], decimal.Decimal("0.5")
+    counts, labels = np.zeros(3, [("seen", "i8"), ("mean", "f4", 2)]), np.array([None, "warm", 0], object)
+    for epoch in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            learn(run, ids + day.day), point()
+            day += datetime.timedelta(days=1)
+            counts["seen"][run.batch] += day.day
+            labels[2] += 1
+        price *= 3
+        now = datetime.datetime.now(datetime.timezone.utc)
+        times.append((now, now.isoformat(), now - now, np.datetime64(day), epoch + 1j))
+    return day, price, counts.tobytes(), labels.tolist(), [(at.isoformat() == text, *rest) for at, text, *rest in times]
+
+
+def functions_with_a_state(run, point):
+    def make_total():
+        total = 0
+
+        @torch.no_grad()
+        def add(value):
+            nonlocal total
+            total += value
+            return total
+
+        return add
+
+    def count(seen=[]):  # noqa: B006
+        count.calls = getattr(count, "calls", 0) + 1
+        seen.append(count.calls)
+        return sum(seen)
+
+    add = make_total()
+    for ids in run.batches(BATCHES):
+        learn(run, ids + add(2) + count()), point()
+
+
+def shared_objects(run, point):
+    phases, totals = [], {}
+    for epoch in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            if not run.batch:
+                meter, total = Meter(), torch.zeros(2000)
+                phases.append([meter, meter])
+                totals[epoch] = total
+            meter.count += 1
+            total += 1
+            learn(run, ids), point()
+    return [(one.count, one is other) for one, other in phases], [one[0].item() for one in totals.values()]
+
+
+def order_of_a_set(run, point):
+    waiting, taken = {at * at * 37 for at in range(60)}, []
+    for ids in run.batches(BATCHES):
+        taken += [waiting.pop() for _ in range(9)]
+        waiting.add(taken[-1] + 1)
+        learn(run, ids), point()
+    return taken, list(waiting)
+
+
+def what_an_epoch_sums_or_makes(run, point):
+    """A gradient, a module that the model lacks, and a distribution from the model's scores."""
+    weight, average = nn.Parameter(torch.ones(())), None
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    for _ in run.epochs(2):
+        with torch.no_grad():
+            hard = torch.distributions.Categorical(logits=9 * run.model(IDS).flatten())
+        for ids in run.batches(BATCHES):
+            learn(run, ids + hard.sample((8,)), weight), point()
+        optimizer.step(), optimizer.zero_grad()
+        average = average or torch.optim.swa_utils.AveragedModel(nn.Sequential(copy.deepcopy(run.module[2]), nn.Tanh()))
+        average.update_parameters(run.module[2])
+    return weight.item(), weights(average).tolist(), average(torch.ones(3)).item()
+
+
+def frames_and_sparse_matrices(run, point):
+    pandas, sparse = pytest.importorskip("pandas"), pytest.importorskip("scipy.sparse")
+    scores, samples = pandas.DataFrame({"error": []}), pandas.DataFrame({"weight": np.ones(24), "kind": "warm"})
+    pairs, holder = sparse.csr_array(np.eye(3)), types.SimpleNamespace(samples=samples)
+    for epoch in run.epochs(2):
+        files = pandas.Series([hashlib.sha256(bytes(epoch)).hexdigest()])
+        for ids in run.batches(BATCHES):
+            learn(run, ids, float(holder.samples["weight"].sum() / 24 + pairs.sum() + len(files))), point()
+            samples.loc[run.batch, "weight"] /= 2
+            pairs.data[run.batch] /= 2
+        scores.loc[pandas.Timestamp(2030, 1, 1 + epoch, tz="UTC")] = [run.step / 7]
+        samples["level"] = pandas.Categorical([epoch, None] * 12)
+        samples["count"] = pandas.array([epoch, None] * 12, "Int64")
+    return [(one.to_csv(), str(one.dtypes)) for one in (scores, samples)], pairs.toarray().tolist()
+
+
+KINDS = [dates_and_records, functions_with_a_state, shared_objects, order_of_a_set, what_an_epoch_sums_or_makes]
+SCRIPTS = [
+    *KINDS,
+    frames_and_sparse_matrices,
+    counters,
+    reports,
+    best_model,
+    further_optimizer,
+    attributes_of_the_first_step,
+    data_with_a_state,
+]
 SCRIPTS += [data_of_each_epoch, another_object, plain_epochs, two_loops_in_an_epoch, counts_of_wrappers]
 SCRIPTS += [slices_of_one_loop, flag_of_the_last_step, views_that_are_replaced, parameter_group, counts_of_a_library]
 
@@ -313,6 +419,38 @@ def test_a_restart_at_each_point_is_exact(team, tmp_path, capsys, script):
     results = (train(team, tmp_path, "run", with_weights(script), crashed, harmless=["crashed"]) for _ in range(60))
     assert next(filter(None, results)) == expected and len(crashed) > 3
     assert "cannot keep" not in (said := capsys.readouterr().err) and "no place" not in said
+
+
+@pytest.mark.parametrize("script", KINDS)
+def test_each_kind_of_value_survives_a_stepwise_restart(team, tmp_path, script):
+    crash_at, script = (2 if script in (functions_with_a_state, order_of_a_set) else 4), with_weights(script)
+    assert train(team, tmp_path, "run", script, crash_at, resident=False) is None
+    assert train(team, tmp_path, "run", script, resident=False) == train(team, tmp_path, "calm", script)
+
+
+def test_a_module_that_the_loop_imports_keeps_its_values(team, tmp_path, monkeypatch):
+    def script(run, point):
+        for ids in run.batches(BATCHES):
+            import late_tally
+
+            learn(run, ids), point()
+            late_tally.steps += 1
+        return late_tally.steps, late_tally.limit
+
+    monkeypatch.syspath_prepend(tmp_path)
+    finders, results = list(sys.meta_path), []
+    for limit, crash_at in ((5, 2), (50, None)):
+        (tmp_path / "late_tally.py").write_text(f"steps, limit = 0, {limit}")
+        results.append(train(team, tmp_path, "run", script, crash_at))
+        del sys.modules["late_tally"]
+    assert results == [None, (3, 50)] and sys.meta_path == finders
+
+
+@pytest.mark.parametrize("maker", ["os:getcwd", "builtins:print", "pandas:read_pickle", "pandas:HDFStore"])
+def test_a_stored_value_can_name_only_a_class_of_plain_data(maker):
+    pytest.importorskip(maker.partition(":")[0])
+    with pytest.raises(reductions.Unsupported):
+        reductions.build(reductions.Reduction(maker, []), None)
 
 
 def test_without_the_values_a_restart_differs(team, tmp_path):
@@ -342,7 +480,7 @@ def test_a_function_that_logs_its_locals_keeps_its_values_and_that_log(team, tmp
     assert found == (len(BATCHES), ["names", "point", "rate", "run"])
 
 
-def test_a_function_that_saves_its_locals_restarts_exactly_or_stops(team, tmp_path, capsys):
+def test_a_function_that_saves_its_locals_restarts_exactly_or_stops(team, tmp_path):
     def script(run, point):
         config = locals()
         count = 0
@@ -351,12 +489,11 @@ def test_a_function_that_saves_its_locals_restarts_exactly_or_stops(team, tmp_pa
             learn(run, ids), point()
         return count, sorted(config)
 
-    train(team, tmp_path, "run", script, 2)
     if sys.version_info >= (3, 13):
+        train(team, tmp_path, "run", script, 2)
         assert train(team, tmp_path, "run", script) == (len(BATCHES), ["point", "run"])
         return
-    assert "so a restart would stop: write dict(locals())" in capsys.readouterr().err
-    with pytest.raises(InexactRestart, match=r"could not read the variables of script\(\)"):
+    with pytest.raises(InexactRestart, match=r"cannot read the variables of script\(\).*write dict"):
         train(team, tmp_path, "run", script)
     train(team, tmp_path, "spared", script, 2, harmless=["script"])
     assert train(team, tmp_path, "spared", script, harmless=["script"])[1] == ["point", "run"]

@@ -13,6 +13,7 @@ from evershard._local_state.snapshot import pack, unpack
 from evershard._local_state.table import MARKS, Stored
 from evershard._local_state.team import Team
 from evershard._run.stored.membership import Membership
+from evershard._run.values.aliases import Linker
 from evershard._run.values.decoding import Decoder, Lost
 from evershard._run.values.encoding import Context, Encoder, Record
 from evershard._run.values.kinds import SCALARS
@@ -140,16 +141,18 @@ class Log:
                 self._frames = []
                 self._packed = pack(([list(self.blobs[-1])], [], b""))
         encoder = new()
-        record = encoder.record(["log", encoder.add_bytes(self._packed), encoder.items(items[self._count :])])
+        tree = ["log", encoder.add_bytes(self._packed), encoder.items(items[self._count :])]
+        encoder.number(items)
+        record = encoder.record(tree)
         return record._replace(has_tensors=record.has_tensors or self.has_tensors)
 
 
-def items_of_log(context: Context, record: Record, blobs: Blobs) -> list[object]:
+def items_of_log(context: Context, record: Record, blobs: Blobs, linker: Linker) -> list[object]:
     _, span, tail = json.loads(record.tree)
-    decoder = Decoder(context, record)
+    decoder = Decoder(context, record, linker)
     items: list[object] = []
     for frame in map(Record.unpacked, _frames_of(decoder.bytes_at(span), blobs)):
-        items += Decoder(context, frame).items(json.loads(frame.tree), [])
+        items += Decoder(context, frame, Linker()).items(json.loads(frame.tree), [])
     return items + decoder.items(tail, [])
 
 

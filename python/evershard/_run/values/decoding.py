@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import array
+import ast
 import collections
 import copy
 import enum
 import itertools
-import json
 import pathlib
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,7 @@ from evershard._local_state import devices, placement
 from evershard._local_state.codec import dtype_of
 from evershard._local_state.snapshot import unpack
 from evershard._run.loaders.generators import set_state
-from evershard._run.values import stamps, variables
+from evershard._run.values import aliases, stamps, variables
 from evershard._run.values.encoding import (
     FACTORIES,
     MAPPINGS,
@@ -32,7 +32,7 @@ from evershard._run.values.encoding import (
     template_of,
 )
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, Kind
-from evershard._torch.compat import private
+from evershard._torch.compat import private, reductions, sets
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.model import materialize
 from evershard._torch.optim import own_state
@@ -48,8 +48,9 @@ class Lost(Exception):
 class Decoder:
     """Decodes one record. The methods take the fields of a tree, and the script's present value to fill or `ABSENT`."""
 
-    def __init__(self, context: Context, record: Record):
+    def __init__(self, context: Context, record: Record, linker: aliases.Linker):
         self._context = context
+        self._linker = linker
         self._known = context.known
         self._record = record
         #: Two places may have shared an object at first.
@@ -65,6 +66,11 @@ class Decoder:
             "range": lambda _, __, *bounds: range(*bounds),
             "dtype": lambda _, __, name: dtype_of(name),
             "device": lambda _, __, name: self._device(torch.device(name).type),
+            "layout": lambda _, __, text: _dtype_of(text),
+            "bytes": lambda _, __, span: self.bytes_at(span),
+            "class": lambda _, __, name: reductions.find(name),
+            "reduced": self._reduced,
+            "records": self._records,
             "enum": self._enum,
             "known": self._find,
             "view": lambda *fields: self._find(*fields).detach(),
@@ -82,17 +88,15 @@ class Decoder:
             "other": self._other,
         }
 
-    def value(self, current: object = ABSENT) -> Any:
-        return self.decode(json.loads(self._record.tree), current)
-
     def decode(self, tree: Any, current: object = ABSENT) -> Any:
         if not isinstance(tree, list):
             return tree
         if tree[0] not in self._methods:
             raise Lost("a later version of Evershard has stored it")
-        return self._methods[tree[0]](tree[0], current, *tree[1:])
+        made = self._methods[tree[0]](tree[0], current, *tree[1:])
+        return self._linker.link(made, current) if tree[0] in aliases.NUMBERED else made
 
-    def bytes_at(self, span: list[int]) -> bytes:
+    def bytes_at(self, span: Sequence[int]) -> bytes:
         return self._record.data[span[0] : span[1]]
 
     def items(self, trees: Any, current: list[object]) -> list[Any]:
@@ -127,7 +131,7 @@ class Decoder:
         if (
             kind is None
             or not issubclass(kind, base)
-            or (base is object and not self._known.traits_of_class(kind).is_own)
+            or (base is object and not self._known.traits_of_class(kind).can_create)
         ):
             raise Lost(f"the script has no class {name.rpartition(':')[2]}")
         return kind
@@ -142,7 +146,25 @@ class Decoder:
             raise Lost(f"it refers to {label.rpartition(':')[2]}, which the script no longer has")
         return found
 
-    def _tensor(self, _: str, current: Any, dtype: str, shape: list[int], device: str, role: int, at: Any) -> Any:
+    def _reduced(self, _: str, current: object, maker: str, trees: list[object], state: object) -> object:
+        return reductions.build(reductions.Reduction(maker, self.items(trees, []), self.decode(state)), current)
+
+    def _records(self, _: str, current: object, layout: str, shape: list[int], at: Any, is_bytes: bool) -> np.ndarray:
+        if is_bytes:
+            return _filled(current, self._record.parts[at].view(_dtype_of(layout)).reshape(shape))
+        items = self.items(at, [])
+        source = np.empty(len(items), _dtype_of(layout))
+        for position, item in enumerate(items):
+            source[position] = item
+        return _filled(current, source.reshape(shape))
+
+    def _tensor(self, _: str, current: object, *fields: Any) -> torch.Tensor:
+        made: torch.Tensor = self._weights(current, *fields[:5])
+        if made.requires_grad:
+            made.grad = self.decode(fields[5], made.grad) if fields[5:] else None
+        return made
+
+    def _weights(self, current: Any, dtype: str, shape: list[int], device: str, role: int, at: Any) -> Any:
         if isinstance(at, list):
             source = torch.from_numpy(np.frombuffer(self.bytes_at(at), np.uint8).copy())
         else:
@@ -168,21 +190,17 @@ class Decoder:
         source = (
             np.frombuffer(self.bytes_at(at), dtype).reshape(shape) if isinstance(at, list) else self._record.parts[at]
         )
-        is_alike = type(current) is np.ndarray and (current.shape, current.dtype) == (source.shape, source.dtype)
-        if not is_alike or current.__array_interface__["data"][1]:
-            return np.array(source)
-        current[...] = source
-        return np.asarray(current)
+        return _filled(current, source)
 
-    def _sequence(self, kind: str, current: Any, trees: Any) -> Any:
+    def _sequence(self, kind: str, current: Any, trees: Any, layout: Sequence[int] = (0, 0)) -> Any:
         base = SEQUENCES[kind]
         is_alike = variables.derives(type(current), base)
         items = self.items(trees, list(base.__iter__(current)) if is_alike and base in (list, tuple) else [])
         if is_alike and base is list:
             list.__setitem__(current, slice(None), items)
-        elif is_alike and base is set:
-            set.clear(current)
-            set.update(current, items)
+        elif base is set:
+            current = current if is_alike else set()
+            sets.fill(current, items, self.bytes_at(layout))
         else:
             return base(items)
         return current
@@ -285,6 +303,20 @@ class Decoder:
         if current is ABSENT or self._known.traits_of(current).name != name:
             raise Lost(f"the script has not created its {name.rpartition(':')[2]} again")
         return current
+
+
+def _filled(current: object, source: np.ndarray) -> np.ndarray:
+    """The script's array if it fits, and otherwise a new one."""
+    if type(current) is not np.ndarray or (current.shape, current.dtype) != (source.shape, source.dtype):
+        return np.array(source)
+    if current.__array_interface__["data"][1]:
+        return np.array(source)
+    current[...] = source
+    return current
+
+
+def _dtype_of(layout: str) -> np.dtype:
+    return np.lib.format.descr_to_dtype(ast.literal_eval(layout))
 
 
 def _new_generator(kind: type, state: Any, device: torch.device) -> object:

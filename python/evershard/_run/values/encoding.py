@@ -14,6 +14,7 @@ import enum
 import json
 import pathlib
 from collections.abc import Callable, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,9 +23,10 @@ from torch import nn
 
 from evershard._local_state.snapshot import pack, unpack
 from evershard._run.loaders.generators import state_of
-from evershard._run.values import stamps, variables
+from evershard._run.values import aliases, stamps, variables
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, SCALARS, Kind, Known, Traits
 from evershard._run.values.texts import Texts
+from evershard._torch.compat import reductions, sets
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.optim import own_state
 
@@ -32,7 +34,7 @@ from evershard._torch.optim import own_state
 OBJECT_WEIGHT = 4096
 #: A larger tensor is not copied until the commit copies the whole state.
 _COPIED_BYTES_MAX = 4096
-_DEPTH_MAX = 12
+_DEPTH_MAX = 32
 #: From this length, a list of numbers is stored as bytes.
 _PACKED_MIN = 4
 MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
@@ -57,6 +59,7 @@ class Record(NamedTuple):
     #: The classes of the objects that a restart can fill, but cannot create.
     needs: Sequence[str] = ()
     has_tensors: bool = False
+    objects: aliases.Objects = MappingProxyType({})
 
     def packed(self) -> bytes:
         return pack((self.tree, self.data, list(self.parts)))
@@ -77,9 +80,13 @@ class Context(NamedTuple):
 
 
 class Encoder:
-    """Makes one record, of a value that the script calls `name`. It raises `TooLarge` beyond the weight `limit`."""
+    """Makes one record, of a value that the script calls `name`. It raises `TooLarge` beyond the weight `limit`.
 
-    def __init__(self, context: Context, name: str, limit: int):
+    If a restart `must_create` the value, a module is stored with all of its attributes, and not only its state.
+    """
+
+    def __init__(self, context: Context, name: str, limit: int, must_create: bool = False):
+        self._must_create = must_create
         self._context = context
         self._known = context.known
         self._name = name
@@ -93,11 +100,25 @@ class Encoder:
         self._open: list[int] = []
         #: Inside a ``state_dict()``, whose keys are names.
         self._is_state = False
+        #: Inside a library's reduction, which is stored whole or not at all.
+        self._is_reduced = False
+        #: The ``id()`` of each numbered object, or 0 for a temporary one.
+        self._objects: list[int] = []
         self._kept_parts: dict[int, str] | None = None
 
     def record(self, tree: object) -> Record:
         weight = self._weight + len(self._data)
-        return Record(dumps(tree), bytes(self._data), self._parts, weight, self._gaps, self._needs, self._has_tensors)
+        objects: dict[int, list[int]] = {}
+        for number, identity in enumerate(self._objects):
+            if identity:
+                objects.setdefault(identity, []).append(number)
+        facts = (self._gaps, self._needs, self._has_tensors, objects)
+        return Record(dumps(tree), bytes(self._data), self._parts, weight, *facts)
+
+    def number(self, value: object) -> None:
+        """Follows the tree of an object that aliases.py numbers."""
+        is_lasting = not (self._is_state or self._is_reduced or self._known.traits_of(value).kind is Kind.SCALAR)
+        self._objects.append(id(value) * is_lasting)
 
     def add_bytes(self, data: bytes) -> list[int]:
         self._data += data
@@ -107,7 +128,19 @@ class Encoder:
         """The owner of an object that existed at the first loop stores its contents, and any other slot its label."""
         if type(value) in SCALARS:
             return value
+        tree = self._encode(value, is_owner)
+        if tree[0] in aliases.NUMBERED:
+            self.number(value)
+        return tree
+
+    def _encode(self, value: Any, is_owner: bool) -> Any:
         traits = self._known.traits_of(value)
+        if self._is_reduced and isinstance(value, type):
+            return ["class", reductions.name_of(value)]
+        if self._is_reduced and traits.of is bytearray:
+            return ["bytes", self.add_bytes(value)]
+        if self._is_reduced and traits.kind is not Kind.SCALAR and reductions.is_part(traits.of):
+            return self._reduced(value, traits)
         if traits.kind is Kind.TEXT:
             return self._text(value)
         if traits.kind is Kind.SCALAR:
@@ -116,7 +149,9 @@ class Encoder:
             return ["known", label]
         self._count(OBJECT_WEIGHT)
         if traits.kind is Kind.TENSOR:
-            return self._tensor(value)
+            tree = self._tensor(value)
+            gradient = stamps.gradient_of(value) if tree[0] == "tensor" else None
+            return tree if gradient is None else [*tree, self.encode(gradient, is_owner=True)]
         if id(value) in self._open or len(self._open) > _DEPTH_MAX:
             return self._gap(traits, "it contains itself")
         self._open.append(id(value))
@@ -139,6 +174,10 @@ class Encoder:
                 value.shape,
                 self.add_bytes(value.tobytes()) if is_small else self._part(value),
             ]
+        if kind is Kind.ARRAY and type(value) is np.ndarray:
+            return self._records(value)
+        if kind is Kind.REDUCED:
+            return self._reduced(value, traits)
         if kind is Kind.GENERATOR:
             base = next(at for at, base in enumerate(GENERATORS) if variables.derives(traits.of, base))
             device = value.device.type if isinstance(value, torch.Generator) else "cpu"
@@ -161,7 +200,10 @@ class Encoder:
             raise TooLarge
 
     def _gap(self, traits: Traits, reason: str = "") -> list[str]:
-        self._gaps.append(reason or f"a {traits.name.rpartition(':')[2]} cannot be stored")
+        reason = reason or f"a {traits.name.rpartition(':')[2]} cannot be stored"
+        if self._is_reduced:
+            raise reductions.Unsupported(reason)
+        self._gaps.append(reason)
         return ["other", traits.name]
 
     def _part(self, part: object) -> int:
@@ -182,7 +224,38 @@ class Encoder:
             return ["number", value.dtype.str, self.add_bytes(value.tobytes())]
         if isinstance(value, range):
             return ["range", value.start, value.stop, value.step]
-        return ["dtype" if isinstance(value, torch.dtype) else "device", str(value)]
+        if isinstance(value, np.dtype):
+            return ["layout", _layout_of(value)]
+        if isinstance(value, (torch.dtype, torch.device)):
+            return ["dtype" if isinstance(value, torch.dtype) else "device", str(value)]
+        return self._reduced(value, traits) if reductions.is_part(traits.of) else self._gap(traits)
+
+    def _reduced(self, value: object, traits: Traits) -> list[object]:
+        self._context.texts.add_files(
+            path for path in traits.files if traits.kind is not Kind.SCALAR and path.endswith(".py")
+        )
+        self._count(reductions.hidden_bytes(value))
+        was_reduced = self._is_reduced
+        self._is_reduced = True
+        sizes = (len(self._data), len(self._parts), len(self._objects), self._weight)
+        try:
+            maker, arguments, state = reductions.reduce(value)
+            return ["reduced", maker, [self.encode(one) for one in arguments], self.encode(state)]
+        except reductions.Unsupported as error:
+            reason = str(error)
+        finally:
+            self._is_reduced = was_reduced
+        del self._data[sizes[0] :], self._parts[sizes[1] :], self._objects[sizes[2] :]
+        self._weight = sizes[3]
+        return self._gap(traits, reason)
+
+    def _records(self, value: np.ndarray) -> list[object]:
+        """An array with fields, objects or text. Only numbers are stored as bytes."""
+        self._count(value.nbytes)
+        head = ["records", _layout_of(value.dtype), value.shape]
+        if _has_only_numbers(value.dtype):
+            return [*head, self._part(value.ravel().view(np.uint8)), True]
+        return [*head, self.items(value.ravel().tolist()), False]
 
     def _text(self, value: object) -> Any:
         is_path = isinstance(value, pathlib.PurePath)
@@ -194,6 +267,8 @@ class Encoder:
 
     def _tensor(self, tensor: torch.Tensor) -> Any:
         is_plain = type(tensor) in PLAIN_TENSORS and not (tensor.is_nested or tensor.is_quantized or tensor.is_meta)
+        if self._is_reduced and variables.is_view_of_parameter(tensor):
+            return self._gap(self._known.traits_of(tensor), "it has a view of a parameter")
         if not is_plain or tensor.layout not in (torch.strided, torch.sparse_coo):
             return self._gap(self._known.traits_of(tensor))
         self._has_tensors = True
@@ -224,6 +299,11 @@ class Encoder:
         items = self.items(list(traits.container.__iter__(value)))
         if traits.container is collections.deque:
             return ["deque", items, value.maxlen]
+        if traits.container is set:
+            self._needs += [traits.name] * (traits.of is not set)
+            if not sets.is_supported():
+                return self._gap(traits, "this Python hides the order of a set")
+            return ["set", items, self.add_bytes(sets.layout_of(value))]
         if traits.of in SEQUENCES.values():
             return [traits.of.__name__, items]
         if traits.container is tuple:
@@ -279,6 +359,8 @@ class Encoder:
         except Exception as error:
             return self._gap(traits, f"its state_dict() raises {type(error).__name__}")
         if traits.kind is not Kind.MODULE or template_of(self._context, traits.name, list(state)) is None:
+            if self._must_create and traits.kind is Kind.MODULE and traits.can_create:
+                return self._object(value, traits)
             self._needs.append(traits.name)
         self._has_tensors = True
         was_state = self._is_state
@@ -288,6 +370,16 @@ class Encoder:
         if is_optimizer:
             return ["state", traits.name, tree, parameter_labels(value, self._known)]
         return ["state", traits.name, tree, value.training if traits.kind is Kind.MODULE else None]
+
+
+def _layout_of(dtype: np.dtype) -> str:
+    return "'T'" if dtype.kind == "T" else repr(np.lib.format.dtype_to_descr(dtype))
+
+
+def _has_only_numbers(dtype: np.dtype) -> bool:
+    if dtype.names is None:
+        return dtype.base.kind in "biufcMm" if dtype.base.names is None else _has_only_numbers(dtype.base)
+    return all(_has_only_numbers(dtype[name]) for name in dtype.names)
 
 
 def parameter_labels(optimizer: torch.optim.Optimizer, known: Known) -> list[list[str]]:

@@ -11,8 +11,12 @@ The dict of `Values.state_dict` is a stored format.
 from __future__ import annotations
 
 import contextlib
+import functools
+import importlib.util
 import json
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import torch
@@ -31,8 +35,9 @@ from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.position import BEFORE, BROKEN, INSIDE, Place
 from evershard._run.values import constants, copies, marks, records, variables
+from evershard._run.values.aliases import Linker
 from evershard._run.values.blobs import Blobs, Log
-from evershard._run.values.encoding import Context, Record
+from evershard._run.values.encoding import SECRET, Context, Record
 from evershard._run.values.kinds import Kind, Known
 from evershard._run.values.records import Entry, Flag, Records
 from evershard._run.values.search import Scope
@@ -41,6 +46,7 @@ from evershard._run.values.survivors import Survivors
 from evershard._run.values.texts import Texts
 from evershard._run.values.watching import Watcher, matcher_of
 from evershard._run.values.writing import Failure, Outcome, Writer
+from evershard._torch.compat import imports
 
 _LISTED_MAX = 12
 _UNSET = '["unset"]'
@@ -102,6 +108,9 @@ class Values(ScriptValues):
         self._loop: Loop | None = None
         self._epoch: Epoch = None
         self._is_in_last_epoch = False
+        #: False in the commits after which no step may follow. An error there would only cost the script its result.
+        self._may_raise = False
+        self._cleanup = contextlib.ExitStack()
         self._sites: set[object] = set()
         self._commits = 0
         self._users: list[Stored | Log] = []
@@ -225,6 +234,7 @@ class Values(ScriptValues):
         self._blobs.release(self._owns_blobs(self._loaded or {}))
         self._committed = []
         self._writer.set_again.clear()
+        self._writer.linker = Linker()
         is_awaited = [at.moment == BEFORE and bool(one.entry.flags & Flag.REBUILT) for one in outcome.lost]
         self._awaited = [one for one, waits in zip(outcome.lost, is_awaited) if waits]
         self._stop_for([one for one, waits in zip(outcome.lost, is_awaited) if not waits])
@@ -241,7 +251,10 @@ class Values(ScriptValues):
             return
         is_in_loop = self._loop is not None and self._progress.at.moment != BEFORE
         self._commits += is_in_loop
+        moment = self._progress.at.moment
+        self._may_raise = moment == INSIDE or (moment == BEFORE and not self._is_in_last_epoch)
         self._state = self._capture(Phase.BODY if is_in_loop else Phase.OTHER)
+        self._may_raise = False
 
     def after_commit(self) -> None:
         if self._progress.at.moment != BROKEN and not self._is_frozen:
@@ -255,6 +268,7 @@ class Values(ScriptValues):
         self._is_frozen = True
 
     def close(self) -> None:
+        self._cleanup.close()
         self._loop = self._state = None
         for value, stamp in self._left.values():
             self._survivors.add(value, stamp)
@@ -271,7 +285,7 @@ class Values(ScriptValues):
         changed = [
             new for new in self.before_hook() if new.place not in old or old[new.place].record[:2] != new.record[:2]
         ]
-        earlier = [old.get(new.place, new._replace(record=Record(_UNSET))) for new in changed]
+        earlier = [old.get(new.place, new._replace(record=Record(_UNSET)))._replace(links="") for new in changed]
         return pack(
             records.serialize([one for one in earlier if not one.record.parts and '"blob"' not in one.record.tree])
         )
@@ -300,7 +314,7 @@ class Values(ScriptValues):
         texts = Texts(lambda: [name for name, _ in (*subject.model.named_parameters(), *subject.model.named_buffers())])
         context = self._context = Context(known, texts, subject.model, matcher_of(subject.harmless))
         watcher = self._watcher = Watcher(context, thread)
-        self._records = Records(context, watcher.judge, self._blobs, self._foresee, subject.say)
+        self._records = Records(context, watcher.judge, self._blobs, self._refuse, subject.say)
         self._writer = Writer(context, self._blobs, watcher.by_label)
         try:
             if "*" not in subject.harmless:
@@ -315,7 +329,27 @@ class Values(ScriptValues):
                     self._keep_copies(copies.keep(subject.model, search.owners, subject.has_copied))
         finally:
             watcher.detach()
+        if "*" not in subject.harmless:
+            self._cleanup.callback(imports.listen(known.script.has_file, self._add_module))
+            self._import_again((self._loaded or {}).get("modules", []))
         self._set_fact("rank", subject.member.rank)
+
+    def _add_module(self, module: ModuleType) -> None:
+        if self._context.known.script.has_module(vars(module)):
+            self._watcher.add_module(module)
+            self._set_fact("modules", sorted({*self._facts.get("modules", []), module.__name__}))
+
+    def _import_again(self, names: Sequence[str]) -> None:
+        """The script's own modules that an earlier start has imported late. Its source must still name them."""
+        for name in names:
+            package = name.rpartition(".")[0]
+            is_named = self._context.texts.is_plain(name) and (not package or package in sys.modules)
+            spec = importlib.util.find_spec(name) if is_named else None
+            if spec is not None and self._context.known.script.has_file(spec.origin or "<frozen>"):
+                self._add_module(importlib.import_module(name))
+            elif name not in self._watcher.by_label:
+                lost = [entry for entry in self._committed if entry.names[0] == name]
+                self._stop_for([Failure(entry, f"import {name} before the first loop") for entry in lost])
 
     def _keep_copies(self, found: copies.Copies) -> None:
         """A restart from a state of 0.9.0 cannot tell which copies that start had."""
@@ -398,10 +432,13 @@ class Values(ScriptValues):
             entries += self._records.last_entries(watcher.returned()) if phase is None else []
         finally:
             watcher.detach()
-        if watcher.unreadable and watcher.unreadable != self._facts.get("unreadable"):
+        if watcher.unreadable:
             unread = list(watcher.unreadable)
             self._set_fact("unreadable", unread)
-            self._differences.foresee(f"cannot read {_variables_of(unread)}", _remedy_for_unread(unread))
+            complain = (
+                functools.partial(self._differences.stop, "values") if self._may_raise else self._differences.foresee
+            )
+            complain(f"cannot read {_variables_of(unread)}", _remedy_for_unread(unread))
         if self._lasting:
             self._note_lasting(look)
         if self._records.blob_users != self._users:
@@ -461,10 +498,14 @@ class Values(ScriptValues):
             cause = f"could not keep {_listed(titles)} ({'; '.join(dict.fromkeys(one.reason for one in lost))})"
             self._differences.stop("values", cause, self._remedy(titles))
 
-    def _foresee(self, title: str, reason: str) -> None:
-        if title not in self.lost:
-            self.lost.append(title)
-            self._differences.foresee(f"cannot keep {title}, because {reason}", self._remedy([title]))
+    def _refuse(self, slot: Slot, reason: str) -> None:
+        """Text gets only a notice, because a renewed access token is no reason to end a run."""
+        self.lost += [slot.title] * (slot.title not in self.lost)
+        cause = f"cannot keep {slot.title}, because {reason} ({self._watcher.judge.rules_of(slot).line})"
+        if self._may_raise and reason != SECRET:
+            self._differences.stop("values", cause, self._remedy([slot.title]))
+        else:
+            self._differences.foresee(cause, self._remedy([slot.title]))
 
     def _remedy(self, titles: Sequence[str]) -> str:
         keep = "keep= of run_trainer()" if self._subject.is_driven else "run.keep() or run.state"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import collections
 import contextlib
-import datetime
 import enum
 import functools
 import pathlib
@@ -22,6 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from evershard._run.values import variables
+from evershard._torch.compat import reductions
 
 SCALARS = frozenset({type(None), bool, int, float})
 PLAIN_TENSORS = (torch.Tensor, nn.Parameter)
@@ -29,6 +29,7 @@ CONTAINERS = (list, tuple, dict, collections.deque, set, frozenset)
 GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 #: An object with one of these methods holds something of its process, as a file, a lock or a progress bar does.
 _CLOSING = ("close", "shutdown", "finish", "terminate", "acquire", "is_alive", "add_done_callback", "is_set")
+_OF_MODULES = ("torch.nn.modules.", "torch.optim.swa_utils:")
 _TRAITS_MAX = 2000
 #: The search opens no plain object of these packages.
 _CLOSED = frozenset({*sys.stdlib_module_names, "torch", "numpy", "pandas", "scipy", "matplotlib", "_pytest"})
@@ -40,6 +41,8 @@ class Kind(enum.Enum):
     TENSOR = enum.auto()
     ARRAY = enum.auto()
     CONTAINER = enum.auto()
+    #: A library's data, such as a frame of pandas.
+    REDUCED = enum.auto()
     GENERATOR = enum.auto()
     MODULE = enum.auto()
     LOADER = enum.auto()
@@ -55,11 +58,13 @@ class Kind(enum.Enum):
     IGNORED = enum.auto()
 
 
+#: The slot that has such an object follows the changes inside it.
+OWNED = (Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER, Kind.REDUCED, Kind.GENERATOR, Kind.STATEFUL, Kind.ITERATOR)
 _KINDS: tuple[tuple[Any, Kind], ...] = (
-    ((random.SystemRandom, datetime.date, datetime.timedelta, torch.Event, torch.Stream), Kind.RESOURCE),
-    ((enum.Enum, torch.dtype, torch.device, range), Kind.SCALAR),
+    ((random.SystemRandom, torch.Event, torch.Stream), Kind.RESOURCE),
+    ((enum.Enum, torch.dtype, torch.device, range, np.dtype, *reductions.CONSTANTS), Kind.SCALAR),
     ((str, bytes, pathlib.PurePath), Kind.TEXT),
-    ((np.number, np.bool_), Kind.SCALAR),
+    ((np.number, np.bool_, np.datetime64), Kind.SCALAR),
     (GENERATORS, Kind.GENERATOR),
     (torch.Tensor, Kind.TENSOR),
     (np.ndarray, Kind.ARRAY),
@@ -89,6 +94,8 @@ class Traits:
         self.is_closable = any(map(self.has, _CLOSING))
         self.container: Any = next((base for base in CONTAINERS if variables.derives(kind, base)), None)
         self.kind = self._sort(has_own_base)
+        #: Whether a restart may make one from its attributes.
+        self.can_create = self.is_own or (self.kind is Kind.MODULE and self.name.startswith(_OF_MODULES))
         is_closed = variables.package_of(kind) in _CLOSED and not self.is_data
         self.can_open = self.attributes.exist and (self.is_own or not (is_closed or self.has_state))
 
@@ -113,6 +120,9 @@ class Traits:
             return found if all(base is None or base in GENERATORS for base in overrides) else Kind.RESOURCE
         if found is not Kind.OBJECT or self.is_own or self.is_data:
             return found
+        names = {f"{variables.package_of(base)}.{variables.qualified_name_of(base)}" for base in self.bases}
+        if names & (reductions.NAMED_CONSTANTS | reductions.NAMED_DATA):
+            return Kind.REDUCED if names & reductions.NAMED_DATA else Kind.SCALAR
         if self.has_state:
             return Kind.STATEFUL
         if self.is_closable:
@@ -174,6 +184,9 @@ class Known:
     def label_of(self, value: object) -> str | None:
         label = self._labels.get(id(value))
         return label if label is not None and self._by_label[label]() is value else None
+
+    def objects(self) -> list[object]:
+        return [get() for get in list(self._by_label.values())]
 
     def is_settled(self, value: object) -> bool:
         return id(value) in self._settled and self.label_of(value) is not None

@@ -36,7 +36,7 @@ class Marks:
         """The end of a loop counts only from `advance` on, because a restart at that end needs the earlier one."""
         if kind == EPOCH:
             self._marks = {key: mark for key, mark in self._marks.items() if key == AFTER_OUTER}
-        small = [entry if _is_small(entry.record) else entry._replace(record=_LATER) for entry in entries]
+        small = [entry if _is_small(entry.record) else entry._replace(record=_LATER, links="") for entry in entries]
         key = _NEXT + kind if kind in (AFTER_OUTER, AFTER_LOOP) else kind
         if entries or self._marks:
             self._marks[key] = (list(place), records.serialize(small), [list(blob) for blob in blobs])

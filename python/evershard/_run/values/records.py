@@ -11,10 +11,10 @@ import numpy as np
 
 from evershard._local_state.table import Stored
 from evershard._run.loaders.checksums import checksum
-from evershard._run.values import stamps, variables
+from evershard._run.values import aliases, stamps, variables
 from evershard._run.values.blobs import Blobs, Log
 from evershard._run.values.decoding import ABSENT
-from evershard._run.values.encoding import Context, Encoder, Record, TooLarge, dumps
+from evershard._run.values.encoding import SECRET, Context, Encoder, Record, TooLarge, dumps
 from evershard._run.values.kinds import Kind
 from evershard._run.values.rules import FLAGS, Judge, began_empty
 from evershard._run.values.search import ids_of, tensors_in
@@ -30,7 +30,7 @@ _REBUILT_MAX = 16 << 20
 WEIGHT_MAX = 1 << 30
 _PATIENCE_MIN = 8
 _PATIENCE_MAX = 1024
-_DATA = (Kind.SCALAR, Kind.TEXT, Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER)
+_DATA = (Kind.SCALAR, Kind.TEXT, Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER, Kind.REDUCED)
 
 
 class Flag(enum.IntFlag):
@@ -58,6 +58,8 @@ class Entry(NamedTuple):
     place: str
     flags: int
     record: Record
+    #: See aliases.py.
+    links: str = ""
 
     @property
     def names(self) -> list[str]:
@@ -66,7 +68,10 @@ class Entry(NamedTuple):
 
 
 def serialize(entries: Sequence[Entry]) -> tuple[str, bytes, list[Any]]:
-    lines = [f"{place}\t{flags}\t{len(one.data)}\t{len(one.parts)}\t{one.tree}" for place, flags, one in entries]
+    lines = [
+        f"{place}\t{flags}\t{len(one.data)}\t{len(one.parts)}\t{one.tree}" + (links and f"\t{links}")
+        for place, flags, one, links in entries
+    ]
     records = [entry.record for entry in entries]
     return "\n".join(lines), b"".join([one.data for one in records]), [part for one in records for part in one.parts]
 
@@ -75,33 +80,36 @@ def parse(text: str, data: bytes, parts: list[Any]) -> list[Entry]:
     entries = []
     offset = 0
     for line in text.split("\n") if text else ():
-        place, flags, size, count, tree = line.split("\t")
-        entries.append(Entry(place, int(flags), Record(tree, data[offset : offset + int(size)], parts[: int(count)])))
+        place, flags, size, count, tree, *links = line.split("\t")
+        record = Record(tree, data[offset : offset + int(size)], parts[: int(count)])
+        entries.append(Entry(place, int(flags), record, *links))
         offset += int(size)
         parts = parts[int(count) :]
     return entries
 
 
 class Records:
-    """`foresee` gets the name of each value that a restart would lose, and the reason. `say` prints."""
+    """`refuse` gets the slot of each value that a restart would lose, and the reason. `say` prints."""
 
     def __init__(
         self,
         context: Context,
         judge: Judge,
         blobs: Blobs,
-        foresee: Callable[[str, str], None],
+        refuse: Callable[[Slot, str], None],
         say: Callable[[str], None],
     ):
         self._context = context
         self._judge = judge
         self._blobs = blobs
-        self._foresee = foresee
+        self._refuse = refuse
         self._say = say
         #: The attributes that the script has deleted.
         self._deleted: dict[Slot, None] = {}
         #: What the latest entries refer to.
         self.blob_users: list[Stored | Log] = []
+        #: The ids of the objects that several of those entries share.
+        self._shared: set[int] = set()
         self._is_commit = False
         self._is_boundary = False
         self._data: object = None
@@ -141,7 +149,12 @@ class Records:
         for slot in self._deleted:
             if slot.identity == id(ABSENT):
                 entries.append(Entry(_place_of(slot), Flag.INITIAL.value, Record('["absent"]')))
-        return entries
+        objects = [entry.record.objects for entry in entries if entry.record.objects]
+        self._shared = aliases.shared_in(objects) if objects else set()
+        if not self._shared:
+            return entries
+        tokens: dict[int, int] = {}
+        return [one._replace(links=aliases.links_of(one.record.objects, self._shared, tokens)) for one in entries]
 
     def last_entries(self, slots: Iterable[Slot | None]) -> list[Entry]:
         """Those of the last commit, for the variables of a function that has returned since."""
@@ -170,7 +183,7 @@ class Records:
         else:
             record = self._encode(slot, value, look)
             if record is not None and (record.gaps or record.needs):
-                record = self._judge_gaps(slot, record)
+                record = self._judge_gaps(slot, record, value, look)
             if record is not None and record.weight > _INLINE_MAX and slot.log is None and self._is_commit:
                 record = self._settle(slot, record, value, look)
             slot.record = None if record is None or (record.parts and not slot.is_record_valid) else record
@@ -189,6 +202,9 @@ class Records:
         is_computed = (slot.is_read and holder.is_in_data) or (kind is Kind.TENSOR and _is_result(value))
         if is_computed and not slot.rules.is_scripts and kind is not Kind.GENERATOR:
             # A library computes it again.
+            return None
+        if slot.first_traits is not None and slot.first_traits.name == "builtins:lazy_import" and kind is Kind.CODE:
+            # Python has resolved it.
             return None
         if slot.traits.of is int or slot.traits.of is float:
             slot.is_record_valid = True
@@ -209,7 +225,7 @@ class Records:
         try:
             if slot.log is not None:
                 return slot.log.record(value, lambda: Encoder(self._context, slot.path, limit), look.quick, self._blobs)
-            encoder = Encoder(self._context, slot.path, limit)
+            encoder = Encoder(self._context, slot.path, limit, slot.must_create)
             # A parameter group belongs to its optimizer, also after the script has given it a name.
             may_be_group = slot.is_rebound and slot.traits.container is dict and dict.__contains__(value, "params")
             tree = encoder.encode(value, is_owner=slot.is_watched and not may_be_group)
@@ -254,14 +270,22 @@ class Records:
         is_large = record.weight > MARKED_MAX
         return (self._move_to_blob if is_large else self._freeze)(slot, record, items, look)
 
-    def _judge_gaps(self, slot: Slot, record: Record) -> Record | None:
+    def _judge_gaps(self, slot: Slot, record: Record, value: object, look: Look) -> Record | None:
         if slot.is_rebuilt and slot.rebuilt_gaps is None:
             slot.rebuilt_gaps = len(record.gaps)
         is_state = record.tree.startswith('["state"')
         can_fill = slot.is_rebuilt or not slot.is_rebound or (is_state and slot.first_traits is slot.traits)
         allowed = (slot.rebuilt_gaps or 0) if slot.is_rebuilt and slot.log is None else 0
+        if slot.traits.kind is Kind.REDUCED:
+            # It is stored whole or not at all, and trying takes long.
+            allowed *= not slot.is_modified
+            slot.is_record_valid = True
         if record.tree and len(record.gaps) <= allowed and (can_fill or not record.needs):
             return record
+        if record.needs and not (record.gaps or slot.must_create):
+            slot.must_create = True
+            whole = self._encode(slot, value, look)
+            return whole and (self._judge_gaps(slot, whole, value, look) if whole.gaps or whole.needs else whole)
         holder = slot.owner.holder
         is_foreign = not slot.rules.is_scripts or holder.saves_itself or slot.name in slot.owner.temporaries
         # The script cannot read a variable that it lacks, and it creates a cache again.
@@ -274,7 +298,8 @@ class Records:
         if is_foreign or is_of_data or (is_made_again and not is_state):
             return None
         name = record.needs[0].rpartition(":")[2] if record.needs else ""
-        reason = record.gaps[-1] if record.gaps else f"a restart cannot create its {name}"
+        reasons = [gap for gap in record.gaps if gap != SECRET] or record.gaps
+        reason = reasons[-1] if reasons else f"a restart cannot create its {name}"
         return Record(dumps(["lost", reason]), gaps=[reason])
 
     def _report(self, slot: Slot, record: Record) -> None:
@@ -282,7 +307,7 @@ class Records:
         is_in_loop = self._data is not None
         is_returning = slot.is_read if is_in_loop else slot.is_rebuilt
         if record.tree.startswith('["lost"') or not is_returning:
-            self._foresee(slot.title, record.gaps[-1])
+            self._refuse(slot, record.gaps[-1])
 
     def _settle(self, slot: Slot, record: Record, value: object, look: Look) -> Record:
         """Moves a large value to a blob once two thorough stamps agree. Later ranks find the first one's blob."""
@@ -308,7 +333,9 @@ class Records:
     def _move_to_blob(self, slot: Slot, record: Record, value: object, look: Look) -> Record:
         slot.blob = self._blobs.put(record.packed())
         reference = Record(dumps(["blob", list(slot.blob)]), needs=record.needs, has_tensors=record.has_tensors)
-        return self._freeze(slot, reference, value, look)
+        # An id that no commit confirms could pass to another object.
+        objects = {key: found for key, found in record.objects.items() if key in self._shared or key == id(value)}
+        return self._freeze(slot, reference._replace(objects=objects), value, look)
 
     @staticmethod
     def _freeze(slot: Slot, record: Record, value: object, look: Look) -> Record:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import functools
 import time
 from collections.abc import Collection
@@ -31,6 +32,8 @@ class Rules(NamedTuple):
     is_cache: bool
     #: False for an attribute that only a library assigns.
     is_scripts: bool
+    #: The file and line of its last assignment, or else the files that may change it.
+    line: str
 
 
 class Judge:
@@ -55,6 +58,8 @@ class Judge:
         opened = {slot.owner for slot in look.touched if self._has_opened(slot)}
         for slot in look.touched:
             value: Any = slot.held
+            if type(value) is datetime.datetime and 1970 < value.year < 9999:
+                value = value.timestamp()
             is_fraction = type(value) is float and not value.is_integer()
             slot.is_clock_reading = is_fraction and any(a <= value <= b for a, b in zip(earlier, self._readings))
             # A flag that is set together with a new file or connection may say that it is open.
@@ -94,6 +99,12 @@ class Judge:
 
         assigning = [(file, key) for file in files for key in keys if key in file.assignments]
         stated = [(file, key) for file, key in assigning if file.computes(key) or key in file.of_process]
+        lines = [
+            f"{path}:{line}"
+            for path in sorted(paths)
+            for key in sorted(keys)
+            if (line := self._syntax(path).line_of(key))
+        ]
         is_attribute = isinstance(holder, holders.ObjectHolder)
         has_source = any(file.assignments for file in files)
         is_unread = is_attribute and has_source and not any(name in file.read for file in files)
@@ -108,6 +119,7 @@ class Judge:
             ends_loop=any_has([file.ending_loops for file in files]),
             is_cache=is_unread or is_property or any_has([file.lazy for file in files]),
             is_scripts=not is_attribute or bool(assigning) or (holder.is_own and not has_source),
+            line=lines[-1] if lines else " or ".join(sorted(paths)),
         )
 
 

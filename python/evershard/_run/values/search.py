@@ -25,7 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 from evershard._run.loaders.kept_iterator import KeptIterator
 from evershard._run.values import holders, variables
 from evershard._run.values.holders import Holder
-from evershard._run.values.kinds import PLAIN_TENSORS, SCALARS, Kind, Traits
+from evershard._run.values.kinds import OWNED, PLAIN_TENSORS, SCALARS, Kind, Traits
 from evershard._run.values.slots import ENTRIES_MAX, Entries, Look, Slot
 from evershard._torch.compat import libraries
 
@@ -43,7 +43,6 @@ _GLOBAL_GENERATORS = (torch.default_generator, *(getattr(one, "__self__", 0) for
 _LOADER_PARTS = ("dataset", "sampler", "batch_sampler", "collate_fn", "generator", "base_dataloader")
 #: A module that has one of these from another package than PyTorch is taken to save its attributes.
 _SAVING_METHODS = ("get_extra_state", "state_dict", "_save_to_state_dict")
-_OWNED = (Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER, Kind.GENERATOR, Kind.STATEFUL, Kind.ITERATOR)
 
 
 class Scope(NamedTuple):
@@ -100,6 +99,9 @@ class Search:
         self.owners: list[tuple[Slot, Any]] = []
         self._variables: dict[str, list[object]] = collections.defaultdict(list)
         self._objects_left = _OBJECTS_MAX
+        self._watched: Collection[str] = ()
+        #: Functions whose further parts come last, so that they take no object's label.
+        self._functions: collections.deque[tuple[FunctionType, _Way]] = collections.deque()
 
     def run(self, roots: Sequence[Entries], kept: Mapping[str, object], functions: Iterable[object]) -> None:
         """`roots` are the frames and their globals. `kept` has what the run keeps, by label."""
@@ -124,7 +126,20 @@ class Search:
         self._work()
         for at, function in enumerate(functions):
             self._visit(function, _Way(f"after_step[{at}]", "after_step", 0, Holder("", "")))
+        self._finish()
+
+    def run_late(self, module: ModuleType, watched: Collection[str]) -> None:
+        """For a module that the script has imported after its first loop began. `watched` has the holders' labels."""
+        self._watched = watched
+        self._seen.update({id(one): one for one in (*self._known.objects(), *self._known.parts().values())})
+        self._visit(module, _Way(module.__name__, module.__name__, 0, Holder("", "")))
+        self._finish()
+
+    def _finish(self) -> None:
         self._work()
+        while self._functions:
+            self._enter_function(*self._functions.popleft())
+            self._work()
         for slot, value in self.owners:
             slot.watch(value, self._look)
             self._note_order(slot, value)
@@ -173,12 +188,12 @@ class Search:
         if id(value) in self._seen:
             if (entries := self._by_id.get(id(value))) is not None:
                 self.by_label.setdefault(way.label, entries)
-            if self._known.label_of(value) is not None and kind not in _OWNED:
+            if self._known.label_of(value) is not None and kind not in OWNED:
                 self._known.add(way.label, value, is_settled=False)
         elif kind is Kind.GENERATOR and self._adopt(way.label, value, way.parent.is_in_data):
             self._seen[id(value)] = value
             self._known.add(way.label, value, is_settled=True, may_hold=True)
-        elif kind in _OWNED:
+        elif kind in OWNED:
             self._own(value, way, slot, traits)
         elif kind not in (Kind.SCALAR, Kind.TEXT):
             self._known.add(way.label, value, is_settled=False)
@@ -325,6 +340,8 @@ class Search:
         """A function, class or module has no state of its own, but may lead to some."""
         script = self._known.script
         self._seen[id(code)] = code
+        if type(code) is FunctionType:
+            self._functions.append((code, way))
         if type(code) is MethodType:
             self._visit(code.__self__, way.inside(".__self__"))
         elif type(code) is functools.partial:
@@ -342,8 +359,43 @@ class Search:
             members = variables.without_dunders(variables.members_of(code)).values()
             if any(self._known.traits_of(member).kind not in (Kind.CODE, Kind.OBJECT) for member in members):
                 self._add_holder(holders.ClassHolder(traits.name, way.path, code), way, traits.files)
+            for name, member in list(variables.members_of(code).items()):
+                if type(member) is FunctionType:
+                    self._functions.append((member, way._replace(label=traits.name).inside(f".{name}")))
             if type(module := sys.modules.get(variables.module_name_of(code))) is ModuleType:
                 self._enter_globals(vars(module), way)
+
+    def _enter_function(self, function: FunctionType, way: _Way) -> None:
+        """What it wraps, its attributes and default arguments, and the modules that it imports."""
+        script = self._known.script
+        cells = holders.ClosureHolder("", variables.cells_of(function).copy).read() or {}
+        inner = [one for one in (vars(function).get("__wrapped__"), *cells.values()) if type(one) is FunctionType]
+        for at, one in enumerate(inner):
+            self._visit(one, way._replace(label=f"{way.label}.__wrapped__{at}", depth=way.depth + 1))
+        own = [one for one in (function, *inner) if script.has_module(one.__globals__)]
+        # Only a function that names itself can give itself an attribute.
+        is_named = any(function.__qualname__.rpartition(">.")[2] in variables.names_in(one) for one in own)
+        if own and id(function) not in self._by_id and (is_named or variables.without_dunders(vars(function))):
+            holder = self._open(function, way._replace(label=f"{way.label}.__dict__"), self._known.traits_of(function))
+            holder.files = [variables.file_of(own[0])]
+            holder.is_indivisible = False
+        if function not in own:
+            return
+        defaults = {
+            name: CellType(value)
+            for name, value in variables.defaults_of(function).items()
+            if id(value) not in self._seen and self._may_change(value)
+        }
+        if defaults:
+            holder = holders.ClosureHolder(f"{way.label}.__defaults__", defaults.copy)
+            self._add_holder(holder, way, [variables.file_of(function)])
+        for module in map(sys.modules.get, variables.names_in(function)):
+            if type(module) is ModuleType and script.has_module(vars(module)):
+                self._enter_globals(vars(module), way)
+
+    def _may_change(self, value: object) -> bool:
+        traits = self._known.traits_of(value)
+        return traits.is_own or (traits.kind in OWNED and traits.container not in (tuple, frozenset))
 
     def _is_new_cell(self, cell: CellType) -> bool:
         """Several functions may share it. One that is also a variable of a running function has two slots."""
@@ -352,9 +404,9 @@ class Search:
         return is_new
 
     def _enter_globals(self, names: dict[str, Any], way: _Way) -> None:
-        if id(names) not in self._seen:
+        module = str(names.get("__name__"))
+        if id(names) not in self._seen and module not in self._watched:
             self._seen[id(names)] = names
-            module = str(names.get("__name__"))
             holder = holders.GlobalsHolder(module, module.rpartition(".")[2], names)
             self._add_holder(holder, way._replace(parent=Holder("", "")), holder.files)
 

@@ -12,7 +12,7 @@ from evershard._run.values.blobs import Log
 from evershard._run.values.decoding import ABSENT
 from evershard._run.values.encoding import Context, Record
 from evershard._run.values.holders import Holder, entries_of
-from evershard._run.values.kinds import SCALARS, Kind, Traits
+from evershard._run.values.kinds import OWNED, SCALARS, Kind, Traits
 from evershard._run.values.stamps import Stamper
 
 #: A dict with more entries is one value.
@@ -20,7 +20,7 @@ ENTRIES_MAX = 256
 #: A list that grows beyond this length becomes a `Log`.
 _LOG_MIN = 32
 #: These can change in place.
-_MUTABLE = (Kind.TENSOR, Kind.ARRAY, Kind.CONTAINER, Kind.GENERATOR, Kind.STATEFUL, Kind.ITERATOR, Kind.MODULE)
+_MUTABLE = (*OWNED, Kind.MODULE)
 #: The outermost loop and the epoch, or None between two outermost loops.
 Epoch = tuple[int, int] | None
 
@@ -100,6 +100,7 @@ class Slot:
     #: The rest belongs to records.py.
     record: Record | None = None
     is_record_valid = False
+    must_create = False
     blob: Stored | None = None
     quiet_commits = 0
     inline_commits = 0
@@ -220,7 +221,7 @@ class Slot:
             return
         was_changed = self.is_changed
         self.is_rebound = self.is_new_in_loop = True
-        self.is_watched = self.is_modified = False
+        self.is_watched = self.is_modified = self.must_create = False
         self.is_rebuilt = look.phase is Phase.REPEATED
         self.was_rebuilt |= self.is_rebuilt
         self.rebuilt_in = look.epoch

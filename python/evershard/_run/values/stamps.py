@@ -20,7 +20,7 @@ from evershard._run.loaders.checksums import checksum
 from evershard._run.loaders.generators import state_of
 from evershard._run.values import variables
 from evershard._run.values.kinds import PLAIN_TENSORS, SCALARS, Kind, Known
-from evershard._torch.compat import memory, private
+from evershard._torch.compat import memory, private, reductions
 
 #: What reading an unusual object may raise. Other errors can be those of the script's signal handlers.
 OF_READING = (ArithmeticError, AttributeError, LookupError, ReferenceError, RuntimeError, TypeError, ValueError)
@@ -65,7 +65,12 @@ class Stamper:
         traits = self._known.traits_of(value)
         kind = traits.kind
         if kind is Kind.TENSOR:
-            return self._of_tensor(value)
+            gradient = None if (found := gradient_of(value)) is None else self._of_tensor(found)
+            own = self._of_tensor(value)
+            # The run keeps a parameter whose stamp is only its address.
+            return own if gradient is None or type(own) is int else (own, gradient)
+        if kind is Kind.REDUCED:
+            return [self._stamp(part, _DEPTH_MAX - 1, _ITEMS_MAX[0]) for part in reductions.contents_of(value)]
         if kind is Kind.ARRAY:
             return self._of_array(value)
         if kind is Kind.SCALAR and variables.derives(traits.of, np.generic):
@@ -162,8 +167,12 @@ class Stamper:
 
     def _of_array(self, array: Any) -> object:
         """A mapped file is not read, because that could wait for a disk."""
-        if type(array) is not np.ndarray or array.dtype.kind in "OVT":
+        if issubclass(type(array), np.memmap):
             return id(array)
+        array = array if type(array) is np.ndarray else np.ndarray.view(array, np.ndarray)
+        if array.dtype.hasobject:
+            items = array.flat[_spread(array.size, self._numbers_max)].tolist()
+            return array.shape, self._of_items(items, _DEPTH_MAX - 1, self._items_max)
         root = array
         while type(root.base) is np.ndarray:
             root = root.base
@@ -171,7 +180,7 @@ class Stamper:
             return array.shape, array.tobytes()
         # For a result of ``broadcast_arrays``, ``flags.writeable`` would give a warning.
         address, is_read_only = array.__array_interface__["data"]
-        if root.base is None and array.flags.c_contiguous:
+        if root.base is None and array.flags.forc:
             return array.shape, self._of_memory(address, array.nbytes)
         is_fixed = is_read_only or issubclass(type(array.base), np.memmap)
         if is_fixed or not (self._is_thorough or array.nbytes <= _BYTES_MAX[0]):
@@ -187,6 +196,10 @@ class Stamper:
             return hash(ctypes.string_at(address, 1024))
         starts = range(address, address + size - 255, (size - 256) // (_SAMPLED_ELEMENTS - 1))
         return hash(b"".join([ctypes.string_at(start, 256) for start in starts]))
+
+
+def gradient_of(tensor: torch.Tensor) -> torch.Tensor | None:
+    return tensor.grad if type(tensor) in PLAIN_TENSORS and tensor.requires_grad and tensor.is_leaf else None
 
 
 def count_of(iterator: Any) -> int | None:

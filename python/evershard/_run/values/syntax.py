@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 Key = tuple[str, str]
 
-_CLOCKS = r"(time\.)?(time|monotonic|perf_counter|process_time)(_ns)?|(timeit\.)?default_timer|(datetime\.)+(utc)?now"
+_CLOCKS = r"(time\.)?(time|monotonic|perf_counter|process_time)(_ns)?|(timeit\.)?default_timer|.*\.((utc)?now|today)"
 #: Calls whose result belongs to one process or one moment.
 _OF_PROCESS = re.compile(rf"{_CLOCKS}|id|os\.(getpid|open|dup)|.*\.(fileno|data_ptr|exists|is_set)")
 _ARITHMETIC = re.compile(r"abs|bool|float|int|max|min|round|.*\.(total_seconds|timestamp)")
@@ -38,6 +38,7 @@ class _Scope(NamedTuple):
 class _Assignment(NamedTuple):
     value: ast.expr
     scope: _Scope
+    line: int
 
 
 class Syntax:
@@ -64,6 +65,11 @@ class Syntax:
     def computes(self, key: Key) -> bool:
         """Whether it gets anything but constants."""
         return any(not isinstance(found.value, ast.Constant) for found in self.assignments.get(key, ()))
+
+    def line_of(self, key: Key) -> int:
+        """That of its last assignment of anything but a constant, or 0."""
+        stated = (found.line for found in self.assignments.get(key, ()) if not isinstance(found.value, ast.Constant))
+        return max(stated, default=0)
 
     def _visit(self, node: ast.AST, scope: _Scope) -> None:
         if isinstance(node, _FUNCTIONS):
@@ -105,7 +111,7 @@ class Syntax:
         elif key := _key_of(target, scope):
             # Unlike ``count = 0``, ``count += 1`` is no constant.
             stated = value if update is None else ast.BinOp(target, update.op, value)
-            self.assignments[key].append(_Assignment(stated, scope))
+            self.assignments[key].append(_Assignment(stated, scope, target.lineno))
             if any(_tests_absence(test, key, scope) for test in scope.tests) or _has_default(value, key, scope):
                 self.lazy.add(key)
 
@@ -126,7 +132,7 @@ class Syntax:
 
         stated = [found for found in self.assignments[key] if not isinstance(found.value, ast.Constant)]
         if stated:
-            return all(follows(*found) for found in stated)
+            return all(follows(found.value, found.scope) for found in stated)
         return any(map(is_flag, self.assignments[key]))
 
 

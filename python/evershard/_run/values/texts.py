@@ -6,6 +6,7 @@ script had before its first loop is stored as the place where it was, and a rest
 
 from __future__ import annotations
 
+import calendar
 import functools
 import os
 import re
@@ -18,7 +19,7 @@ Piece = str | list[str]
 
 _WORD = re.compile(r"[^\W_]+")
 _LETTERS = re.compile(r"[^\W\d_]+")
-_NUMBER = re.compile(r"\d{1,9}|\d{1,3}[a-z]")
+_NUMBER = re.compile(r"\d{1,9}Z?|\d{1,3}[a-z]|\d{2,8}T\d{2,6}Z?")
 _NAME = re.compile(r"([^\W\d_]{1,24})\d{0,4}")
 _FRACTION = re.compile(r"(?<=\d\.)\d+")
 #: A number by itself that is this long may be a PIN.
@@ -90,7 +91,7 @@ class Texts:
 
     def _has_word(self, word: str) -> bool:
         if self._words is None:
-            self._words = set(_LETTERS.findall(" ".join(self._names())))
+            self._words = set(_LETTERS.findall(" ".join((*self._names(), *calendar.month_abbr, *calendar.day_abbr))))
         while word not in self._words and self._unread:
             self._words |= _words_of(self._unread.pop(0))
         return word in self._words

@@ -215,6 +215,20 @@ def cells_of(function: FunctionType) -> dict[str, CellType]:
     return dict(zip(function.__code__.co_freevars, function.__closure__ or ()))
 
 
+def defaults_of(function: FunctionType) -> dict[str, object]:
+    names = function.__code__.co_varnames[: function.__code__.co_argcount]
+    return dict(zip(reversed(names), reversed(function.__defaults__ or ())), **(function.__kwdefaults__ or {}))
+
+
+def names_in(function: FunctionType) -> tuple[str, ...]:
+    """The globals, attributes, imports and outer variables that it mentions."""
+    return function.__code__.co_names + function.__code__.co_freevars
+
+
+def is_view_of_parameter(tensor: torch.Tensor) -> bool:
+    return tensor.requires_grad and tensor._base is not None and tensor._base.is_leaf
+
+
 def file_of(function: FunctionType) -> str:
     return function.__code__.co_filename
 

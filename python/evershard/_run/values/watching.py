@@ -6,6 +6,7 @@ import collections
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from time import perf_counter
+from types import ModuleType
 
 from evershard._run.values import holders, liveness, variables
 from evershard._run.values.encoding import Context
@@ -77,6 +78,13 @@ class Watcher:
         self.others = [entries for entries in search.entries if not isinstance(entries.holder, holders.FrameHolder)]
         self.by_label.update(search.by_label)
         return search
+
+    def add_module(self, module: ModuleType) -> None:
+        search = Search(Look(self._context, *self._stampers, Phase.OTHER, None), Scope(), adopt=lambda *_: False)
+        with variables.without_overrides():
+            search.run_late(module, self.by_label)
+        self.others = [*self.others, *search.entries]
+        self.by_label.update({label: one for label, one in search.by_label.items() if label not in self.by_label})
 
     def attach(self, phase: Phase | None = None, begins_loop: bool = False) -> None:
         """Finds the running functions, until `detach`. With a `phase`, it also finds their temporaries."""

@@ -10,15 +10,18 @@ import numpy as np
 
 from evershard._run.loaders.checksums import checksum
 from evershard._run.values import records, stamps
+from evershard._run.values.aliases import Linker
 from evershard._run.values.blobs import Blobs, items_of_log
 from evershard._run.values.decoding import ABSENT, Decoder, Lost
 from evershard._run.values.encoding import Context, Record
 from evershard._run.values.kinds import SCALARS, Kind
 from evershard._run.values.records import Entry, Flag
 from evershard._run.values.slots import Entries, Slot
+from evershard._torch.compat.reductions import Unsupported
 
 #: What a restart only verifies.
 _VERIFIED = ("other", "checked", "iterator")
+_KEEPS_OBJECT = Flag.FIRST_OBJECT | Flag.SAME_IN_LOOP
 
 
 class Written(NamedTuple):
@@ -50,6 +53,7 @@ class Writer:
         self._by_label = by_label
         #: The slots that the code before a loop has changed in this start.
         self.set_again: set[Slot] = set()
+        self.linker = Linker()
         #: The label of a holder that gets nothing.
         self.excluded: str | None = None
 
@@ -57,7 +61,9 @@ class Writer:
         """It binds no name before it has made all values, because one may refer to another's first object."""
         outcome = Outcome([], [], [])
         bindings: list[tuple[Written, object]] = []
-        for entry in stored:
+        self.linker.shared.clear()
+        # The places that keep their objects come first, so that other names of those get them.
+        for entry in sorted(stored, key=lambda one: bool(one.links) and not one.flags & _KEEPS_OBJECT):
             label, _, title = entry.names
             if self._context.is_harmless(title) or label == self.excluded:
                 continue
@@ -71,10 +77,11 @@ class Writer:
             if entry.flags & Flag.SETTING and slot in self.set_again:
                 outcome.written.append(Written(entries, name, entry, is_new=False))
                 continue
+            self.linker.begin(entry.links)
             try:
                 value = self._value_of(entry.record, slot, self._fillable(entry, slot, current))
-            except (Lost, *stamps.OF_READING) as error:
-                reason = str(error) if isinstance(error, Lost) else f"writing it raises {error!r}"
+            except (Lost, Unsupported, *stamps.OF_READING) as error:
+                reason = str(error) if isinstance(error, (Lost, Unsupported)) else f"writing it raises {error!r}"
                 outcome.lost.extend([] if entry.flags & Flag.OPTIONAL else [Failure(entry, reason)])
                 continue
             is_equal = (
@@ -133,7 +140,7 @@ class Writer:
                 raise Lost("it is too large to store, and the script has not made the same value again")
             return current
         if kind == "log":
-            items = items_of_log(self._context, record, self._blobs)
+            items = items_of_log(self._context, record, self._blobs, self.linker)
         elif kind == "order":
             stored = np.frombuffer(record.data, "<i4")
             has_order = slot is not None and slot.first_order is not None and type(current) is list
@@ -142,8 +149,7 @@ class Writer:
                 raise Lost("the list has other items than before")
             items = [current[at] for at in np.argsort(present)[stored].tolist()]
         else:
-            return Decoder(self._context, record).decode(tree, current)
-        if type(current) is not list:
-            return items
-        current[:] = items
-        return current
+            return Decoder(self._context, record, self.linker).decode(tree, current)
+        if type(current) is list:
+            current[:] = items
+        return self.linker.link(current if type(current) is list else items, current)
