@@ -30,7 +30,7 @@ RUN_FOLDERS = ["stored", "ranks", "loaders", "loop", "values", "weights", "start
 #: The files that name private parts of PyTorch, Python or another library.
 UNPORTABLE = ("_torch/compat/", "_launch/heap.py", "_launch/open_files.py", "_run/values/variables.py")
 UNPORTABLE += ("_frameworks/lightning/private.py", "_frameworks/transformers/private.py")
-UNPORTABLE += ("_frameworks/transformers/tested_code.py", "_run/values/liveness.py")
+UNPORTABLE += ("_frameworks/transformers/tested_code.py",)
 #: What the client's public classes offer to the layers, and hide from programs.
 CLIENT_INTERFACE = {"_another", "_catalog", "_connection", "_create_tensors", "_deferred", "_groups", "_in"}
 CLIENT_INTERFACE |= {"_lookahead", "_recipe", "_set_optimizer", "_settled", "_source", "_unsettled"}
@@ -341,7 +341,7 @@ def test_a_missing_function_is_refused(monkeypatch):
 def test_pytorch_has_each_private_name():
     """Many uses have a fallback, which would otherwise hide that a version has renamed something."""
     used = set()
-    of_others = ("collisions.py", "libraries.py")
+    of_others = ("collisions.py", "libraries.py", "reductions.py")
     for path, text in sources().items():
         if path.startswith(("_torch/compat/", "_run/values/variables.py")) and not path.endswith(of_others):
             nodes = list(ast.walk(ast.parse(text)))

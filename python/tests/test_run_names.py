@@ -9,8 +9,8 @@ from test_run import IDS, backward, step, team, train  # noqa: F401
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR
 
+from evershard._run.start.names import AmbiguousNames, Label, match
 from evershard._run.stored.position import Position
-from evershard._run.values.names import AmbiguousNames, Label, match
 
 # ruff: noqa: F811
 

@@ -1,13 +1,16 @@
 """What a run must not write back or store, and the starts that it stops because they could not be exact."""
 
 import contextlib
+import csv
 import inspect
+import io
 import itertools
 import os
 import random
 import secrets
 import signal
 import sys
+import threading
 import time
 import types
 
@@ -55,14 +58,47 @@ def flag_of_a_signal(run, is_first):
     signal.signal(signal.SIGUSR2, before)
 
 
-def flag_of_an_early_step(run, is_first):
-    should_stop = False
+class Stopper:
+    is_asked = False
+
+    def ask(self):
+        self.is_asked = True
+
+
+def flag_that_a_handler_has_set_by_a_call(run, is_first):
+    """The handler only reads the list."""
+    stopper, should_stop, steps = Stopper(), False, []
+    before = signal.signal(signal.SIGUSR2, lambda *_: (len(steps), stopper.ask()))
     for _ in run.epochs(3):
         if should_stop:
             break
         for ids in run.batches(BATCHES):
+            assert len(steps) == run.step
+            learn(run, ids), steps.append(run.step)
+            if is_first and run.step == 2:
+                signal.raise_signal(signal.SIGUSR2)
+            should_stop = stopper.is_asked
+    signal.signal(signal.SIGUSR2, before)
+
+
+def flag_of_a_thread(run, is_first):
+    def expire():
+        nonlocal is_over
+        is_over = True
+
+    is_over = False
+    for _ in run.epochs(3):
+        if is_over:
+            break
+        for ids in run.batches(BATCHES):
             learn(run, ids)
-            should_stop |= is_first and run.step == 2
+            if is_first and run.step == 2:
+                timer = threading.Timer(0, expire)
+                timer.start(), timer.join()
+
+
+def is_late(deadline):
+    return time.monotonic() > deadline
 
 
 def flag_of_an_exit(run, is_first):
@@ -72,7 +108,19 @@ def flag_of_an_exit(run, is_first):
             if must_requeue:
                 raise SystemExit(3)
             learn(run, ids)
-            must_requeue = is_first and run.step == 4
+            must_requeue = any([is_late(0 if is_first and run.step == 4 else 1e12)])
+
+
+def writer_and_its_flag(run, is_first):
+    has_writer = False
+    for _ in run.epochs(3):
+        for ids in run.batches(BATCHES):
+            if not has_writer:
+                writer = csv.DictWriter(io.StringIO(), ["step"])
+                has_writer = True
+            learn(run, ids), writer.writerow({"step": run.step})
+            if is_first and run.step == 4:
+                raise Crash
 
 
 def file_and_its_flag(run, is_first):
@@ -126,7 +174,9 @@ def limit_of_a_later_phase(run, is_first):
     "script",
     [
         budget_of_time,
-        flag_of_an_early_step,
+        flag_that_a_handler_has_set_by_a_call,
+        flag_of_a_thread,
+        writer_and_its_flag,
         flag_of_an_exit,
         file_and_its_flag,
         cache_of_an_object,
@@ -159,6 +209,23 @@ def test_early_stopping_stays_final(team, tmp_path):
         return run.step
 
     assert [train(team, tmp_path, "run", script) for _ in range(3)] == [6, 6, 6]
+
+
+def test_a_verdict_of_a_step_is_final(team, tmp_path):
+    def script(run, point):
+        has_converged = has_spiked = False
+        for _ in run.epochs(3):
+            if has_converged:
+                break
+            for ids in run.batches(BATCHES):
+                learn(run, ids)
+                has_spiked |= run.step == 1
+                has_converged |= run.step == 2
+        if not has_spiked:
+            sys.exit(1)
+        return run.step
+
+    assert [train(team, tmp_path, "run", script) for _ in range(2)] == [3, 3]
 
 
 def test_a_retry_in_the_same_process_keeps_its_own_log(team, tmp_path):

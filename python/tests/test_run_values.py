@@ -336,7 +336,7 @@ def functions_with_a_state(run, point):
         return sum(seen)
 
     add = make_total()
-    for ids in run.batches(BATCHES):
+    for ids in run.batches(BATCHES * 2):
         learn(run, ids + add(2) + count()), point()
 
 
@@ -356,7 +356,7 @@ def shared_objects(run, point):
 
 def order_of_a_set(run, point):
     waiting, taken = {at * at * 37 for at in range(60)}, []
-    for ids in run.batches(BATCHES):
+    for ids in run.batches(BATCHES * 2):
         taken += [waiting.pop() for _ in range(9)]
         waiting.add(taken[-1] + 1)
         learn(run, ids), point()
@@ -394,7 +394,19 @@ def frames_and_sparse_matrices(run, point):
     return [(one.to_csv(), str(one.dtypes)) for one in (scores, samples)], pairs.toarray().tolist()
 
 
+def value_from_before_an_error(run, point):
+    last = 0
+    for _ in run.epochs(2):
+        for ids in run.batches(BATCHES):
+            try:  # noqa: SIM105
+                last = run.step // (run.batch - 1)
+            except ZeroDivisionError:
+                pass
+            learn(run, ids + last), point()
+
+
 KINDS = [dates_and_records, functions_with_a_state, shared_objects, order_of_a_set, what_an_epoch_sums_or_makes]
+KINDS += [value_from_before_an_error]
 SCRIPTS = [
     *KINDS,
     frames_and_sparse_matrices,
@@ -423,8 +435,8 @@ def test_a_restart_at_each_point_is_exact(team, tmp_path, capsys, script):
 
 @pytest.mark.parametrize("script", KINDS)
 def test_each_kind_of_value_survives_a_stepwise_restart(team, tmp_path, script):
-    crash_at, script = (2 if script in (functions_with_a_state, order_of_a_set) else 4), with_weights(script)
-    assert train(team, tmp_path, "run", script, crash_at, resident=False) is None
+    script = with_weights(script)
+    assert train(team, tmp_path, "run", script, 4, resident=False) is None
     assert train(team, tmp_path, "run", script, resident=False) == train(team, tmp_path, "calm", script)
 
 

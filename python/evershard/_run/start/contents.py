@@ -17,13 +17,13 @@ from evershard._run.loaders.generators import KINDS, Generators
 from evershard._run.loaders.kept_iterator import ItemCount
 from evershard._run.loop.progress import Progress
 from evershard._run.loop.script_changes import ScriptChanges, can_keep
-from evershard._run.start import settings, stages
+from evershard._run.start import names, settings, stages
 from evershard._run.start.migration import Misfit
+from evershard._run.start.names import Label
 from evershard._run.start.parts import Parts
 from evershard._run.stored.position import Position
-from evershard._run.values import names, variables
+from evershard._run.values import variables
 from evershard._run.values.keeping import Subject, Values
-from evershard._run.values.names import Label
 from evershard._run.values.search import Scope
 from evershard._torch.optim import schedulers
 

@@ -4,5 +4,5 @@ When the first loop begins, `search` lists the *holders* that the script can rea
 and objects. Each name of a holder is a *slot*. Each commit compares the slots with their `stamps`, and stores those
 that have changed since that search, as `encoding` describes. `keeping` follows the loops, and `writing` is the restart.
 
-Two analyses of the script say what not to store: `liveness` finds the temporaries, and `syntax` the timers and flags.
+Two analyses of the script say what not to store: compat/liveness.py finds the temporaries, and `syntax` the timers.
 """

@@ -221,8 +221,7 @@ class Values(ScriptValues):
     def put_back(self) -> None:
         at = self._progress.at
         is_inside = self._loop is not None and at.moment == INSIDE
-        has_finished = self._subject.member.had_finished and not self._subject.is_driven
-        entries = [entry for entry in self._committed if not (entry.flags & Flag.STOP and has_finished)]
+        entries = self._committed
         if at.moment != BEFORE:
             # The batches' checksums show whether the data has returned to its place.
             entries = [one for one in entries if not (one.flags & Flag.READ and one.record.tree.startswith('["iter'))]

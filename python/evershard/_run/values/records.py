@@ -16,7 +16,7 @@ from evershard._run.values.blobs import Blobs, Log
 from evershard._run.values.decoding import ABSENT
 from evershard._run.values.encoding import SECRET, Context, Encoder, Record, TooLarge, dumps
 from evershard._run.values.kinds import Kind
-from evershard._run.values.rules import FLAGS, Judge, began_empty
+from evershard._run.values.rules import Judge, began_empty
 from evershard._run.values.search import ids_of, tensors_in
 from evershard._run.values.slots import Look, Phase, Slot
 
@@ -44,8 +44,7 @@ class Flag(enum.IntFlag):
     REBUILT = 16
     READ = 32
     CHANGED_IN_LOOP = 64
-    #: A flag that the loop's body has set, and that the script tests to leave a loop.
-    STOP = 128
+    #: Release 0.10.0 also sets 128.
     BUFFER = 256
     #: A restart continues if it cannot write it.
     OPTIONAL = 512
@@ -168,9 +167,7 @@ class Records:
         is_made_again = slot.is_rebuilt and slot.rebuilt_in is None
         flags += 4 * (is_made_again if self._is_boundary else not slot.is_new_in_loop)
         flags += 8 * slot.is_setting + 16 * slot.is_rebuilt + 32 * slot.is_read + 64 * slot.is_changed_in_loop
-        if slot.traits.of in FLAGS:
-            flags += 128 * (slot.rules.ends_loop and slot.has_changed_in_body)
-        elif slot.first_traits is None and slot.traits.kind is Kind.TENSOR:
+        if slot.first_traits is None and slot.traits.kind is Kind.TENSOR:
             flags += 256 * slot.owner.holder.is_buffer(slot.name)
         return int(flags + 512 * (not slot.rules.is_scripts and bool(record.gaps or record.needs)))
 
@@ -353,7 +350,6 @@ def note_written(slot: Slot, flags: int) -> None:
     slot.is_setting = bool(flags & Flag.SETTING)
     slot.is_new_in_loop = not flags & Flag.SAME_IN_LOOP
     slot.is_changed_in_loop = bool(flags & Flag.CHANGED_IN_LOOP)
-    slot.has_changed_in_body = bool(flags & Flag.STOP)
     slot.is_read |= bool(flags & Flag.READ)
     slot.is_of_process = slot.is_clock_reading = False
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from evershard._run.values import holders, syntax, variables
-from evershard._run.values.kinds import Kind, Known
+from evershard._run.values.kinds import Kind, Known, Traits
 from evershard._run.values.slots import Look, Slot
 
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
@@ -23,11 +23,11 @@ class Rules(NamedTuple):
 
     #: It follows from a clock, or from a handle of the process.
     is_timer: bool
-    is_set_by_signal: bool
-    is_filled_by_signal: bool
-    #: The script tests it to end the process, and to leave a loop.
-    exits: bool
-    ends_loop: bool
+    #: As a flag, it may follow from one, and ends the training.
+    is_limit: bool
+    is_set_outside: bool
+    #: The block that tests it assigns it.
+    is_guard: bool
     #: The script creates it if it is None, or never reads it.
     is_cache: bool
     #: False for an attribute that only a library assigns.
@@ -37,9 +37,10 @@ class Rules(NamedTuple):
 
 
 class Judge:
-    """Applies the rules to the slots of one start."""
+    """Applies the rules to the slots of one start. `all_files` has those that the search has met."""
 
-    def __init__(self, known: Known):
+    def __init__(self, known: Known, all_files: Collection[str]):
+        self._all_files = all_files
         self._known = known
         #: Those of the script's functions that have run its loops.
         self.files: set[str] = set()
@@ -56,6 +57,7 @@ class Judge:
         earlier = self._readings
         self._readings = [clock() for clock in _CLOCKS]
         opened = {slot.owner for slot in look.touched if self._has_opened(slot)}
+        made = {slot.owner for slot in look.touched if slot.first_traits is None and _is_foreign(slot.traits)}
         for slot in look.touched:
             value: Any = slot.held
             if type(value) is datetime.datetime and 1970 < value.year < 9999:
@@ -63,7 +65,8 @@ class Judge:
             is_fraction = type(value) is float and not value.is_integer()
             slot.is_clock_reading = is_fraction and any(a <= value <= b for a, b in zip(earlier, self._readings))
             # A flag that is set together with a new file or connection may say that it is open.
-            slot.is_of_process |= type(value) in FLAGS and slot.owner in opened
+            if type(value) in FLAGS:
+                slot.is_of_process |= slot.owner in opened or (slot.owner in made and self.rules_of(slot).is_guard)
 
     def starts_again(self, slot: Slot) -> bool:
         if slot.is_of_process or slot.is_clock_reading:
@@ -71,9 +74,9 @@ class Judge:
         rules = slot.rules or self.rules_of(slot)
         kind = slot.traits.kind
         if kind is Kind.SCALAR or kind is Kind.TEXT:
-            return rules.is_timer or rules.is_set_by_signal or (rules.exits and slot.traits.of in FLAGS)
+            return rules.is_timer or rules.is_set_outside or (rules.is_limit and slot.traits.of in FLAGS)
         if kind is Kind.CONTAINER:
-            return rules.is_filled_by_signal
+            return rules.is_set_outside
         return kind is Kind.RESOURCE or kind is Kind.IGNORED
 
     def _has_opened(self, slot: Slot) -> bool:
@@ -97,8 +100,7 @@ class Judge:
         def any_has(sets: list[Collection[syntax.Key]]) -> bool:
             return any(key in found for found in sets for key in keys)
 
-        assigning = [(file, key) for file in files for key in keys if key in file.assignments]
-        stated = [(file, key) for file, key in assigning if file.computes(key) or key in file.of_process]
+        is_assigned = any_has([file.assignments for file in files])
         lines = [
             f"{path}:{line}"
             for path in sorted(paths)
@@ -110,17 +112,24 @@ class Judge:
         is_unread = is_attribute and has_source and not any(name in file.read for file in files)
         definer = None if holder.traits is None else variables.definer_of(holder.traits.of, name)
         is_property = definer is not None and isinstance(variables.members_of(definer)[name], functools.cached_property)
-        assigned, containers = variables.set_by_signal_handlers()
+        handlers = variables.signal_handlers()
+        own = filter(self._known.script.has_file, self._all_files)
+        program = map(self._syntax, sorted(paths.union(own, (path for path, _ in handlers))))
+        origins = syntax.origins_of(tuple(program), frozenset(function for _, function in handlers))
         return Rules(
-            is_timer=bool(stated) and all(key in file.of_process for file, key in stated),
-            is_set_by_signal=name in assigned,
-            is_filled_by_signal=name in containers,
-            exits=any_has([file.exiting for file in files]),
-            ends_loop=any_has([file.ending_loops for file in files]),
+            is_timer=origins.is_timer(keys),
+            is_limit=origins.may_be_limit(keys),
+            is_set_outside=not keys.isdisjoint(origins.set_outside),
+            is_guard=any_has([file.guards for file in files]),
             is_cache=is_unread or is_property or any_has([file.lazy for file in files]),
-            is_scripts=not is_attribute or bool(assigning) or (holder.is_own and not has_source),
+            is_scripts=not is_attribute or is_assigned or (holder.is_own and not has_source),
             line=lines[-1] if lines else " or ".join(sorted(paths)),
         )
+
+
+def _is_foreign(traits: Traits) -> bool:
+    """No commit can store it."""
+    return traits.kind is Kind.RESOURCE or (traits.kind is Kind.OBJECT and not traits.is_own)
 
 
 def began_empty(slot: Slot) -> bool:

@@ -69,8 +69,6 @@ class Slot:
     #: Whether reading the data changes it, and whether the latest loop's body has.
     is_read = False
     is_changed_in_loop = False
-    #: Whether the body of any loop has made its latest change.
-    has_changed_in_body = False
     #: Whether it changes in a way that a quick stamp misses.
     is_elusive = False
     #: Whether repeated code has made its object, when, and with how many gaps.
@@ -241,8 +239,7 @@ class Slot:
         self.is_changed = True
         self.is_setting = self.is_record_valid = False
         self.deep_stamp = None
-        self.has_changed_in_body = look.phase is Phase.BODY
-        if self.has_changed_in_body:
+        if look.phase is Phase.BODY:
             self.is_changed_in_loop = True
         elif look.phase is Phase.READING:
             self.is_read = True

@@ -1,7 +1,8 @@
-"""What a file's source says about its names: which are timers, which end a loop, and which are filled on demand.
+"""What the script's source says about its names: which belong to one process, and which are filled on demand.
 
 A *key* is a scope and a name. The scope is the function of a local variable, the class of an attribute of ``self``, and
 empty for any other name, such as a global, another object's attribute or a constant key of a dict.
+A function's results have the scope ``()``.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import collections
 import functools
 import linecache
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
 Key = tuple[str, str]
@@ -19,8 +20,11 @@ Key = tuple[str, str]
 _CLOCKS = r"(time\.)?(time|monotonic|perf_counter|process_time)(_ns)?|(timeit\.)?default_timer|.*\.((utc)?now|today)"
 #: Calls whose result belongs to one process or one moment.
 _OF_PROCESS = re.compile(rf"{_CLOCKS}|id|os\.(getpid|open|dup)|.*\.(fileno|data_ptr|exists|is_set)")
-_ARITHMETIC = re.compile(r"abs|bool|float|int|max|min|round|.*\.(total_seconds|timestamp)")
+_ARITHMETIC = re.compile(r"abs|bool|float|int|max|min|round|.*\.(total_seconds|timestamp|tensor|item)")
 _EXITS = re.compile(r"(sys\.|os\._)?exit|quit")
+_MUTATORS = ("append", "add", "update")
+_THREADS = ("Thread", "Timer")
+_RESULT = "()"
 _OPERATIONS = (ast.BinOp, ast.UnaryOp, ast.Compare, ast.BoolOp, ast.IfExp)
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
@@ -30,6 +34,8 @@ class _Scope(NamedTuple):
     owner: str = ""
     #: The function's own variables.
     names: Collection[str] = ()
+    #: The function's first line, with its decorators.
+    line: int = 0
     is_in_loop: bool = False
     #: The tests of the enclosing ``if`` statements, within the innermost loop.
     tests: tuple[ast.expr, ...] = ()
@@ -48,44 +54,45 @@ class Syntax:
         self.assignments: dict[Key, list[_Assignment]] = collections.defaultdict(list)
         #: Without their scopes.
         self.read: set[str] = set()
-        #: Those that are tested to leave a loop, and those that are tested to end the process.
-        self.ending_loops: set[Key] = set()
-        self.exiting: set[Key] = set()
-        #: Those that are assigned if they are None or absent.
+        #: Those that are tested to leave a loop, or to end the process.
+        self.ending: set[Key] = set()
+        #: Those that are assigned if they are None or absent, and those that their own test's block assigns.
         self.lazy: set[Key] = set()
+        self.guards: set[Key] = set()
+        #: By function: what it calls. And by a function with its line: the keys that it changes in place.
+        self.calls: dict[str, set[str]] = collections.defaultdict(set)
+        self.changes: dict[tuple[str, int], set[Key]] = collections.defaultdict(set)
+        #: The functions that it gives to a thread.
+        self.threads: set[str] = set()
         try:
             self._visit(ast.parse(text), _Scope())
         except (SyntaxError, ValueError, RecursionError):
             self.assignments.clear()
-        #: Those that get only constants, and values that follow from a clock or the like.
-        self.of_process: set[Key] = set()
-        while new := {key for key in self.assignments.keys() - self.of_process if self._is_of_process(key)}:
-            self.of_process |= new
-
-    def computes(self, key: Key) -> bool:
-        """Whether it gets anything but constants."""
-        return any(not isinstance(found.value, ast.Constant) for found in self.assignments.get(key, ()))
 
     def line_of(self, key: Key) -> int:
         """That of its last assignment of anything but a constant, or 0."""
-        stated = (found.line for found in self.assignments.get(key, ()) if not isinstance(found.value, ast.Constant))
-        return max(stated, default=0)
+        return max((found.line for found in _stated(self.assignments.get(key, ()))), default=0)
 
     def _visit(self, node: ast.AST, scope: _Scope) -> None:
         if isinstance(node, _FUNCTIONS):
-            scope = _Scope(getattr(node, "name", "<lambda>"), scope.owner, _variables_of(node))
+            first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
+            scope = _Scope(_name_of(node), scope.owner, _variables_of(node), first)
         elif isinstance(node, ast.ClassDef):
             scope = scope._replace(owner=node.name)
         elif isinstance(node, (ast.For, ast.While)):
             scope = scope._replace(is_in_loop=True, tests=())
             if isinstance(node, ast.While):
-                self.ending_loops.update(_keys_in(node.test, scope))
+                self.ending.update(_keys_in(node.test, scope))
         elif isinstance(node, ast.If):
             self._visit_condition(node, scope)
             scope = scope._replace(tests=(*scope.tests, node.test))
         elif isinstance(node, (ast.Assign, ast.AugAssign, ast.AnnAssign, ast.NamedExpr)) and node.value is not None:
             for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
                 self._assign(target, node if isinstance(node, ast.AugAssign) else None, node.value, scope)
+        elif isinstance(node, ast.Return) and node.value is not None:
+            self.assignments[_RESULT, scope.function].append(_Assignment(node.value, scope, node.lineno))
+        elif isinstance(node, ast.Call):
+            self._visit_call(node, scope)
         if isinstance(getattr(node, "ctx", None), ast.Load) and (key := _key_of(node, scope)):
             self.read.add(key[1])
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
@@ -93,15 +100,25 @@ class Syntax:
         for child in ast.iter_child_nodes(node):
             self._visit(child, scope)
 
+    def _visit_call(self, node: ast.Call, scope: _Scope) -> None:
+        name = _name_of(node.func)
+        self.calls[scope.function].add(name)
+        if name in _THREADS:
+            self.threads.update(map(_name_of, (*node.args, *(keyword.value for keyword in node.keywords))))
+        elif name in _MUTATORS or name == "setattr":
+            texts = [getattr(part, "arg", None) or getattr(part, "value", None) for part in ast.walk(node)]
+            named = [("", text) for text in texts if isinstance(text, str) and name in ("update", "setattr")]
+            receiver = _key_of(getattr(node.func, "value", node), scope)
+            self.changes[scope.function, scope.line].update(named, filter(None, [receiver]))
+
     def _visit_condition(self, node: ast.If, scope: _Scope) -> None:
         tested = set(_keys_in(node.test, scope))
         for statement in (*node.body, *node.orelse):
             called = statement.value if isinstance(statement, ast.Expr) else getattr(statement, "exc", None)
             name = ast.unparse(getattr(called, "func", called)) if isinstance(called, (ast.Call, ast.Name)) else ""
-            if name in ("SystemExit", "KeyboardInterrupt") or _EXITS.fullmatch(name):
-                self.exiting |= tested
-            elif scope.is_in_loop and isinstance(statement, (ast.Break, ast.Return)):
-                self.ending_loops |= tested
+            is_leaving = scope.is_in_loop and isinstance(statement, (ast.Break, ast.Return))
+            if is_leaving or name in ("SystemExit", "KeyboardInterrupt") or _EXITS.fullmatch(name):
+                self.ending |= tested
 
     def _assign(self, target: ast.expr, update: ast.AugAssign | None, value: ast.expr, scope: _Scope) -> None:
         if isinstance(target, (ast.Tuple, ast.List)):
@@ -114,26 +131,79 @@ class Syntax:
             self.assignments[key].append(_Assignment(stated, scope, target.lineno))
             if any(_tests_absence(test, key, scope) for test in scope.tests) or _has_default(value, key, scope):
                 self.lazy.add(key)
+            if any(key in _keys_in(test, scope) for test in scope.tests):
+                self.guards.add(key)
+        elif isinstance(target, ast.Subscript) and (key := _key_of(target.value, scope)):
+            self.changes[scope.function, scope.line].add(key)
+
+
+class Origins:
+    """Which keys of these files follow from a clock, another thread, or the signal `handlers`, through any call."""
+
+    def __init__(self, files: tuple[Syntax, ...], handlers: frozenset[tuple[str, int]]):
+        self._assignments: dict[Key, list[_Assignment]] = collections.defaultdict(list)
+        for file in files:
+            for key, found in file.assignments.items():
+                self._assignments[key] += found
+        #: Outside its class, an attribute has no scope. So these are the keys that such a name may mean.
+        self._attributes: dict[str, set[Key]] = collections.defaultdict(set)
+        for key in filter(self._is_attribute, self._assignments):
+            if key[0] or _stated(self._assignments[key]):
+                self._attributes[key[1]].add(key)
+        self._ending = {key for file in files for key in file.ending}
+        threads = {name for file in files for name in file.threads if "batches" not in _reached(files, {name})}
+        outside = _reached(files, threads | {name for name, _ in handlers})
+        #: What a handler changes itself, and the flags of threads and of the functions that either calls.
+        self.set_outside = {key for file in files for name in handlers for key in file.changes.get(name, ())}
+        self.set_outside.update(
+            key
+            for key, found in self._assignments.items()
+            for one in found
+            if key[0] not in (_RESULT, one.scope.function)
+            and ((one.scope.function, one.scope.line) in handlers or (one.scope.function in outside and _is_flag(one)))
+        )
+        #: Those, and the keys that get only constants and values that follow from such a key or a clock.
+        self.of_process = set(self.set_outside)
+        while new := set(filter(self._is_of_process, self._assignments.keys() - self.of_process)):
+            self.of_process |= new
+
+    def is_timer(self, keys: Collection[Key]) -> bool:
+        """For the keys of one value."""
+        stated = [key for key in keys if key in self.of_process or _stated(self._assignments.get(key, ()))]
+        return bool(stated) and self.of_process.issuperset(stated)
+
+    def may_be_limit(self, keys: Collection[Key]) -> bool:
+        """Whether the script tests it to stop, and any assignment, or the test before that, has such a part."""
+        found = [one for key in keys for one in self._assignments.get(key, ())]
+        wholes = [(whole, one.scope) for one in found for whole in (one.value, *one.scope.tests[-1:])]
+        follows = (self._follows(part, scope) for whole, scope in wholes for part in ast.walk(whole))
+        return not self._ending.isdisjoint(keys) and any(follows)
+
+    def _is_attribute(self, key: Key) -> bool:
+        return any(found.scope.owner == key[0] for found in self._assignments.get(key, ()))
 
     def _is_of_process(self, key: Key) -> bool:
-        def follows(value: ast.AST, scope: _Scope) -> bool:
-            if isinstance(value, ast.Call):
-                name = ast.unparse(value.func) if isinstance(value.func, (ast.Name, ast.Attribute)) else ""
-                parts = [*value.args, *ast.iter_child_nodes(value.func)] if _ARITHMETIC.fullmatch(name) else []
-                return bool(_OF_PROCESS.fullmatch(name)) or any(follows(part, scope) for part in parts)
-            if isinstance(value, _OPERATIONS):
-                return any(follows(part, scope) for part in ast.iter_child_nodes(value))
-            return _key_of(value, scope) in self.of_process
+        found = self._assignments[key]
+        if stated := _stated(found):
+            return all(self._follows(one.value, one.scope) for one in stated)
+        # Any other flag may also record that the script has acted on its test.
+        is_verdict = key in self._ending or key[0] == _RESULT or self._is_attribute(key)
+        tests = [(test, one.scope) for one in found if _is_flag(one) for test in one.scope.tests[-1:]]
+        return is_verdict and any(self._follows(*test) for test in tests)
 
-        def is_flag(found: _Assignment) -> bool:
-            """One that records a file's existence may also record that the script has acted on it."""
-            tests = found.scope.tests[-1:] if key in self.ending_loops or key[0] == found.scope.owner else ()
-            return type(getattr(found.value, "value", None)) is bool and any(follows(one, found.scope) for one in tests)
+    def _follows(self, value: ast.AST, scope: _Scope) -> bool:
+        if isinstance(value, ast.Call):
+            name = ast.unparse(value.func) if isinstance(value.func, (ast.Name, ast.Attribute)) else ""
+            parts = [*value.args, *ast.iter_child_nodes(value.func)] if _ARITHMETIC.fullmatch(name) else []
+            is_source = _OF_PROCESS.fullmatch(name) or (_RESULT, _name_of(value.func)) in self.of_process
+            return bool(is_source) or any(self._follows(part, scope) for part in parts)
+        if isinstance(value, _OPERATIONS):
+            return any(self._follows(part, scope) for part in ast.iter_child_nodes(value))
+        meant = self._attributes.get(value.attr) if isinstance(value, ast.Attribute) else None
+        return _key_of(value, scope) in self.of_process or (meant is not None and meant <= self.of_process)
 
-        stated = [found for found in self.assignments[key] if not isinstance(found.value, ast.Constant)]
-        if stated:
-            return all(follows(found.value, found.scope) for found in stated)
-        return any(map(is_flag, self.assignments[key]))
+
+origins_of = functools.lru_cache(maxsize=16)(Origins)
 
 
 def of_file(path: str) -> Syntax:
@@ -146,6 +216,26 @@ def text_of(path: str) -> str:
 
 
 _parsed: Callable[[str], Syntax] = functools.lru_cache(maxsize=64)(Syntax)
+
+
+def _stated(assignments: Iterable[_Assignment]) -> list[_Assignment]:
+    return [found for found in assignments if not isinstance(found.value, ast.Constant)]
+
+
+def _is_flag(found: _Assignment) -> bool:
+    return isinstance(found.value, ast.Constant) and type(found.value.value) is bool
+
+
+def _name_of(function: ast.AST) -> str:
+    """Of a definition, or of what an expression calls. That of a lambda has its line."""
+    names = (getattr(function, field, None) for field in ("name", "attr", "id"))
+    return next(filter(None, names), f"<lambda>{getattr(function, 'lineno', 0)}")
+
+
+def _reached(files: Collection[Syntax], functions: set[str]) -> set[str]:
+    """With all that they call."""
+    called = {name for file in files for function in functions for name in file.calls.get(function, ())}
+    return functions if called <= functions else _reached(files, functions | called)
 
 
 def _variables_of(function: ast.AST) -> set[str]:

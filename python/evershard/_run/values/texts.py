@@ -38,7 +38,7 @@ class Texts:
         self._labels: dict[str, str] = {}
         self._initial: dict[str, str] = {}
         self._unread: list[str] = []
-        self._files: set[str] = set()
+        self.files: set[str] = set()
         self._words: set[str] | None = None
         self._safe: dict[str, list[Piece]] = {}
 
@@ -49,8 +49,8 @@ class Texts:
 
     def add_files(self, paths: Iterable[str]) -> None:
         """Their words are safe."""
-        self._unread += set(paths) - self._files
-        self._files.update(self._unread)
+        self._unread += set(paths) - self.files
+        self.files.update(self._unread)
 
     def is_plain(self, text: str) -> bool:
         """Whether it consists of numbers and the source's words."""

@@ -42,8 +42,6 @@ _LIBRARIES = frozenset({"torch", "accelerate", "transformers", "trl", "lightning
 MODULE_ATTRIBUTES = frozenset({*vars(nn.Module()), *private.NOT_COMPILED})
 #: The dicts in which a module has its parameters, buffers and children.
 MODULE_PARTS = ("_parameters", "_buffers", "_modules")
-#: The calls by which a signal handler may change a container.
-_MUTATORS = frozenset({"append", "add", "update", "setattr"})
 
 bases_of = vars(type)["__mro__"].__get__
 members_of = vars(type)["__dict__"].__get__
@@ -90,7 +88,8 @@ class Script:
 
     def has_class(self, kind: type) -> bool:
         name = module_name_of(kind)
-        module = sys.modules.get(name) if type(name) is str else None
+        # Under a profiler, that module is not the script.
+        module = sys.modules.get(name) if type(name) is str and name != "__main__" else None
         return self.has_module(vars(module)) if type(module) is ModuleType else module is None
 
     def has_module(self, variables: Mapping[str, object]) -> bool:
@@ -239,25 +238,20 @@ def names_used_by(kind: type) -> set[str]:
     return {name for method in methods for name in method.__code__.co_names}
 
 
-def set_by_signal_handlers() -> tuple[set[str], set[str]]:
-    """The names that the installed handlers assign, and those of the containers that they may change."""
-    assigned: set[str] = set()
-    containers: set[str] = set()
+def signal_handlers() -> set[tuple[str, tuple[str, int]]]:
+    """The file of each installed one, with its name and line as syntax.py has them."""
+    found = set()
     for number in signal.valid_signals():
         handler: Any = signal.getsignal(number)
         handler = handler.func if type(handler) is functools.partial else handler
         handler = handler.__func__ if type(handler) is MethodType else handler
         if (definer := definer_of(type(handler), "__call__")) is not None and type(handler) is not FunctionType:
             handler = members_of(definer)["__call__"]
-        if type(handler) is not FunctionType or file_of(handler).startswith(_PACKAGE):
-            continue
-        code = handler.__code__
-        steps = list(dis.get_instructions(code))
-        assigned.update(step.argval for step in steps if step.opname in ("STORE_ATTR", "STORE_DEREF", "STORE_GLOBAL"))
-        if not _MUTATORS.isdisjoint(code.co_names) or any(step.opname == "STORE_SUBSCR" for step in steps):
-            assigned.update(constant for constant in code.co_consts if type(constant) is str)
-            containers.update(code.co_names, code.co_freevars)
-    return assigned, containers
+        if type(handler) is FunctionType and not file_of(handler).startswith(_PACKAGE):
+            code = handler.__code__
+            name = code.co_name + str(code.co_firstlineno) * (code.co_name == "<lambda>")
+            found.add((code.co_filename, (name, code.co_firstlineno)))
+    return found
 
 
 def is_readable(frame: FrameType) -> bool:

@@ -8,12 +8,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from time import perf_counter
 from types import ModuleType
 
-from evershard._run.values import holders, liveness, variables
+from evershard._run.values import holders, variables
 from evershard._run.values.encoding import Context
 from evershard._run.values.rules import Judge
 from evershard._run.values.search import Scope, Search
 from evershard._run.values.slots import Entries, Epoch, Look, Phase, Slot
 from evershard._run.values.stamps import Stamper
+from evershard._torch.compat import liveness
 
 #: The looks for these commits of a start are thorough. So are those between loops and at this interval, while they
 #: take less than this share of the time, and those between loops that take less than this many seconds.
@@ -45,7 +46,7 @@ class Watcher:
         self._context = context
         self._script = context.known.script
         self.thread = thread
-        self.judge = Judge(context.known)
+        self.judge = Judge(context.known, context.texts.files)
         self._stampers = (Stamper(context.known, is_thorough=False), Stamper(context.known, is_thorough=True))
         #: Those of the search, without the frames.
         self.others: list[Entries] = []

@@ -18,6 +18,7 @@ from evershard._torch.compat import interpreter
 _JUMPS = frozenset({*dis.hasjrel, *dis.hasjabs})
 _ENDS = frozenset({"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"})
 _GOTOS = frozenset({"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD_NO_INTERRUPT"})
+_SETUPS = frozenset({"SETUP_FINALLY", "SETUP_WITH", "SETUP_ASYNC_WITH"})
 #: These functions can read any variable.
 _REFLECTING = frozenset({"locals", "globals", "eval", "exec"})
 
@@ -27,9 +28,27 @@ def temporaries(frame: FrameType) -> frozenset[str]:
     code = frame.f_code
     is_program = frame.f_globals.get("__name__") == "__main__" and frame.f_globals.get("__file__") == code.co_filename
     # Other code, such as a notebook's next cell, may read the globals of anything else.
-    if not interpreter.IS_KNOWN or not (code.co_flags & inspect.CO_OPTIMIZED or is_program):
+    if not (interpreter.IS_KNOWN and passes_test()) or not (code.co_flags & inspect.CO_OPTIMIZED or is_program):
         return frozenset()
     return _flow_of(code).dead_at(frame.f_lasti)
+
+
+@functools.cache
+def passes_test() -> bool:
+    """Whether the analysis is right for a sample on this Python."""
+
+    def sample(items: list[str], total: int, last: int, printed: int) -> int:
+        for item in items:
+            try:
+                last = int(item)
+            except ValueError:
+                print(printed)
+            square = last * last
+            total += square
+        return total
+
+    loop = next(step.offset for step in dis.get_instructions(sample) if step.opname == "FOR_ITER")
+    return _Flow(sample.__code__).dead_at(loop) == {"items", "item", "square"}
 
 
 @functools.lru_cache(maxsize=64)
@@ -45,7 +64,8 @@ class _Flow:
         self._offsets = [step.offset for step in steps]
         self._bits: dict[str, int] = {}
         uses = [self._uses_of(step) for step in steps]
-        following = [self._following(steps, at) for at in range(len(steps))]
+        following = [self._following(steps, at, "suppress" in code.co_names) for at in range(len(steps))]
+        handlers = self._handlers(code, steps)
         self._live = [0] * len(steps)
         is_settled = False
         while not is_settled:
@@ -53,16 +73,17 @@ class _Flow:
             for at in reversed(range(len(steps))):
                 read, assigned = uses[at]
                 later = functools.reduce(int.__or__, map(self._live.__getitem__, following[at]), 0)
-                if (live := read | (later & ~assigned)) != self._live[at]:
+                caught = functools.reduce(int.__or__, map(self._live.__getitem__, handlers[at]), 0)
+                if (live := read | caught | (later & ~assigned)) != self._live[at]:
                     self._live[at] = live
                     is_settled = False
-        #: Those that an exception handler or another function may read at any time.
+        #: Those that another function may read at any time.
         self._shared = self._mask((*code.co_cellvars, *code.co_freevars))
         if not code.co_flags & inspect.CO_OPTIMIZED:
             self._shared |= self._mask(tuple(_globals_read_in(code)))
-        for at in set(range(len(steps))) - _reachable(following):
-            self._shared |= uses[at][0] & self._live[at] & ~self._assigned_in_handler(steps, uses, at)
-        if any(step.opname in ("LOAD_GLOBAL", "LOAD_NAME") and step.argval in _REFLECTING for step in steps):
+        # The script may keep the result of globals() in a variable.
+        calls = [step for step in steps if step.opname not in ("PRECALL", "PUSH_NULL", "EXTENDED_ARG")]
+        if any(_reflects(one) and last.opname.startswith("STORE_") for one, last in zip(calls, calls[2:])):
             self._shared = -1
 
     def dead_at(self, offset: int) -> frozenset[str]:
@@ -74,7 +95,9 @@ class _Flow:
 
     def _uses_of(self, step: dis.Instruction) -> tuple[int, int]:
         """The variables that it reads, and those that it assigns."""
-        if "_FAST" not in step.opname and step.opname not in ("LOAD_NAME", "STORE_NAME", "DELETE_NAME"):
+        if _reflects(step):
+            return -1, 0
+        if "FAST" not in step.opname and step.opname not in ("LOAD_NAME", "STORE_NAME", "DELETE_NAME"):
             return (self._mask((step.argval,)) if step.opname == "LOAD_GLOBAL" else 0), 0
         names = step.argval if isinstance(step.argval, tuple) else (step.argval,)
         if step.opname in ("STORE_FAST", "STORE_NAME", "STORE_FAST_STORE_FAST"):
@@ -83,32 +106,29 @@ class _Flow:
             return self._mask(names[1:]) & ~self._mask(names[:1]), self._mask(names[:1])
         return self._mask(names), 0
 
-    def _following(self, steps: list[dis.Instruction], at: int) -> list[int]:
-        """Leaves out the ways that only an exception takes."""
+    def _following(self, steps: list[dis.Instruction], at: int, may_suppress: bool) -> list[int]:
+        """Leaves out the ways that only an exception takes. Few ``with`` blocks swallow one."""
         step = steps[at]
-        found = [at + 1] if at + 1 < len(steps) and step.opname not in _ENDS and step.opname not in _GOTOS else []
+        is_last = step.opname in _ENDS | _GOTOS or (step.opname == "WITH_EXCEPT_START" and not may_suppress)
+        found = [at + 1] if at + 1 < len(steps) and not is_last else []
         if step.opcode in _JUMPS and not step.opname.startswith("SETUP_"):
             found.append(bisect.bisect_left(self._offsets, step.argval))
         return found
 
-    @staticmethod
-    def _assigned_in_handler(steps: list[dis.Instruction], uses: list[tuple[int, int]], at: int) -> int:
-        """The variables that are assigned on the only way to this instruction, as ``error`` of ``except ... as``."""
-        assigned = 0
-        while at and not steps[at].is_jump_target and steps[at - 1].opname not in _ENDS | _GOTOS:
-            at -= 1
-            assigned |= uses[at][1]
-        return assigned
+    def _handlers(self, code: CodeType, steps: list[dis.Instruction]) -> list[list[int]]:
+        """For each instruction: where its exceptions lead. Python 3.10 has instructions in place of a table."""
+        spans = [(step.offset, step.argval, step.argval) for step in steps if step.opname in _SETUPS]
+        spans += [(one.start, one.end, one.target) for one in getattr(dis.Bytecode(code), "exception_entries", ())]
+        found: list[list[int]] = [[] for _ in steps]
+        for span in spans:
+            start, end, target = (bisect.bisect_left(self._offsets, offset) for offset in span)
+            for at in range(start, end):
+                found[at].append(target)
+        return found
 
 
-def _reachable(following: list[list[int]]) -> set[int]:
-    found = {0}
-    waiting = [0]
-    while waiting:
-        new = set(following[waiting.pop()]) - found
-        found |= new
-        waiting += new
-    return found
+def _reflects(step: dis.Instruction) -> bool:
+    return step.opname in ("LOAD_GLOBAL", "LOAD_NAME") and step.argval in _REFLECTING
 
 
 def _globals_read_in(code: CodeType) -> Iterator[str]:
