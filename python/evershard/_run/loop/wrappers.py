@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 
 from evershard._run.loaders.kept_iterator import KeptIterator
@@ -22,10 +23,7 @@ from evershard._torch.compat import iterators, uncompiled
 from evershard._torch.compat.iterators import Site, Wrapper
 
 #: Skipping items of these has no other effect.
-_SKIPPABLE: tuple[type, ...] = (
-    itertools.count,
-    *(type(iter(one)) for one in ([], (), range(0), torch.ones(1).numpy())),
-)
+_SKIPPABLE = (itertools.count, *map(type, (iter([0]), iter((0,)), iter(range(1)), iter(np.ones(1)))))
 _COUNTING_REMEDY = "give run.batches() the result of that call, or use limit=, run.batch and run.step"
 
 

@@ -199,7 +199,7 @@ class Encoder:
         if self._weight > self._limit:
             raise TooLarge
 
-    def _gap(self, traits: Traits, reason: str = "") -> list[str]:
+    def _gap(self, traits: Traits, reason: str = "") -> list[object]:
         reason = reason or f"a {traits.name.rpartition(':')[2]} cannot be stored"
         if self._is_reduced:
             raise reductions.Unsupported(reason)

@@ -171,7 +171,7 @@ def _layout() -> _Layout | None:
     """Finds the words by their values, and then tests that a running wrapper obeys them."""
     if sys.implementation.name != "cpython":
         return None
-    numbered = enumerate((), 9001)
+    numbered = enumerate("", 9001)
     sliced = itertools.islice(itertools.count(), 1001, 7007, 113)
     next(sliced)
     known = [(numbered, 9001), (sliced, 1002), (sliced, 1114), (sliced, 7007), (sliced, 113)]
