@@ -440,6 +440,17 @@ def test_each_kind_of_value_survives_a_stepwise_restart(team, tmp_path, script):
     assert train(team, tmp_path, "run", script, resident=False) == train(team, tmp_path, "calm", script)
 
 
+def test_a_teacher_that_collects_unused_gradients_is_not_stored(team, tmp_path, capsys):
+    def script(run, point):
+        teacher, count = nn.Linear(1, 1), 0
+        for ids in run.batches(BATCHES):
+            teacher(run.model(ids)).mean().backward(), step(run), point()
+            count += len(ids)
+
+    train(team, tmp_path, "run", script, 2), train(team, tmp_path, "run", script)
+    assert "run 'run' has restored count\n" in capsys.readouterr().err
+
+
 def test_a_module_that_the_loop_imports_keeps_its_values(team, tmp_path, monkeypatch):
     def script(run, point):
         for ids in run.batches(BATCHES):

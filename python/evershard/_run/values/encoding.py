@@ -150,7 +150,7 @@ class Encoder:
         self._count(OBJECT_WEIGHT)
         if traits.kind is Kind.TENSOR:
             tree = self._tensor(value)
-            gradient = stamps.gradient_of(value) if tree[0] == "tensor" else None
+            gradient = self._known.gradient_of(value) if tree[0] == "tensor" else None
             return tree if gradient is None else [*tree, self.encode(gradient, is_owner=True)]
         if id(value) in self._open or len(self._open) > _DEPTH_MAX:
             return self._gap(traits, "it contains itself")

@@ -47,6 +47,7 @@ from evershard._run.values.texts import Texts
 from evershard._run.values.watching import Watcher, matcher_of
 from evershard._run.values.writing import Failure, Outcome, Writer
 from evershard._torch.compat import imports
+from evershard._torch.grad import local_optimizers
 
 _LISTED_MAX = 12
 _UNSET = '["unset"]'
@@ -140,6 +141,8 @@ class Values(ScriptValues):
         if not self._has_searched:
             self._has_searched = True
             self._search(thread)
+        groups = (group for one in local_optimizers.existing() for group in vars(one).get("param_groups", ()))
+        self._context.known.optimized = {id(one) for group in groups for one in group["params"]}
         self._watcher.thread = thread
         self._loop = None
 

@@ -150,6 +150,8 @@ class Known:
         self.allocated: set[tuple[int, int]] = set()
         #: The addresses of the storages that the search has met, by their ``id()`` and size.
         self.first_starts: dict[tuple[int, int], int] = {}
+        #: The ids of the optimizers' parameters when the latest loop began.
+        self.optimized: set[int] = set()
         self.is_searching = True
         #: The script's classes that the search has met, by `Traits.name`.
         self.classes: dict[str, type] = {}
@@ -184,6 +186,12 @@ class Known:
     def label_of(self, value: object) -> str | None:
         label = self._labels.get(id(value))
         return label if label is not None and self._by_label[label]() is value else None
+
+    def gradient_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
+        """Nothing uses that of a parameter without an optimizer, such as a teacher's. The run has the model's."""
+        is_optimized = type(tensor) is nn.Parameter and id(tensor) in self.optimized and not self.is_settled(tensor)
+        is_used = is_optimized or type(tensor) is torch.Tensor
+        return tensor.grad if is_used and tensor.requires_grad and tensor.is_leaf else None
 
     def objects(self) -> list[object]:
         return [get() for get in list(self._by_label.values())]

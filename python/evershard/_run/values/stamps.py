@@ -65,10 +65,8 @@ class Stamper:
         traits = self._known.traits_of(value)
         kind = traits.kind
         if kind is Kind.TENSOR:
-            gradient = None if (found := gradient_of(value)) is None else self._of_tensor(found)
-            own = self._of_tensor(value)
-            # The run keeps a parameter whose stamp is only its address.
-            return own if gradient is None or type(own) is int else (own, gradient)
+            gradient = self._known.gradient_of(value)
+            return self._of_tensor(value), None if gradient is None else self._of_tensor(gradient)
         if kind is Kind.REDUCED:
             return [self._stamp(part, _DEPTH_MAX - 1, _ITEMS_MAX[0]) for part in reductions.contents_of(value)]
         if kind is Kind.ARRAY:
@@ -196,10 +194,6 @@ class Stamper:
             return hash(ctypes.string_at(address, 1024))
         starts = range(address, address + size - 255, (size - 256) // (_SAMPLED_ELEMENTS - 1))
         return hash(b"".join([ctypes.string_at(start, 256) for start in starts]))
-
-
-def gradient_of(tensor: torch.Tensor) -> torch.Tensor | None:
-    return tensor.grad if type(tensor) in PLAIN_TENSORS and tensor.requires_grad and tensor.is_leaf else None
 
 
 def count_of(iterator: Any) -> int | None:

@@ -84,6 +84,9 @@ class Watcher:
         search = Search(Look(self._context, *self._stampers, Phase.OTHER, None), Scope(), adopt=lambda *_: False)
         with variables.without_overrides():
             search.run_late(module, self.by_label)
+        for entries in search.by_label.values():
+            # Further imports may register their classes here, and a restart repeats those.
+            entries.holder.saves_itself = True
         self.others = [*self.others, *search.entries]
         self.by_label.update({label: one for label, one in search.by_label.items() if label not in self.by_label})
 

@@ -124,7 +124,8 @@ def contents_of(value: object) -> list[object]:
     if package == "scipy":
         # The others cache what a read has found out.
         return [part for name, part in vars(value).items() if not name.startswith("_has_")]
-    if package != "pandas":
+    # An index never changes.
+    if package != "pandas" or hasattr(type(value), "get_loc"):
         return []
     if (manager := vars(value).get("_mgr")) is not None:
         return [*(block.values for block in manager.blocks), *map(id, manager.axes)]
