@@ -121,7 +121,9 @@ def measure(model: Any, loader: Iterable[Batch], shape: Shape, optimizer: Any, s
         own = np.array([time.perf_counter(), time.thread_time(), time.process_time()]) - Layers.seconds
         return np.append(own, usage.cpu_seconds(servers))
 
-    marks = [now() for _ in stepping(model, loader, shape, optimizer)]
+    marks = []
+    for _ in stepping(model, loader, shape, optimizer):
+        marks.append(now())
     return 1e3 * np.diff(marks[WARM_UP - 1 :], axis=0).mean(0)
 
 

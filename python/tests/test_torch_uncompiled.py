@@ -72,7 +72,8 @@ def test_the_compiler_skips_the_loops_of_a_compiled_function(small, name):
 
     def start(name, function, fail_at=None):
         torch.manual_seed(0)
-        with est.Run(small, name, nn.Embedding(5, 4), es.SGD(lr=0.1)) as run:
+        model = nn.Sequential(nn.Embedding(5, 4), nn.Linear(4, 1))
+        with est.Run(small, name, model, es.SGD(lr=0.1), local=torch.optim.SGD) as run:
             return function(run, fail_at), run.materialize()(IDS).tolist()
 
     compiled = torch.compile(train, backend="eager")

@@ -345,6 +345,7 @@ class Optimizer(torch.optim.Optimizer):
         for hook in after:
             hook(self)
 
+    @eager
     def _groups(self) -> script_groups.Groups:
         return cast(script_groups.Groups, self.param_groups)
 
