@@ -28,6 +28,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler, TensorDataset
 
 from evershard._local_state.table import MARKS, StateTable
 from evershard._run.values import watching
+from evershard._step.spans import Spans
 from evershard._torch.compat import reductions
 from evershard.errors import InexactRestart
 
@@ -597,9 +598,11 @@ def test_large_values_are_stored_once_and_removed_when_they_change(team, tmp_pat
         live.difference_update(stored), remove(table, rank, *stored)
 
     expected = train(team, tmp_path, "calm", large_values)
+    # A start must leave nothing behind that only a later span would have named.
+    monkeypatch.setattr(Spans, "is_due", lambda spans, steps: False)
     monkeypatch.setattr(StateTable, "put", putting), monkeypatch.setattr(StateTable, "remove", removing)
     options = {"harmless": ["live"]}
-    assert [train(team, tmp_path, "run", large_values, at, **options) for at in (46, 20)] == [None, None]
+    assert [train(team, tmp_path, "run", large_values, at, **options) for at in (46, 35)] == [None, None]
     assert 800_000 > sum(one.size for one in live) > 720_000, "each of the three values is stored once"
     assert train(team, tmp_path, "run", large_values, **options) == expected
 

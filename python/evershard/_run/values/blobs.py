@@ -28,6 +28,8 @@ _OPEN_ITEMS = 2
 _FRAME_ITEMS = (32, 4)
 #: Frames move to a blob before a commit would compare them between the ranks as it does large tensors.
 _FRAMES_BYTES_MAX = 6000
+#: Nothing removes a blob that no commit has named, so a run with resident rows commits at once after a larger one.
+_UNNAMED_BYTES_MAX = 64 << 10
 
 
 class Blobs:
@@ -42,6 +44,7 @@ class Blobs:
         self._loaded: dict[Stored, bytes] = {}
         self._commits = 0
         self._sweeps = 0
+        self._needs_commit = False
 
     @property
     def is_first_rank(self) -> bool:
@@ -53,6 +56,7 @@ class Blobs:
         stored = Stored.of(self._token(), self._sweeps, data)
         if stored not in self._stored and (self.is_first_rank or table.get(MARKS, stored) is None):
             table.put(MARKS, stored.run, stored.clock, data)
+            self._needs_commit |= len(data) > _UNNAMED_BYTES_MAX and self.is_first_rank
         self._stored.add(stored)
         return stored
 
@@ -79,6 +83,9 @@ class Blobs:
     def after_commit(self, used: Callable[[], set[Stored]], may_have_unused: bool) -> bool:
         """`used` returns those that the commit refers to. Returns whether it has swept. All ranks must call this."""
         self._commits += 1
+        if self._needs_commit:
+            self._needs_commit = False
+            step_of(self._member.join()).drain()
         if self._commits % _COMMITS_PER_SWEEP if self._team.size > 1 else not may_have_unused:
             return False
         self._sweeps += 1
