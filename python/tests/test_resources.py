@@ -20,8 +20,8 @@ def memory_budget(binary, *flags, **variables):
 
 
 def test_the_default_memory_budget_fits_the_host(binary, cluster):
-    alone, shared = memory_budget(binary), memory_budget(binary, "--nodes-on-host", "3")
-    assert 0 < 3 * shared <= alone < os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    alone, shared = memory_budget(binary), memory_budget(binary, "--nodes-on-host", "6")
+    assert 0 < 6 * shared <= alone < os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     assert f"memory_budget={shared}" in (cluster.dir / "node-1" / "log").read_text()
     assert memory_budget(binary, "--memory-budget", "0") == 0
 

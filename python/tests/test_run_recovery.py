@@ -49,7 +49,7 @@ def team(servers, name):
         yield cluster
 
 
-def train(cluster, host, dies_at=None, **options):
+def train(cluster, host, dies_at=None, at_top=lambda step: None, **options):
     """Returns the steps that it has trained, and the weights."""
     steps = []
     options = {"local": torch.optim.Adam, "directory": host, "harmless": ["steps"], "resident": False, **options}
@@ -57,6 +57,7 @@ def train(cluster, host, dies_at=None, **options):
         for step in run.batches(range(STEPS)):
             if run.step == 3 and dies_at and "checkpoints" in options:
                 eventually(lambda: cluster.checkpoints(options["checkpoints"].url))
+            at_top(run.step)
             if run.step == dies_at:
                 cluster.tables()  # This waits for an overlapped commit.
                 crash(run.optimizer.worker)
@@ -111,10 +112,18 @@ def test_a_stage_does_not_train_the_restored_tables_of_an_earlier_model(team, tm
     def start(host, dies_at=None, **options):
         return train(team, tmp_path / host, dies_at, if_lost="restore", checkpoints=schedule, **options)
 
+    def of_stage():
+        return [one["name"] for one in team.checkpoints(schedule.url) if one["steps"]["run"] > 4]
+
+    def delete_checkpoint_of_stage(step):
+        if step == STEPS - 1:
+            eventually(of_stage)
+            team.delete_checkpoint(schedule.url, *of_stage())
+
     schedule, later = es.CheckpointEvery((tmp_path / "saved").as_uri(), steps=2), {"rule": es.Adagrad(lr=0.1)}
     start("a", 4)
     schedule = es.CheckpointEvery(schedule.url, steps=1000)
-    start("a", STEPS, stage="next", **later)
+    start("a", STEPS, stage="next", at_top=delete_checkpoint_of_stage, **later)
     with pytest.raises(es.LocalStateLost, match="from before stage 'next' changed its tables"):
         start("b", stage="next", **later)
     assert start("b", stage="next", **later)[0] == list(range(STEPS))

@@ -88,7 +88,8 @@ def reports(monkeypatch):
 def after_one_step(team, body, batches=6, epochs=2):
     """Gives further epochs to `body`. Returns the warnings and the job's clock."""
     model = new_model().append(nn.BatchNorm1d(1))
-    with warnings.catch_warnings(record=True) as caught, est.Run(team, "run", model, RULE, local=sgd) as run:
+    run = est.Run(team, "run", model, RULE, local=sgd, harmless=["caught"])
+    with warnings.catch_warnings(record=True) as caught, run:
         warnings.simplefilter("always")
         for epoch in run.epochs(1 + epochs):
             for ids in run.batches([IDS] * (batches if epoch else 1)):
