@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use evershard_proto::cluster_version::CLUSTER_VERSION_MAX;
 use evershard_proto::v1::admin_service_client::AdminServiceClient;
 use evershard_proto::v1::{GetRoutingRequest, InitClusterRequest, NodeAddress, RaiseVersionRequest, Routing};
 use evershard_security::{Channel, Connector};
@@ -14,6 +15,8 @@ use super::layout::{Layout, Settings};
 
 const POLL: Duration = Duration::from_millis(10);
 const CALL_MAX: Duration = Duration::from_secs(10);
+const RAISE_WITHIN: Duration = Duration::from_secs(10);
+const RAISE_EVERY: Duration = Duration::from_millis(100);
 
 /// Creates the cluster when the directory never held one, waits until every shard has a leader, and raises
 /// the cluster to the newest version.
@@ -29,14 +32,27 @@ pub(crate) async fn boot(layout: Layout, mut settings: Settings, seconds: u64) -
         settings.save(&layout)?;
     }
     wait_for_leaders(&mut clients, deadline, seconds).await?;
-    // All nodes run this build, so no rollback of single nodes needs the older version.
-    if let Err(status) = clients[0].raise_version(RaiseVersionRequest { version: None }).await {
-        tracing::warn!(
-            error = status.message(),
-            "the cluster keeps its version until a start with all nodes"
-        );
-    }
+    raise_version(&mut clients[0]).await;
     Ok(())
+}
+
+/// All nodes run this build, so no rollback of single nodes needs the older version. That needs an answer from each of them,
+/// and one may still be starting when the others have elected all leaders.
+async fn raise_version(client: &mut AdminServiceClient<Channel>) {
+    let deadline = Instant::now() + RAISE_WITHIN;
+    while let Err(status) = client.raise_version(RaiseVersionRequest { version: None }).await {
+        if routing(client).await.is_some_and(|routing| routing.cluster_version == CLUSTER_VERSION_MAX) {
+            return;
+        }
+        if Instant::now() >= deadline {
+            tracing::warn!(
+                error = status.message(),
+                "the cluster keeps its version until a start with all nodes"
+            );
+            return;
+        }
+        sleep(RAISE_EVERY).await;
+    }
 }
 
 fn client(layout: &Layout, address: &str) -> Result<AdminServiceClient<Channel>, DevError> {
