@@ -187,7 +187,7 @@ def trainers(count: int) -> Iterator[Pair]:
                 return self.model(ids).square().mean()
 
             def configure_optimizers(self) -> torch.optim.Optimizer:
-                local = torch.optim.Adagrad(self.parameters())
+                local = torch.optim.Adagrad(self.parameters(), lr=RULE.lr)
                 return est.Optimizer(self, local=local) if is_ours else local
 
         logging.getLogger("pytorch_lightning").setLevel(logging.ERROR)

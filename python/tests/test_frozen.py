@@ -260,7 +260,7 @@ def test_checkpoints_followers_forks_rewinds_and_warm_starts_have_their_layers(t
 
     url, saved, committed = tmp_path.as_uri(), {}, {}
     with es.connect(team.endpoints, namespace=f"{team.namespace}-copy") as follower:
-        train(team, 16, in_step=in_step)
+        train(team, 16, in_step=in_step, resident=False)
     final = committed.copy()  # the restarts below write earlier values back into `committed`
     assert frozen_rows(team) < 2 * LARGE_ROWS
     assert_same(layers(train(team, 0, Model(base=7), name="warm", start_from="run").module), final)

@@ -147,10 +147,13 @@ def seeds_its_collator_for_each_epoch(script):
 
 
 @program(**TRAINER)
-def leaves_the_table_to_its_rule(script):
+def gives_the_table_its_own_group(script):
     model = new_model()
-    layers = [one for key, one in model.named_parameters() if key != EMBEDDING]
-    trained = train(script, new_trainer(script, model, given={"optimizers": (torch.optim.SGD(layers, lr=0.1), None)}))
+    groups = [
+        {"params": [one for key, one in model.named_parameters() if key != EMBEDDING]},
+        {"params": [model.get_parameter(EMBEDDING)], "lr": RULE.lr},
+    ]
+    trained = train(script, new_trainer(script, model, given={"optimizers": (torch.optim.SGD(groups, lr=0.1), None)}))
     script.note("weights", trained)
     script.require(not torch.equal(rows_of(trained), rows_of(new_model())), "the table is untrained")
 
