@@ -51,6 +51,7 @@ Evershard: a parameter server for distributed ML training that does not lose any
   make bench-page      measures and writes the manual's performance page and the README's figures (30 minutes, after a build; needs root)
   make bench-compare   the README's step times on this tree over the last release's, in turns (10 minutes, after two builds)
   make bench-models    the same for four whole models, beside a sleep or on GPUs (ARGS=--help)
+  make bench-device-counts  the bytes, waits, operator calls and CPU time of a step on a simulated GPU
   make bench-large     a 15 GiB table in 2 GiB of memory, moves and splits of large shards (hours, and 50 GiB of disk)
   make bench-torch-modules, bench-steps, bench-slack, bench-commits, bench-increments, bench-checkpoint-cost, bench-text-import    ARGS=--help describes each
   make chaos    every row of the fault matrix at full length (ROW=7 for one): kills, partitions, power cuts, disks, clocks, damage

@@ -165,7 +165,7 @@ def test_the_chart_is_well_formed() -> None:
 
 @pytest.mark.parametrize("name", cli.NAMES)
 def test_every_benchmark_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    if name in ("training", "torch-modules", "slack", "models"):
+    if name in ("training", "torch-modules", "slack", "models", "device-counts"):
         pytest.importorskip("torch")
     with pytest.raises(SystemExit, match="0"):
         cli.main(name, "--help")

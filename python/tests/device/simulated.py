@@ -14,8 +14,10 @@
 - Inside `another_current_device`, whatever does not name the device's index raises.
 - As in the oldest supported PyTorch, pinning a batch turns its tuples into lists, and the device's ``GradScaler`` has
   no kernel for host tensors.
+- Inside `checking_streams`, all streams are alike, and each unordered use of memory by two of them is listed.
 
-`traffic` counts copies and waits, `is_awaited` shows ranks that wait in a collective, and the module counts memory as
+`traffic` counts copies and waits, and `volume` their bytes. `kernels` counts operators, and `unordered` those that add
+with atomics on CUDA. `is_awaited` shows ranks that wait in a collective, and the module counts memory as
 ``torch.cuda`` does. It has one device, no sparse tensors and no graphs, and says nothing about speed.
 A process can register only one such device, before its first backward pass.
 """
@@ -26,12 +28,14 @@ import ctypes
 import functools
 import os
 import threading
+import time
 import traceback
 import types
 import weakref
 
 import torch
 import torch.distributed as dist
+from stream_order import Order
 from torch.utils import _device, backend_registration
 from torch.utils._pytree import tree_flatten
 from torch.utils.data._utils import pin_memory as pinning
@@ -39,6 +43,10 @@ from torch.utils.data._utils import pin_memory as pinning
 NAME, BACKEND = "simulated", "simulated_collectives"
 #: Its keys are "up", "down" and "waits".
 traffic = collections.Counter()
+#: The bytes that have gone "up" and "down".
+volume = collections.Counter()
+#: The calls of each operator that computes on the device, and of those whose float sums have no fixed order on CUDA.
+kernels, unordered = collections.Counter(), collections.Counter()
 ABORTED = 134
 CARELESS_VARIABLE = "SIMULATED_DEVICE_CARELESS_THREADS"
 _HANG_SECONDS_MAX = 120
@@ -47,6 +55,10 @@ _aten = torch.ops.aten
 _CPU_KERNEL = torch.DispatchKeySet(torch.DispatchKey.CPU)
 #: These take indices from the host.
 _INDEXING = (_aten.index, _aten._index_put_impl_, _aten.index_put_)
+#: CUDA's kernel for the first avoids atomics only for some numbers of ids and rows.
+_ATOMIC = {"embedding_dense_backward", "index_add", "index_reduce", "scatter_add", "scatter_reduce", "put", "bincount"}
+#: These use atomics for ``mode="max"``. The number is the position of that argument.
+_ATOMIC_FOR_MAXIMA = {"_embedding_bag_backward": 8, "_embedding_bag_dense_backward": 7}
 _generator = torch.Generator()
 #: The size of each live allocation by its address, and the largest sum since the last reset.
 _allocated, _peak = {}, [0]
@@ -77,6 +89,34 @@ def hang(in_next_collective=False):
     return end
 
 
+class _Checks:
+    order = None
+
+
+@contextlib.contextmanager
+def checking_streams():
+    """Gives the list of races. Autograd does not know these streams, so a backward pass uses the default one."""
+    _Checks.order = order = Order()
+    try:
+        yield order.races
+    finally:
+        _Checks.order = None
+
+
+def _access(name, read, written):
+    if _Checks.order is not None:
+        _Checks.order.launch(_current.stream, str(name), _addresses(read), _addresses(written))
+
+
+def _addresses(tensors):
+    return [one.untyped_storage().data_ptr() for one in tensors if not one.is_cpu and one.numel()]
+
+
+def _record_stream(tensor, stream):
+    if _Checks.order is not None:
+        _Checks.order.record_stream(tensor.untyped_storage().data_ptr(), stream)
+
+
 def _outlast(ended):
     if ended is not None and not ended.wait(_HANG_SECONDS_MAX):
         raise RuntimeError("the device hangs")
@@ -92,6 +132,12 @@ class Stream:
 
     def wait_stream(self, other):
         self.has_waited = other is _stream
+        if _Checks.order is not None:
+            _Checks.order.follow(self, _Checks.order.mark(other))
+
+    def wait_event(self, event):
+        if _Checks.order is not None:
+            _Checks.order.follow(self, event.mark)
 
     def add(self, end):
         with self._lock:
@@ -102,6 +148,8 @@ class Stream:
         if position is None:
             _outlast(_Hang.ended)
             _end_collectives()
+            if _Checks.order is not None:
+                _Checks.order.wait(_Checks.order.mark(self))
         with self._lock:
             traffic["waits"] += 1
             while self.ended < (self.started if position is None else position):
@@ -136,6 +184,7 @@ def _select(*_):
 
 class Event:
     stream, position, collectives, hang = _stream, 0, 0, None
+    mark = types.MappingProxyType({})
 
     def record(self, stream=None):
         _require_index(stream and DEVICE)
@@ -143,6 +192,8 @@ class Event:
         self.stream = stream or _current.stream
         self.position = self.stream.started
         self.collectives = _collective_counts["begun"]
+        if _Checks.order is not None:
+            self.mark = _Checks.order.mark(self.stream)
 
     def query(self):
         _use()
@@ -153,6 +204,8 @@ class Event:
         _outlast(self.hang)
         _end_collectives(self.collectives)
         self.stream.wait(self.position)
+        if _Checks.order is not None:
+            _Checks.order.wait(self.mark)
 
 
 class Module(backend_registration._DummyBackendModule):
@@ -170,13 +223,18 @@ class Module(backend_registration._DummyBackendModule):
         _require_index(device)
         return _current.stream
 
+    def set_stream(self, stream):
+        _current.stream = stream
+
     @contextlib.contextmanager
     def stream(self, stream):
-        before, _current.stream = _current.stream, stream
+        before = _current.stream
+        self.set_stream(stream)
         try:
             yield
         finally:
-            _current.stream, stream.has_waited = before, False
+            self.set_stream(before)
+            stream.has_waited = False
 
     def mem_get_info(self, device=None):
         return 16 << 30, 16 << 30
@@ -267,9 +325,17 @@ def _on_device(tensor):
     storage = tensor.untyped_storage()
     if storage.data_ptr() not in _allocated:
         _allocated[storage.data_ptr()] = storage.nbytes()
-        weakref.finalize(storage, _allocated.pop, storage.data_ptr()).atexit = False
+        weakref.finalize(storage, _free, storage.data_ptr()).atexit = False
         _peak[0] = max(_peak[0], _module.memory_allocated())
+        if _Checks.order is not None:
+            _Checks.order.allocate(storage.data_ptr(), _current.stream)
     return _share(tensor, torch._C._acc.create_empty_tensor((0,), tensor.dtype))
+
+
+def _free(address):
+    del _allocated[address]
+    if _Checks.order is not None:
+        _Checks.order.free(address)
 
 
 def break_after_fork():
@@ -307,9 +373,41 @@ def _bytes(tensor):
     return ctypes.string_at(storage.data_ptr(), storage.nbytes())
 
 
+class _Work(threading.local):
+    depth = 0
+    seconds = 0.0
+
+
+_work = _Work()
+
+
+def host_seconds():
+    """The CPU time of the calling thread, without that of the device's operators and copies, and their simulation."""
+    return time.thread_time() - _work.seconds
+
+
+def _of_device(function):
+    @functools.wraps(function)
+    def timed(*args, **kwargs):
+        start = time.thread_time()
+        _work.depth += 1
+        try:
+            return function(*args, **kwargs)
+        finally:
+            _work.depth -= 1
+            if not _work.depth:
+                _work.seconds += time.thread_time() - start
+
+    return timed
+
+
+@_of_device
 def _copy(source, target, non_blocking=False):
     _use()
-    is_apart = _current.stream is not _stream and not _current.stream.has_waited
+    is_checked = _Checks.order is not None
+    is_apart = not is_checked and _current.stream is not _stream and not _current.stream.has_waited
+    kernels["copy"] += 1
+    _access("copy", [source] if isinstance(source, torch.Tensor) else [], [target])
     if not is_apart:
         _end_collectives()
     if not isinstance(source, torch.Tensor):
@@ -318,14 +416,15 @@ def _copy(source, target, non_blocking=False):
     values, memory = _on_cpu(source).detach(), _on_cpu(target).data
     if source.device != target.device and target.numel():
         traffic["down" if target.is_cpu else "up"] += 1
+        volume["down" if target.is_cpu else "up"] += target.nbytes
         if not non_blocking or (target.is_cpu and not _is_pinned(target)):
             if not is_apart:
-                _stream.wait()
+                _waited_stream().wait()
         elif target.is_cpu:
             stream = _current.stream
             if is_apart:
                 raise RuntimeError("a second stream reads what the first may still be writing")
-            stream.add(functools.partial(memory.copy_, values.clone() if stream is _stream else values))
+            stream.add(functools.partial(memory.copy_, values.clone() if is_checked or stream is _stream else values))
             # As bytes, this makes NaN of floats and -1 of integers.
             memory.fill_(255 if memory.dtype is torch.uint8 else torch.nan if memory.is_floating_point() else -1)
             return target
@@ -333,6 +432,10 @@ def _copy(source, target, non_blocking=False):
             _stream.add(functools.partial(_require_bytes, source, _bytes(source)))
     memory.copy_(values)
     return target
+
+
+def _waited_stream():
+    return _stream if _Checks.order is None else _current.stream
 
 
 def _require_bytes(source, expected):
@@ -361,6 +464,17 @@ def _own_generator():
         torch.set_rng_state(hosts)
 
 
+@contextlib.contextmanager
+def _one_thread():
+    """CUDA's ``index_put`` adds in a fixed order, and the CPU's only on one thread."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
 class Traits:
     def __init__(self, operator):
         arguments, tags, packet = operator._schema.arguments, {*operator.tags}, operator.overloadpacket
@@ -370,6 +484,12 @@ class Traits:
         self.is_random = torch.Tag.nondeterministic_seeded in tags
         self.has_device = any(one.name == "device" for one in arguments)
         self.tensor_places = [at for at, one in enumerate(arguments) if str(one.type) == "Tensor"]
+        self.name = packet.__name__.rstrip("_")
+        self.only_allocates = self.name in ("empty", "empty_strided", "resize")
+        self.written = [(at, one.name) for at, one in enumerate(arguments) if one.is_write]
+
+    def is_atomic(self, args):
+        return self.name in _ATOMIC or (self.name in _ATOMIC_FOR_MAXIMA and args[_ATOMIC_FOR_MAXIMA[self.name]] == 2)
 
 
 _traits_of = functools.cache(Traits)
@@ -384,6 +504,7 @@ def _mapped(function, value):
     return {key: _mapped(function, one) for key, one in value.items()} if type(value) is dict else value
 
 
+@_of_device
 def _operate(operator, *args, **kwargs):
     traits, pairs = _traits_of(operator), []
     if traits.needs_no_values:
@@ -411,15 +532,27 @@ def _operate(operator, *args, **kwargs):
 
     _mapped(check, (args[0], args[2:]) if traits.is_indexing else (args, kwargs))
     if traits.waits:
-        _stream.wait()
+        _waited_stream().wait()
+    kernels[traits.name] += not traits.only_allocates
+    if traits.is_atomic(args) and args[0].is_floating_point():
+        unordered[traits.name] += 1
+    given = (args, kwargs)
     args, kwargs = _mapped(lend, (args, kwargs))
     if traits.has_device:
         kwargs["device"] = torch.device("cpu")
     # The dispatcher has unwrapped the numbers among the tensors, so they need another overload.
     has_number = any(at < len(args) and not isinstance(args[at], torch.Tensor) for at in traits.tensor_places)
-    with _own_generator() if traits.is_random else contextlib.nullcontext():
+    with _own_generator() if traits.is_random else _one_thread() if traits.is_indexing else contextlib.nullcontext():
         result = (operator.overloadpacket if has_number else operator)(*args, **kwargs)
-    return _mapped(take_back, result)
+    result = _mapped(take_back, result)
+    if _Checks.order is not None and not traits.only_allocates:
+        changed = [given[0][at] if at < len(args) else given[1].get(name) for at, name in traits.written]
+        _access(operator, _tensors_in(given), _tensors_in((changed, result)))
+    return result
+
+
+def _tensors_in(value):
+    return [one for one in tree_flatten(value)[0] if isinstance(one, torch.Tensor)]
 
 
 def _empty(*size, pin_memory=False, **options):
@@ -438,6 +571,7 @@ _device._device_constructors()
 _plain_empty, torch.empty = torch.empty, _empty
 pinning.pin_memory = _pin_batch
 torch.accelerator.set_device_index = _select
+torch.Tensor.record_stream = _record_stream
 torch.UntypedStorage.clone = _moved_storage
 torch.serialization.register_package(
     0, lambda storage: None, lambda storage, place: _moved_storage(storage, DEVICE) if NAME in place else None
@@ -502,7 +636,7 @@ class Group(dist.ProcessGroup):
         return types.SimpleNamespace(_get_sequence_number_for_group=lambda: self._queued)
 
     def _run(self, name, *args, **kwargs):
-        tensors = [one for one in tree_flatten(args)[0] if isinstance(one, torch.Tensor)]
+        tensors = _tensors_in(args)
         if any(one.is_cpu for one in tensors):
             raise RuntimeError(f"{name} of {BACKEND} got a tensor of the CPU")
         _use()
