@@ -14,7 +14,12 @@ from torch.utils import backend_registration
 TESTS = Path(__file__).parent
 SELECTION = {
     "device/check_steps.py": "",
-    "device/check_resident.py": "a_step_moves_only_rows_and_their_gradients an_overwritten_copy_is_not_fetched",
+    "device/check_resident.py": "a_step_moves_only_rows_and_their_gradients an_overwritten_copy_is_not_fetched "
+    "a_tick_keeps_a_scaler_without_a_wait[False]",
+    "device/check_repeatable.py": "",
+    "device/check_streams.py": "",
+    "device/check_fsdp.py": "",
+    "device/check_counts.py": "",
     "device/check_ranks.py": "",
     "device/check_frozen.py": "",
     "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[2]",

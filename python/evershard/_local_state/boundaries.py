@@ -26,6 +26,7 @@ from evershard._local_state.state import Shards, State
 from evershard._local_state.team import Team
 from evershard._local_state.tracker import Tracker
 from evershard._step.hooks import Tick
+from evershard._torch.device import streams
 from evershard.cluster import Cluster
 
 #: A smaller state is copied at each tick, and so is a smaller tensor of any state.
@@ -106,6 +107,7 @@ class BoundaryTracker(Tracker):
         tick.state = _Recorded(self, clock, state, self._detach(state))
         if frozen is not None:
             frozen.finish()
+        streams.release()
 
     def after_tick(self, clock: int | None) -> None:
         self._ticked += 1

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from evershard._torch.compat.pinning import host_bytes
-from evershard._torch.device import bus, module_of
+from evershard._torch.device import bus, module_of, streams
 
 #: Each tensor in the pinned buffer starts at a multiple of this, which suits every dtype.
 _ALIGNMENT = 16
@@ -75,19 +75,19 @@ class Staging:
         if snapshot is None:
             self.waits = {device: wait_for(device) for device in (first, *others)}
         else:
-            self._stream.wait_stream(module_of(first).current_stream(first))
-            with module_of(first).stream(self._stream):
+            self._stream.wait_stream(bus.current_stream(first))
+            with streams.apart(first, self._stream):
                 self._buffer[:total].copy_(snapshot[:total], non_blocking=True)
                 self.waits = {first: wait_for(first)}
         return list(found)
 
     def _snapshot_on(self, device: torch.device, size: int) -> torch.Tensor | None:
         if self._snapshot is None or self._snapshot.device != device or len(self._snapshot) < size:
-            self._snapshot, module = None, module_of(device)
-            if hasattr(module, "Stream") and hasattr(module, "stream"):
+            self._snapshot = None
+            if bus.has_streams(device):
                 self._snapshot = spare_bytes(device, size)
             if self._snapshot is not None:
-                self._stream = module.Stream(device)
+                self._stream = module_of(device).Stream(device)
         return self._snapshot
 
 
@@ -131,13 +131,12 @@ def read_beside(tensor: torch.Tensor) -> torch.Tensor:
 
     That work may include a collective that waits for another rank, and it may write to the tensor during the copy.
     """
-    module = module_of(tensor.device)
-    has_streams = hasattr(module, "Stream") and hasattr(module, "stream")
-    with (
-        bus.selected(tensor.device),
-        module.stream(module.Stream(tensor.device)) if has_streams else contextlib.nullcontext(),
-    ):
-        return tensor.cpu()
+    device = tensor.device
+    with bus.selected(device):
+        if not bus.has_streams(device):
+            return tensor.cpu()
+        with streams.apart(device, module_of(device).Stream(device)):
+            return tensor.cpu()
 
 
 def wait_for(device: torch.device) -> Callable[[], None]:

@@ -35,7 +35,7 @@ from evershard._local_state.state import Shards, State
 from evershard._local_state.team import Team
 from evershard._step.hooks import Tick
 from evershard._torch.compat import libraries, local_state, private
-from evershard._torch.device import generators_of
+from evershard._torch.device import generators_of, streams
 from evershard._torch.grad import Remote
 from evershard._torch.layers import DenseParameters, find_members, hidden_state, only_local
 from evershard._torch.optim import own_state, state_types
@@ -95,6 +95,8 @@ class Objects:
         self.layouts = layouts_of([*tensors, *(buffer for module in modules for buffer in module.buffers())])
         self._of_devices = generators_of(tensors)
         self._home = next((one.device for one in tensors if one.device.type not in ("cpu", "meta")), None)
+        for device in {one.device for one in tensors}:
+            streams.watch(device)
 
     def reorder(self, objects: Sequence[Any]) -> None:
         """Sets the order in which the constructor's objects are saved. Only `fit` may change it."""
@@ -127,6 +129,7 @@ class Objects:
         is_writer = writers[team.rank] == team.rank
         can_share = kept is None and len(set(writers)) < len(writers)
         self._saves += 1
+        streams.join()
         tick = tick or Tick()
         is_behind = tick.is_behind
         replicated = self._replicated() if team.size > 1 else None
@@ -396,4 +399,4 @@ def _of_modules(objects: Sequence[Any], states: Sequence[Any]) -> States:
 def _state_of(one: Any) -> Any:
     if isinstance(one, nn.Module):
         return module_states.state_of(one)
-    return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else one.state_dict()
+    return own_state.save(one) if isinstance(one, torch.optim.Optimizer) else local_state.state_without_wait(one)

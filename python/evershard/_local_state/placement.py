@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from evershard._local_state import devices, module_states
 from evershard._local_state.layout import TENSORS
+from evershard._torch.compat import local_state
 from evershard._torch.compat.private import COMPILED, children_of, is_dtensor
 from evershard._torch.optim import Optimizer, own_state, state_types
 
@@ -73,7 +74,7 @@ def load(one: Any, state: Any) -> None:
         elif isinstance(one, nn.Module):
             module_states.load(one, state)
         else:
-            one.load_state_dict(state)
+            one.load_state_dict(local_state.with_numbers(one, state))
 
 
 def free_slots(one: Any) -> None:

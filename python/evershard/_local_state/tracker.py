@@ -15,6 +15,7 @@ from evershard._local_state.objects import Objects
 from evershard._local_state.snapshot import Snapshot
 from evershard._local_state.team import Team
 from evershard._step.hooks import Hook, Tick
+from evershard._torch.device import streams
 from evershard.cluster import Cluster
 from evershard.errors import EvershardError
 
@@ -117,3 +118,4 @@ class Tracker(Hook):
         self._copied, self._copy_count = clock, self._copy_count + 1
         if frozen is not None:
             frozen.finish()
+        streams.release()

@@ -30,9 +30,9 @@ def long_spans(monkeypatch):
     monkeypatch.setattr(Spans, "is_overdue", lambda spans: False)
 
 
-def open_run(cluster, name, **options):
+def open_run(cluster, name, width=4096, **options):
     torch.manual_seed(0)
-    model = programs.Net(width=4096).to(DEVICE)
+    model = programs.Net(width).to(DEVICE)
     return est.Run(cluster, name, model, es.Adagrad(lr=0.1), local=torch.optim.Adam, **options)
 
 
@@ -80,6 +80,33 @@ def test_a_step_moves_only_rows_and_their_gradients(small, name, long_spans):
     step = totals[-1] - totals[-2]
     # The model's own copy of its labels waits too.
     assert (step["down"], step["waits"]) == (1, 2)
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_tick_keeps_a_scaler_without_a_wait(small, name, tmp_path, long_spans, is_declared):
+    def train(title, stop=None):
+        waits, counts = [], {} if traffic is None else traffic
+        with open_run(small, title, 8, resident=True, directory=tmp_path, harmless=["waits", "counts"]) as run:
+            scaler = torch.amp.GradScaler(DEVICE.type, 4.0, growth_interval=3)
+            if is_declared:
+                run.keep(scaler)
+            for ids in run.batches(programs.batches(8)):
+                waits.append(counts.pop("waits", 0))
+                if run.step == stop:
+                    raise InterruptedError
+                scaler.scale(run.model(ids)).backward()
+                scaler.step(run.optimizer)
+                scaler.update()
+                run.optimizer.zero_grad()
+                counts.clear()
+            return scaler.state_dict(), programs.digest(run.module), waits
+
+    *expected, waits = train(f"{name}-whole")
+    assert waits[-3:] == [0, 0, 0]
+    with pytest.raises(InterruptedError):
+        train(name, 4)
+    state, digest, waits = train(name)
+    assert [state, digest, len(waits)] == [*expected, 4] and type(state["scale"]) is float
 
 
 def test_an_overwritten_copy_is_not_fetched():

@@ -20,6 +20,7 @@ from evershard._run.stored.differences import Differences
 from evershard._run.stored.membership import Membership
 from evershard._run.stored.ownership import Writes
 from evershard._run.stored.position import BROKEN, INSIDE, Place
+from evershard._torch.device import streams
 from evershard._torch.tables import rules
 from evershard.job import step_of
 from evershard.timing import OTHER, timed
@@ -85,6 +86,7 @@ class Committer:
             return
 
         # 1. Check. An error here leaves the cluster at the previous commit.
+        streams.join()
         self.differences.raise_if_stopped()
         self._require_whole_step()
         if self.agreement is not None:

@@ -26,7 +26,7 @@ from evershard._run.loaders.generators import state_of
 from evershard._run.values import aliases, stamps, variables
 from evershard._run.values.kinds import GENERATORS, PLAIN_TENSORS, SCALARS, Kind, Known, Traits
 from evershard._run.values.texts import Texts
-from evershard._torch.compat import reductions, sets
+from evershard._torch.compat import local_state, reductions, sets
 from evershard._torch.layers import find_members, only_local
 from evershard._torch.optim import own_state
 
@@ -355,7 +355,7 @@ class Encoder:
         is_optimizer = isinstance(value, torch.optim.Optimizer)
         try:
             with only_local():
-                state = own_state.save(value) if is_optimizer else value.state_dict()
+                state = own_state.save(value) if is_optimizer else local_state.state_without_wait(value)
         except Exception as error:
             return self._gap(traits, f"its state_dict() raises {type(error).__name__}")
         if traits.kind is not Kind.MODULE or template_of(self._context, traits.name, list(state)) is None:

@@ -4,18 +4,45 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
+from torch.amp import GradScaler
 from torch.utils.data import DataLoader
 
 #: The attribute of a ``state_dict()`` that has the modules' versions.
 METADATA = "_metadata"
 
 
+class Stateful(Protocol):
+    def state_dict(self) -> dict[str, object]: ...
+
+
 def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """The indices and values, also of a tensor that is not coalesced."""
     return tensor._indices(), tensor._values()
+
+
+def state_without_wait(one: Stateful) -> dict[str, object]:
+    """Its ``state_dict()``. That of a ``GradScaler`` waits twice for the device, so it keeps two tensors instead."""
+    scale = vars(one).get("_scale") if _is_scaler(one) else None
+    if scale is None or scale.is_cpu or not vars(one)["_enabled"]:
+        return one.state_dict()
+    # Without its tensors, a scaler reports its initial numbers.
+    unused = object.__new__(type(one))
+    vars(unused).update(vars(one), _scale=None, _growth_tracker=None)
+    return {**unused.state_dict(), "scale": scale, "_growth_tracker": vars(one)["_growth_tracker"]}
+
+
+def with_numbers(one: object, state: dict[str, object]) -> dict[str, object]:
+    """Turns the result of `state_without_wait` into what ``load_state_dict()`` takes."""
+    if not _is_scaler(one):
+        return state
+    return {key: value.item() if isinstance(value, torch.Tensor) else value for key, value in state.items()}
+
+
+def _is_scaler(one: object) -> bool:
+    return getattr(type(one), "state_dict", None) is GradScaler.state_dict
 
 
 def multiply_bytes(rows: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:

@@ -83,6 +83,21 @@ def at_end_of_pass(callback: Callable[[], None]) -> None:
     Variable._execution_engine.queue_callback(callback)
 
 
+def sum_by_row(values: torch.Tensor, ids: torch.Tensor, rows: int, padding: int | None) -> torch.Tensor:
+    """The backward pass of summed bags that have one id each, without their forward pass."""
+    bags = torch.arange(len(ids), dtype=ids.dtype, device=ids.device)
+    # Only other modes read the bags' sizes and maxima.
+    arguments = (values.contiguous(), ids.contiguous(), bags, bags, bags, rows, False, 0, None)
+    return torch.ops.aten._embedding_bag_dense_backward(*arguments, -1 if padding is None else padding)
+
+
+def bag_maxima(
+    weight: torch.Tensor, ids: torch.Tensor, offsets: torch.Tensor, has_last_offset: bool, padding: object
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """The size of each bag without its padding, and for each of its columns the id that has the maximum."""
+    return torch.embedding_bag(weight, ids, offsets, False, 2, False, None, has_last_offset, padding)[2:]
+
+
 def is_profiling() -> bool:
     return bool(torch.autograd._profiler_enabled())
 

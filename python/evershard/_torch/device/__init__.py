@@ -4,8 +4,8 @@
 removes repeated ids, `pool` makes outputs from rows, and `sum_gradients` does the reverse. Nothing here calls a server.
 """
 
-from evershard._torch.device import bus
-from evershard._torch.device.bus import Download, Shipment, download, module_of, upload
+from evershard._torch.device import bus, repeatable, streams
+from evershard._torch.device.bus import Download, Event, Shipment, download, module_of, upload
 from evershard._torch.device.device_generators import DeviceGenerator, generators_of
 from evershard._torch.device.inputs import WHOLE, Axes, Inputs, Path, attributes_of, split
 from evershard._torch.device.markers import Markers

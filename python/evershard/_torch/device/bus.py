@@ -34,15 +34,39 @@ def has_events(device: torch.device) -> bool:
     return hasattr(module_of(device), "Event")
 
 
+def has_streams(device: torch.device) -> bool:
+    module = module_of(device)
+    return device.type != "cpu" and all(hasattr(module, name) for name in ("Stream", "stream", "current_stream"))
+
+
+def current_stream(device: torch.device) -> torch.Stream:
+    """That of the calling thread. The device may not be the current one."""
+    return module_of(device).current_stream(device)
+
+
 class Event:
     """The end of the work that the current stream has been given so far. Any thread may call the methods."""
 
     def __init__(self, device: torch.device):
         self._device = device
-        module = module_of(device)
-        self._event = module.Event()
-        # The device may not be the current one.
-        self._event.record(*([module.current_stream(device)] if hasattr(module, "current_stream") else []))
+        self._stream = current_stream(device) if has_streams(device) else None
+        self._event = module_of(device).Event()
+        self._event.record(*([] if self._stream is None else [self._stream]))
+
+    @classmethod
+    def for_other_streams(cls, device: torch.device) -> Event | None:
+        """None if the device has no streams, so that nothing needs `share`."""
+        return cls(device) if has_streams(device) else None
+
+    def share(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Lets the current stream read tensors that this work has made, without a wait on the host.
+
+        The allocator would otherwise reuse their memory as soon as their own stream is done with it.
+        """
+        if (stream := current_stream(self._device)) != self._stream:
+            stream.wait_event(self._event)
+            for tensor in tensors:
+                tensor.record_stream(stream)
 
     def wait(self) -> None:
         with selected(self._device):
@@ -85,12 +109,15 @@ class Shipment:
     """Arrays that go to a device together, when the first is needed.
 
     Any thread may add to it. Only the thread that computes knows the stream, so that one starts the copy.
+    Each later `take` may be on another stream.
     """
 
     def __init__(self, device: torch.device):
         self.device = device
         self._arrays: list[np.ndarray] = []
         self._sent: list[torch.Tensor] = []
+        #: For each of `_sent`, the end of its copy.
+        self._arrivals: list[Event | None] = []
 
     @property
     def has_left(self) -> bool:
@@ -104,7 +131,12 @@ class Shipment:
 
     def take(self, place: slice) -> list[torch.Tensor]:
         if len(self._sent) < place.stop:
-            self._sent += upload(self._arrays[len(self._sent) :], self.device)
+            sent = upload(self._arrays[len(self._sent) :], self.device)
+            self._arrivals += [Event.for_other_streams(self.device)] * len(sent)
+            self._sent += sent
+        # The arrays of one `add` leave together.
+        if (arrival := self._arrivals[place.start]) is not None:
+            arrival.share(self._sent[place])
         return self._sent[place]
 
 

@@ -39,8 +39,8 @@ class Operands:
                     self._inputs[path] = one
         paths = [path for path in expected if path in self._inputs]
         kept = [self._inputs[path].clone(memory_format=torch.contiguous_format) for path in paths]
-        sent = bus.upload([one.numpy() for one in kept], device) if kept else []
-        self._sent = dict(zip(paths, zip(kept, sent)))
+        self._shipment = bus.Shipment(device)
+        self._sent = {path: (one, self._shipment.add(one.numpy())) for path, one in zip(paths, kept)}
         self._counts: collections.Counter[Path] = collections.Counter()
 
     @property
@@ -59,7 +59,8 @@ class Operands:
             # The program may have changed the input's shape since.
             if path not in self._sent or self._sent[path][0].shape != whole.shape:
                 return None
-            kept, sent = self._sent[path]
+            kept, place = self._sent[path]
+            (sent,) = self._shipment.take(place)
             if whole is not tensor:
                 shape, stride, offset = tensor.shape, tensor.stride(), (start - first) // tensor.element_size()
                 kept, sent = (one.as_strided(shape, stride, one.storage_offset() + offset) for one in (kept, sent))

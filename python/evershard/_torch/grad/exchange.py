@@ -15,7 +15,7 @@ import torch
 
 from evershard._step.threads import Lane
 from evershard._torch.compat.private import eager, unsafe_view, will_run
-from evershard._torch.device import Distinct, Download, Pooling, Shipment, pool, private_memory, sum_gradients
+from evershard._torch.device import Distinct, Download, Event, Pooling, Shipment, pool, private_memory, sum_gradients
 from evershard._torch.grad import local_layers
 from evershard._torch.grad.backward import after_backward
 from evershard._torch.grad.gradient import PendingSums
@@ -64,6 +64,8 @@ class _Route(NamedTuple):
     worker: Any
     #: Grows with each call of a module. Gradients are added in descending order, however they share autograd nodes.
     call: int
+    #: On a device, the end of the work that computes the gradient.
+    computed: Event | None = None
 
 
 #: A request with its flat output, the routes of a shared autograd node, and its position in them.
@@ -259,7 +261,7 @@ class _Track(torch.autograd.Function):
                 for at, (grad, (node, _)) in enumerate(zip(grads, ctx.next_functions))
                 if grad is not None and (will_run(node) or _is_retained(ctx, at))
             ]
-            after_backward(_deliver, wanted)
+            after_backward(_deliver, _with_events(wanted))
             if not world_size():
                 return (None,) * (2 + len(ctx.handles))
         for request, grad in [(route.request, grad) for route, grad in zip(routes, grads) if grad is not None]:
@@ -272,6 +274,14 @@ class _Track(torch.autograd.Function):
                 request.handle.captured.append((request.ids, grad))
         # DDP waits for a gradient of every parameter.
         return (None, None, *(handle.like for handle in ctx.handles))
+
+
+def _with_events(gradients: list[tuple[_Route, torch.Tensor]]) -> list[tuple[_Route, torch.Tensor]]:
+    """This node runs on its lookup's stream. Autograd makes no other wait for that, because it passes on no tensor."""
+    events = {one: Event.for_other_streams(one) for one in {grad.device for _, grad in gradients if not grad.is_cpu}}
+    if not events:
+        return gradients
+    return [(route._replace(computed=events.get(grad.device)), grad) for route, grad in gradients]
 
 
 def _is_retained(ctx: Any, at: int) -> bool:
@@ -346,10 +356,13 @@ def _after_hooks(gradients: list) -> Iterator[tuple]:
     """Each route with its ids, rows and counts. The gradients of a weight that has hooks are summed first."""
     hooked: dict[int, tuple] = {}
     requests, originals = [route.request for route, _ in gradients], [grad for _, grad in gradients]
+    for route, grad in gradients:
+        if route.computed is not None:
+            route.computed.share([grad])
     grads = Download(originals)
     pending = _start_sums(requests, originals, grads)
     ready = [] if pending else _sums(requests, grads)
-    for at, ((request, worker, _), _) in enumerate(gradients):
+    for at, ((request, worker, _, _), _) in enumerate(gradients):
         ids = request.ids if request.padding is None else np.delete(request.ids, request.padding)
         found = request.found
         rows: Any = (pending, at) if pending else ready[at]

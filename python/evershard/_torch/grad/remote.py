@@ -17,6 +17,7 @@ import torch
 
 from evershard._torch.compat import private
 from evershard._torch.compat.private import eager
+from evershard._torch.device import repeatable
 from evershard.errors import TooLarge
 from evershard.timing import OPERATIONS, timed
 
@@ -381,7 +382,7 @@ def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     pulls = {key: _Pull(group, index if group[0] is table else None) for key, group in by_source.items()}
     operands = {id(remote): pulls[id(remote.source)].operand(remote) for remote in remotes}
     args, kwargs = replace((args, kwargs), lambda remote: operands[id(remote)])
-    result = func(*args, **kwargs)
+    result = (func if table is None else repeatable.REPLACEMENTS.get(func, func))(*args, **kwargs)
     for pull in pulls.values():
         pull.write_back(name in _RANDOM)
     if isinstance(result, np.ndarray):

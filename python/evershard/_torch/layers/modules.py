@@ -8,10 +8,9 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.nn import functional
 
 from evershard._torch.compat.private import eager
-from evershard._torch.device import Distinct, download
+from evershard._torch.device import Distinct, download, repeatable
 from evershard._torch.grad import Request, run
 from evershard._torch.layers.lookahead import lookup, on_device, take_prepared
 from evershard._torch.layers.rows import Rows, ids_of
@@ -26,7 +25,7 @@ class _InvalidOffsets(ValueError, RuntimeError):
 
 
 def _embed(module: Any, shape: tuple, indices: torch.Tensor, weight: torch.Tensor, padding: int | None) -> torch.Tensor:
-    return functional.embedding(indices.view(shape), weight, padding, scale_grad_by_freq=module.scale_grad_by_freq)
+    return repeatable.embedding(indices.view(shape), weight, padding, scale_grad_by_freq=module.scale_grad_by_freq)
 
 
 class Embedding(Rows):
@@ -234,7 +233,7 @@ class EmbeddingBag(Rows):
             tensors = {name: one.to(weight.device) for name, one in (*given.items(), *zip(sent, arrived))}
             if offsets is None:
                 tensors["offsets"] = torch.arange(shape[0], device=weight.device) * shape[-1]
-            return functional.embedding_bag(
+            return repeatable.embedding_bag(
                 indices,
                 weight,
                 scale_grad_by_freq=self.scale_grad_by_freq,

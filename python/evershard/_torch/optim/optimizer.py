@@ -21,6 +21,7 @@ from evershard._step.follower import Follower
 from evershard._step.rates import Rate
 from evershard._torch.compat import patches, private
 from evershard._torch.compat.private import eager
+from evershard._torch.device import streams
 from evershard._torch.grad import (
     GradientSource,
     Handle,
@@ -469,6 +470,7 @@ class Optimizer(torch.optim.Optimizer):
     @eager
     @timed(OTHER)
     def _push(self) -> None:
+        streams.note()
         self._require_one_model()
         if not self._is_averaged:
             raise RuntimeError("the last backward pass ran under no_sync(): run one outside it before step()")
