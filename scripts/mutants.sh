@@ -79,6 +79,7 @@ absence-holds-nothing evershard-tests::cluster large_stores::a_rolling_restart_s
 stale-mirror-stored evershard-tests::cluster mirrors::a_stale_copy_never_loads
 abandoned-is-ancestor evershard-simulator::histories unattended::runs_are_rewound_and_lose_their_hosts_beside_a_split
 hold-ignored evershard-simulator::histories resident::a_commit_overwrites_no_write_of_another_client
+outside-write-ignored evershard-simulator::histories unattended::a_run_that_goes_back_undoes_no_write_of_another_client
 split-drops-hold evershard-simulator::histories resident::a_hold_outlasts_a_split
 committing-evicted evershard-simulator::histories resident::a_tiny_cache_keeps_the_rows_that_are_being_committed"
 

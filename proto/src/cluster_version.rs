@@ -9,8 +9,11 @@ pub const CLUSTER_VERSION_MIN: u32 = 14;
 pub const CLUSTER_VERSION_MAX: u32 = CLUSTER_VERSION_RESIDENT_ROWS;
 /// The cluster version that adds holds on tables, and commits that store the records of a span of steps.
 pub const CLUSTER_VERSION_RESIDENT_ROWS: u32 = 16;
-/// The cluster version from which a fork records its descent, and a discarded run stays apart from its copies.
+/// The cluster version from which a fork records its descent, a discarded run stays apart from its copies, and shards record
+/// outside writes.
 pub const CLUSTER_VERSION_HISTORIES: u32 = 16;
+/// The cluster version that adds the key for the text that runs store.
+pub const CLUSTER_VERSION_TEXT_KEY: u32 = 16;
 /// The cluster version that adds unique names for checkpoint files, lines of descent, guarded tables, saturating 16-bit
 /// weights and the checksums of sessions.
 pub const CLUSTER_VERSION_SAFE_DEFAULTS: u32 = 15;

@@ -50,6 +50,8 @@ pub const KIND_SATURATING: u8 = 16;
 pub const KIND_COPY: u8 = 17;
 /// Begins or ends a hold on tables. From cluster version 16 on.
 pub const KIND_HOLD: u8 = 18;
+/// Makes the shard record outside writes. From cluster version 16 on.
+pub const KIND_OUTSIDE_WRITES: u8 = 19;
 /// The version of all kinds of entries.
 pub const SHARD_COMMAND_VERSION: u8 = 1;
 /// Of a schema entry with a definition that was changed: builds that know no changes must halt, and not refuse it.
@@ -149,6 +151,8 @@ pub enum ShardCommand {
     /// As [`Self::LongRun`]. Also, 16-bit weights saturate, each session records the checksum of its last push, and rows
     /// that have outlived `steps_to_live` count as absent.
     Saturating,
+    /// As [`Self::Saturating`]. Also, each table records its last write by a client that is no worker.
+    OutsideWrites,
     /// Announces a table whose rows record when they were written, or continues the time of restored tables.
     Age(v1::age_entry::Change),
     /// Freezes or thaws a shard that is being split, or fills one of its halves.
@@ -261,6 +265,7 @@ impl ShardCommand {
             ShardCommand::RelativeClocks => bytes[0] = KIND_RELATIVE_CLOCKS,
             ShardCommand::LongRun => bytes[0] = KIND_LONG_RUN,
             ShardCommand::Saturating => bytes[0] = KIND_SATURATING,
+            ShardCommand::OutsideWrites => bytes[0] = KIND_OUTSIDE_WRITES,
             ShardCommand::Split(step) => {
                 bytes[0] = KIND_SPLIT;
                 step.encode(&mut bytes);
@@ -315,7 +320,7 @@ impl ShardCommand {
             KIND_CUT => matches!(version, SHARD_COMMAND_VERSION | CUT_VERSION_RECORDED),
             _ => version == SHARD_COMMAND_VERSION,
         };
-        if !(KIND_SCHEMA..=KIND_HOLD).contains(&kind) || !is_known {
+        if !(KIND_SCHEMA..=KIND_OUTSIDE_WRITES).contains(&kind) || !is_known {
             return Err(ShardCommandError::Unknown { kind, version });
         }
         let malformed = |what: &str| ShardCommandError::Malformed { kind, what: what.into() };
@@ -408,7 +413,8 @@ impl ShardCommand {
             KIND_RELATIVE_CLOCKS if body.is_empty() => Ok(ShardCommand::RelativeClocks),
             KIND_LONG_RUN if body.is_empty() => Ok(ShardCommand::LongRun),
             KIND_SATURATING if body.is_empty() => Ok(ShardCommand::Saturating),
-            KIND_SEAL | KIND_RELATIVE_CLOCKS | KIND_LONG_RUN | KIND_SATURATING => {
+            KIND_OUTSIDE_WRITES if body.is_empty() => Ok(ShardCommand::OutsideWrites),
+            KIND_SEAL | KIND_RELATIVE_CLOCKS | KIND_LONG_RUN | KIND_SATURATING | KIND_OUTSIDE_WRITES => {
                 Err(malformed("unexpected body"))
             }
             KIND_SCRUB => {
@@ -500,6 +506,7 @@ mod tests {
             ShardCommand::RelativeClocks,
             ShardCommand::LongRun,
             ShardCommand::Saturating,
+            ShardCommand::OutsideWrites,
             ShardCommand::Age(v1::age_entry::Change::Order(3)),
             ShardCommand::Evict {
                 table: u32::MAX,

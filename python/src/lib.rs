@@ -40,6 +40,7 @@ mod rows_ahead;
 mod runs;
 mod runtime;
 mod scan;
+mod sealing;
 mod statistics;
 mod streams;
 mod table_handle;
@@ -61,6 +62,8 @@ fn _evershard(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(rewriting::copy_rows, module)?)?;
     module.add_function(wrap_pyfunction!(packing::pack_state, module)?)?;
     module.add_function(wrap_pyfunction!(packing::unpack_state, module)?)?;
+    module.add_function(wrap_pyfunction!(sealing::seal, module)?)?;
+    module.add_function(wrap_pyfunction!(sealing::unseal, module)?)?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<table_handle::TableHandle>()?;
     module.add_class::<scan::ScanHandle>()?;

@@ -115,6 +115,7 @@ mod tests {
             nonce: vec![2; 16].into(),
             worker: None,
             follows_splits: true,
+            is_late: false,
         };
         let session = run(state, Command::OpenSession(open)).session;
         let old = state.groups[1].replicas[0].replica;
@@ -161,6 +162,7 @@ mod tests {
             nonce: vec![3; 16].into(),
             worker: None,
             follows_splits: true,
+            is_late: false,
         };
         let session = run(&mut state, Command::OpenSession(open)).session;
         assert_eq!(session, lost[0] + 1 + u64::from(SKIPPED));

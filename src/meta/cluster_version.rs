@@ -13,7 +13,7 @@ use evershard_model::optimizer::Arithmetic;
 use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
 use evershard_proto::cluster_version::{
     CLUSTER_VERSION_AFTER_LOSS, CLUSTER_VERSION_ELASTIC_JOBS, CLUSTER_VERSION_EXACT_COPIES,
-    CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN,
+    CLUSTER_VERSION_HISTORIES, CLUSTER_VERSION_IDENTITY, CLUSTER_VERSION_MAX, CLUSTER_VERSION_MIN,
 };
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::age_entry::Change;
@@ -64,6 +64,7 @@ pub(super) fn orders(state: &MetaState, definition: &TableDefinition) -> bool {
 #[must_use]
 pub fn arithmetic_entry(state: &MetaState) -> Option<(ShardCommand, Arithmetic)> {
     match state.cluster_version {
+        CLUSTER_VERSION_HISTORIES.. => Some((ShardCommand::OutsideWrites, Arithmetic::Saturating)),
         CLUSTER_VERSION_SAFE_DEFAULTS.. => Some((ShardCommand::Saturating, Arithmetic::Saturating)),
         CLUSTER_VERSION_IDENTITY.. => Some((ShardCommand::LongRun, Arithmetic::LongRun)),
         _ => None,

@@ -136,6 +136,7 @@ fn commands() -> Vec<Command> {
             nonce: vec![9; 16].into(),
             worker: Some(FIRST),
             follows_splits: true,
+            is_late: false,
         }),
         Command::ExpireSessions(v1::ExpireSessions { sessions: vec![1, 2] }),
         Command::MarkReplicaCreated(v1::MarkReplicaCreated { group: 1, replica: 4, making: 5 }),
@@ -264,6 +265,7 @@ fn commands() -> Vec<Command> {
             ..Default::default()
         }),
         Command::ForgetRecovery(7),
+        Command::ProposeTextKey(vec![7; 32].into()),
         Command::SwapRun(v1::SwapRun {
             name: "j".into(),
             job: 1,

@@ -311,15 +311,15 @@ pub(super) fn apply_join(state: &mut MetaState, join: v1::JoinMetaJob) -> MetaOu
         worker.clock = step;
     }
     let joined = identity(worker.epoch);
-    end_sessions(state, &former);
+    end_sessions(state, &former, true);
     launches::note_join(state, name, join.seating.as_ref());
     MetaOutcome { worker: Some(joined), ..MetaOutcome::default() }
 }
 
-/// Marks the sessions of a worker as ending.
-fn end_sessions(state: &mut MetaState, worker: &WorkerIdentity) {
+/// Marks the sessions of a worker as ending. The late ones end only if it `is_replaced`.
+fn end_sessions(state: &mut MetaState, worker: &WorkerIdentity, is_replaced: bool) {
     for session in state.sessions.iter_mut() {
-        session.ending |= session.worker.as_ref() == Some(worker);
+        session.ending |= session.worker.as_ref() == Some(worker) && (is_replaced || !session.is_late);
     }
 }
 
@@ -397,7 +397,7 @@ pub(super) fn apply_end_worker(state: &mut MetaState, end: &v1::EndWorker) -> Me
     job.workers[identity.rank as usize].arrived = false;
     // The others may have waited for it alone.
     publish_on_arrival(state.cluster_version, job, false);
-    end_sessions(state, &identity);
+    end_sessions(state, &identity, false);
     MetaOutcome::default()
 }
 

@@ -41,6 +41,7 @@ mod replay;
 mod resize;
 pub mod restore;
 pub mod schedule_progress;
+mod sessions;
 pub mod splits;
 pub mod staging;
 pub mod state;
@@ -50,6 +51,7 @@ pub mod streams;
 pub mod table_restore;
 pub mod targets;
 pub mod testing;
+pub mod text_key;
 
 pub use machine::MetaMachine;
 pub use record::{MetaRecord, MetaRecordError};

@@ -258,6 +258,7 @@ mod tests {
                 nonce: nonce.into(),
                 worker: None,
                 follows_splits: true,
+                is_late: false,
             })),
         };
         CommittedEntry {

@@ -14,7 +14,7 @@ use evershard_model::TableSchema;
 use evershard_proto::limits::TABLES_MAX;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    self, GroupPlacement, MetaCommand, MetaOutcome, MetaSession, MetaState, MetaTable, ReplicaPlacement,
+    self, GroupPlacement, MetaCommand, MetaOutcome, MetaState, MetaTable, ReplicaPlacement,
 };
 
 pub use super::placement::{begins_empty, plan_cluster, renumber_groups};
@@ -55,6 +55,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
             state.is_archive_for_schedules = is_on;
             MetaOutcome::default()
         }
+        Command::ProposeTextKey(key) => super::text_key::apply_propose(state, key),
         Command::RecordLine(line) => super::lines::apply_record(state, line),
         Command::KeepRecovery(new) => super::recoveries::apply_keep(state, new),
         Command::RecordRecoveryPoint(recorded) => super::recoveries::apply_point(state, recorded),
@@ -82,7 +83,7 @@ pub fn apply(state: &mut MetaState, command: MetaCommand) -> MetaOutcome {
         Command::SetRules(set) => redefine::apply_rules(state, &set),
         Command::RaiseVersion(raise) => cluster_version::apply_raise(state, &raise),
         Command::RaiseAfterLoss(raise) => after_loss::apply(state, &raise),
-        Command::OpenSession(open) => apply_open_session(state, open),
+        Command::OpenSession(open) => super::sessions::apply_open(state, open),
         Command::ExpireSessions(expire) => {
             state.sessions.retain(|s| !expire.sessions.contains(&s.session));
             MetaOutcome::default()
@@ -272,22 +273,6 @@ fn apply_remove_table(state: &mut MetaState, remove: &v1::RemoveTable) -> MetaOu
     MetaOutcome { table: Some(described), ..MetaOutcome::default() }
 }
 
-fn apply_open_session(state: &mut MetaState, open: v1::OpenMetaSession) -> MetaOutcome {
-    if let Some(known) = state.sessions.iter().find(|s| s.nonce == open.nonce) {
-        return MetaOutcome { session: known.session, ..MetaOutcome::default() };
-    }
-    if let Some(worker) = &open.worker
-        && let Err((kind, error)) = jobs::live_worker(state, worker)
-    {
-        return MetaOutcome { kind: kind as u32, ..refused(error) };
-    }
-    let (session, v1::OpenMetaSession { nonce, worker, follows_splits, namespace }) =
-        (state.next_session, open);
-    state.next_session += 1;
-    state.sessions.push(MetaSession { session, nonce, worker, ending: false, follows_splits, namespace });
-    MetaOutcome { session, ..MetaOutcome::default() }
-}
-
 /// The shards' groups that serve.
 pub fn serving(state: &MetaState) -> impl Iterator<Item = &GroupPlacement> {
     let serves =
@@ -460,6 +445,7 @@ mod tests {
                 nonce: nonce.into(),
                 worker: None,
                 follows_splits: true,
+                is_late: false,
             })
         };
         let first = run(&mut state, open(b"x")).session;

@@ -13,6 +13,7 @@ mod hold_table;
 mod key_range;
 mod non_finite;
 mod outcome;
+mod outside_writes;
 mod session_table;
 mod step_table;
 
@@ -25,5 +26,6 @@ pub use key_range::KeyRange;
 pub use non_finite::{Action, BadRows, BadValue, NonFiniteEvent, NonFiniteTotals, Source};
 pub use outcome::refusal_kind;
 pub use outcome::{OutcomeError, PushOutcome, Refusal, RefusalKind};
+pub use outside_writes::{OutsideWrites, is_of_worker};
 pub use session_table::{Admission, Session, SessionTable};
 pub use step_table::{PreparedSum, StepAdmission, StepAttempt, StepProgress, StepTable};

@@ -73,6 +73,7 @@ mod reads_of_copies;
 #[cfg(feature = "failpoints")]
 mod rebuild_under_load;
 mod recovery_of_copies;
+#[cfg(feature = "failpoints")]
 mod recovery_points;
 mod rejoin;
 mod renewal;

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use evershard::local_state::LocalStates;
 use evershard::runs::{self, SwapRunRequest};
-use evershard::{Client, JobOptions, RestoreOptions};
+use evershard::{Client, ClientOptions, Credentials, JobOptions, RestoreOptions, definition};
 use evershard_chaos::mirrored_run::MirroredRun;
 
 use crate::support::checkpoint::Place;
+use crate::support::gate::Gate;
 use crate::support::trainer::Trainer;
 use crate::support::{Cluster, Options, eventually};
 
@@ -120,4 +121,93 @@ async fn checkpoints_leave_a_discarded_run_out_and_have_it_whole_after_its_retur
     client.restore(&place.url, "with", RestoreOptions::default()).await.unwrap();
     let returned = start(client, 10).await;
     assert_eq!((returned.worker.clock(), returned.value), (1, 1.0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_tenants_restore_delays_a_recovery_and_spares_a_fresh_start() {
+    let (target, place) = (tempfile::tempdir().unwrap(), Place::new());
+    let copying = Gate::new(place.home.path(), "some_tables::begun");
+    let environment = vec![Gate::environment(&[&copying])];
+    let options = Options { nodes: 1, replicas: 1, shards: 2, environment, ..Options::default() };
+    let url = format!("file://{}", target.path().display());
+    let cluster = Cluster::start(options.arg("--checkpoint-target", url)).await;
+    let tenant = async |namespace: &str| {
+        Client::connect_in(&cluster.endpoints(), namespace, ClientOptions::default(), Credentials::from_env())
+            .await
+            .unwrap()
+    };
+    let (restoring, recovering, fresh) = (tenant("a").await, tenant("b").await, tenant("c").await);
+    restoring.create_table(definition::sparse("t", 1, definition::sgd(1.0))).await.unwrap();
+    restoring.checkpoint(&place.url, "day", Default::default()).await.unwrap();
+    let mut lost = saved_run(&recovering).await;
+    lost.step_without_mirror().await.unwrap();
+    saved_run(&fresh).await.worker.leave().await.unwrap();
+
+    copying.close();
+    let restore = restoring.restore(&place.url, "day", RestoreOptions::default());
+    let others = async {
+        copying.reached().await;
+        let job = fresh.jobs(Some("ml")).await.unwrap()[0].number;
+        let discard =
+            SwapRunRequest { name: "ml".into(), job, tables: vec!["ml".into()], ..Default::default() };
+        runs::swap(&fresh, &discard).await.unwrap();
+        let states = LocalStates::of(&lost.worker);
+        let mut recovery = std::pin::pin!(states.restore_job(vec!["ml".into()], true));
+        assert!(tokio::time::timeout(Duration::from_millis(500), &mut recovery).await.is_err(), "it waits");
+        copying.open();
+        recovery.await
+    };
+    let (restored, recovered) = tokio::join!(restore, others);
+    restored.unwrap();
+    assert_eq!(recovered.unwrap(), "recovery-000001");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_point_counts_although_its_cleanup_fails() {
+    let target = tempfile::tempdir().unwrap();
+    let environment = vec![("FAILPOINTS".into(), "recovery::clean_up=return".into())];
+    let options = Options { nodes: 1, replicas: 1, shards: 1, environment, ..Options::default() };
+    let url = format!("file://{}", target.path().display());
+    let cluster = Cluster::start(options.arg("--checkpoint-target", url)).await;
+    let mut run = saved_run(&Trainer::connect(&cluster.endpoints()).await.client).await;
+    run.step_without_mirror().await.unwrap();
+    let restored = LocalStates::of(&run.worker).restore_job(vec!["ml".into()], true).await;
+    assert_eq!(restored.unwrap(), "recovery-000001");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_key_for_text_lasts_and_reaches_no_target() {
+    let place = Place::new();
+    let options = Options { nodes: 1, replicas: 1, shards: 1, ..Options::default() };
+    let mut cluster =
+        Cluster::start(options.arg("--archive", &place.url).arg("--archive-interval-ms", 500)).await;
+    let trainer = Trainer::connect(&cluster.endpoints()).await;
+    let key = b"the first key that was proposed!".to_vec();
+    trainer.integers("before-the-key", 1).await;
+    place.create(&cluster, 1, "first").await.unwrap();
+    assert_eq!(runs::text_key(&trainer.client, key.clone()).await.unwrap(), Some(key.clone()));
+    assert!(runs::text_key(&trainer.client, vec![1; 5]).await.is_err());
+    // After a restart, the archive also gets the whole meta state.
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.wait_ready().await;
+    assert_eq!(runs::text_key(&trainer.client, vec![1; 32]).await.unwrap(), Some(key.clone()));
+    trainer.integers("after-the-key", 1).await;
+    let is_archived =
+        |text: &[u8]| has_bytes(&std::path::Path::new(&place.url["file://".len()..]).join("archive"), text);
+    eventually("the archive", || async {
+        is_archived(b"after-the-key").then_some(()).ok_or("behind".to_owned())
+    })
+    .await;
+    place.create(&cluster, 1, "second").await.unwrap();
+    assert!(!has_bytes(place.home.path(), &key));
+}
+
+fn has_bytes(path: &std::path::Path, wanted: &[u8]) -> bool {
+    match std::fs::read_dir(path) {
+        Ok(mut entries) => entries.any(|entry| entry.is_ok_and(|entry| has_bytes(&entry.path(), wanted))),
+        Err(_) => {
+            std::fs::read(path).is_ok_and(|bytes| bytes.windows(wanted.len()).any(|some| some == wanted))
+        }
+    }
 }

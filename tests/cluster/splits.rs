@@ -45,7 +45,7 @@ async fn a_growing_table_is_split_by_itself() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_split_under_a_client_that_cannot_follow() {
     let cluster = Cluster::start(one_shard()).await;
-    let open = OpenSessionRequest { nonce: vec![1; 16].into(), worker: None };
+    let open = OpenSessionRequest { nonce: vec![1; 16].into(), ..Default::default() };
     cluster.admin(1).open_session(open).await.unwrap();
     eventually("the refusal", || async {
         let refusal = ask(&cluster, Some(Change::Split(cluster.first_group().await))).await;

@@ -3,6 +3,7 @@
 use evershard_proto::key::key_of;
 use evershard_proto::run::is_named_for;
 use evershard_proto::state_table::{Note, bytes_of};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -36,8 +37,8 @@ impl Description {
     /// The one in force at the job's `clock`, from the texts of [`Note::Description`] and [`Note::Next`].
     #[must_use]
     pub fn at(clock: u64, description: &[u8], next: &[u8]) -> Option<Self> {
-        let next = serde_json::from_slice(next).ok().filter(|next: &Next| next.clock <= clock);
-        next.map(|next| next.description).or_else(|| serde_json::from_slice(description).ok())
+        let next = parse(next).filter(|next: &Next| next.clock <= clock);
+        next.map(|next| next.description).or_else(|| parse(description))
     }
 
     /// That of the run with this state table and clock. Checkpoints of release 0.4.0 have none.
@@ -104,6 +105,28 @@ impl Description {
     }
 }
 
+/// Python writes a file name that is not UTF-8 with lone surrogates, and 0.10.0 took such labels. They are read as U+FFFD.
+fn parse<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
+    let mut text = json.to_vec();
+    let unit_at = |at: usize| {
+        let digits = json.get(at..at + 6)?.strip_prefix(br"\u")?;
+        u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
+    };
+    let mut at = 0;
+    while at < json.len() {
+        at += match (unit_at(at), unit_at(at + 6)) {
+            (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => 12,
+            (Some(0xd800..0xe000), _) => {
+                text[at..at + 6].copy_from_slice(br"\ufffd");
+                6
+            }
+            _ if json[at] == b'\\' => 2,
+            _ => 1,
+        };
+    }
+    serde_json::from_slice(&text).ok()
+}
+
 async fn text_of(target: &Target, content: &Content, table: u32, note: Note) -> Result<Vec<u8>, TargetError> {
     let mut text = Vec::<u8>::new();
     let mut batch = Batch::default();
@@ -126,6 +149,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_label_with_a_lone_surrogate_is_read() {
+        let stored = br#"{"name": "r", "tables": [], "stage": "a\udcff \ud83d\ude00 \\udcff \ud800"}"#;
+        let described = Description::at(0, stored, b"").expect("a description");
+        assert_eq!(described.rest["stage"], "a\u{fffd} \u{1f600} \\udcff \u{fffd}");
+    }
 
     #[test]
     fn a_copy_renames_only_the_tables_that_have_the_name_of_the_run() {

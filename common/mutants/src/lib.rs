@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 const VARIABLE: &str = "EVERSHARD_MUTANT";
 
 /// What the variable takes.
-const NAMES: [(&str, Mutant); 76] = [
+const NAMES: [(&str, Mutant); 77] = [
     ("ack-before-fsync", Mutant::AckBeforeFsync),
     ("no-dedup", Mutant::NoDedup),
     ("sessions-left-out", Mutant::SessionsLeftOut),
@@ -88,6 +88,7 @@ const NAMES: [(&str, Mutant); 76] = [
     ("stale-mirror-stored", Mutant::StaleMirrorStored),
     ("abandoned-is-ancestor", Mutant::AbandonedIsAncestor),
     ("hold-ignored", Mutant::HoldIgnored),
+    ("outside-write-ignored", Mutant::OutsideWriteIgnored),
     ("split-drops-hold", Mutant::SplitDropsHold),
     ("committing-evicted", Mutant::CommittingEvicted),
 ];
@@ -243,6 +244,8 @@ pub enum Mutant {
     AbandonedIsAncestor,
     /// Other clients write to a held table.
     HoldIgnored,
+    /// A run goes back by itself over another client's write.
+    OutsideWriteIgnored,
     /// The halves of a split do not inherit holds.
     SplitDropsHold,
     /// A trainer evicts rows whose commit has not been applied.

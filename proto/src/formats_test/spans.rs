@@ -14,7 +14,7 @@ fn span() -> Option<v1::Span> {
 
 pub(super) fn hold_command() -> ShardCommand {
     let hold = v1::Hold { worker: Some(v1::WorkerIdentity { job: 3, rank: 1, epoch: 4 }), number: 5 };
-    ShardCommand::Hold(v1::HoldEntry { hold: Some(hold), tables: vec![9, 10] })
+    ShardCommand::Hold(v1::HoldEntry { hold: Some(hold), tables: vec![9, 10], outside_writes: Vec::new() })
 }
 
 pub(super) fn end_command() -> ShardCommand {
@@ -33,6 +33,18 @@ fn the_records_of_a_span_are_stable() {
     record::read_floats(section.row(0), &mut read);
     assert_eq!((section.operation, record::head(section.row(0))), (Operation::Record, (6, 0)));
     assert_eq!(read.map(f32::to_bits), floats.map(f32::to_bits));
+}
+
+#[test]
+fn the_entries_of_outside_writes_are_stable() {
+    let ShardCommand::Hold(entry) = hold_command() else { unreachable!("it is a hold") };
+    let expecting = ShardCommand::Hold(v1::HoldEntry { outside_writes: vec![0, 77], ..entry });
+    for (name, command) in [
+        ("shard-outside-writes-1.bin", ShardCommand::OutsideWrites),
+        ("shard-hold-expecting-1.bin", expecting),
+    ] {
+        assert_eq!(ShardCommand::decode(&golden(CRATE, name, &command.encode())), Ok(command));
+    }
 }
 
 #[test]

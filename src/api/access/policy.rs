@@ -59,7 +59,7 @@ pub(crate) fn of_method(path: &str) -> Need {
         | ("LocalStateService", "WatchLocalState" | "SetLocalState")
         | ("MirrorService", "Mirror")
         | ("ParameterService", "Push" | "PushPull" | "ReportNonFinite")
-        | ("RunService", "KeepRecoveryPoints" | "ReplaceTables")
+        | ("RunService", "KeepRecoveryPoints" | "ReplaceTables" | "GetTextKey")
         | ("StreamService", "SyncStream" | "AwaitDemand" | "SeekStream")
         | ("TableService", "CreateTable" | "OpenSession" | "RenewSession" | "Push") => Role::Train,
         ("AdminService", "InitCluster" | "DropTable" | "Scrub" | "TransferLeader")

@@ -140,7 +140,7 @@ impl Gateway {
             }
         }
         if session.number == 0 {
-            let request = OpenSessionRequest { nonce: session.nonce.clone(), worker: None };
+            let request = OpenSessionRequest { nonce: session.nonce.clone(), ..Default::default() };
             session.number = self.open(&Scope::all(), request).await?.session;
         }
         (session.sequence, session.is_unsettled) = (session.sequence + 1, true);

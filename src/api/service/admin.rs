@@ -126,9 +126,9 @@ service!(
         ) -> Result<Response<OpenSessionReply>, Status> {
             let follows_splits = request.metadata().contains_key(evershard_proto::SPLITS_METADATA);
             let tenant = Tenant::of(&request);
-            let OpenSessionRequest { nonce, worker } = request.into_inner();
-            tenant.check_worker(worker)?;
-            let session = self.jobs.sessions.open_session(nonce, worker, follows_splits, &tenant.scope).await?;
+            let request = request.into_inner();
+            tenant.check_worker(request.worker)?;
+            let session = self.jobs.sessions.open_session(request, follows_splits, &tenant.scope).await?;
             Ok(Response::new(OpenSessionReply { session, lease_seconds: self.config.session_lease_seconds }))
         }
 

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use derive_new::new;
 use evershard_checkpoint::manifest::{METADATA_BYTES_MAX, METADATA_ENTRIES_MAX};
-use evershard_control::backup::Backups;
-use evershard_control::job::Initiator;
+use evershard_control::backup::{Asker, Backups};
 use evershard_meta::jobs;
 use evershard_node::group::{Proposer, in_attempt, with_attempt};
 use evershard_node::peer::PeerClients;
@@ -212,7 +211,8 @@ service!(
                 let found = backups.schedules.last_complete(&job, &tables, is_automatic).await?;
                 let restore = RestoreCheckpointRequest { tables, ..found };
                 let source = Scope::of(jobs::name_of(&job));
-                backups.restorer.restore_job(&job, &source, Initiator::Job, restore, Some(turn), &events).await
+                let asker = Asker::Job { turn, unattended: is_automatic.then_some(worker) };
+                backups.restorer.restore_job(&job, &source, asker, restore, &events).await
             });
             let is_done =
                 |it: &RestoreCheckpointEvent| matches!(it.event, Some(restore_checkpoint_event::Event::Done(_)));
@@ -248,7 +248,7 @@ service!(
                 };
                 // If the caller is gone, the restore notices.
                 let _ = events.send(Ok(RestoreCheckpointEvent { event: Some(Event::Rewind(point)) })).await;
-                backups.restorer.restore_job(&job, &source, Initiator::Operator, restore, None, &events).await
+                backups.restorer.restore_job(&job, &source, Asker::Operator, restore, &events).await
             });
             Ok(audited(audit, events, move |it| {
                 matches!((&it.event, dry_run), (Some(Event::Done(_)), _) | (Some(Event::Plan(_)), true))

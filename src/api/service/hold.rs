@@ -140,7 +140,7 @@ async fn watch(handler: &StepHandler, hold: Hold, request: &HoldRequest) -> Resu
 }
 
 async fn propose(replica: &ShardReplica, hold: Hold, tables: &[u32]) -> Result<bool, RequestError> {
-    let entry = HoldEntry { hold: Some(hold.into()), tables: tables.to_vec() };
+    let entry = HoldEntry { hold: Some(hold.into()), tables: tables.to_vec(), ..HoldEntry::default() };
     propose_all(replica, vec![ShardCommand::Hold(entry).encode()]).await
 }
 

@@ -10,7 +10,7 @@ use evershard_control::job::Jobs;
 use evershard_proto::v1::run_service_server::RunService;
 use evershard_proto::v1::{
     KeepRecoveryPointsRequest, ListKeptReply, ListKeptRequest, RecoveryStatus, RemoveDiscardedRunRequest,
-    ReplaceTablesReply, ReplaceTablesRequest, SwapRunReply, SwapRunRequest,
+    ReplaceTablesReply, ReplaceTablesRequest, SwapRunReply, SwapRunRequest, TextKey,
 };
 use tonic::{Request, Response, Status};
 
@@ -72,6 +72,10 @@ service!(
             self.jobs.driver.settle(request.worker).await?;
             self.catalog.replace_tables(&tenant.scope, request, tenant.is_admin()).await?;
             Ok(Response::new(ReplaceTablesReply {}))
+        }
+
+        async fn get_text_key(&self, request: Request<TextKey>) -> Result<Response<TextKey>, Status> {
+            Ok(Response::new(TextKey { key: self.jobs.text_keys.get(request.into_inner().key).await? }))
         }
 
         async fn list_kept(&self, request: Request<ListKeptRequest>) -> Result<Response<ListKeptReply>, Status> {

@@ -39,6 +39,7 @@ use part_replayer::PartReplayer;
 use part_writer::PartWriter;
 use replay::Replayer;
 use replay::parts::ReplayDispatcher;
+pub use restore::Asker;
 use restore::Restorer;
 use restore::context::Context;
 use restore::filling::Filler;

@@ -27,6 +27,7 @@ use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
     ErrorKind, MetaJob, MetaState, NamespaceRestore, RestoreCheckpointRequest, RestoreDone, RestorePlan,
+    WorkerIdentity,
 };
 use filling::RestoreEvents;
 use plan::Plan;
@@ -46,6 +47,7 @@ pub(super) mod filling;
 mod fork;
 pub(super) mod moved_rows;
 mod namespace;
+mod outside_writes;
 mod per_node;
 mod plan;
 pub(super) mod row_mover;
@@ -83,6 +85,14 @@ async fn release(restoring: Option<Restoring>) {
 type Turn<'a> = MutexGuard<'a, ()>;
 
 /// Coordinates restores.
+/// Who wants one job restored.
+pub enum Asker<'a> {
+    /// Is refused while another restore runs.
+    Operator,
+    /// The job itself, which has waited for its `turn`. `unattended` is its worker, unless the script has asked for the return.
+    Job { turn: Turn<'a>, unattended: Option<WorkerIdentity> },
+}
+
 #[derive(new)]
 pub struct Restorer {
     config: Arc<ServerConfig>,
@@ -163,7 +173,7 @@ impl Restorer {
             namespace::check_newer(&state, scope, &plan.content)?;
             expect_complete(&state, scope, &plan.content)?;
         }
-        let order = Order { request: &request, target: &target, plan: &plan, events };
+        let order = Order { request: &request, target: &target, plan: &plan, events, unattended: None };
         let is_own = branches::is_own(&state, &plan.content, source, scope);
         let done = if request.tables.is_empty() && is_cluster {
             self.restore_cluster(order).await?
@@ -190,16 +200,19 @@ impl Restorer {
     }
 
     /// Restores one job with its local state and `request.tables`. `request.url` is the location of `source`, which is the
-    /// job's namespace or the whole cluster. Without a `turn`, it is refused while another restore runs.
+    /// job's namespace or the whole cluster.
     pub async fn restore_job(
         &self,
         job: &MetaJob,
         source: &Scope,
-        initiator: Initiator,
+        asker: Asker<'_>,
         mut request: RestoreCheckpointRequest,
-        turn: Option<Turn<'_>>,
         events: &RestoreEvents,
     ) -> Result<(), RequestError> {
+        let (initiator, turn, unattended) = match asker {
+            Asker::Operator => (Initiator::Operator, None, None),
+            Asker::Job { turn, unattended } => (Initiator::Job, Some(turn), unattended),
+        };
         let scope = Scope::of(jobs::name_of(job));
         request.tables.extend(job.local_states.iter().map(|state| state.table.clone()));
         request.tables.sort_unstable();
@@ -221,7 +234,7 @@ impl Restorer {
             tracing::warn!(job = jobs::name_of(job), checkpoint = request.name, "restoring a job");
             self.histories.expect_restore(job.number, initiator, &request.url);
         }
-        let order = Order { request: &request, target: &target, plan: &plan, events };
+        let order = Order { request: &request, target: &target, plan: &plan, events, unattended };
         let whole = NamespaceRestore { only_job: job.number, dropped_tables, ..jobs_of(&scope) };
         let Some(done) = self.restore_tables(order, Some(whole), turn).await? else { return Ok(()) };
         let state = self.view.meta_state();

@@ -18,6 +18,7 @@ use evershard_node::replica::{MetaView, Replicas, ShardReplica};
 use evershard_process::ticker::sleep_unless;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::{MetaState, MetaTable, MissingTable};
+use evershard_shard::ShardMetadata;
 use evershard_storage::mutants::Mutant;
 use tokio_util::sync::CancellationToken;
 
@@ -56,13 +57,17 @@ impl TableRepair {
     /// For shards whose tables were all created below the cluster version that changes the arithmetic.
     async fn upgrade_arithmetic(&self, state: &MetaState) {
         let Some((entry, arithmetic)) = arithmetic_entry(state) else { return };
+        let lacks_entry = |metadata: &ShardMetadata| {
+            metadata.arithmetic < arithmetic
+                || (entry == ShardCommand::OutsideWrites && metadata.outside_writes.is_none())
+        };
         for replica in serving(state).filter_map(|group| self.replicas.shard(group.group).ok()) {
             let (machine, group) = (&replica.machine, replica.listed.group);
             let is_due = replica.raft.leadership().is_ready
                 && !machine.is_paused()
                 && !machine.is_sealed()
                 && !machine.rows().schemas().is_empty()
-                && machine.lock_state().metadata.arithmetic < arithmetic;
+                && lacks_entry(&machine.lock_state().metadata);
             let deadline = Instant::now() + PROPOSE_WITHIN;
             if is_due && let Err(error) = self.proposer.propose_to_shard(group, &entry, deadline).await {
                 tracing::debug!(group, %error, "cannot upgrade the shard's arithmetic; retrying");

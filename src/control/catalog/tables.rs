@@ -306,8 +306,9 @@ impl Catalog {
         // A learning rate may change in every step, which must cost only one entry.
         let is_change = table.definition_version > 0;
         let entries = definition_entries(state, table, is_ordered, dropped);
-        let is_arithmetic =
-            |entry: &ShardCommand| matches!(entry, ShardCommand::LongRun | ShardCommand::Saturating);
+        let is_arithmetic = |entry: &ShardCommand| {
+            matches!(entry, ShardCommand::LongRun | ShardCommand::Saturating | ShardCommand::OutsideWrites)
+        };
         for entry in entries.into_iter().filter(|entry| !is_change || !is_arithmetic(entry)) {
             try_join_all(serving(state).map(|g| self.proposer.propose_to_shard(g.group, &entry, deadline)))
                 .await?;

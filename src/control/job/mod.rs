@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Who takes part | `sessions`, `coordinator` (workers join, tick and leave), `launches` (hosts), and their `leases` |
 //! | A BSP step | `step_driver` collects arrivals into a `step_round`. `relay` has the shards prepare their sums, and `decider` logs the decision. `steps` serves workers that must send their parts again, and `step_sweep` discards abandoned parts |
-//! | Data and local state | `streams`, `local_state`, `mirrors` |
+//! | Data and local state | `streams`, `local_state`, `mirrors`, `text_key` |
 //! | Checkpoints | `holds` pauses workers at a step, and `descent` gives a job's ancestry |
 //! | Reports | `history`, `stalls`, `delays` |
 
@@ -26,6 +26,7 @@ mod step_round;
 mod step_sweep;
 mod steps;
 mod streams;
+mod text_key;
 
 use std::sync::Arc;
 
@@ -49,6 +50,7 @@ pub use step_driver::StepDriver;
 use step_round::Rounds;
 use steps::StepCoordinator;
 pub use streams::Streams;
+use text_key::TextKeys;
 
 pub struct Jobs {
     pub sessions: Arc<Sessions>,
@@ -61,6 +63,7 @@ pub struct Jobs {
     pub histories: Arc<Histories>,
     pub mirrors: Arc<MirrorFinder>,
     pub launches: Arc<Launches>,
+    pub text_keys: Arc<TextKeys>,
     pub holds: Holds,
 }
 
@@ -99,6 +102,7 @@ impl Jobs {
             histories,
             mirrors,
             launches,
+            text_keys: shared!(TextKeys(view, proposer)),
             holds,
         })
     }

@@ -17,7 +17,7 @@ use evershard_proto::namespace::Scope;
 use evershard_proto::shard_command::ShardCommand;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::{
-    ErrorKind, ExpireSessions, MetaState, OpenMetaSession, RenewSessionRequest, WorkerIdentity,
+    ErrorKind, ExpireSessions, MetaState, OpenMetaSession, OpenSessionRequest, RenewSessionRequest,
 };
 
 use super::leases::Leases;
@@ -59,8 +59,7 @@ impl Sessions {
     /// FENCED when the worker does not have its rank; UNAVAILABLE when the meta group took no command in time.
     pub async fn open_session(
         &self,
-        nonce: bytes::Bytes,
-        worker: Option<WorkerIdentity>,
+        OpenSessionRequest { nonce, worker, is_late }: OpenSessionRequest,
         follows_splits: bool,
         scope: &Scope,
     ) -> Result<u64, RequestError> {
@@ -70,7 +69,8 @@ impl Sessions {
             return Err(RequestError::new(ErrorKind::Invalid, what));
         }
         let namespace = if scope.is_default() { String::new() } else { scope.to_string() };
-        let open = Command::OpenSession(OpenMetaSession { nonce, worker, follows_splits, namespace });
+        let open =
+            Command::OpenSession(OpenMetaSession { nonce, worker, follows_splits, namespace, is_late });
         let outcome = self.proposer.propose_meta(open, Instant::now() + Duration::from_secs(10)).await?;
         Ok(outcome.session)
     }

@@ -35,10 +35,13 @@ pub(super) async fn run(replicas: Arc<Replicas>, view: Arc<MetaView>, stop: Canc
 
 fn end_orphaned_holds(view: &MetaView, replica: &ShardReplica) {
     let mut ended = Vec::new();
-    for (_, hold) in replica.machine.holds().iter() {
-        if !ended.contains(&hold) && is_holder_gone(&view.meta_state(), hold) {
+    let state = view.meta_state();
+    for (table, hold) in replica.machine.holds().iter() {
+        // A write to a table that a restore has replaced would be lost. The drop ends this hold.
+        let is_dropped = state.tables.numbered(table.into()).is_some_and(|table| table.dropped);
+        if !is_dropped && !ended.contains(&hold) && is_holder_gone(&state, hold) {
             ended.push(hold);
-            let entry = HoldEntry { hold: Some(hold.into()), tables: Vec::new() };
+            let entry = HoldEntry { hold: Some(hold.into()), ..HoldEntry::default() };
             // If this fails, or the worker's last commit is still being applied, the next sweep repeats it.
             let _ = replica.raft.propose(ShardCommand::Hold(entry).encode());
         }

@@ -48,7 +48,8 @@ struct Shard {
 impl RowWriter {
     pub(super) async fn open(&self, state: &MetaState, table: u32) -> Result<Session, RequestError> {
         let nonce = Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes());
-        let number = self.jobs.sessions.open_session(nonce, None, true, &Scope::all()).await?;
+        let request = evershard_proto::v1::OpenSessionRequest { nonce, ..Default::default() };
+        let number = self.jobs.sessions.open_session(request, true, &Scope::all()).await?;
         let mut shards = Vec::from_iter(serving(state).map(|it| Shard {
             group: it.group,
             last_key: it.range_end,

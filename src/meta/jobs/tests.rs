@@ -104,6 +104,7 @@ fn whose_rank_is_taken_is_fenced_and_so_are_its_sessions() {
             nonce: nonce.into(),
             worker: Some(worker),
             follows_splits: true,
+            is_late: false,
         })
     };
     assert_eq!(run(&mut state, open(old, b"a")).session, 1);
@@ -284,6 +285,7 @@ fn a_job_is_made_once_removed_and_another_one_then() {
         nonce: b"s".as_slice().into(),
         worker: Some(worker),
         follows_splits: true,
+        is_late: false,
     };
     run(&mut state, Command::OpenSession(open));
     let remove = Command::RemoveJob(v1::RemoveMetaJob { name: "ml".into(), number: 0 });

@@ -39,6 +39,7 @@ fn cluster() -> (MetaState, WorkerIdentity) {
         nonce: vec![2; 16].into(),
         worker: Some(worker),
         follows_splits: true,
+        is_late: false,
     };
     assert_eq!(run(&mut state, Command::OpenSession(open)).error, "");
     (state, worker)
@@ -108,6 +109,7 @@ fn the_flip_replaces_everything_and_nobody_goes_on() {
         nonce: vec![3; 16].into(),
         worker: None,
         follows_splits: true,
+        is_late: false,
     });
     assert_eq!(run(&mut state, open.clone()).kind, ErrorKind::Unavailable as u32);
     let abort = Command::AbortRestore(v1::AbortRestore { id: 77 });

@@ -15,10 +15,17 @@ use evershard_storage::mutants::Mutant;
 
 use super::Target;
 
-/// Answers `OutOfOrder` if the hold cannot begin or end yet.
+/// Answers `OutOfOrder` if the hold cannot begin or end yet, and `Conflict` if a table has had an unexpected outside write.
 pub(super) fn apply(target: &Target<'_>, entry: &HoldEntry) -> CommandOutcome {
     let Some(hold) = entry.hold.map(Hold::from) else { return CommandOutcome::Malformed };
     let metadata = &mut target.state.lock().metadata;
+    let is_written = |(table, expected): &(&u32, &u64)| {
+        let writes = metadata.outside_writes.as_ref().filter(|_| !Mutant::OutsideWriteIgnored.is_on());
+        writes.is_some_and(|writes| writes.is_written_since(**table, **expected))
+    };
+    if let Some((&table, _)) = entry.tables.iter().zip(&entry.outside_writes).find(is_written) {
+        return CommandOutcome::Conflict { table };
+    }
     let is_done = if entry.tables.is_empty() {
         let is_committing = metadata.holds.has(hold) && metadata.steps.prepared().contains_key(&hold.job);
         if !is_committing {

@@ -60,6 +60,7 @@ pub(super) fn apply_copy(
     if target.state.lock().metadata.holds.of(body.table).is_some() {
         return Ok(CommandOutcome::OutOfOrder);
     }
+    target.state.lock().metadata.record_outside_write(body.table, target.clock_ms);
     put_all(target, scratch, body, Some(schema), target.index, |known| known.is_tombstone())
 }
 

@@ -112,6 +112,12 @@ impl Target<'_> {
         let risen = self.state.lock().metadata.expire(table);
         risen.inspect(|step| self.rows.set_expired_below(table, *step));
     }
+
+    fn saturate(&self) -> CommandOutcome {
+        self.state.lock().metadata.arithmetic = Arithmetic::Saturating;
+        self.rows.schemas().keys().for_each(|table| self.expire(*table));
+        CommandOutcome::Done
+    }
 }
 
 impl Applier {
@@ -193,10 +199,10 @@ impl Applier {
                 *arithmetic = Arithmetic::LongRun.max(*arithmetic);
                 Ok(CommandOutcome::Done)
             }
-            ShardCommand::Saturating => {
-                target.state.lock().metadata.arithmetic = Arithmetic::Saturating;
-                target.rows.schemas().keys().for_each(|table| target.expire(*table));
-                Ok(CommandOutcome::Done)
+            ShardCommand::Saturating => Ok(target.saturate()),
+            ShardCommand::OutsideWrites => {
+                target.state.lock().metadata.outside_writes.get_or_insert_default();
+                Ok(target.saturate())
             }
             ShardCommand::Split(step) => split::apply(target, &mut self.push, &step),
             ShardCommand::Age(change) => Ok(age::apply(target, &change)),

@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use evershard_model::optimizer::Arithmetic;
-use evershard_model::{Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer};
+use evershard_model::{
+    Admission, NonFinite, PushOutcome, Refusal, RefusalKind, Source, TableSchema, Writer, is_of_worker,
+};
 use evershard_proto::push_body::checksum_of;
 use evershard_proto::push_body::{HEADER_BYTES, Operation, PushBody, Section};
 use evershard_raft::state_machine::Halt;
@@ -113,6 +115,9 @@ fn apply_with(
                 }
                 if table_step > 0 {
                     target.expire(section.table);
+                }
+                if !is_of_worker(session) {
+                    target.state.lock().metadata.record_outside_write(section.table, target.clock_ms);
                 }
             }
             None

@@ -83,6 +83,7 @@ fn drop_table(target: &Target<'_>, number: u32) -> CommandOutcome {
         metadata.clocks.remove(&number);
         metadata.ages.remove(&number);
         Arc::make_mut(&mut metadata.holds).forget(number);
+        metadata.outside_writes.iter_mut().for_each(|writes| writes.forget(number));
         let was_known = Arc::make_mut(&mut metadata.schemas).remove(&number).is_some();
         was_known.then(|| Arc::clone(&metadata.schemas))
     };

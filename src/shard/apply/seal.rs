@@ -29,6 +29,7 @@ pub(super) fn answer(target: &Target<'_>, command: &ShardCommand) -> Option<Comm
         ShardCommand::Age(_)
         | ShardCommand::LongRun
         | ShardCommand::Saturating
+        | ShardCommand::OutsideWrites
         | ShardCommand::Schema { .. }
         | ShardCommand::Step { .. }
         | ShardCommand::Prepared(_)

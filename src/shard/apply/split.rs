@@ -88,6 +88,7 @@ fn begin_round(target: &Target<'_>, entry: &SplitState) -> CommandOutcome {
         metadata.kept_above = parent.kept_above.map(|_| target.index);
         metadata.ancestry = parent.ancestry;
         metadata.arithmetic = parent.arithmetic;
+        metadata.outside_writes = parent.outside_writes;
         if !Mutant::SplitDropsHold.is_on() {
             metadata.holds = parent.holds;
         }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use evershard_model::optimizer::Arithmetic;
 use evershard_model::{
-    HoldTable, SessionTable, StepTable, TableClock, TableSchema, Writer, needed_cluster_version,
+    HoldTable, OutsideWrites, SessionTable, StepTable, TableClock, TableSchema, Writer,
+    needed_cluster_version,
 };
 use evershard_proto::v1::Ancestry;
 use evershard_raft::state_machine::LogPosition;
@@ -48,6 +49,8 @@ pub struct ShardMetadata {
     pub arithmetic: Arithmetic,
     /// The tables that only one job may write to.
     pub holds: Arc<HoldTable>,
+    /// `None` until the log enables them.
+    pub outside_writes: Option<OutsideWrites>,
 }
 
 /// How the rows of a table age on one shard.
@@ -72,6 +75,13 @@ impl ShardMetadata {
         let continued = self.ancestry.latest().filter(|_| self.cut_term == term);
         self.ancestry.record(continued.map_or(checkpoint, |point| point.history));
         self.cut_term = term;
+    }
+
+    /// Notes a write that no worker has made.
+    pub(crate) fn record_outside_write(&mut self, table: u32, clock_ms: u64) {
+        if let Some(writes) = &mut self.outside_writes {
+            writes.record(table, clock_ms);
+        }
     }
 
     /// Whether the shard is frozen or still being filled, and so serves nothing.

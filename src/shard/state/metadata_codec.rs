@@ -2,7 +2,7 @@
 //! checksum is that of the record around it.
 //!
 //! ```text
-//! version u8 = 1 to 12 | clock_ms u64
+//! version u8 = 1 to 13 | clock_ms u64
 //! sessions:  floor u64 | live: count u32, number u64 each, ascending
 //!            count u32, each: number u64 | last u64 | checksum u32 (from version 11 on)
 //!                             | results u8, each: code u8 (0 applied) | table u32 when code is not 0
@@ -19,6 +19,7 @@
 //!                             | expired below u64 (from version 11 on)
 //! ancestry:  term u64 | forgotten u64 | count u32, each: history u64 | count u64 (from version 9 on)
 //! holds:     count u32, each: table u32 | job u64 | rank u32 | epoch u64 | number u64 (from version 12 on)
+//! outside:   count u32, each: table u32 | last outside write u64 (from version 13 on)
 //! ```
 //!
 //! A state without steps and changed definitions is of version 1, and one where no table was cleared, none admits or evicts rows,
@@ -32,8 +33,8 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use evershard_model::optimizer::Arithmetic;
 use evershard_model::{
-    Hold, HoldTable, PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress, StepTable,
-    TableSchema, Writer, refusal_kind,
+    Hold, HoldTable, OutsideWrites, PreparedSum, Refusal, Session, SessionTable, StepAttempt, StepProgress,
+    StepTable, TableSchema, Writer, refusal_kind,
 };
 use evershard_proto::v1;
 use evershard_storage::mutants::Mutant;
@@ -65,6 +66,8 @@ const VERSION_LONG_RUN: u8 = 10;
 const VERSION_SATURATING: u8 = 11;
 /// The same, while a table is held.
 const VERSION_HOLDS: u8 = 12;
+/// The same, of a shard that records outside writes.
+const VERSION_OUTSIDE_WRITES: u8 = 13;
 
 /// Bytes that are not shard metadata of a version this build knows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,7 +83,7 @@ impl ShardMetadata {
     /// Whether the bytes are of a version that this build does not know.
     #[must_use]
     pub fn is_other_version(bytes: &[u8]) -> bool {
-        bytes.first().is_some_and(|version| !(VERSION..=VERSION_HOLDS).contains(version))
+        bytes.first().is_some_and(|version| !(VERSION..=VERSION_OUTSIDE_WRITES).contains(version))
     }
 
     /// Lays out the state.
@@ -196,6 +199,13 @@ impl ShardMetadata {
         if version >= VERSION_HOLDS {
             put_holds(&mut bytes, &self.holds);
         }
+        if let Some(writes) = &self.outside_writes {
+            bytes.put_u32_le(writes.iter().len() as u32);
+            for (table, last) in writes.iter() {
+                bytes.put_u32_le(table);
+                bytes.put_u64_le(last);
+            }
+        }
         bytes.freeze()
     }
 
@@ -204,7 +214,9 @@ impl ShardMetadata {
     fn version_needed(&self, sessions: &[(u64, &Session)]) -> u8 {
         let is_refused =
             |result: &Option<Refusal>| result.is_some_and(|refusal| refusal.kind.is_of_tensors());
-        if !self.holds.is_empty() {
+        if self.outside_writes.is_some() {
+            VERSION_OUTSIDE_WRITES
+        } else if !self.holds.is_empty() {
             VERSION_HOLDS
         } else if self.arithmetic == Arithmetic::Saturating {
             VERSION_SATURATING
@@ -287,6 +299,8 @@ impl ShardMetadata {
             Default::default()
         };
         let holds = if version >= VERSION_HOLDS { reader.holds()? } else { HoldTable::default() };
+        let outside_writes =
+            (version >= VERSION_OUTSIDE_WRITES).then(|| reader.outside_writes()).transpose()?;
         if !reader.rest.is_empty() {
             return Err(reader.error("bytes after the end"));
         }
@@ -307,6 +321,7 @@ impl ShardMetadata {
             ancestry,
             cut_term,
             holds: Arc::new(holds),
+            outside_writes,
             arithmetic: match version {
                 VERSION_SATURATING.. => Arithmetic::Saturating,
                 VERSION_LONG_RUN => Arithmetic::LongRun,
@@ -398,6 +413,10 @@ impl<'a> Reader<'a> {
             ))
         };
         (0..self.u32()?).map(|_| hold(self)).collect()
+    }
+
+    fn outside_writes(&mut self) -> Result<OutsideWrites, ShardMetadataError> {
+        (0..self.u32()?).map(|_| Ok((self.u32()?, self.u64()?))).collect()
     }
 
     fn ancestry(&mut self) -> Result<v1::Ancestry, ShardMetadataError> {
@@ -591,7 +610,7 @@ mod tests {
         longer.push(0);
         assert!(ShardMetadata::decode(&longer).is_err());
         let mut newer = bytes.to_vec();
-        newer[0] = VERSION_HOLDS + 1;
+        newer[0] = VERSION_OUTSIDE_WRITES + 1;
         assert!(
             ShardMetadata::decode(&newer).expect_err("another version").to_string().contains("another build")
         );
@@ -659,6 +678,16 @@ mod tests {
     fn sample_with_holds() -> ShardMetadata {
         let holds = [(9, Hold { job: 3, rank: 1, epoch: 4, number: 5 })].into_iter().collect();
         ShardMetadata { arithmetic: Arithmetic::Saturating, holds: Arc::new(holds), ..sample_with_ages() }
+    }
+
+    fn sample_with_outside_writes() -> ShardMetadata {
+        ShardMetadata { outside_writes: Some([(9, 1_234_567)].into_iter().collect()), ..sample_with_holds() }
+    }
+
+    #[test]
+    fn version_13_is_stable() {
+        let bytes = server_golden("small-state-13.bin", &sample_with_outside_writes().encode());
+        assert_eq!(ShardMetadata::decode(&bytes), Ok(sample_with_outside_writes()));
     }
 
     #[test]
@@ -747,6 +776,7 @@ mod tests {
             Just(sample_with_cut().encode().to_vec()),
             Just(sample_with_ages().encode().to_vec()),
             Just(sample_with_holds().encode().to_vec()),
+            Just(sample_with_outside_writes().encode().to_vec()),
         ])) {
             if let Ok(state) = frugal(bytes.len(), || ShardMetadata::decode(&bytes)) {
                 // What is read as a state can be written, and is the same then.

@@ -112,6 +112,7 @@ impl Reference {
             | ShardCommand::Seal
             | ShardCommand::LongRun
             | ShardCommand::Saturating
+            | ShardCommand::OutsideWrites
             | ShardCommand::Split(_)
             | ShardCommand::Prepared(_)
             | ShardCommand::Hold(_)

@@ -20,7 +20,8 @@ const JOB: u64 = 1;
 
 fn hold(tables: &[u32]) -> Bytes {
     let hold = Hold { job: JOB, rank: 0, epoch: 1, number: 1 };
-    ShardCommand::Hold(HoldEntry { hold: Some(hold.into()), tables: tables.to_vec() }).encode()
+    ShardCommand::Hold(HoldEntry { hold: Some(hold.into()), tables: tables.to_vec(), ..HoldEntry::default() })
+        .encode()
 }
 
 fn of_span(action: Action) -> Bytes {

@@ -12,13 +12,21 @@ use evershard_proto::v1::WorkerIdentity;
 use crate::{Client, Error, Table, Tensor, Worker};
 
 /// Names a worker to another process, as `job:rank:epoch`.
+///
+/// With `:late` at its end, the writes do not need the worker to be alive. They end when its rank is joined again or its job is
+/// restored, so they expect the run as that worker has left it. That needs cluster version 16.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ticket(WorkerIdentity);
+pub struct Ticket {
+    worker: WorkerIdentity,
+    is_late: bool,
+}
+
+const LATE: &str = ":late";
 
 impl fmt::Display for Ticket {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let WorkerIdentity { job, rank, epoch } = self.0;
-        write!(out, "{job}:{rank}:{epoch}")
+        let WorkerIdentity { job, rank, epoch } = self.worker;
+        write!(out, "{job}:{rank}:{epoch}{}", if self.is_late { LATE } else { "" })
     }
 }
 
@@ -27,15 +35,16 @@ impl FromStr for Ticket {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parse = || {
-            let (job, rest) = text.split_once(':')?;
+            let (job, rest) = text.strip_suffix(LATE).unwrap_or(text).split_once(':')?;
             let (rank, epoch) = rest.split_once(':')?;
-            Some(WorkerIdentity {
+            let worker = WorkerIdentity {
                 job: job.parse().ok()?,
                 rank: rank.parse().ok()?,
                 epoch: epoch.parse().ok()?,
-            })
+            };
+            Some(Ticket { worker, is_late: text.ends_with(LATE) })
         };
-        parse().map(Ticket).ok_or_else(|| Error::invalid(format!("a worker is job:rank:epoch, not {text:?}")))
+        parse().ok_or_else(|| Error::invalid(format!("a worker is job:rank:epoch, not {text:?}")))
     }
 }
 
@@ -50,13 +59,17 @@ impl Fence {
     /// For a worker of another process.
     #[must_use]
     pub fn new(client: &Client, ticket: Ticket) -> Self {
-        Fence { client: client.inner.fenced_with(ticket.0), ticket }
+        let client = client.inner.fenced_with(ticket.worker);
+        if ticket.is_late {
+            client.inner.sessions.outlast_worker();
+        }
+        Fence { client, ticket }
     }
 
     /// For a worker of this process.
     #[must_use]
     pub fn of(worker: &Worker) -> Self {
-        Fence::new(&worker.client().inner.parent(), Ticket(worker.identity()))
+        Fence::new(&worker.client().inner.parent(), Ticket { worker: worker.identity(), is_late: false })
     }
 
     /// What [`Fence::new`] takes.
@@ -86,8 +99,10 @@ mod tests {
 
     #[test]
     fn a_ticket_survives_its_text() {
-        let ticket = Ticket(WorkerIdentity { job: u64::MAX, rank: 7, epoch: 9 });
-        assert_eq!(ticket.to_string().parse::<Ticket>().ok(), Some(ticket));
+        for is_late in [false, true] {
+            let ticket = Ticket { worker: WorkerIdentity { job: u64::MAX, rank: 7, epoch: 9 }, is_late };
+            assert_eq!(ticket.to_string().parse::<Ticket>().ok(), Some(ticket));
+        }
         for wrong in ["", "1:2", "1:2:3:4", "1:-2:3", "1:4294967296:3"] {
             assert!(wrong.parse::<Ticket>().is_err(), "{wrong}");
         }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
+use evershard_proto::cluster_version::{CLUSTER_VERSION_SAFE_DEFAULTS, CLUSTER_VERSION_TEXT_KEY};
 use evershard_proto::v1::run_service_client::RunServiceClient;
-use evershard_proto::v1::{KeepRecoveryPointsRequest, ListKeptRequest, RemoveDiscardedRunRequest};
+use evershard_proto::v1::{KeepRecoveryPointsRequest, ListKeptRequest, RemoveDiscardedRunRequest, TextKey};
 pub use evershard_proto::v1::{ListKeptReply, RecoveryStatus, SwapRunRequest};
 
 use crate::job_call::PATIENCE;
@@ -14,14 +14,10 @@ use crate::{Client, Error};
 /// The servers wait for a mirror to be stored, or for a recovery point.
 const SLOW_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Whether all servers are known to have these calls.
-async fn is_served(client: &Client) -> Result<bool, Error> {
-    let is_known = client
-        .inner
-        .routing
-        .known()
-        .is_some_and(|it| it.routing.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS);
-    Ok(is_known || client.admin().confirmed_routing().await?.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS)
+/// Whether all servers are known to have the calls of this cluster version.
+async fn is_served(client: &Client, version: u32) -> Result<bool, Error> {
+    let is_known = client.inner.routing.known().is_some_and(|it| it.routing.cluster_version >= version);
+    Ok(is_known || client.admin().confirmed_routing().await?.cluster_version >= version)
 }
 
 /// Makes the cluster keep recovery points of the worker's job and `tables`, and waits up to `wait` for the first.
@@ -30,7 +26,7 @@ pub async fn keep_recovery_points(
     tables: Vec<String>,
     wait: Duration,
 ) -> Result<RecoveryStatus, Error> {
-    if !is_served(&states.client).await? {
+    if !is_served(&states.client, CLUSTER_VERSION_SAFE_DEFAULTS).await? {
         let is_scheduled = states.watch(0, Duration::ZERO).await?.is_scheduled;
         return Ok(RecoveryStatus { is_scheduled, ..RecoveryStatus::default() });
     }
@@ -61,9 +57,20 @@ pub async fn remove_discarded(client: &Client, name: &str, job: u64) -> Result<(
 
 /// The namespace's discarded runs and recovery points.
 pub async fn list_kept(client: &Client) -> Result<ListKeptReply, Error> {
-    if !is_served(client).await? {
+    if !is_served(client, CLUSTER_VERSION_SAFE_DEFAULTS).await? {
         return Ok(ListKeptReply::default());
     }
     let ask = |channel| async move { RunServiceClient::new(channel).list_kept(ListKeptRequest {}).await };
     client.inner.jobs.ask("list the discarded runs", client.inner.deadline(), PATIENCE, ask).await
+}
+
+/// The cluster's key for stored text, which is `proposed` if it has had none. `None` below cluster version 16.
+pub async fn text_key(client: &Client, proposed: Vec<u8>) -> Result<Option<Vec<u8>>, Error> {
+    if !is_served(client, CLUSTER_VERSION_TEXT_KEY).await? {
+        return Ok(None);
+    }
+    let request = &TextKey { key: proposed.into() };
+    let ask = |channel| async move { RunServiceClient::new(channel).get_text_key(request.clone()).await };
+    let reply = client.inner.jobs.ask("get the key for text", client.inner.deadline(), PATIENCE, ask).await?;
+    Ok(Some(reply.key.into()))
 }

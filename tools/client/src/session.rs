@@ -47,6 +47,8 @@ pub(crate) struct Sessions {
     admin: Admin,
     /// Whose they are: they end when it is fenced, and no more are opened.
     worker: Option<WorkerIdentity>,
+    /// See [`Sessions::outlast_worker`].
+    is_late: AtomicBool,
     shared: tokio::sync::Mutex<Option<u64>>,
     is_shared_in_doubt: AtomicBool,
     live: Mutex<BTreeMap<u64, Lease>>,
@@ -58,11 +60,17 @@ impl Sessions {
         Arc::new(Sessions {
             admin,
             worker,
+            is_late: AtomicBool::new(false),
             shared: tokio::sync::Mutex::new(None),
             is_shared_in_doubt: AtomicBool::new(false),
             live: Mutex::default(),
             opened: Notify::new(),
         })
+    }
+
+    /// Lets sessions open after the worker's end, until another worker takes its rank.
+    pub(crate) fn outlast_worker(&self) {
+        self.is_late.store(true, Ordering::Relaxed);
     }
 
     /// The session that lanes start with, used once more until [`Sessions::release`].
@@ -99,7 +107,8 @@ impl Sessions {
     /// A session of its own, for a lane that gave one up, until [`Sessions::release`].
     pub(crate) async fn open(&self, deadline: Instant) -> Result<u64, Error> {
         let nonce = crate::nonce::nonce();
-        let request = OpenSessionRequest { nonce: nonce.to_vec().into(), worker: self.worker };
+        let is_late = self.is_late.load(Ordering::Relaxed);
+        let request = OpenSessionRequest { nonce: nonce.to_vec().into(), worker: self.worker, is_late };
         let asked_at = Instant::now();
         let reply = self
             .admin

@@ -140,6 +140,8 @@ fn agrees(log: &GroupLog, segment: &Segment) -> Option<bool> {
         log.read(first..segment.next(), 2 * evershard_checkpoint::archive::SEGMENT_BYTES).ok()?.into_iter();
     Some(
         has_same_end
-            && own.all(|own| segment.entry(own.index).is_some_and(|it| it.is_same(&archived_form(own)))),
+            && own.all(|own| {
+                segment.entry(own.index).is_some_and(|it| it.is_same(&archived_form(segment.group, own)))
+            }),
     )
 }

@@ -12,6 +12,7 @@ use evershard_checkpoint::target::{Target, TargetError};
 use evershard_config::ServerConfig;
 use evershard_meta::MetaMachine;
 use evershard_meta::state::{META_GROUP, is_gone};
+use evershard_meta::text_key;
 use evershard_node::replica::{MetaReplica, MetaView, ShardReplica};
 use evershard_process::now_ms;
 use evershard_proto::shard_command::KIND_CUT;
@@ -284,7 +285,9 @@ impl GroupTurns {
             leader: position.leader,
             time_ms: led.until_ms,
             kind: 0,
-            payload: state.encode_to_vec().into(),
+            payload: MetaState { text_key: Default::default(), ..MetaState::clone(&state) }
+                .encode_to_vec()
+                .into(),
         };
         let segment = Segment {
             kind: SegmentKind::State,
@@ -364,12 +367,13 @@ async fn read(led: &Led, next: u64, follows: bool) -> Option<Segment> {
         missing_from: (follows && first > next).then_some(next),
         lag_ms,
         until_ms: if is_all { led.until_ms } else { 0 },
-        entries: entries.into_iter().map(archived_form).collect(),
+        entries: entries.into_iter().map(|entry| archived_form(group, entry)).collect(),
     })
 }
 
-pub(super) fn archived_form(entry: evershard_storage::log::Entry) -> Entry {
+pub(super) fn archived_form(group: u64, entry: evershard_storage::log::Entry) -> Entry {
     let evershard_storage::log::Entry { term, leader, time_ms, kind, payload, .. } = entry;
+    let payload = if group == META_GROUP { text_key::without_key(payload) } else { payload };
     Entry { term, leader, time_ms, kind, payload }
 }
 

@@ -12,7 +12,7 @@ use evershard_node::replica::MetaView;
 use evershard_proto::v1::meta_command::Command;
 use evershard_proto::v1::restore_checkpoint_event::Event;
 use evershard_proto::v1::{
-    ErrorKind, GroupPlacement, MetaState, RestoreCheckpointEvent, RestoreCheckpointRequest,
+    ErrorKind, GroupPlacement, MetaState, RestoreCheckpointEvent, RestoreCheckpointRequest, WorkerIdentity,
 };
 
 use super::filling::{Filler, RestoreEvents};
@@ -94,6 +94,8 @@ pub(super) struct Order<'a> {
     pub(super) target: &'a Target,
     pub(super) plan: &'a Plan,
     pub(super) events: &'a RestoreEvents,
+    /// The worker of a run that goes back by itself, and so must undo no outside write.
+    pub(super) unattended: Option<WorkerIdentity>,
 }
 
 impl Order<'_> {

@@ -78,7 +78,7 @@ impl Copying<'_> {
         share: MoveRows,
         first: usize,
     ) -> Result<(usize, Vec<Moved>), RequestError> {
-        let Order { request, target, plan, events } = self.order;
+        let Order { request, target, plan, events, .. } = self.order;
         let counted = Mutex::new((0, 0));
         let tell = |rows: u64, bytes: u64| {
             let (mut counted, mut all) = (counted.lock(), self.progress.lock());

@@ -58,7 +58,7 @@ impl Restorer {
         namespace::adopt(&mut plan.content, &scope, &scope)?;
         request.tables = names.into_iter().map(|(_, new)| new).collect();
         namespace::check_quota(&self.view.meta_state(), &scope, &plan.reports(), 1)?;
-        let order = Order { request: &request, target: &target, plan: &plan, events };
+        let order = Order { request: &request, target: &target, plan: &plan, events, unattended: None };
         let whole = NamespaceRestore { fork: Some(swap), ..jobs_of(&scope) };
         let done = self.restore_tables(order, Some(whole), None).await?;
         release(restoring).await;

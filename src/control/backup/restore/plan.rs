@@ -24,6 +24,7 @@ use evershard_proto::v1::{
 use evershard_shard::ShardMetadata;
 
 use super::ages::Ages;
+use super::outside_writes::Recorded;
 use crate::backup::lineage::origin_of;
 use crate::backup::target::target_error;
 
@@ -31,6 +32,7 @@ use crate::backup::target::target_error;
 pub(super) struct Plan {
     pub(super) content: Content,
     pub(super) ages: Ages,
+    pub(super) outside_writes: Recorded,
     /// In a fork: the old number of the state table, and notes that replace the checkpoint's.
     pub(super) notes: Option<(u32, Vec<(Note, String)>)>,
     /// In a fork: the name of the run that is copied.
@@ -61,13 +63,16 @@ impl Plan {
             });
         }
         let (mut clock_ms, mut clocks, mut ages) = (0, BTreeMap::new(), Ages::default());
+        let mut outside_writes = Recorded::new();
         for shard in &content.shards {
             let bytes = target.read_state(&shard.state).await.map_err(|error| target_error(&error))?;
             let state = ShardMetadata::decode(&bytes).map_err(|error| {
                 let what = format!("the state of shard {} of checkpoint {name}: {error}", shard.shard);
                 RequestError::new(ErrorKind::Corrupt, what)
             })?;
-            ages.add_shard(KeyRange { start: shard.first_key, end: shard.last_key }, &state);
+            let keys = KeyRange { start: shard.first_key, end: shard.last_key };
+            ages.add_shard(keys, &state);
+            outside_writes.extend(state.outside_writes.map(|writes| (keys, writes)));
             clock_ms = clock_ms.max(state.clock_ms);
             for (table, clock) in state.clocks {
                 let known = clocks.entry(table).or_insert(0);
@@ -87,7 +92,16 @@ impl Plan {
                 .map_err(|error| {
                 RequestError::new(ErrorKind::Internal, format!("cannot decode the jobs: {error}"))
             })?;
-        Ok(Plan { content, ages, notes: None, copy_of: String::new(), clock_ms, clocks, job_data })
+        Ok(Plan {
+            content,
+            ages,
+            outside_writes,
+            notes: None,
+            copy_of: String::new(),
+            clock_ms,
+            clocks,
+            job_data,
+        })
     }
 
     /// That the files of these tables are there, as long as they should be; those of all tables when none is named.

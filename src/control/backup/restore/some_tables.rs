@@ -31,6 +31,7 @@ use evershard_proto::v1::{
 use super::context::{ABORT_WITHIN, Context, Order, aborted_by_leader, aborted_early};
 use super::copying::copy_tables;
 use super::moved_rows::Moved;
+use super::outside_writes;
 use super::shards::MADE_WITHIN;
 use crate::phases::{Next, Protocol, drive};
 
@@ -106,6 +107,7 @@ impl Protocol for TableRestore<'_> {
             }
             Phase::Define => {
                 self.find_tables().await?;
+                self.hold_unwritten().await?;
                 self.define(true).await?;
                 fail::fail_point!("some_tables::begun");
                 Phase::Copy
@@ -123,6 +125,8 @@ impl Protocol for TableRestore<'_> {
                 self.resume().await?;
                 fail::fail_point!("some_tables::filled");
                 self.define(false).await?;
+                // The first hold has ended if the worker's lease has.
+                self.hold_unwritten().await?;
                 fail::fail_point!("some_tables::closed");
                 Phase::Swap
             }
@@ -164,6 +168,11 @@ impl TableRestore<'_> {
         self.tables = self.state.tables.iter().filter(|table| table.restoring == id).cloned().collect();
         self.groups = serving(&self.state).cloned().collect();
         if running(&self.state) == Some(id) { Ok(()) } else { Err(aborted_early()) }
+    }
+
+    async fn hold_unwritten(&self) -> Result<(), RequestError> {
+        let Some(worker) = self.order.unattended else { return Ok(()) };
+        outside_writes::hold_unwritten(self.context, worker, self.order.plan, &self.begin.tables).await
     }
 
     /// With their new numbers.

@@ -216,6 +216,10 @@ impl RecoveryPoints {
         let before = recovery.last.as_ref().map_or(0, |last| last.bytes);
         point.bytes = before.saturating_add(content.bytes_added);
         self.record_point(recovery, Some(point.clone())).await?;
+        fail::fail_point!("recovery::clean_up", |_| Err(RequestError::new(
+            ErrorKind::Unavailable,
+            "injected fault"
+        )));
         match clean_up.await {
             Ok(bytes) => self.record_point(recovery, Some(RecoveryPoint { bytes, ..point })).await,
             Err(error) => {

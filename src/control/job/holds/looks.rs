@@ -139,6 +139,7 @@ fn a_worker_that_is_gone_is_waited_for_until_every_shard_was_told() {
             nonce: nonce.into(),
             worker,
             follows_splits: true,
+            is_late: false,
         })
     };
     let session = run(&mut state, open(b"its own", Some(worker))).session;

@@ -63,7 +63,7 @@ const PARTIAL: [Fault; 3] = [Fault::Mtu, Fault::CutClients, Fault::Bridge];
 const LOST_CALLS: [Fault; 4] = [Fault::CutClients, Fault::DropReplies, Fault::HalfOpen, Fault::Reset];
 
 /// The kinds that only the simulator has.
-pub(super) const SIMULATED: [&str; 30] = [
+pub(super) const SIMULATED: [&str; 32] = [
     "corrupt-block",
     "crash",
     "power-cut",
@@ -94,6 +94,8 @@ pub(super) const SIMULATED: [&str; 30] = [
     "come-back",
     "fork",
     "new-stage",
+    "other-writer",
+    "promotion",
 ];
 
 pub(super) const KINDS: &[Kind] = &[
@@ -320,6 +322,11 @@ pub(super) const KINDS: &[Kind] = &[
         recovery: Recovery::NewStage(dice.random.random()),
         expires: false,
     }),
+    kind("other-writer", |dice| Operation::Unattended {
+        recovery: Recovery::OtherWriter(dice.of(&[None, Some(0), Some(10), Some(30), Some(100), Some(300)])),
+        expires: false,
+    }),
+    kind("promotion", |_| Operation::Unattended { recovery: Recovery::Promotion, expires: false }),
 ];
 
 /// Draws the arguments of operations.

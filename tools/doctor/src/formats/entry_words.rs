@@ -122,6 +122,7 @@ fn shard_command(payload: &[u8]) -> Words {
         Ok(ShardCommand::LoadState(_)) => words("load", "clocks and steps from a checkpoint"),
         Ok(ShardCommand::Age(_)) => words("clocks", "how the rows of a table age"),
         Ok(ShardCommand::Saturating) => words("arithmetic", "16-bit weights saturate"),
+        Ok(ShardCommand::OutsideWrites) => words("arithmetic", "tables record their last outside write"),
         Ok(ShardCommand::LongRun) => words("arithmetic", "updates use the arithmetic for long runs"),
         Ok(ShardCommand::RelativeClocks) => words("clocks", "table steps continue across jobs"),
         Ok(ShardCommand::Split(step)) => words(
@@ -255,6 +256,7 @@ fn meta_command(payload: &[u8]) -> Words {
             words("run", format!("recovery points have {} tables", new.tables.len()))
         }
         Command::RecordRecoveryPoint(_) => words("run", "a recovery point is complete"),
+        Command::ProposeTextKey(_) => words("run", "a key for stored text is proposed"),
         Command::ForgetRecovery(_) => words("run", "its recovery points are deleted"),
         Command::SwapRun(swap) => {
             words("run", format!("job {} is set aside, and job {} returns", swap.job, swap.returning_job))

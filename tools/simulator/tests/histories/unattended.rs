@@ -47,6 +47,31 @@ fn runs_come_back_beside_a_split_and_a_failover() {
 }
 
 #[test]
+fn a_run_that_goes_back_undoes_no_write_of_another_client() {
+    let write = |spans, delay: Option<u64>| {
+        step(spans, json!({"unattended": {"recovery": {"other-writer": delay}, "expires": false}}))
+    };
+    let split = step(0, json!({"split": {"shard": 0}}));
+    let steps = [write(0, None), write(0, Some(30)), write(0, Some(300)), write(1, None), split];
+    let mut run = Run::of(&history(1, 3, 2, &steps));
+    assert_eq!(run.expect_valid()["operations"]["unattended"], 4);
+    let events = run.events(1);
+    assert!(events.contains("has returned: false") && events.contains("has returned: true"), "{events}");
+}
+
+#[test]
+fn a_rewind_finds_its_ancestor_through_promotions_beside_a_recovery_and_a_failover() {
+    let beside =
+        |spans, recovery| step(spans, json!({"unattended": {"recovery": recovery, "expires": false}}));
+    let steps = [
+        beside(2, "promotion"),
+        beside(0, "come-back"),
+        step(0, json!({"fault": {"fault": "kill", "target": "meta-leader", "shard": 0, "millis": 500}})),
+    ];
+    assert_eq!(Run::of(&history(1, 3, 2, &steps)).expect_valid()["operations"]["unattended"], 2);
+}
+
+#[test]
 fn runs_are_forked_and_change_their_tables_beside_a_split_and_a_failover() {
     let beside =
         |spans, recovery| step(spans, json!({"unattended": {"recovery": recovery, "expires": false}}));

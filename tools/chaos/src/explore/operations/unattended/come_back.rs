@@ -71,7 +71,7 @@ async fn go_back(project: &Project<'_>) -> Attempt<MirroredRun> {
 }
 
 /// Sets the run aside, and returns the number of its job.
-async fn swap(project: &Project<'_>, returning_job: u64) -> Attempt<u64> {
+pub(super) async fn swap(project: &Project<'_>, returning_job: u64) -> Attempt<u64> {
     let job = project.client.jobs(Some(MODEL)).await?.first().map_or(0, |job| job.number);
     let request = SwapRunRequest {
         name: MODEL.into(),

@@ -1,5 +1,6 @@
 //! A process writes to a table directly while its worker is replaced. Nothing of it may apply once the successor has joined.
 
+use evershard::fence::Fence;
 use futures_util::future::join;
 
 use super::Attempt;
@@ -49,5 +50,26 @@ pub(super) async fn run(project: &Project<'_>) -> Attempt {
         return Err(project.wrong(what));
     }
     project.turn.world.comparisons.update(|count| count + 1);
-    Ok(new.worker.leave().await?)
+    let tickets = [&old.worker, &new.worker].map(|worker| format!("{}:late", Fence::of(worker).ticket()));
+    new.worker.leave().await?;
+    if project.has_histories().await? { write_late(project, &tickets).await } else { Ok(()) }
+}
+
+/// Only the last worker of a rank may write after its end, and only until the next one joins.
+async fn write_late(project: &Project<'_>, [replaced, last]: &[String; 2]) -> Attempt {
+    let table = project.client.table(MODEL).await?;
+    let replaced = Fence::new(&project.client, replaced.parse()?).table(&table);
+    let last = Fence::new(&project.client, last.parse()?).table(&table);
+    let ids = [IDS.start];
+    last.assign(&ids, &[-1.0; DIM]).await?;
+    let is_refused = replaced.assign(&ids, &[-2.0; DIM]).await.is_err();
+    let next = project.join(MODEL).await?;
+    let is_refused = is_refused && last.assign(&ids, &[-3.0; DIM]).await.is_err();
+    let row = table.pull_vec(&ids).await?;
+    if !is_refused || row != [-1.0; DIM] {
+        return Err(
+            project.wrong(format_args!("a late write came after a later start, and the row is {row:?}"))
+        );
+    }
+    Ok(next.worker.leave().await?)
 }

@@ -4,7 +4,7 @@
 //! The run always trains [`MODEL`]. It only reads [`FEATURES`] until some start trains it too. It never trains [`SHARED`], which
 //! somebody else keeps writing, and which no rewind may change.
 
-use evershard::{CheckpointOptions, Error, ErrorKind, definition};
+use evershard::definition;
 use evershard_proto::state_table::{Note, floats_of};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -13,9 +13,6 @@ use serde_json::{Value, json};
 use super::project::{MODEL, Project};
 use super::trainer::state_table;
 use super::{Attempt, archive_rule};
-use crate::explore::ctl::Reply;
-use crate::explore::finding::Stop;
-use crate::explore::operations::backups::is_in_the_way;
 use crate::explore::operations::target::listing;
 
 const FEATURES: &str = "features";
@@ -94,48 +91,11 @@ impl Model<'_> {
         run.upload().await?;
         run.worker.leave().await?;
         let name = format!("start-{}", self.starts);
-        self.save(&name).await?;
+        self.project.save(&name).await?;
         self.now.path.push(name.clone());
         self.log(format_args!("{name} has {:?}", self.now));
         self.saved.push((name, self.now.clone()));
         Ok(())
-    }
-
-    async fn save(&self, name: &str) -> Attempt {
-        let Project { client, turn, .. } = self.project;
-        loop {
-            let error: Error =
-                match client.checkpoint(&turn.world.url, name, CheckpointOptions::default()).await {
-                    Err(error) if error.kind() != ErrorKind::Conflict => error,
-                    // A conflict is with an earlier attempt.
-                    _ => return Ok(()),
-                };
-            if !is_in_the_way(&error) && !self.project.was_disturbed().await {
-                return Err(error.into());
-            }
-            turn.wait_for(format_args!("checkpoint {name}: {error}")).await;
-        }
-    }
-
-    /// Repeats a command until it succeeds, or its reply `is_final`.
-    async fn ctl(&self, words: &[&str], is_final: impl Fn(&str) -> bool) -> Attempt<Reply> {
-        let Project { turn, namespace, .. } = self.project;
-        loop {
-            let reply =
-                turn.world.ctl(&[&["--namespace", namespace, "--output=json"], words].concat()).await?;
-            let what = format!("{words:?} in {namespace}: {}", reply.text());
-            if reply.is_success() || is_final(&what) {
-                self.log(format_args!("{words:?} exits with {:?}", reply.code));
-                turn.progress();
-                return Ok(reply);
-            }
-            let is_busy =
-                ["being restored", "restore is in progress"].iter().any(|cause| what.contains(cause));
-            if !is_busy && !self.project.was_disturbed().await {
-                return Err(Stop::failed(what).into());
-            }
-            turn.wait_for(what).await;
-        }
     }
 
     /// Goes back to before the step after a checkpoint's. Abandoned checkpoints do not count.
@@ -145,7 +105,9 @@ impl Model<'_> {
         let expected = self.saved.iter().rfind(fits).map(|(_, then)| then.clone());
         let url = &self.project.turn.world.url;
         let words = ["run", "rewind", MODEL, "--before-step", &before.to_string(), "--url", url, "--yes"];
-        self.ctl(&words, |reply| expected.is_none() && reply.contains("no complete checkpoint")).await?;
+        self.project
+            .ctl(&words, |reply| expected.is_none() && reply.contains("no complete checkpoint"))
+            .await?;
         if let Some(then) = expected {
             self.now = then;
         }
@@ -156,7 +118,9 @@ impl Model<'_> {
     async fn return_to(&mut self, checkpoint: usize) -> Attempt {
         let (name, then) = self.saved[checkpoint].clone();
         let url = &self.project.turn.world.url;
-        self.ctl(&["run", "rewind", MODEL, "--checkpoint", &name, "--url", url, "--yes"], |_| false).await?;
+        self.project
+            .ctl(&["run", "rewind", MODEL, "--checkpoint", &name, "--url", url, "--yes"], |_| false)
+            .await?;
         self.now = then;
         Ok(())
     }
@@ -166,7 +130,7 @@ impl Model<'_> {
         let Project { turn, namespace, .. } = self.project;
         let words =
             ["checkpoint", "prune", "--to", &turn.world.url, "--keep-last", &keep.to_string(), "--yes"];
-        self.ctl(&words, |_| false).await?;
+        self.project.ctl(&words, |_| false).await?;
         let left = Vec::from_iter(listing(turn, namespace).await?.into_iter().map(|listed| listed.name));
         let newest = self.saved.iter().rev().map(|(name, _)| name);
         let ancestors = newest.clone().filter(|name| self.now.path.contains(name));
@@ -210,7 +174,7 @@ impl Model<'_> {
             "--yes",
         ];
         let may_refuse = world.watch.borrow().has_trimmed_archive || self.project.was_disturbed().await;
-        self.ctl(&words, |_| may_refuse).await?;
+        self.project.ctl(&words, |_| may_refuse).await?;
         self.compare().await?;
         self.delete(&name).await
     }
@@ -219,10 +183,12 @@ impl Model<'_> {
     async fn await_archive(&self) -> Attempt<bool> {
         let turn = self.project.turn;
         let mark = turn.world.unique_name("mark");
-        self.save(&mark).await?;
+        self.project.save(&mark).await?;
         let is_archived = loop {
-            let reply =
-                self.ctl(&["checkpoint", "reach", &mark, "--from", &turn.world.url], |_| true).await?;
+            let reply = self
+                .project
+                .ctl(&["checkpoint", "reach", &mark, "--from", &turn.world.url], |_| true)
+                .await?;
             let reach: Value = serde_json::from_str(&reply.stdout).unwrap_or_default();
             if reach["last_ms"].as_u64() > reach["first_ms"].as_u64() {
                 break true;
@@ -238,7 +204,7 @@ impl Model<'_> {
 
     async fn delete(&self, name: &str) -> Attempt {
         let words = ["checkpoint", "delete", name, "--from", &self.project.turn.world.url, "--yes"];
-        self.ctl(&words, |reply| reply.contains("has no checkpoint")).await.map(drop)
+        self.project.ctl(&words, |reply| reply.contains("has no checkpoint")).await.map(drop)
     }
 
     async fn compare(&self) -> Attempt {

@@ -12,7 +12,9 @@ mod going_back;
 mod launch;
 mod lose_host;
 mod new_stage;
+mod other_writer;
 mod project;
+mod promotion;
 mod restore_job;
 mod rewind;
 mod trainer;
@@ -42,6 +44,9 @@ pub(crate) enum Recovery {
     Fork,
     /// With the seed of its ids.
     NewStage(u64),
+    /// With the delay of the write, in milliseconds.
+    OtherWriter(Option<u64>),
+    Promotion,
 }
 
 enum Failure {
@@ -92,6 +97,8 @@ pub(crate) async fn run(turn: &Turn<'_>, recovery: Recovery, expires: bool) -> O
         Recovery::GoBack(seed) => Box::pin(going_back::run(&project, seed)).await,
         Recovery::Fork => Box::pin(fork::run(&project)).await,
         Recovery::NewStage(seed) => Box::pin(new_stage::run(&project, seed)).await,
+        Recovery::OtherWriter(delay_ms) => Box::pin(other_writer::run(&project, delay_ms)).await,
+        Recovery::Promotion => Box::pin(promotion::run(&project)).await,
         Recovery::Launch => Box::pin(launch::run(&project)).await,
         Recovery::ClusterSchedule => Box::pin(cluster_schedule::run(&project)).await,
     };

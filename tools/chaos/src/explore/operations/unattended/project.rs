@@ -4,13 +4,14 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use evershard::local_state::LocalStates;
-use evershard::{Client, Error, ErrorKind, Job, JobOptions, RestoreOptions, definition};
-use evershard_proto::cluster_version::CLUSTER_VERSION_SAFE_DEFAULTS;
+use evershard::{CheckpointOptions, Client, Error, ErrorKind, Job, JobOptions, RestoreOptions, definition};
+use evershard_proto::cluster_version::{CLUSTER_VERSION_HISTORIES, CLUSTER_VERSION_SAFE_DEFAULTS};
 use evershard_proto::v1::WorkerState;
 use tokio::time::sleep;
 
 use super::trainer::{self, DIM, Trainer, state_table};
 use super::{Attempt, Failure};
+use crate::explore::ctl::Reply;
 use crate::explore::finding::{Outcome, Stop};
 use crate::explore::model::Time;
 use crate::explore::operations::backups::is_in_the_way;
@@ -84,6 +85,46 @@ impl<'a> Project<'a> {
 
     pub(super) async fn has_safe_defaults(&self) -> Result<bool, Error> {
         Ok(self.client.admin().confirmed_routing().await?.cluster_version >= CLUSTER_VERSION_SAFE_DEFAULTS)
+    }
+
+    pub(super) async fn has_histories(&self) -> Result<bool, Error> {
+        Ok(self.client.admin().confirmed_routing().await?.cluster_version >= CLUSTER_VERSION_HISTORIES)
+    }
+
+    pub(super) async fn save(&self, name: &str) -> Attempt {
+        let Project { client, turn, .. } = self;
+        loop {
+            let error: Error =
+                match client.checkpoint(&turn.world.url, name, CheckpointOptions::default()).await {
+                    Err(error) if error.kind() != ErrorKind::Conflict => error,
+                    // A conflict is with an earlier attempt.
+                    _ => return Ok(()),
+                };
+            if !is_in_the_way(&error) && !self.was_disturbed().await {
+                return Err(error.into());
+            }
+            turn.wait_for(format_args!("checkpoint {name}: {error}")).await;
+        }
+    }
+
+    /// Repeats a command until it succeeds, or its reply `is_final`.
+    pub(super) async fn ctl(&self, words: &[&str], is_final: impl Fn(&str) -> bool) -> Attempt<Reply> {
+        let Project { turn, namespace, .. } = self;
+        loop {
+            let reply =
+                turn.world.ctl(&[&["--namespace", namespace, "--output=json"], words].concat()).await?;
+            let what = format!("{words:?} in {namespace}: {}", reply.text());
+            if reply.is_success() || is_final(&what) {
+                turn.world.log(format_args!("    {namespace}: {words:?} exits with {:?}", reply.code));
+                turn.progress();
+                return Ok(reply);
+            }
+            let is_busy = ["being restored", "is in progress"].iter().any(|cause| what.contains(cause));
+            if !is_busy && !self.was_disturbed().await {
+                return Err(Stop::failed(what).into());
+            }
+            turn.wait_for(what).await;
+        }
     }
 
     pub(super) async fn start_run(&self, gain: u16) -> Attempt<MirroredRun> {
