@@ -4,7 +4,7 @@ tables  26 and 300 tables of width 16, with 64 ids each. The batch repeats, so a
 dlrm    the tables, batches and local state of that model of `make bench-models`. Every batch is new
 
 The model only looks up predicted ids, so every count is Evershard's. The CPU time is that of the training thread with
-its backward pass. It leaves out the time inside the device's operators, and so also what a real launch costs.
+its backward pass. It leaves out the time inside the device's operators, but includes passing each to the simulation.
 
 To count another release, name its package in PYTHONPATH and its server in EVERSHARD_BIN.
 """
@@ -57,6 +57,7 @@ def tables(args: cli.Args) -> None:
 
 def dlrm(args: cli.Args) -> None:
     counting = load_counting()
+    print(f"counting {Path(es.__file__).parent}")
     shape = SHAPES["dlrm"]
     rng = np.random.default_rng(0)
     drawn = [shape.draw(rng, shape.cpu_samples) for _ in range(counting.WARM_UP + args.steps + 2)]
@@ -65,7 +66,7 @@ def dlrm(args: cli.Args) -> None:
     layers = 3 * models_rank.weight_shapes(shape, 1.0)
     with system.local(1, shards=2) as cluster:
         counts = counting.count_step(cluster, "dlrm", shape.rows, shape.dim, batches, layers)
-    print(report.table(HEADER, [row_of(f"dlrm on {es.__version__}", counts)]))
+    print(report.table(HEADER, [row_of("dlrm", counts)]))
 
 
 CASES = {"tables": tables, "dlrm": dlrm}

@@ -34,6 +34,7 @@ LONG_SELECTION = {
     "device/check_shards.py": "a_run_and_its_restart_peak_as_a_plain_loop_does[4]",
     "device/check_frozen_ranks.py": "no_rank_waits_for_the_check_and_no_write_is_lost[4]",
     "device/check_quantized.py": "",
+    "device/check_lightning_scaler.py": "",
     "device/check_resident.py": "",
 }
 #: The simulated device has neither sparse nor complex tensors. ``options1`` has ``sparse=True``.

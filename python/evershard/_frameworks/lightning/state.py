@@ -11,6 +11,7 @@ from evershard._frameworks.lightning import private as lightning
 from evershard._frameworks.lightning.stops import Stops
 from evershard._frameworks.sources import Sources
 from evershard._run.stored.differences import Differences
+from evershard._torch.compat.local_state import state_without_wait, with_numbers
 from evershard._torch.layers import only_local
 
 
@@ -40,7 +41,7 @@ class TrainerState:
         if self.pending is not None:
             return self.pending
         trainer = self._trainer
-        objects = {key: state for key, one in self._objects().items() if (state := one.state_dict())}
+        objects = {key: state for key, one in self._objects().items() if (state := state_without_wait(one))}
         return {
             "stage": self._stage,
             "before_epoch": self.before_epoch,
@@ -100,7 +101,7 @@ class TrainerState:
             hooks.load(trainer, self._package, self._for_callbacks(state["objects"]), state["hooks"], self.differences)
         for key, one in self._objects().items():
             if key in state["objects"]:
-                one.load_state_dict(state["objects"][key])
+                one.load_state_dict(with_numbers(one, state["objects"][key]))
         # Releases up to 0.9.0 stored what the module's hook adds to a checkpoint.
         if state.get("module") is not None:
             trainer.lightning_module.on_load_checkpoint({**self._checkpoint(), **state["module"]})
@@ -110,7 +111,10 @@ class TrainerState:
 
     def _objects(self) -> dict[str, Any]:
         trainer = self._trainer
-        others = {"precision plugin": trainer.precision_plugin, "data module": trainer.datamodule}
+        plugin = trainer.precision_plugin
+        # This plugin's state is that of its scaler, which can be read without a wait for the device.
+        is_scaler = type(plugin).state_dict is self._package.plugins.MixedPrecision.state_dict
+        others = {"precision plugin": plugin.scaler if is_scaler else plugin, "data module": trainer.datamodule}
         callbacks = {one.state_key: one for one in trainer.callbacks}
         return {**callbacks, **{key: one for key, one in others.items() if one is not None}}
 
