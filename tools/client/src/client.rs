@@ -454,7 +454,7 @@ impl Client {
         let _stop = self.inner.stop.clone().drop_guard();
         self.inner.await_pushes().await;
         let tie = self.inner.tie.read().await.clone();
-        if let Some((_, tied)) = tie {
+        for (_, tied) in tie.usual.into_iter().chain(tie.passing) {
             tied.await_pushes().await;
             tied.sessions.close().await;
         }

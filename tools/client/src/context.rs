@@ -24,8 +24,13 @@ use crate::stats::Stats;
 use crate::unary::Asker;
 use crate::{ClientOptions, Error};
 
-/// The worker that direct writes are tied to, with their lanes and sessions (`tie`).
-pub(crate) type Tie = Option<(WorkerIdentity, Arc<Inner>)>;
+/// The workers that direct writes are tied to, each with lanes and sessions for them (`tie`).
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Tie {
+    pub(crate) usual: Option<(WorkerIdentity, Arc<Inner>)>,
+    /// That of one of the product's own jobs, such as a table's upload. It takes precedence until it leaves.
+    pub(crate) passing: Option<(WorkerIdentity, Arc<Inner>)>,
+}
 
 /// A connection to a cluster; cheap to clone.
 #[derive(Debug, Clone)]

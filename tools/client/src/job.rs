@@ -247,7 +247,7 @@ impl Job {
         inner.routing.refresh_until(inner.deadline()).await?;
         inner.refresh_numbers().await?;
         let worker = Worker::new(&self.client, joined)?;
-        inner.parent().inner.tie_to(worker.identity()).await;
+        inner.parent().inner.tie_to(&self.definition.name, worker.identity()).await;
         Ok(worker)
     }
 

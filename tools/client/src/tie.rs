@@ -2,6 +2,7 @@
 //!
 //! Those writes then use sessions of that worker. If the process freezes and the worker is replaced, the shards refuse them.
 //! The tie ends when the worker leaves or another joins, and when the client itself removes the job or restores a checkpoint.
+//! A worker of one of the product's own jobs only interrupts it.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use tokio::sync::RwLockReadGuard;
 
 use crate::context::{Inner, Tie};
 
-/// The product's own tables, such as local states, have their own rules for fenced workers.
-const OWN_TABLES: &str = "evershard.";
+/// Begins the names of the product's own jobs and tables. Those tables, such as local states, have their own rules for fenced workers.
+const OWN: &str = "evershard.";
 
 /// Where a write goes. The tie does not change while this exists.
 pub(crate) struct Writer<'a> {
@@ -19,28 +20,44 @@ pub(crate) struct Writer<'a> {
     _tie: RwLockReadGuard<'a, Tie>,
 }
 
+impl Tie {
+    fn current(&self) -> Option<&Arc<Inner>> {
+        self.passing.as_ref().or(self.usual.as_ref()).map(|(_, tied)| tied)
+    }
+
+    fn end_if(&mut self, ends: impl Fn(WorkerIdentity) -> bool) {
+        self.usual.take_if(|(worker, _)| ends(*worker));
+        self.passing.take_if(|(worker, _)| ends(*worker));
+    }
+}
+
 impl Inner {
     pub(crate) async fn writer<'a>(
         self: &Arc<Self>,
         mut tables: impl Iterator<Item = &'a str>,
     ) -> Writer<'_> {
-        let is_own = tables.all(|name| name.starts_with(OWN_TABLES));
+        let is_own = tables.all(|name| name.starts_with(OWN));
         let tie = self.tie.read().await;
-        let inner = tie.as_ref().filter(|_| !is_own).map_or(self, |(_, tied)| tied).clone();
+        let inner = tie.current().filter(|_| !is_own).unwrap_or(self).clone();
         Writer { inner, _tie: tie }
     }
 
-    pub(crate) async fn tie_to(self: &Arc<Self>, worker: WorkerIdentity) {
+    pub(crate) async fn tie_to(self: &Arc<Self>, job: &str, worker: WorkerIdentity) {
         let mut tie = self.tie.write().await;
         // Pushes apply in the order sent, also across the change of session.
-        tie.as_ref().map_or(self, |(_, tied)| tied).await_pushes().await;
+        tie.current().unwrap_or(self).await_pushes().await;
         let tied = Inner::new(
             crate::context::Shared::clone(self),
             Some(worker),
             self.tasks.clone(),
             self.stop.child_token(),
         );
-        *tie = Some((worker, Arc::new(tied)));
+        let tied = Some((worker, Arc::new(tied)));
+        if job.starts_with(OWN) {
+            tie.passing = tied;
+        } else {
+            *tie = Tie { usual: tied, passing: None };
+        }
     }
 
     /// Runs `leaving`, which ends the sessions of `worker`. Writes that are tied to it end before that, or wait and are untied.
@@ -50,17 +67,17 @@ impl Inner {
         leaving: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         let mut tie = self.tie.write().await;
-        let Some((_, tied)) = tie.as_ref().filter(|(known, _)| *known == worker) else {
+        let Some((_, tied)) = tie.usual.iter().chain(&tie.passing).find(|(known, _)| *known == worker) else {
             drop(tie);
             return leaving.await;
         };
         tied.await_pushes().await;
-        leaving.await.inspect(|_| *tie = None)
+        leaving.await.inspect(|_| tie.end_if(|known| known == worker))
     }
 
     /// Ends a tie to a worker of `job`, or of any job.
     pub(crate) async fn untie(&self, job: Option<u64>) {
-        self.tie.write().await.take_if(|(worker, _)| job.is_none_or(|job| job == worker.job));
+        self.tie.write().await.end_if(|worker| job.is_none_or(|job| job == worker.job));
     }
 
     /// Waits until the pushes in flight are settled, or for the client's deadline.
