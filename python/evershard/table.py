@@ -226,8 +226,8 @@ class Table:
         The next flush frees the disk space, or compaction does in files that other tables share.
         """
         self._before_write()
-        native = self.cluster._connection()
-        native.clear(self._in(self.cluster, native))
+        native = self.cluster._connection() if _fence.of(self.cluster, self.name) is None else self.cluster._settled()
+        native.clear(self._fenced(native))
 
     def size(
         self,
@@ -498,7 +498,7 @@ class Table:
 
     def _fenced(self, native: "_evershard.Connection") -> "_evershard.TableHandle":
         handle = self._in(self.cluster, native)
-        fence = _fence.of(self.cluster)
+        fence = _fence.of(self.cluster, self.name)
         return handle if fence is None else fence.table(handle)
 
     def _encoded(self, native: "_evershard.Connection", encoding: Optional[str]) -> "_evershard.TableHandle":

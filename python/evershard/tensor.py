@@ -255,7 +255,7 @@ class Tensor:
         native = self.cluster._settled()
         span = self._span(start, stop)
         handle = self._in(self.cluster, native)
-        if (fence := _fence.of(self.cluster)) is not None:
+        if (fence := _fence.of(self.cluster, self.name)) is not None:
             handle = fence.tensor(handle)
         native.store_tensor(handle, span, self._checked(values, span), is_added)
 

@@ -1,14 +1,18 @@
 """A run's history through promotions, discards and restores of all shards."""
 
+import contextlib
 import copy
 
 import pytest
+import torch
 from daily_models import Day, loaded, open_run, step, train
 from teams import eventually
 from test_run_forks import team, temporary  # noqa: F401
 
 import evershard as es
+import evershard.torch as est
 from evershard import ctl
+from evershard._run.stored.membership import Membership
 
 # ruff: noqa: F811
 
@@ -67,6 +71,63 @@ def test_a_late_load_does_not_replace_the_next_stage(team):
     with pytest.raises(es.Fenced, match="started again"):
         run.module.load_state_dict(best)
     assert loaded(team, DAYS[1]) in expected
+
+
+def test_the_servers_refuse_a_late_load_that_has_passed_its_check(team, monkeypatch):
+    with open_run(team, DAYS[0]) as run:
+        for ids in run.batches(DAYS[0].batches()):
+            step(run.model, [run.optimizer], ids)
+    best = copy.deepcopy(run.module.state_dict())
+    expected = train(team, DAYS[1])
+    # As if the process had frozen right after the check.
+    monkeypatch.setattr(Membership, "require_last_start", lambda self: None)
+    with pytest.raises(es.Fenced):
+        run.module.load_state_dict(best)
+    assert loaded(team, DAYS[1]) in expected
+
+
+@pytest.mark.parametrize("write", ["assign", "remove", "clear"])
+def test_a_write_before_the_first_loop_does_not_replace_a_later_start(team, write):
+    train(team, DAYS[0])
+    with es.connect(team.endpoints, namespace=team.namespace) as frozen, open_run(frozen, DAYS[1]) as run:
+        table = next(one.table for one in run.module.modules() if hasattr(one, "table"))
+        table.assign([0], table.pull([0]))
+        expected = train(team, DAYS[1])
+        arguments = {"assign": ([0], [[7.0] * table.dim]), "remove": ([0],), "clear": ()}[write]
+        with pytest.raises((es.Fenced, es.SessionExpired)):
+            getattr(table, write)(*arguments)
+    assert loaded(team, DAYS[1]) in expected
+
+
+@pytest.mark.parametrize("resident", [False, True])
+def test_a_direct_write_ends_with_the_worker_of_a_start_that_has_uploaded_rows(team, resident):
+    model = torch.nn.Sequential(torch.nn.Embedding(4, 2))
+    with contextlib.suppress(es.Fenced), est.Run(team, "users", model, es.SGD(), resident=resident) as run:
+        for _ in run.batches([0]):
+            with es.connect(team.endpoints, namespace=team.namespace) as successor:
+                successor.job("users", 1).worker(0)
+                with contextlib.suppress(es.Fenced, es.SessionExpired):
+                    model[0].table.add([0], [[100.0, 100.0]])
+                written = successor.table("users.0").pull([0])
+            break
+    assert written.max() < 50
+
+
+@pytest.mark.parametrize("rows", [10, 12])
+def test_a_restart_leaves_removed_rows_out(team, rows):
+    def start(rows, stage):
+        model = torch.nn.Sequential(torch.nn.Embedding(rows, 2))
+        with est.Run(team, "users", model, es.SGD(lr=0.1), stage=stage) as run:
+            for ids in run.batches([torch.tensor([0])]):
+                run.model(ids).sum().backward()
+                run.optimizer.step()
+
+    start(10, "first")
+    team.table("users.0").remove([3, 9])
+    start(rows, "second")
+    est.load(team, "users", torch.nn.Sequential(torch.nn.Embedding(rows, 2)))
+    exists = team.table("users.0").pull(range(rows), return_exists=True)[1]
+    assert [row for row in range(rows) if not exists[row]] == [3, 9]
 
 
 def test_a_restore_of_all_shards_keeps_a_discarded_run_or_names_it(binary, tmp_path):

@@ -88,6 +88,38 @@ def test_a_host_with_the_state_and_an_explicit_error_keep_the_steps(team, tmp_pa
     assert train(team, tmp_path / "a")[0] == [4, 5]
 
 
+@pytest.mark.parametrize("write", ["assign", "remove", "clear"])
+def test_a_run_does_not_go_back_over_another_clients_write(team, tmp_path, write):
+    def write_after_the_point(step):
+        if step == 3:
+            with es.connect(team.endpoints, namespace=team.namespace) as other:
+                table = other.table("run.0")
+                arguments = {"assign": ([0], [[7.0] * table.dim]), "remove": ([0],), "clear": ()}[write]
+                getattr(table, write)(*arguments)
+
+    train(team, tmp_path / "a", 3, write_after_the_point)
+    before = team.table("run.0").pull([0, 1], return_exists=True)
+    with pytest.raises(es.LocalStateLost, match="another client has written to table .run.0."):
+        train(team, tmp_path / "b")
+    after = team.table("run.0").pull([0, 1], return_exists=True)
+    assert [one.tolist() for one in after] == [one.tolist() for one in before]
+    assert train(team, tmp_path / "b", if_lost="restore")[0] == [1, 2, 3, 4, 5]
+
+
+def test_a_run_goes_back_over_its_own_writes_and_keeps_earlier_ones_of_others(team, tmp_path):
+    def start(host, dies_at=None, name="run"):
+        def write(step):
+            with es.connect(team.endpoints, namespace=team.namespace) as other:
+                table = (other if step == 0 else team).table(f"{name}.0")
+                table.assign([step], [[step + 7.0] * table.dim])
+
+        return train(team, tmp_path / host, dies_at, write, name=name)
+
+    expected = start("calm", name="calm")[1]
+    start("a", 4)
+    assert start("b") == ([1, 2, 3, 4, 5], expected)
+
+
 def test_tables_of_the_script_go_back_once_the_run_trains_them(team, tmp_path):
     def start(host, *arguments, name="run"):
         model = est.convert(new_model(), team, RULE, name=f"of-{name}", if_exists="resume")

@@ -84,6 +84,8 @@ class Parts:
             if member.worker is not None and not member.has_trained:
                 member.identify(is_new=True)
                 member.describe(description.describe(name, module))
+            elif member.worker is None:
+                member.cover(description.describe(name, module)["tables"])
             if warm is not None and warm.seed_names:
                 member.describe({"seed_names": warm.seed_names})
             fit = functools.partial(self.migration.fit, module)

@@ -21,7 +21,7 @@ from evershard._run.start.warm_start import WarmStart
 from evershard._run.stored import description, saved
 from evershard._run.stored.membership import Membership
 from evershard._torch.layers import Rows
-from evershard._torch.model import CONVERT_AGAIN, Caller, convert_for
+from evershard._torch.model import CONVERT_AGAIN, Caller, convert_for, with_known_rows
 from evershard._torch.ranks import on_first_rank
 from evershard.errors import Conflict, EvershardError, Unavailable
 from evershard.initialize_once import initialize_once
@@ -54,7 +54,9 @@ def open_tables(
             "start again with fresh=True"
         )
     before_replacing = functools.partial(discard, job, model)
-    caller = Caller(before_replacing, given.stage is not None, drafts.prepare if warm is None else warm.seed)
+    prepare = drafts.prepare if warm is None else warm.seed
+    known = description.stored(job.cluster, job.name).get("embeddings", {}) if job.has_trained and not fresh else {}
+    caller = Caller(before_replacing, given.stage is not None, lambda *both: with_known_rows(prepare(*both), known))
     if_exists = "replace" if fresh else "resume"
     try:
         for conversion in conversions_of(model, given.rule, given.convert):

@@ -9,9 +9,11 @@ import secrets
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from evershard import _seat
+from evershard import _fence, _seat
+from evershard._evershard import Fence
 from evershard._local_state.table import Note, StateTable
 from evershard._run.stored import attempt, description, opened, ownership, saved, slurm_tasks
+from evershard._run.stored.late_writes import LateFences
 from evershard.errors import EvershardError, Fenced, PartialPush, SessionExpired, UnknownTable
 from evershard.job import (
     Job,
@@ -53,6 +55,10 @@ class Membership:
         self.launch_id = launch_id and _digest(launch_id)
         routing = self.cluster.routing()
         self.cluster_id: str = routing["cluster_id"]
+        self._late = LateFences(self.cluster, routing["cluster_version"])
+        #: The number of the job in which the workers were `found`, once a write has needed it.
+        self._found_job = 0
+        self._is_closed = False
         #: The tables that this start has not made.
         self.tables_before = {table["name"] for table in routing["tables"]}
         self._key = (self.cluster_id, self.cluster.namespace, self.name)
@@ -83,6 +89,7 @@ class Membership:
     def note_meeting(self, is_alone: bool) -> None:
         """The job may have changed during the wait for the other ranks."""
         self.is_alone, self.found = is_alone, saved.workers_of(self.cluster, self.name)
+        self._found_job = 0
 
     def require_only_task(self) -> None:
         """For a process that nothing has given a rank."""
@@ -92,6 +99,8 @@ class Membership:
 
     def close(self) -> None:
         """Follows the end of the worker."""
+        self._is_closed = True
+        self._late.release()
         if self._is_slurm_task:
             slurm_tasks.release(self.table)
 
@@ -130,6 +139,7 @@ class Membership:
         if self.worker is None:
             attempt.require_no_rewind(self.cluster, self.name)
             self.worker = self._definition.worker(self.rank)
+            self._late.release()
             opened.record(self._key, self.worker, self.stage)
             self._ticket = step_of(self.worker).fence.ticket
             self.reporter = step_of(self.worker).handle.reporter()
@@ -145,11 +155,29 @@ class Membership:
         return _seat.current() is not None
 
     def writing(self) -> contextlib.AbstractContextManager[None]:
-        """The block's writes to rows end with the worker, if the rank has joined."""
-        return fenced_writes(self.worker)
+        """The block's writes to rows end when another start takes the rank."""
+        if self.worker is None:
+            fence = self._fence_before_join()
+        else:
+            step = step_of(self.worker)
+            fence = self._late.after(self._ticket) if step.has_left or step.is_abandoned else None
+        return fenced_writes(self.worker) if fence is None else _fence.behind(self.cluster, fence)
+
+    def cover(self, tables: Collection[str]) -> None:
+        """Fences the script's own writes to these tables until the rank joins. Then the connection does."""
+        _fence.cover(self.cluster, tables, self._fence_until_join)
+
+    def _fence_until_join(self) -> Fence | None:
+        return None if self.worker is not None or self._is_closed else self._fence_before_join()
+
+    def _fence_before_join(self) -> Fence | None:
+        if self.rank >= len(self.found):
+            return None
+        self._found_job = self._found_job or self.cluster._connection().job_number(self.name)
+        return self._late.after(f"{self._found_job}:{self.rank}:{self.found[self.rank]['epoch']}")
 
     def require_last_start(self) -> None:
-        """Precedes a write to the tables of a run that this process has closed."""
+        """Precedes a load into a run that this process has closed, so that a refused one changes no layer either."""
         workers = saved.workers_of(self.cluster, self.name)
         if self.worker is None or not workers:
             return
@@ -165,6 +193,7 @@ class Membership:
         """Follows a restore of the job, which has fenced the worker and brought back an older list of launches."""
         step_of(self.join()).abandon()
         self.worker, self.found = None, saved.workers_of(self.cluster, self.name)
+        self._found_job = 0
         self.identify(is_new=False)
         return self.join()
 

@@ -265,8 +265,7 @@ class Weights(local_layers.Listener):
     def _writing(self) -> contextlib.AbstractContextManager[None]:
         if self.is_over:
             self._job.require_last_start()
-            return contextlib.nullcontext()
-        if self._job.joins_to_write:
+        elif self._job.joins_to_write:
             self.join()
         return self._job.writing()
 

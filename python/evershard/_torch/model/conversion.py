@@ -34,7 +34,15 @@ from evershard._torch.layers import (
 )
 from evershard._torch.model import plain_models
 from evershard._torch.model import subclasses as derived
-from evershard._torch.model.opening import Dynamic, Settings, Wanted, check_initializer, has_generated_rows, open_tables
+from evershard._torch.model.opening import (
+    Dynamic,
+    Settings,
+    Wanted,
+    check_initializer,
+    has_generated_rows,
+    open_tables,
+    with_known_rows,
+)
 from evershard._torch.ranks import on_first_rank
 from evershard._torch.tables import made_up, plain_path, rules, table_names, upload
 from evershard.catalog import Retunable
@@ -238,9 +246,10 @@ def open_for_reading(model: nn.Module, cluster: Any, tables: dict[str, Any], ter
     def name_of(path: str) -> str:
         return str((tables.get(path) or tables[plain_path(model, path)])["table"])
 
+    caller = Caller(prepare=lambda wanted, _: with_known_rows(wanted, tables))
     for dynamic, chosen in kinds.items():
         others = set(model.modules()) - chosen
-        move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, subclasses=True)
+        move(model, cluster, None, name_of, 0, others, None, terms, dynamic=dynamic, caller=caller, subclasses=True)
 
 
 def move(

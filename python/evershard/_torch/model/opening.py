@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -63,6 +63,8 @@ class Wanted(NamedTuple):
     #: If they differ from `name`: the table that it opens, and the name from which a new table's seed derives.
     stored_as: str = ""
     seeded_as: str = ""
+    #: How many rows a run has recorded for the table. It has had them all, so one that it lacks was removed.
+    known_rows: int = 0
 
 
 class _Found(NamedTuple):
@@ -123,6 +125,12 @@ def _is_initialized_by_script(module: Any) -> bool:
     return not abs(sample.square().mean().log()) <= tolerance
 
 
+def with_known_rows(wanted: Sequence[Wanted], embeddings: Mapping[str, Mapping[str, object]]) -> list[Wanted]:
+    """Adds the `known_rows` of the tables among the `embeddings` of a run's description."""
+    rows = {one["table"]: count for one in embeddings.values() if isinstance(count := one["rows"], int)}
+    return [one if one.stored_as else one._replace(known_rows=rows.get(one.name, 0)) for one in wanted]
+
+
 def has_generated_rows(cluster: Any, name: str) -> bool:
     """Whether the table exists, with other initial rows than zeros."""
     return name in cluster.tables() and bool(cluster.table(name).pull([-1]).any())
@@ -141,6 +149,8 @@ def open_tables(
     alone: list[Wanted] = []
     for one in wanted:
         is_new = (one.stored_as or one.name) not in existing
+        if is_new and settings.optimizer is not None:
+            one = one._replace(known_rows=0)  # noqa: PLW2901 - the table was dropped
         is_alone = (is_ordered and is_new) or _needs_own_weight(one, settings)
         (alone if is_alone else together[one.name in existing]).append(one)
     for group in (together[True], *([one] for one in alone), together[False]):
@@ -163,7 +173,7 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
     blank = {table for table, has_values in zip(generated, _generate_values(generated)) if not has_values}
     required: list[tuple[Table, list[int]]] = []
     uploads: dict[nn.Module, upload.Upload] = {}
-    padding_rows, last_rows = [], []
+    added_rows, padding_rows, last_rows = [], [], []
     for one, weight, padding, (table, is_generated, dynamic) in zip(group, weights, paddings, found):
         if dynamic is not None:
             continue
@@ -171,9 +181,13 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
             zeros = torch.zeros(1, table.dim, device="cpu")
             if padding is not None:
                 padding_rows.append(upload.Upload(table, zeros, padding))
-            if table in blank:
+            if table in blank and len(weight) > one.known_rows:
                 # Without its last row, a reader would take a table of zeros for an incomplete upload.
                 last_rows.append(upload.Upload(table, zeros, len(weight) - 1))
+        elif len(weight) <= one.known_rows:
+            continue
+        elif is_writer and not weight.is_meta and one.known_rows:
+            added_rows.append(upload.Upload(table, weight[one.known_rows :], one.known_rows))
         elif is_writer and not weight.is_meta:
             uploads[one.module] = upload.Upload(table, weight, finish=_state_carrier(table, one.module.weight))
         else:
@@ -184,9 +198,10 @@ def _open(group: Sequence[Wanted], settings: Settings) -> list[Opened]:
                 f"table {table.name!r} lacks some of its {last + 1} rows: convert the model with the weights first, "
                 "or pass the admission=, eviction= or unbounded= that the table was converted with"
             )
-    upload.upload_rows([*uploads.values(), *padding_rows])
+    upload.upload_rows([*uploads.values(), *added_rows, *padding_rows])
     upload.upload_rows(last_rows)
-    written = [one.table.name for one in (*uploads.values(), *padding_rows, *last_rows) if one.written]
+    everything = (*uploads.values(), *added_rows, *padding_rows, *last_rows)
+    written = [one.table.name for one in everything if one.written]
     uploaded = {module for module, one in uploads.items() if one.has_written_all}
     # A handle that has written does not follow a restore by another rank.
     reopened = {name: table or cluster.table(name) for name, table in zip(written, _many_tables.find(cluster, written))}
