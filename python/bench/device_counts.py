@@ -27,7 +27,7 @@ from models_shapes import SHAPES
 
 import evershard as es
 
-HEADER = ["case", "bytes to the host", "bytes to the device", "waits", "kernels", "CPU, ms", "operator calls"]
+HEADER = ["case", "bytes to the host", "bytes to the device", "waits", "kernels", "CPU, ms", "calls", "host calls"]
 TABLE_COUNTS = (26, 300)
 
 

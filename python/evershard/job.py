@@ -273,9 +273,11 @@ class Worker:
     def __repr__(self) -> str:
         return f"evershard.Worker({self.job.name!r}, rank={self.rank}, epoch={self.epoch})"
 
-    def _push_many(self, items: Sequence[tuple], and_wait: bool) -> None:
+    def _push_many(self, items: Sequence[tuple], and_wait: bool, ready: Sequence[tuple] = ()) -> None:
         cluster, step = self.job.cluster, self._step
         groups = _groups(cluster, cluster._unsettled() if step.queue.overlaps else cluster._settled(), items)
+        if ready:
+            groups = [[*ready, *(one for group in groups for one in group)]]
         step.before_push(cluster)
         needed_tick, step.needs_tick = step.needs_tick, True
         for group in groups:
@@ -291,6 +293,11 @@ class Worker:
 def step_of(worker: Worker) -> Step:
     """The package's interface to a worker's steps."""
     return worker._step
+
+
+def push_with(worker: Worker, items: Sequence[tuple], ready: Sequence[tuple]) -> None:
+    """As ``push_many_async``, for a worker with resident rows. Those take the `ready` items as they are."""
+    worker._push_many(items, False, ready)
 
 
 def set_lease_rule(job: Job, rule: str) -> None:

@@ -10,6 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::allocator;
+use crate::device_rows::Snapshot;
 use crate::errors::{InvalidArgument, exception};
 use crate::parts::{Floats, Ids, Rows, aligned_rows};
 use crate::process_bound::ProcessBound;
@@ -193,5 +194,10 @@ impl Span {
     #[getter]
     fn bytes(&self) -> PyResult<usize> {
         Ok(self.0.get()?.bytes())
+    }
+
+    #[getter]
+    fn snapshot(&self) -> PyResult<Option<Snapshot>> {
+        Ok(self.0.get()?.snapshot().map(|snapshot| Snapshot(ProcessBound::new(snapshot.clone()))))
     }
 }

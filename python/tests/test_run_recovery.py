@@ -99,7 +99,7 @@ def test_a_run_does_not_go_back_over_another_clients_write(team, tmp_path, write
 
     train(team, tmp_path / "a", 3, write_after_the_point)
     before = team.table("run.0").pull([0, 1], return_exists=True)
-    with pytest.raises(es.LocalStateLost, match="another client has written to table .run.0."):
+    with pytest.raises(es.LocalStateLost, match=r"another client has written to table .run\.0"):
         train(team, tmp_path / "b")
     after = team.table("run.0").pull([0, 1], return_exists=True)
     assert [one.tolist() for one in after] == [one.tolist() for one in before]

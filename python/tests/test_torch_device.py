@@ -14,8 +14,10 @@ from torch.utils import backend_registration
 TESTS = Path(__file__).parent
 SELECTION = {
     "device/check_steps.py": "",
-    "device/check_resident.py": "a_step_moves_only_rows_and_their_gradients an_overwritten_copy_is_not_fetched "
+    "device/check_resident.py": "a_step_moves_only_its_check_to_the_host an_overwritten_copy_is_not_fetched "
     "a_tick_keeps_a_scaler_without_a_wait[False]",
+    "device/check_rules.py": "",
+    "device/check_pools.py": "",
     "device/check_repeatable.py": "",
     "device/check_streams.py": "",
     "device/check_fsdp.py": "",

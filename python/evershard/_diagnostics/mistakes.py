@@ -14,7 +14,7 @@ from torch import nn
 
 from evershard._local_state.objects import is_transparent
 from evershard._step.hooks import Hook, Slot
-from evershard._torch.grad import Member, Remote
+from evershard._torch.grad import Member, Remote, SparseRows
 from evershard._torch.layers import find_members, restarts
 from evershard._torch.optim import Optimizer, current_optimizers, schedulers
 from evershard.job import Worker, step_of
@@ -164,4 +164,4 @@ def _is_unapplied(handle: Any) -> bool:
     gradient = handle.stored_gradient
     if gradient is None or handle.is_applied:
         return False
-    return bool(gradient.any())
+    return gradient.may_have_values() if isinstance(gradient, SparseRows) else bool(gradient.any())

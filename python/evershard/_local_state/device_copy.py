@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from evershard._local_state import devices
+from evershard._torch.compat import private
 from evershard._torch.compat.pinning import host_bytes
 from evershard._torch.device import bus
 
@@ -41,8 +42,8 @@ class DeviceCopy:
                 self._forms = forms
             if self._memory is None:
                 return []
-            for (at, tensor), (target, buffer) in zip(found.items(), self._places):
-                target.copy_(tensor.detach(), non_blocking=True)
+            private.copy_each([target for target, _ in self._places], list(found.values()))
+            for at, (_, buffer) in zip(found, self._places):
                 parts[at] = buffer
             self._wait = devices.wait_for(self._memory.device)
         return list(found)

@@ -200,7 +200,7 @@ class Holder(Resident):
         if not boundary.state.copy():
             return False
         copy_seconds = monotonic() - began
-        span = None if self.rows is None else self.rows.cut()
+        span = None if self.rows is None else (self.accelerator or self.rows).cut()
         if self.rows is not None and (span is None or span.steps != steps):
             raise RuntimeError("a tick or a commit of the run was interrupted: start it again")
         self._queue.commit(lambda handle: self._send(handle, boundary, span, copy_seconds), boundary.arrivals[0].cursor)
@@ -217,6 +217,8 @@ class Holder(Resident):
         if span is None:
             handle.tick(own.cursor, own.progress)
         else:
+            if (accelerator := self.accelerator) is not None:
+                accelerator.settle()
             handle.commit(span, own.cursor, own.progress, peers)
         self.committed_clock = boundary.clock
         boundary.state.confirm()

@@ -13,7 +13,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,7 +24,7 @@ from evershard._step.threads import Thread, owner
 from evershard.errors import AlreadyClosed, EvershardError
 
 if TYPE_CHECKING:
-    from evershard._evershard import ResidentRows, TableHandle
+    from evershard._evershard import ResidentRows, Span, TableHandle
 
     Ids = NDArray[np.uint64]
     Floats = NDArray[np.float32]
@@ -35,6 +35,16 @@ _RESIZE_SECONDS = 0.25
 
 #: Takes the bytes that the cache holds, and returns how many it may hold.
 Capacity = Callable[[int], int]
+
+
+class Accelerator(Protocol):
+    """Has some of the resident rows in its memory, and applies all updates. See `Pools`."""
+
+    def train(self, gradients: Sequence[tuple[TableHandle, Ids, Floats]]) -> None: ...
+    def on_host(self) -> contextlib.AbstractContextManager[None]: ...
+    def cut(self) -> Span | None: ...
+    def settle(self) -> None: ...
+    def close(self) -> None: ...
 
 
 class Resident(abc.ABC):
@@ -48,6 +58,9 @@ class Resident(abc.ABC):
     def __init__(self, queue: StepQueue, trained: Callable[[], list[TableHandle]], capacity: Capacity, timeout: float):
         self._queue, self._trained, self._capacity, self._timeout = queue, trained, capacity, timeout
         self.rows: ResidentRows | None = None
+        #: If the run trains on an accelerator, this makes one for each `rows`. It is set before the first step.
+        self.accelerate: Callable[[ResidentRows], Accelerator] | None = None
+        self.accelerator: Accelerator | None = None
         #: The resident tables by name.
         self.tables: dict[str, TableHandle] = {}
         #: The clocks of the last boundary, of the last commit that has begun, and of the last one that has succeeded.
@@ -79,7 +92,8 @@ class Resident(abc.ABC):
         return self.is_ahead and self._pid != os.getpid() and table in self.tables
 
     def lookup(self, items: list[tuple[TableHandle, Ids]]) -> list[Floats]:
-        return self._open_rows().lookup(items)
+        with contextlib.nullcontext() if self.accelerator is None else self.accelerator.on_host():
+            return self._open_rows().lookup(items)
 
     def pull(
         self, table: TableHandle, ids: Ids, out: Floats | None, with_exists: bool, zeroes_missing: bool
@@ -110,7 +124,7 @@ class Resident(abc.ABC):
         with self._lock:
             was_open, self.has_open_step = self.has_open_step, True
             try:
-                self._open_rows().train(items)
+                (self.accelerator or self._open_rows()).train(items)
             except EvershardError:
                 self.has_open_step = was_open
                 raise
@@ -123,10 +137,10 @@ class Resident(abc.ABC):
         self._prepare_new_rows()
         tables = {table.name: table for table in (*pushed, *self._trained())}
         with self._lock:
-            rows, self.rows, self.tables = self.rows, None, {}
-            if rows is not None:
-                rows.close()
-            self.rows = self._queue.handle.resident_rows(list(tables.values()), self._capacity(0))
+            self._close_rows()
+            rows = self._queue.handle.resident_rows(list(tables.values()), self._capacity(0))
+            self.accelerator = None if self.accelerate is None else self.accelerate(rows)
+            self.rows = rows
             self.tables = tables
             self._send_rates(self.rows)
         if self._watcher.ident is None:
@@ -175,10 +189,15 @@ class Resident(abc.ABC):
         self._stopped.set()
         # It refers to the run's optimizer.
         self._trained = list
-        rows, self.rows, self.tables = self.rows, None, {}
-        if rows is not None:
-            rows.close()
+        self._close_rows()
         self._watcher.finish()
+
+    def _close_rows(self) -> None:
+        closing = (self.rows, self.accelerator)
+        self.rows, self.accelerator, self.tables = None, None, {}
+        for one in closing:
+            if one is not None:
+                one.close()
 
     @abc.abstractmethod
     def _watch(self) -> None:

@@ -42,13 +42,14 @@ def learn(run, ids):
     run.optimizer.zero_grad()
 
 
-def test_a_program_has_the_bits_of_a_stepwise_run(small, name, room):
-    expected = programs.train(small, name, 4, place=DEVICE)
-    assert programs.train(small, name, 4, place=DEVICE, fresh=True, resident=True) == expected
+def test_a_program_has_the_losses_of_a_stepwise_run(small, name, room):
+    _, expected, *steps = programs.train(small, name, 0, place=DEVICE).split()
+    _, total, *own_steps = programs.train(small, name, 0, place=DEVICE, fresh=True, resident=True).split()
+    assert (float(total), own_steps) == (pytest.approx(float(expected), rel=1e-5), steps)
 
 
 def test_a_commit_inside_a_batch_has_the_layers_of_the_last_step(small, name, tmp_path, room, long_spans):
-    with open_run(small, name, resident=False) as run:
+    with open_run(small, name, resident=True) as run:
         for ids in run.batches(programs.batches(6)):
             learn(run, ids)
         expected = programs.digest(run.module)
@@ -71,7 +72,7 @@ def test_a_commit_inside_a_batch_has_the_layers_of_the_last_step(small, name, tm
 
 
 @pytest.mark.skipif(traffic is None, reason="only the simulated device counts its copies")
-def test_a_step_moves_only_rows_and_their_gradients(small, name, long_spans):
+def test_a_step_moves_only_its_check_to_the_host(small, name, long_spans):
     totals = []
     with open_run(small, name, resident=True) as run:
         for ids in run.batches(programs.batches(6)):

@@ -5,6 +5,7 @@ import gc
 
 import pytest
 import torch
+from check_pools import leave_free
 from check_resident import long_spans  # noqa: F401
 from check_steps import Bags, batches, counted
 from on_device import DEVICE
@@ -12,6 +13,7 @@ from torch import nn
 from torch_models import ADAGRAD, DIM, ROWS
 
 import evershard.torch as est
+from evershard._step.spans import Spans
 
 pytestmark = counted
 STREAMS = torch.get_device_module(DEVICE)
@@ -114,3 +116,18 @@ def test_a_tick_is_ordered_with_streams_that_join_after_the_loop(small, name, tm
         default.wait_stream(stepping)
         default.wait_stream(averaging)
     assert found == []
+
+
+@pytest.mark.parametrize("free", [1 << 30, 2000], ids=["room", "no room"])
+def test_new_rows_and_snapshots_are_ordered_with_the_updates(small, name, tmp_path, races, monkeypatch, free):
+    leave_free(monkeypatch, free)
+    monkeypatch.setattr(Spans, "is_due", lambda spans, steps: True)
+    model = nn.Sequential(nn.Embedding(ROWS, DIM), nn.Linear(DIM, 1))
+    options = {"local": torch.optim.Adam, "device": DEVICE, "directory": tmp_path, "harmless": ["races"]}
+    with est.Run(small, name, model, ADAGRAD, resident=True, **options) as run:
+        for ids in run.batches([*batches(1), *batches(2)]):
+            run.model(ids).sum().backward()
+            run.optimizer.step()
+            run.optimizer.zero_grad()
+    gc.collect()
+    assert races == []

@@ -35,8 +35,10 @@ class Counts(NamedTuple):
     kernels: int
     #: Of the training thread and the backward pass, without the time inside the device's operators.
     cpu_ms: float
-    #: The outermost calls of PyTorch's operators on that thread, including views and those on the host.
+    #: The outermost calls of PyTorch's operators on that thread that reach the device, including views.
     operators: int
+    #: The other ones. ``ids.numpy()`` counts as four.
+    host_operators: int
 
 
 class Lookups(nn.Module):
@@ -91,7 +93,8 @@ def count_step(
             run.optimizer.zero_grad()
     steps = [[new - old for old, new in zip(*pair)] for pair in zip(totals[WARM_UP:], totals[WARM_UP + 1 :])]
     medians = [statistics.median_low(column) for column in zip(*steps)]
-    return Counts(*medians, sum(map(_is_outermost_operator, profile.events())))
+    reach = [_reaches_device(event) for event in profile.events() if _is_outermost_operator(event)]
+    return Counts(*medians, reach.count(True), reach.count(False))
 
 
 def _local(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
@@ -108,6 +111,10 @@ def _is_outermost_operator(event: object) -> bool:
     while outer is not None and not outer.name.startswith("aten::"):
         outer = outer.cpu_parent
     return outer is None and event.name.startswith("aten::")
+
+
+def _reaches_device(event: object) -> bool:
+    return event.name == simulated.NAME or any(map(_reaches_device, event.cpu_children))
 
 
 @contextlib.contextmanager

@@ -4,7 +4,7 @@
 - Backward passes run on PyTorch's thread for the device, and random numbers come from its own generator.
 - A non-blocking copy to pinned memory arrives only when the host waits. The source of one from pinned memory must not
   change until then.
-- A copy to the host on a second stream reads its source as late as it can, and needs ``wait_stream`` first.
+- A copy to the host on a second stream reads its source as late as it can, and must wait for the first one.
 - The process group `BACKEND` takes only its tensors. Its collectives end later, before the device's next operation.
   An earlier event does not wait for them, nor does a blocking copy on a second stream without ``wait_stream``.
 - A new thread must select the device before it uses it, since CUDA would give it a context on the first GPU. Each one
@@ -40,6 +40,11 @@ from torch.utils import _device, backend_registration
 from torch.utils._pytree import tree_flatten
 from torch.utils.data._utils import pin_memory as pinning
 
+from evershard._run.values import variables
+
+# As with ``torch.cuda``, a run must not take this module's state for the script's.
+variables._LIBRARIES = {*variables._LIBRARIES, __name__, "stream_order"}
+
 NAME, BACKEND = "simulated", "simulated_collectives"
 #: Its keys are "up", "down" and "waits".
 traffic = collections.Counter()
@@ -52,6 +57,7 @@ CARELESS_VARIABLE = "SIMULATED_DEVICE_CARELESS_THREADS"
 _HANG_SECONDS_MAX = 120
 
 _aten = torch.ops.aten
+_is_profiling = torch.autograd._profiler_enabled
 _CPU_KERNEL = torch.DispatchKeySet(torch.DispatchKey.CPU)
 #: These take indices from the host.
 _INDEXING = (_aten.index, _aten._index_put_impl_, _aten.index_put_)
@@ -136,6 +142,7 @@ class Stream:
             _Checks.order.follow(self, _Checks.order.mark(other))
 
     def wait_event(self, event):
+        self.has_waited |= event.stream is _stream
         if _Checks.order is not None:
             _Checks.order.follow(self, event.mark)
 
@@ -392,7 +399,8 @@ def _of_device(function):
         start = time.thread_time()
         _work.depth += 1
         try:
-            return function(*args, **kwargs)
+            with torch.profiler.record_function(NAME) if _is_profiling() else contextlib.nullcontext():
+                return function(*args, **kwargs)
         finally:
             _work.depth -= 1
             if not _work.depth:

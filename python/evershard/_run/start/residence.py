@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import functools
+
+import torch
 import torch.distributed as dist
 from torch import nn
 
@@ -15,7 +18,9 @@ from evershard._step.first_rank import FirstRank
 from evershard._step.follower import Follower
 from evershard._step.holder import Holder
 from evershard._step.notices import Notices, Peers
+from evershard._step.resident import Resident
 from evershard._step.spans import Spans
+from evershard._torch.device import Pools, can_hold_rows
 from evershard._torch.layers import DenseParameters, Rows, find_members
 from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import world_size
@@ -74,8 +79,20 @@ def begin(worker: Worker, optimizer: Optimizer, given: Arguments, team: Team, to
     notices = None if team.size == 1 else Notices(board.connect(f"notices/{token}"), team.rank, team.size)
     # This is also the collective that must follow the notices' creation.
     common = (step.queue, trained, capacity.agree(given.cache_bytes, team), timeout_of(worker.job))
+    resident: Resident
     if notices is None:
-        return step.reside(Holder(*common, spans), cluster)
-    peers = Peers(notices, team.gather_short)
-    resident = Follower(*common, peers) if team.rank else FirstRank(*common, spans, peers)
-    return step.reside(resident, cluster)
+        resident = Holder(*common, spans)
+    else:
+        peers = Peers(notices, team.gather_short)
+        resident = Follower(*common, peers) if team.rank else FirstRank(*common, spans, peers)
+    if (device := _accelerator(optimizer, team)) is not None:
+        resident.accelerate = functools.partial(Pools, device=device, timeout=timeout_of(worker.job))
+    for weight in optimizer.table_weights:
+        weight.handle.rows_device = device
+    step.reside(resident, cluster)
+
+
+def _accelerator(optimizer: Optimizer, team: Team) -> torch.device | None:
+    """The one that has all tables. A collective, because all ranks must use the same arithmetic."""
+    device, *others = {weight.handle.like.device for weight in optimizer.table_weights}
+    return device if all(team.numbers(not others and can_hold_rows(device))) else None

@@ -98,6 +98,14 @@ def bag_maxima(
     return torch.embedding_bag(weight, ids, offsets, False, 2, False, None, has_last_offset, padding)[2:]
 
 
+@torch.no_grad()
+def copy_each(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+    """On a GPU, the tensors of one dtype share a few kernels."""
+    for dtype in dict.fromkeys(one.dtype for one in targets):
+        pairs = [pair for pair in zip(targets, sources) if pair[0].dtype is dtype]
+        torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs], non_blocking=True)
+
+
 def is_profiling() -> bool:
     return bool(torch.autograd._profiler_enabled())
 

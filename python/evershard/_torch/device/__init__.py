@@ -1,10 +1,12 @@
 """Tensors on the host and on accelerators, and the arithmetic of a lookup.
 
 `upload` and `download` move any number of tensors in one copy. `Inputs` finds the arrays in a batch. `find_distinct`
-removes repeated ids, `pool` makes outputs from rows, and `sum_gradients` does the reverse. Nothing here calls a server.
+removes repeated ids, `pool` makes outputs from rows, and `sum_gradients` does the reverse. If a run trains
+on an accelerator, `Pools` has its rows there, and `Placed` their gradients.
 """
 
-from evershard._torch.device import bus, repeatable, streams
+from evershard._torch.device import bus, readback, repeatable, streams
+from evershard._torch.device.blocks import Part, Placed, matrices, sum_by_id, together
 from evershard._torch.device.bus import Download, Event, Shipment, download, module_of, upload
 from evershard._torch.device.device_generators import DeviceGenerator, generators_of
 from evershard._torch.device.inputs import WHOLE, Axes, Inputs, Path, attributes_of, split
@@ -14,6 +16,7 @@ from evershard._torch.device.pooling import (
     Distinct,
     Embedder,
     Outputs,
+    Placement,
     Pooling,
     find_distinct,
     gather,
@@ -23,3 +26,4 @@ from evershard._torch.device.pooling import (
     receive_output,
     sum_gradients,
 )
+from evershard._torch.device.pools import Pools, can_hold_rows

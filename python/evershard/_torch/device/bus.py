@@ -19,6 +19,7 @@ from evershard._torch.compat.pinning import host_bytes
 _ALIGNMENT = 64
 
 
+@functools.cache
 def module_of(device: torch.device) -> Any:
     """Such as ``torch.cuda``."""
     return getattr(torch, device.type, None)
@@ -34,6 +35,7 @@ def has_events(device: torch.device) -> bool:
     return hasattr(module_of(device), "Event")
 
 
+@functools.cache
 def has_streams(device: torch.device) -> bool:
     module = module_of(device)
     return device.type != "cpu" and all(hasattr(module, name) for name in ("Stream", "stream", "current_stream"))

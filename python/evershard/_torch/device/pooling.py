@@ -5,18 +5,27 @@ from __future__ import annotations
 import collections
 import dataclasses
 from collections.abc import Iterable, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
 
 from evershard._evershard import Lookups, PendingPush, RowsAhead
 from evershard._torch.compat import private
-from evershard._torch.device.bus import Shipment
+from evershard._torch.device.bus import Event, Shipment
 from evershard.arrays import as_ids
 
 #: A smaller output is made at its lookup, in less time than another thread would cost.
 BACKGROUND_FLOATS_MIN = 1 << 18
+
+
+class Placement(NamedTuple):
+    """How a lookup gets its rows on the accelerator on which a run trains them."""
+
+    device: torch.device
+    dtype: torch.dtype
+    #: Whether it gets a row for each id, which is its output. Otherwise it gets the distinct rows.
+    is_direct: bool
 
 
 class Embedder(Protocol):
@@ -30,6 +39,7 @@ class Embedder(Protocol):
 
     def stores_padding(self) -> bool: ...
     def pools_natively(self) -> bool: ...
+    def placement(self) -> Placement | None: ...
     def read_terms(self) -> dict[str, Any] | None: ...
 
 
@@ -57,6 +67,21 @@ class Distinct:
     gathered: torch.Tensor | None = None
     #: For a module on a device: the rows that go there with those of other lookups, and their place before `inverse`.
     cargo: tuple[np.ndarray, Shipment, slice] | None = None
+    #: With one, a read leaves its result in `gathered`, and `cargo` has only `inverse`. The event follows that read.
+    placement: Placement | None = None
+    made: Event | None = None
+
+    @property
+    def is_direct(self) -> bool:
+        return self.placement is not None and self.placement.is_direct
+
+    def take_gathered(self) -> torch.Tensor:
+        """For the current stream, after a read with a placement."""
+        assert self.gathered is not None
+        assert self.made is not None
+        taken, self.gathered = self.gathered, None
+        self.made.share([taken])
+        return taken
 
 
 def find_distinct(lookups: Sequence[tuple[Embedder, np.ndarray]]) -> list[Distinct]:
@@ -156,7 +181,7 @@ def gather(lookups: Iterable[tuple[Embedder, Distinct, np.ndarray]]) -> None:
     plain = []
     shipments: dict[torch.device, Shipment] = {}
     for module, found, rows in lookups:
-        if found.gathered is not None:
+        if found.gathered is not None or module.placement() is not None:
             continue
         if module.pools_natively():
             if not module.has_bags:
@@ -173,8 +198,12 @@ def sum_gradients(lookups: Sequence[tuple[Pooling, torch.Tensor]]) -> list[np.nd
     """The gradient of each lookup's distinct rows, given that of its output."""
     # `to_dense` releases the GIL even if it has nothing to do.
     dense = [(pooling, grad if grad.layout == torch.strided else grad.to_dense()) for pooling, grad in lookups]
-    arrays = [(pooling, grad.numpy().reshape(-1, pooling.dim)) for pooling, grad in dense]
+    arrays = [(pooling, _floats(grad).reshape(-1, pooling.dim)) for pooling, grad in dense]
     return [sums.reshape(-1, pooling.dim) for sums, (pooling, _) in zip(Lookups.sum_gradients(arrays), lookups)]
+
+
+def _floats(grad: torch.Tensor) -> np.ndarray:
+    return (grad if grad.dtype is torch.float32 else grad.float()).numpy()
 
 
 def private_memory(grads: Sequence[torch.Tensor]) -> list[torch.Tensor] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import functools
 import itertools
 import math
@@ -15,8 +16,18 @@ import torch
 
 from evershard._step.threads import Lane
 from evershard._torch.compat.private import eager, unsafe_view, will_run
-from evershard._torch.device import Distinct, Download, Event, Pooling, Shipment, pool, private_memory, sum_gradients
-from evershard._torch.grad import local_layers
+from evershard._torch.device import (
+    Distinct,
+    Download,
+    Event,
+    Pooling,
+    Shipment,
+    pool,
+    private_memory,
+    sum_gradients,
+    upload,
+)
+from evershard._torch.grad import device_sums, local_layers
 from evershard._torch.grad.backward import after_backward
 from evershard._torch.grad.gradient import PendingSums
 from evershard._torch.grad.handle import Handle
@@ -24,7 +35,7 @@ from evershard._torch.grad.member import Member
 from evershard._torch.grad.row_sum import RowSum
 from evershard._torch.pull import ahead, has_result
 from evershard._torch.ranks import world_size
-from evershard._torch.tables import combined, count
+from evershard._torch.tables import Counts, combined, count
 from evershard.job import Worker, step_of
 from evershard.table import Table
 from evershard.timing import OTHER, Span, timed
@@ -94,8 +105,9 @@ def run(
     """
     workers = [_worker_of(request) for request in requests]
     values = list(pull(requests) if rows is None else rows)
-    native = {at: (request.pooling, values[at]) for at, request in enumerate(requests) if request.pooling}
-    for at, output in zip(native, pool(list(native.values()))):
+    placed = {at: request for at, request in enumerate(requests) if _is_placed(request)}
+    native = {at: (one.pooling, values[at]) for at, one in enumerate(requests) if one.pooling and at not in placed}
+    for at, output in (*zip(native, pool(list(native.values()))), *zip(placed, map(_take_placed, placed.values()))):
         values[at] = output
     operands = _send(requests, training, values) if len(native) < len(requests) else {}
     if rows is None:
@@ -118,6 +130,20 @@ def run(
     ]
 
 
+def _is_placed(request: Request) -> bool:
+    return request.found is not None and request.found.placement is not None
+
+
+def _take_placed(request: Request) -> torch.Tensor:
+    """Its output, or its distinct rows. An earlier lookup of the same ids may have taken those of the last read."""
+    assert request.found is not None
+    if request.found.gathered is None:
+        pull([request])
+    taken = request.found.take_gathered()
+    is_flat = request.pooling is None or len(request.pooling.shape) == 1
+    return taken if is_flat or request.pooling is None else taken.view(*request.pooling.shape, request.pooling.dim)
+
+
 def _send(requests: Sequence[Request], training: Sequence[bool], values: list) -> dict[int, list[torch.Tensor]]:
     """Replaces rows with those on their device, and returns the operands there. What `gather` has packed is reused."""
     shipments: dict[torch.device, Shipment] = {}
@@ -127,11 +153,13 @@ def _send(requests: Sequence[Request], training: Sequence[bool], values: list) -
             continue
         if request.adjust is not None:
             request.adjust(values[at], torch.is_grad_enabled() and _is_trained(request, training[at]))
-        device, arrays = request.handle.like.device, (values[at].numpy(), *request.operands)
+        is_placed = _is_placed(request)
+        device = request.handle.like.device
+        arrays = request.operands if is_placed else (values[at].numpy(), *request.operands)
         cargo = None if request.found is None or request.adjust else request.found.cargo
         places[at] = []
-        if cargo is not None and cargo[1].device == device and np.may_share_memory(cargo[0], arrays[0]):
-            places[at], arrays = [cargo[1:]], arrays[2:]
+        if cargo is not None and cargo[1].device == device and (is_placed or np.may_share_memory(cargo[0], arrays[0])):
+            places[at], arrays = [cargo[1:]], request.operands[1:]
             if not cargo[1].has_left:
                 shipments.setdefault(device, cargo[1])
         if arrays:
@@ -139,9 +167,11 @@ def _send(requests: Sequence[Request], training: Sequence[bool], values: list) -
             places[at].append((shipment, shipment.add(*arrays)))
     operands = {}
     for at, parts in places.items():
-        sent, *operands[at] = [tensor for shipment, place in parts for tensor in shipment.take(place)]
-        # A dense tensor becomes a parameter, which must not share its storage.
-        values[at] = sent if sent.is_cpu or requests[at].ids is not None else sent.clone()
+        operands[at] = [tensor for shipment, place in parts for tensor in shipment.take(place)]
+        if not _is_placed(requests[at]):
+            sent = operands[at].pop(0)
+            # A dense tensor becomes a parameter, which must not share its storage.
+            values[at] = sent if sent.is_cpu or requests[at].ids is not None else sent.clone()
     return operands
 
 
@@ -150,8 +180,12 @@ def track_together(requests: Sequence[Request], values: list[torch.Tensor]) -> l
     routes: list[_Route | None] = [None] * len(requests)
     found: list[Any] = [request.found for request in requests]
     outputs = _Track.apply(routes, values, *[request.handle for request in requests])
-    # With a node of its own, an output's hooks run only if it has a gradient. It is not a view.
-    own = [unsafe_view(output, (len(one.inverse), one.table.dim)) for one, output in zip(found, outputs)]
+    # With a node of its own, an output's hooks run only if it has a gradient. It is not a view. On an accelerator,
+    # that would cost two operators for each table.
+    own = [
+        output if one.placement else unsafe_view(output, (len(one.inverse), one.table.dim))
+        for one, output in zip(found, outputs)
+    ]
     return list(zip(requests, own, itertools.repeat(routes), itertools.count()))
 
 
@@ -160,6 +194,8 @@ def hand_over(tracked: Tracked, training: bool, shape: tuple) -> torch.Tensor | 
     request, output, routes, at = tracked
     if torch.is_grad_enabled() and _is_trained(request, training):
         routes[at] = _Route(request, _worker_of(request), next(_calls))
+        if request.found is not None and request.found.made is not None:
+            request.found.made.share([output])
         return output if len(shape) == 1 else unsafe_view(output, (*shape, request.table.dim))
     request.found.gathered = output.detach()  # type: ignore[union-attr]
     return None
@@ -268,7 +304,7 @@ class _Track(torch.autograd.Function):
             if request.handle.captured is not None:
                 if request.pooling:
                     grad = _differentiable_sums(request, request.pooling, grad)
-                grad = grad.cpu()
+                grad = grad.float().cpu()
                 if request.padding is not None:
                     grad = grad.index_fill(0, torch.tensor(request.padding, device="cpu"), 0)
                 request.handle.captured.append((request.ids, grad))
@@ -294,7 +330,7 @@ def _differentiable_sums(request: Request, pooling: Pooling, grad: torch.Tensor)
     # Pooling is linear, so the gradient does not depend on the rows.
     rows = grad.new_zeros(pooling.rows, pooling.dim).requires_grad_()
     with torch.enable_grad():
-        output = request.finish(rows, *map(torch.from_numpy, request.operands or ()))
+        output = request.finish(rows, *upload(request.operands or (), grad.device))
     return torch.autograd.grad(output, rows, grad.reshape(output.shape), create_graph=torch.is_grad_enabled())[0]
 
 
@@ -356,9 +392,6 @@ def _after_hooks(gradients: list) -> Iterator[tuple]:
     """Each route with its ids, rows and counts. The gradients of a weight that has hooks are summed first."""
     hooked: dict[int, tuple] = {}
     requests, originals = [route.request for route, _ in gradients], [grad for _, grad in gradients]
-    for route, grad in gradients:
-        if route.computed is not None:
-            route.computed.share([grad])
     grads = Download(originals)
     pending = _start_sums(requests, originals, grads)
     ready = [] if pending else _sums(requests, grads)
@@ -382,6 +415,17 @@ def _after_hooks(gradients: list) -> Iterator[tuple]:
         yield (request, worker, *request.handle.run_hooks(ids, rows), counts)
 
 
+def _summed_on_device(gradients: list) -> Iterator[tuple]:
+    """As `_after_hooks`, with one item for each table."""
+    routes = [route for route, _ in gradients]
+    terms = [device_sums.Term(one.handle, one.found, one.padding, grad) for (one, *_), grad in gradients]
+    for positions, placed in device_sums.sums(terms):
+        counts: Counts = ()
+        for _, found, padding, _ in map(terms.__getitem__, positions):
+            counts = combined(counts, count(found.table, found.ids, found.inverse, padding))
+        yield routes[positions[0]].request, routes[positions[0]].worker, placed.ids, placed, counts
+
+
 @eager
 def _deliver(gradients: list) -> None:
     with Span("gradients"):
@@ -402,7 +446,17 @@ def _route(gradients: list) -> None:
     optimizers = set()
     unused = []
     held: tuple = ()
-    for request, worker, ids, rows, counts in _after_hooks(gradients):
+    by_event = collections.defaultdict(list)
+    on_host: list[tuple[_Route, torch.Tensor]] = []
+    on_device: list[tuple[_Route, torch.Tensor]] = []
+    for route, grad in gradients:
+        by_event[route.computed].append(grad)
+        (on_device if _is_placed(route.request) and not route.request.handle.hooks else on_host).append((route, grad))
+    for event, grads in by_event.items():
+        if event is not None:
+            event.share(grads)
+    summed = itertools.chain(_summed_on_device(on_device), _after_hooks(on_host) if on_host else ())
+    for request, worker, ids, rows, counts in summed:
         optimizer = request.member.table_optimizer
         if optimizer not in optimizers:
             optimizers.add(optimizer)

@@ -1,14 +1,15 @@
 """The ``.grad`` of a table: it has the table's shape, and stores only the rows that were used.
 
 Clipping, ``GradScaler`` and ``zero_grad()`` run on the stored rows, so their cost does not grow with the table.
-The rows stay on the host. The gradient reports the model's device, and so do the results of its operations.
+If a run trains on an accelerator, they are there, and any operation other than scaling, clamping and norms brings them
+to the host. Otherwise they are on the host. The gradient reports the model's device, and so do its operations' results.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any
 
@@ -18,7 +19,7 @@ import torch
 from evershard._step.threads import Task
 from evershard._torch.compat.contexts import setting
 from evershard._torch.compat.private import FOREACH_NORM, UNSCALE, is_dtensor
-from evershard._torch.device import download
+from evershard._torch.device import Placed, download, matrices
 from evershard._torch.grad import row_masks
 from evershard._torch.grad.remote import Remote, Source, View, find, names, replace
 from evershard._torch.grad.row_sum import Part, RowSum, merged
@@ -37,23 +38,31 @@ IN_PLACE = names(
     "_amp_foreach_non_finite_check_and_unscale_"
 )
 NORMS = names("norm linalg_vector_norm _foreach_norm")
+#: Those of `IN_PLACE` that keep zeros at zero, and those that do so if their bounds allow it.
+_SCALING = names(
+    "div_ mul_ neg_ true_divide_ zero_ __imul__ __idiv__ __itruediv__ _foreach_div_ _foreach_mul_ _foreach_zero_ "
+    "_amp_foreach_non_finite_check_and_unscale_"
+)
+_CLAMPING = names("clamp_ clamp_max_ clamp_min_ clip_ _foreach_clamp_max_ _foreach_clamp_min_")
 _EXTREMES = names("all any max min")
 
 
 class SparseRows(Source):
-    """Rows by id, on the host. `values` has one more row at the end, which stands for all other ids."""
+    """Rows by id. `values` has them on the host, with one more row at the end, which stands for all other ids."""
 
     occurrences = Occurrences()
+    #: The accelerator on which they were summed. They return to it for the operations that it can do.
+    home: torch.device | None = None
     alternatives = "grad[rows] = 0 or grad * mask[:, None] to mask rows, or a larger convert(max_pull_bytes=...)"
 
     def __init__(self, of: Source, ids: np.ndarray, values: torch.Tensor):
         self._weight: Source = of._weight if isinstance(of, SparseRows) else of
         #: The ids and values, or the parts that their next use merges.
-        self._content: tuple[np.ndarray, torch.Tensor] | RowSum = (ids, values)
+        self._content: tuple[np.ndarray, torch.Tensor] | RowSum | Placed = (ids, values)
 
     @property
     def ids(self) -> np.ndarray:
-        return self._merged()[0]
+        return self._content.ids if isinstance(self._content, Placed) else self._merged()[0]
 
     @property
     def values(self) -> torch.Tensor:
@@ -67,7 +76,31 @@ class SparseRows(Source):
         content = self._content
         if isinstance(content, RowSum):
             content = self._content = merged(content.parts)
+        elif isinstance(content, Placed):
+            content = self._content = merged([(content.ids, content.on_host())])
         return content
+
+    @classmethod
+    def on_device(cls, source: Source, rows: Placed) -> SparseRows:
+        gradient = cls(source, rows.ids, rows.block.values)
+        gradient.take(rows)
+        return gradient
+
+    def take(self, rows: Placed) -> None:
+        """Replaces the rows."""
+        self._content = rows
+        self.home = rows.block.values.device
+
+    def placed(self, device: torch.device) -> Placed:
+        """Moves the rows there, unless they are on an accelerator."""
+        if not isinstance(self._content, Placed):
+            self.take(Placed.of(*self.stored(), device))
+        assert isinstance(self._content, Placed)
+        return self._content
+
+    def may_have_values(self) -> bool:
+        """As `any`, without a wait for the device."""
+        return not self._content.is_cleared if isinstance(self._content, Placed) else self.any()
 
     @property
     def name(self) -> str:  # type: ignore[override]
@@ -116,8 +149,9 @@ class SparseRows(Source):
 
     @property
     def like(self) -> torch.Tensor:  # type: ignore[override]
-        dtype = torch.float32 if isinstance(self._content, RowSum) else self.values.dtype
-        return self._weight.like.new_empty(0, dtype=dtype)
+        dtype = torch.float32 if isinstance(self._content, (RowSum, Placed)) else self.values.dtype
+        like = self._weight.like
+        return like if like.dtype is dtype else like.new_empty(0, dtype=dtype)
 
     def stored(self) -> tuple[np.ndarray, np.ndarray]:
         """The distinct ids and their rows, which include every row that is not zero."""
@@ -130,6 +164,8 @@ class SparseRows(Source):
     @property
     def is_sparse(self) -> bool:
         """Whether the rows of all other ids are known to be zero."""
+        if isinstance(self._content, Placed):
+            return True
         return self.values.dtype is torch.float32 and not np.count_nonzero(self.values.numpy()[-1])
 
     @property
@@ -140,6 +176,8 @@ class SparseRows(Source):
         """Whether a stored value is not zero. This seldom merges the parts, so each backward pass may ask."""
         if isinstance(self._content, RowSum):
             return not self._content.is_zero()
+        if isinstance(self._content, Placed):
+            return not self._content.is_cleared and bool(self._content.values().any())
         return bool(self.values[0].any() or self.values.any())
 
     def reported(self, number: torch.Tensor) -> torch.Tensor:
@@ -285,6 +323,8 @@ class Gradient(View):
             if not all(kinds):
                 func(*_selected(args, kinds, False), **kwargs)
             args = _selected(args, kinds, True)
+        if (placed := placed_rows(find(args[:1]))) is not None and _keeps_zeros(name, args, kwargs):
+            return _change_on_device(func, name, args, kwargs, placed)
         if name != UNSCALE:
             return cls.compute(func, name, *with_host_operands(args, kwargs))
         # The operation only ever sets its flag, so the flag need not be read.
@@ -318,9 +358,47 @@ class Gradient(View):
                 return args[0] if values is source.values else source.with_values(values)
             if name in _EXTREMES and len(args) == 1 and not kwargs:
                 return source.reported(func(source.values[: source.shape[0]]))
+            placed = placed_rows(gradients) if _ignores_zeros(name, args, kwargs) and name != FOREACH_NORM else None
+            if placed and len(placed[0].ids):
+                return func(placed[0].values(), *args[1:], **kwargs)
             if _ignores_zeros(name, args, kwargs) and not any(one.source.values[-1].any() for one in gradients):
                 return source.reported(func(*replace(args, lambda one: one.source.values), **kwargs))
         return super().operate(func, name, args, kwargs)
+
+
+def placed_rows(gradients: Sequence[Gradient]) -> list[Placed] | None:
+    """Their rows on the accelerator. None unless all were summed there, and are zero for all other ids."""
+    sources = [one.source for one in gradients]
+    if not all(one.home is not None and one.is_sparse for one in sources):
+        return None
+    return [one.placed(one.home) for one in sources if one.home is not None]
+
+
+def _keeps_zeros(name: str, args: tuple, kwargs: dict) -> bool:
+    """Whether an operation in place treats all gradients alike, and leaves the rows of other ids at zero."""
+    operands = [*args[1:], *kwargs.values()]
+    if any(isinstance(one, (list, tuple)) for one in operands):
+        return False
+    if name in _SCALING:
+        # Dividing the zeros by 0 gives NaN, and so does dividing any stored row.
+        return True
+    if name not in _CLAMPING or any(isinstance(one, torch.Tensor) for one in operands):
+        return False
+    zero = torch.zeros(1, device="cpu")
+    getattr(zero, name.removeprefix("_foreach_"))(*args[1:], **kwargs)
+    return not zero
+
+
+def _change_on_device(func: Any, name: str, args: tuple, kwargs: dict, placed: list[Placed]) -> Any:
+    whole = {id(one): one.full_tensor() for one in find((args[1:], kwargs), torch.Tensor) if is_dtensor(one)}
+    rest, kwargs = replace((args[1:], kwargs), lambda one: whole.get(id(one), one), torch.Tensor)
+    is_foreach = "foreach" in name
+    if changed := matrices(placed):
+        func(changed if is_foreach else changed[0], *rest, **kwargs)
+    for gradient, rows in zip(find(args[:1]), placed) if name.endswith("zero_") else ():
+        gradient.source.occurrences = Occurrences()
+        rows.is_cleared = True
+    return None if is_foreach else args[0]
 
 
 def _masked(func: Any, name: str, args: tuple) -> Any:

@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from evershard._torch.compat import patches, private
-from evershard._torch.device import download, upload
+from evershard._torch.device import Placed, download, upload
 from evershard._torch.grad.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
 from evershard._torch.grad.row_sum import Part, merged
@@ -46,6 +46,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     #: That of a dense tensor stays on the host until the script reads `grad`.
     stored_gradient: Any = None
     is_blank = False
+    #: The accelerator on which a run trains the table's rows.
+    rows_device: torch.device | None = None
     _grad_view: Gradient | None = None
 
     def __init__(self, data: torch.Tensor, requires_grad: bool = True):
@@ -149,7 +151,15 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         self.set_gradient(SparseRows(self.source, *merged(parts)))
 
     def accumulate(self, ids: np.ndarray | None, rows: Any) -> None:
-        """Adds a gradient: an array, or `PendingSums` and a position in them. A `grad` of zeros loses its ids."""
+        """Adds a gradient: an array, or `PendingSums` and a position in them. A `grad` of zeros loses its ids.
+
+        A `Placed` gradient has `carried_part` in it already.
+        """
+        if isinstance(rows, Placed):
+            self.is_applied = self.is_blank = False
+            if self.stored_gradient is None:
+                return self.set_gradient(SparseRows.on_device(self.source, rows))
+            return self.stored_gradient.take(rows)
         self.is_applied = self.is_blank = False
         if isinstance(rows, tuple):
             sums, at = rows
@@ -169,6 +179,14 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
         else:
             self._keep(self.stored_gradient.add(ids, rows))
 
+    def carried_part(self) -> SparseRows | None:
+        """The gradient that the next backward pass on an accelerator adds to. Only an applied one costs a wait."""
+        gradient = self.stored_gradient
+        if gradient is None or (gradient.any() if self.is_applied else gradient.may_have_values()):
+            return gradient
+        gradient.occurrences = Occurrences()
+        return None
+
     def _keep(self, total: SparseRows) -> None:
         if total is not self.stored_gradient:
             self.set_gradient(total)
@@ -182,6 +200,15 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
             return (ids, rows) if len(ids) and (not self.is_applied or rows.any()) else None
         rows = self.stored_gradient.detach().float().cpu().numpy()
         return None if self.is_blank and not rows.any() else (None, rows)
+
+    def pending_placed(self) -> tuple[np.ndarray | None, np.ndarray | Placed] | None:
+        """As `pending`, but a gradient that was summed on an accelerator stays there."""
+        gradient = self.stored_gradient
+        if not isinstance(gradient, SparseRows) or gradient.home is None:
+            return self.pending()
+        is_pending = len(gradient.ids) and (not self.is_applied or gradient.any())
+        placed = gradient.placed(gradient.home) if is_pending else None
+        return None if placed is None else (placed.ids, placed)
 
     def pending_later(self) -> tuple[np.ndarray | None, Any] | None:
         """As `pending`, but rows that may still be being summed are a function that waits for them."""

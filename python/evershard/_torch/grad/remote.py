@@ -8,6 +8,7 @@ span, run PyTorch's own function on them, and write back those that it changed. 
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any
@@ -193,7 +194,7 @@ class View(Remote, torch.Tensor):  # type: ignore[misc]
         shape, like = source.shape if geometry is None else geometry[0], source.like
         # Native code that reads the memory directly gets NaN, not a null pointer.
         with torch.inference_mode(False):
-            view = private.make_subclass(cls, _filler(like).expand(shape))
+            view = private.make_subclass(cls, _filler(like.dtype, like.device).expand(shape))
         view.source, view.geometry = source, geometry
         return view
 
@@ -218,9 +219,10 @@ class View(Remote, torch.Tensor):  # type: ignore[misc]
         return self.detach().clone().__reduce_ex__(protocol)
 
 
-def _filler(like: torch.Tensor) -> torch.Tensor:
+@functools.cache
+def _filler(dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Made on the device, because a copy would wait for it."""
-    return like.new_full((), math.nan if like.is_floating_point() or like.is_complex() else 1)
+    return torch.full((), math.nan if dtype.is_floating_point or dtype.is_complex else 1, dtype=dtype, device=device)
 
 
 class _Link(torch.autograd.Function):

@@ -21,7 +21,7 @@ from evershard.definitions import FTRL, Normal
 from evershard.errors import Conflict, InvalidArgument, UnknownTable
 from evershard.table import _checked_bound
 from evershard._torch.grad import Request, Handle, NO_CONTEXT, Member, is_spawning
-from evershard._torch.device import download, Distinct, Pooling
+from evershard._torch.device import readback, Distinct, Placement, Pooling
 from evershard._torch.tables import keyed_rows, plain_integer, upload
 from evershard._torch.layers.weight import TableWeight
 from evershard.job import fenced_writes, require_current, step_of
@@ -86,7 +86,7 @@ def ids_of(ids: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
         return array.ravel(), array.shape
     if torch.jit.is_tracing() or isinstance(ids, fx.Proxy) or type(ids).__name__ in ("FakeTensor", "FunctionalTensor"):
         raise RuntimeError(_NO_TRACING)
-    array = download([ids])[0].detach().numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
+    array = readback.values_of(ids).numpy() if isinstance(ids, torch.Tensor) else np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         raise TypeError(f"ids must be integers, not {array.dtype}")
     if array.dtype == np.uint64:
@@ -239,6 +239,14 @@ class Rows(Member, private.OwnWeights):
         is_plain = self.max_norm is None and not self.scale_grad_by_freq
         return is_plain and like.dtype is torch.float32 and like.is_cpu
 
+    def placement(self) -> Optional[Placement]:
+        """None unless a run trains the rows on the module's accelerator."""
+        like = self.weight_handle.like
+        if self.weight_handle.rows_device != like.device or self.max_norm is not None:
+            return None
+        is_direct = not (self.has_bags or self.scale_grad_by_freq)
+        return Placement(like.device, like.dtype if is_direct else torch.float32, is_direct)
+
     def _request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple], *arrays: np.ndarray) -> Request:
         """`compute` takes the indices, the weight, the padding index and the `arrays` as tensors on the weight's device.
 
@@ -261,7 +269,7 @@ class Rows(Member, private.OwnWeights):
 
     def _request_terms(self) -> tuple:
         """What `_check_id_range` and `_unchecked_request` read, of all that a program can change."""
-        return self.table, self.lr, self.num_embeddings, self.pools_natively()
+        return self.table, self.lr, self.num_embeddings, self.pools_natively() or self.placement()
 
     def _unchecked_request(self, found: Distinct, compute: Callable[..., torch.Tensor], layout: Optional[tuple], *arrays: np.ndarray) -> Request:
         distinct, padding = found.ids, found.padding
@@ -271,7 +279,7 @@ class Rows(Member, private.OwnWeights):
                 rows = torch.cat([rows, rows.new_zeros(1, self.embedding_dim)])
             return compute(indices, rows.to(self.weight_handle.like), padding, *others)
 
-        pooling = Pooling(found, *layout) if layout is not None and self.pools_natively() else None
+        pooling = Pooling(found, *layout) if layout is not None and (found.is_direct or self.pools_natively()) else None
         adjust = None if self.max_norm is None else partial(self._renormalize, distinct, self.max_norm)
         stored_padding = padding if padding is not None and self.stores_padding() else None
         return Request(self, self.weight_handle, self.table, distinct, self.lr, finish, stored_padding, found, pooling, (found.inverse, *arrays), adjust)

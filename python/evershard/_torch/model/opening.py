@@ -150,7 +150,8 @@ def open_tables(
     for one in wanted:
         is_new = (one.stored_as or one.name) not in existing
         if is_new and settings.optimizer is not None:
-            one = one._replace(known_rows=0)  # noqa: PLW2901 - the table was dropped
+            # The table was dropped.
+            one = one._replace(known_rows=0)
         is_alone = (is_ordered and is_new) or _needs_own_weight(one, settings)
         (alone if is_alone else together[one.name in existing]).append(one)
     for group in (together[True], *([one] for one in alone), together[False]):

@@ -190,6 +190,9 @@ class Optimizer(torch.optim.Optimizer):
         for member in self.table_members:
             member.table_optimizer = self
             member.list_handles()
+        for weight in self.table_weights:
+            # That of an earlier run.
+            weight.handle.rows_device = None
         if worker is not None:
             self.worker = worker
 
@@ -557,14 +560,15 @@ class Optimizer(torch.optim.Optimizer):
 
     def _send(self, worker: Any, factor: int) -> None:
         with gradients_on_host(weight.handle for weight in self.table_weights):
-            items, changed = self._plan(worker, factor, Handle.pending_later if factor == 1 else Handle.pending)
+            on_host = Handle.pending_later if factor == 1 else Handle.pending
+            items, changed = self._plan(worker, factor, Handle.pending_placed if _trains_on_device(worker) else on_host)
         self._publish(worker, changed)
         push(self._cluster, worker, items)
 
     def _send_on_all(self, ranks: Ranks, worker: Worker, resident: FirstRank | Follower) -> None:
         """Each rank applies the whole gradient to its resident rows."""
         cluster = self._cluster
-        items, changed = self._plan(worker, 1, Handle.pending)
+        items, changed = self._plan(worker, 1, Handle.pending_placed)
 
         def publish() -> None:
             self._publish(worker, changed)
@@ -675,6 +679,11 @@ class Optimizer(torch.optim.Optimizer):
                     self._cluster._write_optimizers(new)
         for weight, wanted in changed:
             weight.published = wanted
+
+
+def _trains_on_device(worker: Worker | None) -> bool:
+    resident = None if worker is None else step_of(worker).resident
+    return resident is not None and resident.accelerate is not None
 
 
 def _carry_rates(worker: Any, changed: list[tuple[_Weight, tuple]], writes: bool) -> list[tuple[_Weight, tuple]]:

@@ -24,7 +24,7 @@ from evershard._evershard import EarlyStep, PendingPush, RowsAhead
 from evershard._step import residents
 from evershard._step.threads import Lane, Local, Task
 from evershard._torch.device import Distinct, find_distinct, gather, pool_on_arrival, receive_output
-from evershard._torch.pull import resident
+from evershard._torch.pull import placed, resident
 from evershard._torch.pull.early import Meanwhile, Part
 from evershard._torch.pull.early import read as read_early
 from evershard._torch.pull.methods import Methods
@@ -180,6 +180,7 @@ class Engine:
                 found = batch.found.get(key) or find_distinct([(key[0], ids_in(key))])[0]
                 if found.rows is None and not found.terms:
                     rest[key] = batch.found.pop(key, found)
+                    found.placement = key[0].placement()
         if rest:
             wanted = [*own, *rest.values()]
             settle(cluster, wanted)
@@ -353,7 +354,14 @@ def distinct(lookups: Sequence[tuple[Any, np.ndarray]], reads_now: bool = False)
     """The distinct ids of each module's lookup. The modules belong to one cluster."""
     if state.engines and lookups:
         return claim([key_of(*lookup) for lookup in lookups], reads_now)
-    return find_distinct(lookups)
+    return _with_placements(lookups, find_distinct(lookups))
+
+
+def _with_placements(lookups: Sequence[tuple], found: list[Distinct]) -> list[Distinct]:
+    """They depend on settings that the script may have changed since the ids were predicted."""
+    for (module, _), one in zip(lookups, found):
+        one.placement = module.placement()
+    return found
 
 
 def claim(keys: Sequence[Key], reads_now: bool = False) -> list[Distinct]:
@@ -362,7 +370,7 @@ def claim(keys: Sequence[Key], reads_now: bool = False) -> list[Distinct]:
     claimed = [None] * len(keys) if engine is None else engine.claim(keys)
     missing = [(key[0], ids_in(key)) for key, found in zip(keys, claimed) if found is None]
     rest = iter(find_distinct(missing) if missing else ())
-    complete = [found or next(rest) for found in claimed]
+    complete = _with_placements(keys, [found or next(rest) for found in claimed])
     if reads_now and engine is not None:
         engine.pull_with_rest(keys, complete)
     return complete
@@ -408,6 +416,20 @@ def read(cluster: Any, parts: Sequence[Part]) -> list[torch.Tensor]:
 
 def read_settled(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | None = None) -> list[np.ndarray]:
     """As `read`, after `settle`. It may call `meanwhile` while the rows are on their way."""
+    lookups = {at: found for at, (_, _, found) in enumerate(parts) if found is not None and found.placement is not None}
+    if not lookups:
+        return _read_on_host(cluster, parts, meanwhile)
+    for found in lookups.values():
+        found.rows = None if found.rows is placed.ELSEWHERE else found.rows
+    is_training = engine_of(cluster) is not None and torch.is_grad_enabled()
+    placed.gather(cluster, [found for found in lookups.values() if found.gathered is None], is_training)
+    rest = [at for at in range(len(parts)) if at not in lookups or lookups[at].gathered is None]
+    rows = dict(zip(rest, _read_on_host(cluster, [parts[at] for at in rest], None) if rest else ()))
+    placed.send([(lookups[at], rows.pop(at)) for at in rest if at in lookups])
+    return [rows.get(at, placed.ELSEWHERE) for at in range(len(parts))]
+
+
+def _read_on_host(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | None) -> list[np.ndarray]:
     rows: list[Any] = [None] * len(parts)
     pooled = [found for _, _, found in parts if found is not None and found.pooled_by is not None]
     # `meanwhile` would allocate outputs that are on their way already.

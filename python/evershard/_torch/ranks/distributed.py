@@ -6,6 +6,7 @@ bounded by the process group's timeout.
 
 from __future__ import annotations
 
+import itertools
 import secrets
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -16,7 +17,8 @@ import torch.distributed as dist
 
 from evershard._step import residents
 from evershard._step.together import Rank
-from evershard._torch.device import bus
+from evershard._torch.device import Placed, bus
+from evershard._torch.ranks import device_means
 from evershard._torch.ranks.waiting import waiting_for_all
 from evershard._torch.tables import Occurrences, combined
 from evershard.errors import EvershardError, NonFiniteGradient, PerformanceWarning
@@ -74,6 +76,16 @@ def _payload(parts: Sequence[np.ndarray], size: int, divisor: np.float32) -> np.
     return payload
 
 
+def _pending(handle: Any, device: torch.device | None) -> tuple[np.ndarray | None, np.ndarray | Placed] | None:
+    """With a device, the rows are there."""
+    if device is None:
+        return handle.pending()
+    pending = handle.pending_placed()
+    if pending is None or isinstance(pending[1], Placed):
+        return pending
+    return pending[0], Placed.of(pending[0], pending[1], device)
+
+
 def _new_stamp() -> int:
     return 1 + secrets.randbits(62)
 
@@ -99,7 +111,8 @@ class Ranks:
 
     def average(self, has_joined: bool = False, counts_joined: bool = True) -> None:
         """Replaces each handle's gradient with the mean over the ranks. A rank that has joined adds nothing."""
-        gradients = [None if has_joined else weight.handle.pending() for weight in self.weights]
+        device = self._rows_device()
+        gradients = [None if has_joined else _pending(weight.handle, device) for weight in self.weights]
         before = [Occurrences() if has_joined else weight.handle.occurrences for weight in self.weights]
         self.sum(gradients, before, has_joined, lambda joined: len(joined) - (0 if counts_joined else joined.sum()))
 
@@ -116,7 +129,8 @@ class Ranks:
         """
         parts: list[np.ndarray] = []
         for weight, gradient, (local, _) in zip(self.weights, gradients, occurrences):
-            arrays = (*(gradient or (None, None)), np.concatenate(local) if local else None)
+            ids, rows = gradient or (None, None)
+            arrays = (ids, None if isinstance(rows, Placed) else rows, np.concatenate(local) if local else None)
             parts += [_NO_BYTES if array is None else array.ravel().view(np.uint8) for array in arrays]
             weight.handle.grad = None
         resident = self._resident()
@@ -124,25 +138,47 @@ class Ranks:
         joined, sizes = self.meet(BACKWARD, has_joined, [len(part) for part in parts])
         sizes = sizes.astype(np.int64)
         self.active = np.flatnonzero(joined == 0).tolist() if joined.any() else None
-        self._row_bytes = sizes[:, 1::PARTS].sum(1, where=sizes[:, :-1:PARTS] > 0).tolist()
+        # An id has 8 bytes, and each of its row's weights 4.
+        dims = [getattr(one.table, "dim", 0) for one in self.weights]
+        self._row_bytes = (sizes[:, :-1:PARTS] // 2 * dims).sum(1).tolist()
         gathered = self._gather(_payload(parts, int(sizes.sum(1).max()), np.float32(divisor_of(joined))))
         received = [np.split(data, np.cumsum(lengths)) for lengths, data in zip(sizes, () if has_joined else gathered)]
         for rank, pieces in enumerate(received):
             if resident is not None and rank != dist.get_rank(self.group):
                 resident.import_rows(pieces[len(parts) - 1].tobytes())
+        if (device := self._rows_device()) is not None:
+            self._sum_on(device, gradients, received, divisor_of(joined))
         for at, (weight, (_, agreed)) in enumerate(zip(self.weights, occurrences)):
             terms = []
             for pieces in received:
                 ids, rows, counts = pieces[PARTS * at : PARTS * (at + 1)]
                 if len(counts):
                     agreed = combined(agreed, (counts.copy().view(np.uint64).reshape(-1, 2),))
-                if len(ids):
+                if len(ids) and device is None:
                     terms.append((ids.copy().view(np.uint64), rows.view(np.float32).reshape(-1, weight.table.dim)))
                 elif len(rows):
                     weight.handle.accumulate(None, rows.view(np.float32).reshape(weight.table.shape))
             if terms:
                 weight.handle.set_sum(terms)
             weight.handle.occurrences = Occurrences((), agreed)
+
+    def _rows_device(self) -> torch.device | None:
+        """The accelerator on which the gradients are averaged. It is None on all ranks or on none."""
+        device = self.weights[0].handle.rows_device
+        return device if device is not None and device_means.reaches(self.group, device) else None
+
+    def _sum_on(
+        self, device: torch.device, gradients: Sequence[Any], received: list[list[np.ndarray]], divisor: int
+    ) -> None:
+        """The part of `sum` for rows on an accelerator. The tables are in the order of their own sums."""
+        used = [at for at in range(len(self.weights)) if any(len(pieces[PARTS * at]) for pieces in received)]
+        used.sort(key=lambda at: (self.weights[at].table.dim, self.weights[at].table.name))
+        for dim, group in itertools.groupby(used, lambda at: self.weights[at].table.dim):
+            places = list(group)
+            own = [gradients[at] and gradients[at][1] for at in places]
+            ids = [[pieces[PARTS * at].copy().view(np.uint64) for pieces in received] for at in places]
+            for at, mean in zip(places, device_means.average(own, ids, dim, divisor, self.group, device)):
+                self.weights[at].handle.accumulate(mean.ids, mean)
 
     def recommend_sharding(self) -> None:
         """Follows `average`, and warns once if that was costly. All ranks come to the same result."""

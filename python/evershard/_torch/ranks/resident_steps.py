@@ -12,9 +12,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
+import torch
 
 from evershard._step.first_rank import FirstRank
 from evershard._step.follower import Follower
+from evershard._torch.device import Placed, download, matrices
 from evershard._torch.ranks.distributed import Ranks
 from evershard.arrays import CountedIds
 from evershard.table import Table
@@ -25,7 +27,7 @@ _LEAD_NUMBERS = 5
 class StepGradient(NamedTuple):
     table: Table
     ids: np.ndarray
-    rows: np.ndarray
+    rows: np.ndarray | Placed
 
 
 def step_on_all(
@@ -64,17 +66,23 @@ def _of_first(ranks: Ranks, gradients: list[StepGradient]) -> list[StepGradient]
     """The script may have changed the averaged gradients on some ranks. As in a stepwise run, the first one's count."""
     tables = {weight.table.name: weight.table for weight in ranks.weights}
     settings = zlib.crc32(repr([(one.handle.is_trained, one.table.encoding) for one in ranks.weights]).encode())
-    sums = [(one.table.name, _sum_of(one.ids), _sum_of(one.rows)) for one in gradients]
-    if ranks.are_equal(zlib.crc32(repr(sums).encode(), settings)):
+    sums = [(one.name, _sum_of(ids), 0 if isinstance(rows, Placed) else _sum_of(rows)) for one, ids, rows in gradients]
+    placed = matrices(one.rows for one in gradients if isinstance(one.rows, Placed))
+    on_device = [int(one) for one in download([matrix.view(torch.int32).sum() for matrix in placed])] if placed else []
+    if ranks.are_equal(zlib.crc32(repr((sums, on_device)).encode(), settings)):
         return gradients
     if not ranks.are_equal(settings):
         raise RuntimeError(
             "the ranks train different tables, or differ in a table's encoding, so their resident rows would differ: "
             "set those alike on all ranks, or pass resident=False"
         )
-    own = [(table.name, np.asarray(ids), getattr(ids, "times", None), rows) for table, ids, rows in gradients]
+    own = [(table.name, np.asarray(ids), getattr(ids, "times", None), _on_host(rows)) for table, ids, rows in gradients]
     first = pickle.loads(ranks.bytes_of_first(pickle.dumps(own) if ranks.is_first else b""))
     return [StepGradient(tables[name], _counted(ids, times), rows) for name, ids, times, rows in first]
+
+
+def _on_host(rows: np.ndarray | Placed) -> np.ndarray:
+    return rows.on_host() if isinstance(rows, Placed) else rows
 
 
 def _counted(ids: np.ndarray, times: np.ndarray | None) -> np.ndarray:

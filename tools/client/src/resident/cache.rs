@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use evershard_mutants::Mutant;
 
+use super::device::Places;
 use super::table_rows::TableRows;
 use super::threads::{JOB_FLOATS, Threads};
 
@@ -29,6 +30,8 @@ pub(super) struct Cache {
     pub(super) changed_bytes: usize,
     /// Of the other pinned rows.
     pub(super) committing_bytes: usize,
+    /// Of the rows that an accelerator has too.
+    pub(super) places: Places,
     /// The table and the slot at which eviction continues.
     hand: (u32, usize),
 }
@@ -42,13 +45,14 @@ impl Cache {
             applied_span: 0,
             changed_bytes: 0,
             committing_bytes: 0,
+            places: Places::new(),
             hand: (0, 0),
         }
     }
 
     pub(super) fn clear(&mut self) {
-        *self =
-            Cache { open_span: self.open_span, applied_span: self.applied_span, ..Cache::new(self.capacity) };
+        let Cache { open_span, applied_span, capacity, .. } = *self;
+        *self = Cache { open_span, applied_span, places: self.places.emptied(), ..Cache::new(capacity) };
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -113,6 +117,8 @@ impl Cache {
             while excess > 0 && slot < table.len() {
                 let entry = table.row_mut(slot).0;
                 if !std::mem::take(&mut entry.is_used) && entry.changed_in <= pinned_above {
+                    let place = entry.place;
+                    self.places.release(&table.schema, place);
                     table.evict(slot);
                     excess = excess.saturating_sub(table.row_bytes());
                     // The row that has moved here is the newest. It waits for the next turn, unless many must go.

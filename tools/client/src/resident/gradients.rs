@@ -12,6 +12,7 @@ use evershard_proto::v1::{ErrorKind, NonFiniteAction, NonFinitePolicy};
 use evershard_schema::{NonFinite, are_finite};
 use half::bf16;
 
+use super::device::Cleaned;
 use crate::batch::{Batch, check_count};
 use crate::context::Inner;
 use crate::non_finite::Found;
@@ -78,6 +79,11 @@ impl<'a> Gradients<'a> {
         }
         ready.append(&mut packed);
         Ok(ready)
+    }
+
+    pub(super) fn into_cleaned(self) -> Cleaned {
+        let occurrences = (0..self.ids.len()).map(|at| self.occurrences(at)).collect();
+        Cleaned { table: self.table.number(), ids: self.ids.into(), occurrences, values: self.values.into() }
     }
 
     #[inline]

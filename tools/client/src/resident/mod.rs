@@ -7,16 +7,17 @@
 //! ```
 //!
 //! A *resident row* is a row's whole record in this process. A *span* is the steps of one commit. `ranks` describes a job of
-//! several workers.
+//! several workers, and [`device`] rows that an accelerator updates.
 //!
 //! Invariants:
-//! - rows get the bits that the servers would give them, because both use `evershard_schema`, at the same clocks;
+//! - on the host, rows get the bits that the servers would give them, because both use `evershard_schema`, at the same clocks;
 //! - no result depends on the capacity, on what was prefetched, or on when spans are cut;
 //! - a changed row stays until its commit is applied, so the servers have the current record of every row that is not resident;
 //! - rows are resident only under a hold (`hold`), so no other client has written to them.
 
 mod ages;
 mod cache;
+pub mod device;
 mod gradients;
 mod grant;
 mod hold;
@@ -165,18 +166,10 @@ impl ResidentRows {
             return Ok(());
         }
         let trained = self.with_rows(&wanted, |state, found| {
-            let mut work = BTreeMap::new();
-            for (one, found) in gradients.iter().zip(found) {
-                let is_repeated = work.insert(found.table, (one, found)).is_some();
-                if is_repeated || state.cache.has_trained(found.table, state.clock) {
-                    let name = one.table.name();
-                    return Err(Error::invalid(format!(
-                        "resident table {name:?} was trained twice in one step"
-                    )));
-                }
-            }
-            state.has_open_step = true;
-            state.grant = None;
+            state.open_step(&wanted, found)?;
+            let work = BTreeMap::from_iter(
+                gradients.iter().zip(found).map(|(one, found)| (found.table, (one, found))),
+            );
             update::train(&mut state.cache, &work, (state.clock, &state.rates), &self.shared.threads);
             Ok(())
         });

@@ -12,6 +12,7 @@ use evershard_row::RowHeader;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 
+use super::device::Snapshot;
 use super::state::{Shared, State};
 use super::table_rows::TableRows;
 use crate::routing_cache::RoutingTable;
@@ -28,6 +29,7 @@ pub struct Span {
     bytes: usize,
     /// By group, until the worker has them.
     parts: Mutex<Option<Vec<(u64, PushBodyBuilder)>>>,
+    snapshot: Option<Arc<Snapshot>>,
 }
 
 /// What another worker of the job would end the span with.
@@ -54,7 +56,7 @@ impl Span {
     pub(super) fn cut(
         shared: &Arc<Shared>,
         state: &mut State,
-        routing: &RoutingTable,
+        routing: &Arc<RoutingTable>,
     ) -> Result<Option<Self>, Error> {
         if state.has_open_step {
             return Err(Error::invalid(
@@ -67,10 +69,10 @@ impl Span {
         if state.cache.is_committing() {
             return Err(Error::invalid("the previous span of the resident rows is not committed"));
         }
+        let snapshot = Snapshot::take(shared, state, Some(routing)).map(Arc::new);
         let cache = &mut state.cache;
-        let plans = plan(cache.tables.values(), routing);
-        let bytes = plans.iter().map(|plan| plan.bytes).sum();
-        let parts = shared.threads.map(bytes / size_of::<f32>(), plans, Plan::lay_out);
+        let (parts, bytes) = lay_out(shared, cache.tables.values(), routing);
+        let bytes = bytes + snapshot.as_deref().map_or(0, Snapshot::bytes);
         let mut description = v1::Span { steps: state.clock - state.cut_at, tables: Vec::new() };
         for (number, table) in &mut cache.tables {
             table.changed = Vec::new();
@@ -86,7 +88,23 @@ impl Span {
         cache.committing_bytes = std::mem::take(&mut cache.changed_bytes);
         let begins_at = std::mem::replace(&mut state.cut_at, state.clock);
         let parts = Mutex::new(Some(parts));
-        Ok(Some(Span { shared: Arc::clone(shared), number, begins_at, description, bytes, parts }))
+        Ok(Some(Span { shared: Arc::clone(shared), number, begins_at, description, bytes, parts, snapshot }))
+    }
+
+    /// The rows that it needs from an accelerator. They must be stored before the commit.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<&Arc<Snapshot>> {
+        self.snapshot.as_ref()
+    }
+
+    /// `None` if the worker has them.
+    fn take_parts(&self) -> Result<Option<Vec<(u64, PushBodyBuilder)>>, Error> {
+        let mut parts = self.parts.lock();
+        if let (Some(parts), Some(snapshot)) = (&mut *parts, &self.snapshot) {
+            let missing = || Error::invalid("the span lacks the rows of its snapshot");
+            parts.append(&mut snapshot.parts.lock().take().ok_or_else(missing)?);
+        }
+        Ok(parts.take())
     }
 
     /// How far it advances the clock.
@@ -138,8 +156,7 @@ impl Worker {
         if peers.len() + 1 != self.definition.workers as usize {
             return Err(Error::invalid("a commit needs the cursors of all of the job's workers"));
         }
-        let parts = span.parts.lock().take();
-        self.deliver_span(parts).await?;
+        self.deliver_span(span.take_parts()?).await?;
         let arrivals = try_join_all((1..).zip(peers).map(|(rank, peer)| {
             let mut stand_in = self.stand_in(rank, peer.epoch);
             async move { stand_in.end_span(&span.description, &peer.cursor, peer.progress.clone()).await }
@@ -156,6 +173,17 @@ impl Worker {
         span.confirm();
         Ok(())
     }
+}
+
+/// The parts with the tables' changed rows, by group, and their bytes.
+pub(super) fn lay_out<'a>(
+    shared: &Shared,
+    tables: impl Iterator<Item = &'a TableRows>,
+    routing: &RoutingTable,
+) -> (Vec<(u64, PushBodyBuilder)>, usize) {
+    let plans = plan(tables, routing);
+    let bytes = plans.iter().map(|plan| plan.bytes).sum();
+    (shared.threads.map(bytes / size_of::<f32>(), plans, Plan::lay_out), bytes)
 }
 
 /// Divides the changed rows into parts. Small tables share them.

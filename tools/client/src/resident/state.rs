@@ -1,6 +1,6 @@
 //! What the trainer, its committing thread and the background tasks share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::cache::Cache;
+use super::cache::{Cache, Found};
 use super::threads::Threads;
 use crate::context::Inner;
 use crate::rates::Rates;
@@ -97,6 +97,20 @@ impl State {
         self.clock == self.cut_at && !self.has_open_step && !self.cache.is_committing()
     }
 
+    /// Precedes the update of these tables, which a step may train only once.
+    pub(super) fn open_step(&mut self, wanted: &[(&Table, &[u64])], found: &[Found]) -> Result<(), Error> {
+        let mut seen = BTreeSet::new();
+        for ((table, _), found) in wanted.iter().zip(found) {
+            if !seen.insert(found.table) || self.cache.has_trained(found.table, self.clock) {
+                let name = table.name();
+                return Err(Error::invalid(format!("resident table {name:?} was trained twice in one step")));
+            }
+        }
+        self.has_open_step = true;
+        self.grant = None;
+        Ok(())
+    }
+
     /// Has the hold end, and returns its number or 0.
     pub(super) fn drop_rows(&mut self) -> u64 {
         self.cache.clear();
@@ -117,7 +131,7 @@ impl State {
         let is_full = cache.pinned_bytes() > cache.capacity - cache.capacity / 8;
         if self.is_wanted || is_full || cache.changed_bytes > self.span_bytes_max {
             Due::Now
-        } else if cache.changed_bytes > cache.capacity / 4 {
+        } else if cache.changed_bytes > cache.capacity / 4 || cache.places.is_crowded() {
             Due::Soon
         } else {
             Due::No

@@ -13,6 +13,7 @@ use evershard_schema::TableSchema;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::ages::Ages;
+use super::device::NOWHERE;
 
 /// A table's memory grows and shrinks by blocks of up to this size, and threads divide it between blocks.
 const BLOCK_FLOATS: usize = 1 << 16;
@@ -29,6 +30,10 @@ pub(super) struct Entry {
     pub(super) flags: u8,
     /// It was used since eviction last passed it.
     pub(super) is_used: bool,
+    /// Where an accelerator has it, or [`NOWHERE`].
+    pub(super) place: u32,
+    /// It has expired since the accelerator got it.
+    pub(super) has_expired: bool,
 }
 
 impl Entry {
@@ -163,8 +168,17 @@ impl TableRows {
             && schema.rules().is_expired(notes, ages.of(entry.key).expired_below)
         {
             entry.set_header(ABSENT);
+            entry.has_expired = true;
             let words = &mut floats[..layout.shape.dim as usize];
             schema.fill_new_words(id_of(schema.number(), entry.key), words, wide);
+        }
+    }
+
+    /// Precedes the updates of the step at `clock`.
+    pub(super) fn begin_step(&mut self, clock: u64) {
+        self.trained = Some((self.trained.map_or(clock, |(first, _)| first), clock));
+        if self.schema.rules().counts_steps() {
+            self.ages.advance(clock);
         }
     }
 
@@ -177,7 +191,15 @@ impl TableRows {
             let floats = Vec::with_capacity(rows * floats.len());
             self.blocks.push(Block { entries: Vec::with_capacity(rows), floats });
         }
-        let mut entry = Entry { key, changed_in: 0, steps: 0, flags: 0, is_used: true };
+        let mut entry = Entry {
+            key,
+            changed_in: 0,
+            steps: 0,
+            flags: 0,
+            is_used: true,
+            place: NOWHERE,
+            has_expired: false,
+        };
         entry.set_header(header);
         let block = &mut self.blocks[self.layout.block_of(slot)];
         block.entries.push(entry);

@@ -63,11 +63,8 @@ pub(super) fn train(
     let mut jobs = Vec::new();
     let mut floats = 0;
     for ((table, gradients), items) in tables.zip(&mut items) {
-        let TableRows { schema, layout, ages, blocks, trained, .. } = table;
-        *trained = Some((trained.map_or(clock, |(first, _)| first), clock));
-        if schema.rules().counts_steps() {
-            ages.advance(clock);
-        }
+        table.begin_step(clock);
+        let TableRows { schema, layout, ages, blocks, .. } = table;
         let rate = rates.0.get(&schema.number()).zip(schema.optimizer());
         let lr = rate.map(|((_, lr), optimizer)| optimizer.scheduled(*lr, clock));
         floats += items.len() * layout.shape.floats();
