@@ -19,6 +19,7 @@ nav:
       - guide/training-loop.md
       - guide/restarts.md
       - guide/daily.md
+      - guide/retrieval.md
       - guide/gpu.md
       - guide/pipelining.md
       - guide/resident-rows.md

@@ -23,6 +23,7 @@ CLIENT = {
 }
 RUNS = {
     "Training": "Run run_trainer",
+    "Negatives": "sample_ids frequencies",
     "Around a run": "load restart_here init_process_group",
 }
 BLOCKS = {

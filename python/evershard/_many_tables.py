@@ -52,7 +52,7 @@ def existing(requests: Sequence[tuple[Table, ArrayLike]]) -> list[NDArray[np.boo
         return []
     cluster = requests[0][0].cluster
     native = cluster._settled()
-    if any(residents.serving(cluster, table.name) for table, _ in requests):
+    if cluster._catalog.trailing_rows or any(residents.serving(cluster, table.name) for table, _ in requests):
         return [table.pull(ids, return_exists=True)[1].reshape(-1) for table, ids in requests]
     return list(native.existing([(table._in(cluster, native), as_ids(ids)[0]) for table, ids in requests]))
 

@@ -11,6 +11,7 @@ restored without `SCHEDULED`, as by a rewind, if only the options of its rule di
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import re
@@ -18,6 +19,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
+from evershard._trailing_rows import TrailingRows
 from evershard.definitions import Admission, Eviction, UnsetSeed
 from evershard.errors import Conflict, InvalidArgument, UnknownTable
 from evershard.hashing import hash_ids
@@ -77,6 +79,10 @@ class Catalog:
         self.dropped: set[str] = set()
         #: Tables whose rows this client has changed, or tried to. A `Run` takes out those that it watches.
         self.written: set[str] = set()
+        #: By table: a count that grows when this client, or another rank for it, changes rows outside a step.
+        self.changes: collections.Counter[str] = collections.Counter()
+        #: By table: the rows that a `Run` has written, and that the servers lack.
+        self.trailing_rows: dict[str, TrailingRows] = {}
         self._checkpoint_marks: list[Callable[[], dict[str, str]]] = []
         #: Each open run adds a context in which checkpoints are made.
         self.checkpoint_pauses: list[Callable[[], contextlib.AbstractContextManager[None]]] = []

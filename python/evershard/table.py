@@ -9,6 +9,7 @@ Not here: operations over several tables, see :class:`evershard.Cluster`.
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import sys
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Iterable, Iterator, Literal, NamedTuple, 
 
 import numpy as np
 
-from evershard import _fence, _id_types, ctl
+from evershard import _fence, _id_types, _items, _notes, _search, ctl
 from evershard._evershard import _top_k
 from evershard._id_types import IdType, typed
 from evershard._step import residents
@@ -29,6 +30,10 @@ if TYPE_CHECKING:
     from evershard.owner import Owner
 
 __all__ = ["RowUsage", "Table"]
+
+_K_MAX = 16384
+#: Of one pull, when this process scores all items.
+_PIECE_VALUES = 1 << 20
 
 
 class RowUsage(NamedTuple):
@@ -48,6 +53,8 @@ class Table:
     _pickled_binding: Tuple[int, bool]
     #: As the cluster last reported it.
     _id_type: int = IdType.UNKNOWN
+    #: The state tables of the runs that may have it, by their names. None until a search has looked for them.
+    _runs: "Optional[dict[str, Table]]" = None
 
     def __init__(self, cluster: "Owner", handle: "_evershard.TableHandle", native: "_evershard.Connection"):
         #: The cluster it belongs to.
@@ -137,6 +144,9 @@ class Table:
         else:
             rows, exists = resident.pull(handle, array, target, with_exists, not create)
         result = rows.reshape(row_shape) if out is None else out
+        if (trailing := self.cluster._catalog.trailing_rows.get(self.name)) is not None:
+            trailing.overwrite(array, result)
+            exists = exists | trailing.has(array) if with_exists else exists
         return (result, exists.reshape(shape)) if with_exists else result
 
     def push(self, ids: Any, grads: Any, *, lr: Optional[float] = None, encoding: Optional[str] = None) -> None:
@@ -293,46 +303,90 @@ class Table:
         *,
         metric: str = "dot",
         exclude: Any = None,
+        written_only: bool = False,
         consistency: str = "leader",
         max_staleness_ms: Optional[int] = None,
         node: Optional[int] = None,
     ) -> Tuple[np.ndarray, np.ndarray]:
-        """The exact best rows for queries of shape ``[*S, dim]``: ``[*S, k]`` ids, typed as by :meth:`scan`, and
+        """The exact best items for queries of shape ``[*S, dim]``: ``[*S, k]`` ids, typed as by :meth:`scan`, and
         ``float32[*S, k]`` scores.
 
-        The servers scan the rows that exist. If there are fewer than ``k``, the other places have a score of NaN.
+        The *items* of an embedding's ``table``, and of a table that a run has converted, are the ids below
+        ``num_embeddings``, whether or not they were written. Those of an unbounded embedding and of any other table are
+        the rows that exist. The padding id is no item.
 
-        Such a place has the id -1, or ``2**64 - 1`` if unsigned. Rows are ranked by their float64 score and then by
-        unsigned id, and non-finite
-        rows are left out. The cosine with a vector of zeros is 0. `k` is at most 16,384, and a query can exclude
-        262,144 ids.
+        If there are fewer than ``k``, the other places have a score of NaN, and the id -1, or ``2**64 - 1`` if
+        unsigned. Items are ranked by their float64 score and then by unsigned id, and non-finite rows are left out. The
+        cosine with a vector of zeros is 0. `k` is at most 16,384, and a query can exclude 262,144 ids, with the padding.
 
         Shards scan in parallel on each node's ``read_threads``, which yield to other work. A scan may outlast the
-        client's timeout. A failover restarts one shard's scan, and a split restarts all.
+        client's timeout. A failover restarts one shard's scan, and a split restarts all. If the rows that exist are not
+        the items, this process pulls and scores all items instead, which is slower.
 
         Args:
             metric: ``"dot"`` or ``"cosine"`` (highest first), or ``"l2"`` (lowest distance first).
             exclude: ids to leave out for all queries, or a sequence with the ids of each query.
+            written_only: leave out the items that were never written, as in a huge table from the meta device.
             consistency, max_staleness_ms, node: as for :meth:`pull`.
 
         Raises:
             NonFiniteGradient: a query is not finite.
             TooLarge: the search exceeds a limit.
         """
-        vectors, shape = as_rows(queries)
-        if not shape or shape[-1] != self.dim:
-            raise WrongDim(f"table {self.name!r} has dim {self.dim}, but the queries have shape {list(shape)}")
-        if not 0 < k < 2**32:
-            raise InvalidArgument(f"k must be from 1 to 16384, not {k}")
-        lists = [] if exclude is None else _id_lists(exclude, len(vectors) // self.dim)
+        vectors, shape = self._checked_queries(queries)
+        if not 0 < k <= _K_MAX:
+            raise InvalidArgument(f"k must be from 1 to {_K_MAX}, not {k}")
         terms = (consistency, _checked_bound(consistency, max_staleness_ms), node)
+        options: dict[str, Any] = {"consistency": consistency, "max_staleness_ms": max_staleness_ms, "node": node}
         residents.commit(self.cluster, self.name, "top_k()")
-        native = self.cluster._settled()
-        ids, scores = _top_k(self._in(self.cluster, native), vectors, k, metric, lists, terms)
+        items = self._find_items(options)
+        lists = _exclusions(exclude, len(vectors), items)
+        ids = None
+        if items.size is None or written_only or self.size(**options) == items.size:
+            native = self.cluster._settled()
+            ids, scores = _top_k(self._in(self.cluster, native), vectors.reshape(-1), k, metric, lists, terms)
+        if ids is None or (items.size is not None and (ids[~np.isnan(scores)] >= items.size).any()):
+            ids, scores = _search.Queries(vectors, metric, lists).top_k(self._pieces(items, written_only, options), k)
         # A change to unsigned would not change these values, which saves a round trip.
         is_settled = self._id_type == IdType.SIGNED and ids.view(np.int64).min(initial=0) >= 0
         ids = typed(ids, is_settled or self._has_signed_ids())
-        return ids.reshape(*shape[:-1], k), scores.reshape(*shape[:-1], k)
+        return ids.reshape(*shape, k), scores.reshape(*shape, k)
+
+    def rank(
+        self,
+        queries: Any,
+        ids: Any,
+        *,
+        metric: str = "dot",
+        exclude: Any = None,
+        written_only: bool = False,
+        consistency: str = "leader",
+        max_staleness_ms: Optional[int] = None,
+        node: Optional[int] = None,
+    ) -> np.ndarray:
+        """How many items :meth:`top_k` would put before each query's id, as ``int64[*S]``. The best has the rank 0.
+
+        So recall@k is ``(ranks < k).mean()``, and NDCG@k is ``((ranks < k) / np.log2(ranks + 2)).mean()``. An id that is
+        no item ranks behind all items. `exclude` does not apply to a query's own id.
+
+        This process reads the table once for each call, in pieces, so pass all queries together. The other arguments
+        are those of :meth:`top_k`.
+
+        Args:
+            queries: of shape ``[*S, dim]``.
+            ids: of shape ``S``.
+        """
+        vectors, shape = self._checked_queries(queries)
+        wanted, id_shape = as_ids(ids)
+        if id_shape != shape:
+            raise LengthMismatch(f"queries of shape {[*shape, self.dim]} need ids of shape {[*shape]}, not {[*id_shape]}")
+        options: dict[str, Any] = {"consistency": consistency, "max_staleness_ms": max_staleness_ms, "node": node}
+        rows, exists = self.pull(wanted, return_exists=True, **options)
+        items = self._find_items(options)
+        are_items = exists if items.size is None else (wanted < items.size) & (exists | (not written_only))
+        search = _search.Queries(vectors, metric, _exclusions(exclude, len(vectors), items))
+        pieces = self._pieces(items, written_only, options)
+        return search.ranks(pieces, (wanted, rows), are_items & ~np.isin(wanted, items.excluded)).reshape(shape)
 
     def export(self, **options: Any) -> Tuple[np.ndarray, np.ndarray]:
         """All rows that exist, as two arrays: ``n`` ids, in no particular order, and ``float32[n, dim]`` weights.
@@ -494,6 +548,8 @@ class Table:
         return self._handle
 
     def _before_write(self) -> None:
+        # A run counts its own loads and writes, on all ranks.
+        self.cluster._catalog.changes[self.name] += _fence.of(self.cluster) is None
         residents.release(self.cluster, self.name, "a write to a table")
 
     def _fenced(self, native: "_evershard.Connection") -> "_evershard.TableHandle":
@@ -523,6 +579,51 @@ class Table:
         _id_types.of(self.cluster).note_write(native, self._in(self.cluster, native), ids, id_array)
         return id_array, rows
 
+    def _checked_queries(self, queries: Any) -> Tuple[np.ndarray, Tuple[int, ...]]:
+        """As a matrix, and their shape without its last dimension."""
+        vectors, shape = as_rows(queries)
+        if not shape or shape[-1] != self.dim:
+            raise WrongDim(f"table {self.name!r} has dim {self.dim}, but the queries have shape {list(shape)}")
+        return vectors.reshape(-1, self.dim), shape[:-1]
+
+    def _find_items(self, options: "dict[str, Any]") -> _items.Items:
+        """A run's next stage may change them, so each search asks. `options` are those of :meth:`pull`."""
+        if (items := _items.of_module(self)) is not None:
+            return items
+        try:
+            items = self._described_items(options)
+        except UnknownTable:
+            self._runs = None
+        # The other levels need no leader, once this handle has looked.
+        if items is None and (self._runs is None or options["consistency"] in ("leader", "linearizable")):
+            native, runs = self.cluster._connection(), _items.possible_runs(self.name)
+            handles = zip(runs, native.tables([_notes.table_name(run) for run in runs]))
+            self._runs = {run: Table(self.cluster, handle, native) for run, handle in handles if handle is not None}
+            items = self._described_items(options)
+        return items or _items.Items()
+
+    def _described_items(self, options: "dict[str, Any]") -> Optional[_items.Items]:
+        def workers_of(run: str) -> list:
+            return [one for job in self.cluster._connection().jobs(run) if job["name"] == run for one in job["workers"]]
+
+        for run, state in (self._runs or {}).items():
+            pull: Any = functools.partial(state.pull, **options)
+            if (items := _items.of_run(self.name, pull, functools.partial(workers_of, run))) is not None:
+                return items
+        return None
+
+    def _pieces(self, items: _items.Items, written_only: bool, options: "dict[str, Any]") -> Iterator[_search.Piece]:
+        """The items and the padding, with ``uint64`` ids."""
+        if items.size is None or written_only:
+            for ids, rows in self.scan(**options):
+                inside = slice(None) if items.size is None else ids.view(np.uint64) < items.size
+                yield ids.view(np.uint64)[inside], rows[inside]
+            return
+        step = max(_PIECE_VALUES // self.dim, 1)
+        for start in range(0, items.size, step):
+            ids = np.arange(start, min(start + step, items.size), dtype=np.uint64)
+            yield ids, np.asarray(self.pull(ids, **options))
+
     def _has_signed_ids(self) -> bool:
         """Another client may have recorded the type since this handle was opened."""
         native = self.cluster._unsettled()
@@ -544,6 +645,14 @@ class Table:
 def _usage_of(counts: np.ndarray, has_frequency: bool, has_step: bool) -> RowUsage:
     updates, frequency, last_step = counts.reshape(-1, 3).T
     return RowUsage(updates, frequency if has_frequency else None, last_step if has_step else None)
+
+
+def _exclusions(exclude: Any, queries: int, items: _items.Items) -> list:
+    """As `_id_lists`, with the padding."""
+    lists = [] if exclude is None else _id_lists(exclude, queries)
+    if items.padding is None:
+        return lists
+    return [np.concatenate([ids, items.excluded]) for ids in lists] or [items.excluded]
 
 
 def _id_lists(exclude: Any, queries: int) -> list:

@@ -24,7 +24,7 @@ from evershard._frameworks.choosing import run_trainer
 from evershard._torch.model import convert, materialize, TableCheckpoints, include_tables
 from evershard._torch.data import PartitionDataset, pipeline
 from evershard._frameworks.pipelines import pipeline_trainer
-from evershard._torch.layers import DenseParameters, Embedding, EmbeddingBag
+from evershard._torch.layers import DenseParameters, Embedding, EmbeddingBag, frequencies, sample_ids
 from evershard._run.stored import lineage
 from evershard.catalog import Catalog
 from evershard.timing import timings
@@ -39,6 +39,7 @@ __all__ = [
     "Run",
     "TableCheckpoints",
     "convert",
+    "frequencies",
     "from_environment",
     "include_tables",
     "init_process_group",
@@ -50,6 +51,7 @@ __all__ = [
     "restart_here",
     "resume",
     "run_trainer",
+    "sample_ids",
     "timings",
 ]
 

@@ -91,7 +91,9 @@ def train(cluster, day, name="daily", crash_at=None, **options):
 
 @torch.no_grad()
 def digest(model):
-    values = [model(torch.arange(ROWS)), *model.heads.parameters()]
+    is_training = model.training
+    values = [model.eval()(torch.arange(ROWS)), *model.heads.parameters()]
+    model.train(is_training)
     return hashlib.sha256(b"".join(one.numpy().tobytes() for one in values)).hexdigest()[:16]
 
 

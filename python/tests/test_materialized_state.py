@@ -44,7 +44,7 @@ def test_a_run_returns_to_the_state_and_loses_the_later_rows(team):
     with open_run(team) as run:
         best = train(run, day(0))
         with torch.no_grad():
-            score = run.module(day(1)[0])
+            score = run.module.eval()(day(1)[0])
         assert len(train(run, day(1)).item.ids) > len(best.item.ids)
         run.module.load_state_dict(best.state_dict())
     loaded = est.load(team, "run", Net())

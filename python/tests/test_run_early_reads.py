@@ -59,8 +59,6 @@ def test_reads_see_the_step_and_its_rate(small: es.Cluster, name: str, overlap: 
             if run.step != 3:
                 torch.testing.assert_close(reads(run.module), reads(plain))
                 torch.testing.assert_close(run.model(ids), plain(ids))
-            with pytest.raises(RuntimeError, match="would not be part of the job's steps"):
-                run.module.item.weight.data.mul_(2)
     assert_same(run.module, plain)
 
 

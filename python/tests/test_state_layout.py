@@ -3,6 +3,7 @@
 from pathlib import Path
 from types import SimpleNamespace
 
+from evershard import _notes
 from evershard._local_state import table
 from evershard._local_state.table import Note, StateTable, Stored
 
@@ -21,7 +22,7 @@ def test_the_layout_is_that_of_the_golden_file():
     assert GOLDEN.read_text().splitlines() == [
         f"floats per row: {len(written[0])}",
         f"bytes 010203ffffff07: {written[0][:4].tolist()}",
-        f"description: {span(table._note_ids(Note.DESCRIPTION))}",
-        f"index: {span(table._note_ids(Note.INDEX))}",
+        f"description: {span(_notes.ids_of(Note.DESCRIPTION))}",
+        f"index: {span(_notes.ids_of(Note.INDEX))}",
         f"rank 5, digest 0123456789, 12289 bytes: {span(table._ids(5, Stored('', 0, 12289, '0123456789')))}",
     ]

@@ -293,7 +293,7 @@ def test_a_large_table_is_used_by_rows_only(small, name, rows):
     weight.data[ids] *= 5
     np.testing.assert_allclose(module.table.pull(ids)[:, 0], [5, 0], atol=1e-5)
     assert small.stats()["rows_pulled"] - pulled < 10
-    for use in (torch.sum, nn.init.zeros_, lambda weight: weight.T @ weight, lambda weight: weight.grad.mean()):
+    for use in (torch.median, nn.init.normal_, lambda weight: weight.T @ weight, lambda weight: weight.grad.mean()):
         with pytest.raises(es.TooLarge, match="index it with ids"):
             use(weight)
 

@@ -6,7 +6,6 @@ and attachments, which notes refer to. So all of them are saved, restored, follo
 
 from __future__ import annotations
 
-import enum
 import hashlib
 import json
 import secrets
@@ -15,24 +14,23 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from evershard import _notes
 from evershard._evershard import pack_state, unpack_state
+from evershard._notes import Note
 from evershard.errors import LocalStateLost, UnknownTable
 
 if TYPE_CHECKING:
     from evershard.cluster import Cluster
     from evershard.table import Table
 
-_DIM = 4096
-#: Each float holds three bytes as an integer, which is exact and finite.
-_ROW_BYTES = 3 * _DIM
-#: The same for the rows of a slot, whose layout proto/src/state_table/packed.rs has.
+_DIM, _ROW_BYTES = _notes.DIM, _notes.ROW_BYTES
+#: The bytes in a row of a slot, whose layout proto/src/state_table/packed.rs has.
 _PACKED_ROW_BYTES = 31 * _DIM // 8
 _ROWS_PER_CALL = 512
 #: What one call moves.
 PIECE_BYTES = _ROWS_PER_CALL * _ROW_BYTES
 #: An id is the rank, part of the digest, and the row's position in this many bits.
 _POSITION_BITS, _DIGEST_BITS = 24, 28
-_NAME_BYTES_MAX = 128
 #: Takes the place of the rank in the ids of notes and attachments.
 ATTACHED = 0xFFF
 #: Stands for the rank of a `Run`'s old marks. They can be many, so their ids are a prefix and more of the digest.
@@ -40,28 +38,6 @@ MARKS = -1
 _MARKS_PREFIX, _MARKS_BITS = 0xFFE0, 48
 #: The ids of frozen tensors have this prefix, which is as long as that of the marks.
 _FROZEN_PREFIX = 0xFFE1
-_FIRST_NOTE, _NOTE_ROWS = 0xFFFF_FFFF_FFFF_0000, 256
-
-
-class Note(enum.IntEnum):
-    """A stored format. Writing a note of up to 12 KiB is atomic."""
-
-    #: The run's random id, the launch that has joined it last, digests of its ``launch_id`` values, and how it began.
-    IDENTITY = 0
-    #: Its name, stages and tables. ``evershardctl run`` reads this one.
-    DESCRIPTION = 1
-    #: The uploaded states, for a reader that cannot ask the job.
-    INDEX = 2
-    #: What ``load_state_dict()`` has changed since the last commit.
-    LOADS = 3
-    #: Set once independent workers have applied ``start_from``.
-    WARM = 4
-    #: The start of the ranks in which one has left its ``with`` block by an exception.
-    LEFT = 5
-    #: The task of a plain ``srun`` that has opened the run last.
-    TASK = 6
-    #: The drafts of a stage that changes the model, and the description that holds from its first commit on.
-    NEXT = 7
 
 
 class Stored(NamedTuple):
@@ -95,9 +71,7 @@ class StateTable:
 
     def __init__(self, cluster: Cluster, job: str):
         self._cluster = cluster
-        self.name = f"evershard.state.{job}"
-        if len(self.name.encode()) > _NAME_BYTES_MAX:
-            self.name = f"evershard.state.{_digest(job.encode())}"
+        self.name = _notes.table_name(job)
 
     def create(self) -> Any:
         return self._cluster.create_table(self.name, _DIM)
@@ -185,15 +159,15 @@ class StateTable:
         unknown = [np.empty(0, np.uint64)]
         parts += [_ids(ATTACHED, one) for one in attached or ()]
         for note in () if attached is None else Note:
-            text = self._text(note)
-            parts.append(_note_ids(note)[: len(text) // _ROW_BYTES + bool(text)])
+            text = _notes.text_of(note, self._pull)
+            parts.append(_notes.ids_of(note)[: len(text) // _ROW_BYTES + bool(text)])
         kept = np.concatenate([np.empty(0, np.uint64), *parts])
         if table.size() > len(kept):
             kept = np.sort(np.concatenate([kept, *(_ids(0, one) for one in arriving())]))
             for ids, _ in table.scan():
                 is_ours = np.isin(ids >> np.uint64(_POSITION_BITS + _DIGEST_BITS), ranks)
                 if attached is not None:
-                    is_ours &= (ids < np.uint64(_FIRST_NOTE)) & (ids >> np.uint64(_MARKS_BITS) != _MARKS_PREFIX)
+                    is_ours &= (ids < np.uint64(_notes.FIRST_NOTE)) & (ids >> np.uint64(_MARKS_BITS) != _MARKS_PREFIX)
                 is_ours &= ids != _own_note_id(0)
                 is_frozen = ids >> np.uint64(_MARKS_BITS) == _FROZEN_PREFIX
                 is_stray = kept[np.searchsorted(kept, ids) % len(kept)] != ids if len(kept) else True
@@ -203,10 +177,7 @@ class StateTable:
 
     def read(self, note: Note) -> dict[str, Any]:
         """Empty if it is absent or partly written."""
-        try:
-            return dict(json.loads(self._text(note)))
-        except json.JSONDecodeError:
-            return {}
+        return _notes.read(note, self._pull)
 
     def write(self, note: Note, fields: dict[str, Any]) -> None:
         self._write(self.create(), note, fields)
@@ -224,15 +195,7 @@ class StateTable:
 
     def _write(self, table: Table, note: Note, fields: dict[str, object]) -> None:
         text = json.dumps(fields).encode()
-        _assign(table, _note_ids(note)[: len(text) // _ROW_BYTES + 1], text)
-
-    def _text(self, note: Note) -> bytes:
-        text = b""
-        for row in _note_ids(note)[:, None]:
-            text += self._pull(row) or b"\0"
-            if text.endswith(b"\0"):
-                break
-        return text.rstrip(b"\0")
+        _assign(table, _notes.ids_of(note)[: len(text) // _ROW_BYTES + 1], text)
 
     def _pull(self, ids: np.ndarray, is_packed: bool = False) -> bytes:
         parts = []
@@ -240,7 +203,7 @@ class StateTable:
             table = self._cluster.table(self.name)
             for start in range(0, len(ids), _ROWS_PER_CALL):
                 floats = np.asarray(table.pull(ids[start : start + _ROWS_PER_CALL])).ravel()
-                parts.append(unpack_state(floats) if is_packed else _triples_of(floats))
+                parts.append(unpack_state(floats) if is_packed else _notes.bytes_of(floats))
         except UnknownTable:
             return b""
         return b"".join(parts)
@@ -267,20 +230,12 @@ def _assign(table: Table, ids: np.ndarray, data: bytes | memoryview) -> None:
         table.assign(some, words.view("<u4").astype(np.float32).reshape(-1, _DIM))
 
 
-def _triples_of(floats: np.ndarray) -> bytes:
-    return floats.astype("<u4").view(np.uint8).reshape(-1, 4)[:, :3].tobytes()
-
-
 def _ids(rank: int, stored: Stored) -> np.ndarray:
     if rank == MARKS:
         first = _MARKS_PREFIX << _MARKS_BITS | int(stored.digest[: _MARKS_BITS // 4], 16) // 2
     else:
         first = (rank << _DIGEST_BITS | int(stored.digest[: _DIGEST_BITS // 4], 16)) << _POSITION_BITS
     return np.uint64(first) + np.arange(-(-stored.size // stored.row_bytes), dtype=np.uint64)
-
-
-def _note_ids(note: Note) -> np.ndarray:
-    return np.uint64(_FIRST_NOTE + note * _NOTE_ROWS) + np.arange(_NOTE_ROWS, dtype=np.uint64)
 
 
 def _own_note_id(rank: int) -> np.ndarray:

@@ -182,7 +182,8 @@ class Adversarial(transformers.Trainer):
     def training_step(self, model, *args):
         embedding = model.get_input_embeddings()
         if self.writes:
-            embedding.weight.data.add_(0.01)
+            super().training_step(model, *args)
+            embedding.weight.data.add_(0.01 * embedding.weight.grad.sign())
             return super().training_step(model, *args)
         with embedding.register_forward_hook(lambda _, __, output: output + 0.01):
             return super().training_step(model, *args)

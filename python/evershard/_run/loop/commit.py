@@ -29,6 +29,9 @@ from evershard.timing import OTHER, timed
 class UncommittedWeights(Protocol):
     """Protects the weights that the script changes between two commits. See weights/weights.py."""
 
+    def before_tick(self) -> None:
+        """The commit has passed its checks."""
+
     def after_commit(self) -> None:
         """The new commit has them."""
 
@@ -97,6 +100,7 @@ class Committer:
 
         # 2. Record the script's values, and the position, in the local state and in the job's cursor.
         progress.values.before_commit()
+        self.weights.before_tick()
         progress.is_committing = True
         at.count_steps(steps, progress.token)
         self.steps.clear()

@@ -89,6 +89,7 @@ class Progress:
         #: Whether the last commit was that of a ``break``.
         self.has_saved_break = False
         self._left_off: Draws = {}
+        self._on_arrival: list[Callable[[], None]] = []
 
     @property
     def has_open_step(self) -> bool:
@@ -162,6 +163,13 @@ class Progress:
         if self._saved_changes is not None and self.changes.has_value(data):
             self.changes.load_state_dict(copy.deepcopy(self._places.for_loading(None, self._saved_changes)))
 
+    def call_on_arrival(self, function: Callable[[], None]) -> None:
+        """At once, if there is no target."""
+        if self.target is None:
+            function()
+        else:
+            self._on_arrival.append(function)
+
     def arrive(self) -> None:
         """Undoes what the script has done since the load, and finishes the last step."""
         if self.target is not None:
@@ -176,6 +184,8 @@ class Progress:
             self._left_off = self._saved_generators
             self.generators.set(self._left_off)
             self.target, self._loaded, self._saved_changes, self._places = None, [], None, placement.Placement()
+        while self._on_arrival:
+            self._on_arrival.pop()()
         self.call_after_step()
 
     def begin_outer(self) -> None:

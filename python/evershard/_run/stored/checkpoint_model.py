@@ -9,10 +9,11 @@ from typing import NamedTuple, TypedDict
 import torch
 from torch import nn
 
-from evershard._run.stored import checkpointed, description, layers, saved
+from evershard._run.stored import checkpointed, description, layers, saved, trailing_writes
 from evershard._torch.layers import counters, find_members
 from evershard._torch.model import filling, mapped
 from evershard._torch.tables import KeyedRows, checkpoint_rows, plain_integer, plain_path, upload
+from evershard._trailing_rows import TrailingRows
 from evershard.cluster import Cluster
 
 
@@ -49,6 +50,8 @@ def fill(model: nn.Module, url: str, checkpoint: str, namespace: str, name: str)
         with opened.exporting(one.table for one in weights) as exported:
             for weight in weights:
                 _require_width(weight, exported[weight.table], name)
+            for table, rows in trailing_writes.pending(cluster, name, opened.clock).items():
+                exported[table] = KeyedRows(*TrailingRows.merged([rows, exported[table]]))
             empty = {
                 one.table: opened.empty_table(one.table)
                 for one in weights

@@ -39,8 +39,10 @@ class _Found(NamedTuple):
 class Checkpointed:
     """A run's checkpoint. At first, `cluster` has only the table of the run's local state."""
 
-    def __init__(self, cluster: Cluster, url: str, checkpoint: str, found: _Found):
+    def __init__(self, cluster: Cluster, url: str, checkpoint: str, found: _Found, name: str):
         self.cluster = cluster
+        #: That of the run's job, or 0 if the checkpoint has none.
+        self.clock = found.clocks.get(name, [0])[-1]
         self._place = checkpoint_rows.Place(url, found.source, checkpoint)
         self._names = found.tables
         self._definitions = found.definitions
@@ -81,7 +83,7 @@ def serving(url: str, checkpoint: str, namespace: str, name: str) -> Iterator[Ch
         state = StateTable(scratch, name)
         if state.name not in found.tables:
             raise UnknownJob(f"{where} has no run {name!r} in namespace {namespace!r}: check the name and namespace=")
-        opened = Checkpointed(scratch, url, checkpoint, found)
+        opened = Checkpointed(scratch, url, checkpoint, found, name)
         opened.restore([state.name])
         if not description.stored(scratch, name).get("tables"):
             raise InvalidArgument(

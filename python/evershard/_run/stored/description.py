@@ -7,7 +7,8 @@ from typing import Any
 
 from torch import nn
 
-from evershard._local_state.table import Note, StateTable
+from evershard import _notes
+from evershard._local_state.table import StateTable
 from evershard._run.stored import saved
 from evershard._run.stored.layers import key_of, plain_key
 from evershard._torch.layers import DenseParameters, Rows, counters, find_members
@@ -18,7 +19,12 @@ from evershard.cluster import Cluster
 def describe(name: str, model: nn.Module) -> dict[str, Any]:
     paths = {module: plain_key(path) for path, module in model.named_modules()}
     embeddings = {
-        plain_key(path): {"table": one.table.name, "rows": one.num_embeddings, "is_dynamic": not one.stores_padding()}
+        plain_key(path): {
+            "table": one.table.name,
+            "rows": one.num_embeddings,
+            "padding": one.padding_idx,
+            "is_dynamic": not one.stores_padding(),
+        }
         for path, one in model.named_modules(remove_duplicate=False)
         if isinstance(one, Rows)
     }
@@ -35,15 +41,8 @@ def describe(name: str, model: nn.Module) -> dict[str, Any]:
 
 
 def stored(cluster: Cluster, name: str) -> dict[str, Any]:
-    """The one that belongs to the run's last commit. A process may have died before it could move that to its note."""
-    table = StateTable(cluster, name)
-    following = table.read(Note.NEXT)
-    if "description" in following:
-        # A following cluster has no jobs.
-        workers = saved.workers_of(cluster, name) or [table.read(Note.INDEX)]
-        if workers[0].get("clock", 0) >= following["clock"]:
-            return dict(following["description"])
-    return table.read(Note.DESCRIPTION)
+    """The one that belongs to the run's last commit."""
+    return _notes.description(StateTable(cluster, name).read, lambda: saved.workers_of(cluster, name))
 
 
 def read(cluster: Cluster, name: str, model: nn.Module, layers: Mapping[str, Any]) -> dict[str, Any]:

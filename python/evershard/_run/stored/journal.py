@@ -1,10 +1,13 @@
-"""Records on the cluster what ``load_state_dict()`` has changed since a run's last commit.
+"""Records on the cluster what ``load_state_dict()`` and writes to a weight have changed since a run's last commit.
 
 A load overwrites rows at once, while layers are kept only at commits. So the journal first saves the rows, and a
 restart puts them back. The next commit makes the journal obsolete. If the script ends instead, the journal keeps the
 loaded layers, which then replace those of the last commit. Only the first rank writes.
 
 Pending layers without saved rows are a run's *ending*. See weights/ending.py.
+
+A write to a weight saves its rows in the same way, but needs no other layers. It may depend on the rows that it
+overwrites, so a restart must undo it even after the script has ended. Only a new stage makes it permanent then.
 """
 
 from __future__ import annotations
@@ -37,8 +40,13 @@ class Journal:
         self._entries = {key: [Stored(*one) for one in note.get(key, ())] for key in ("undo", "pending", "final")}
         #: That of the ending.
         self.stage: str | None = note.get("stage")
-        #: Whether the pending load has followed a trainer's pause. Only a new stage makes it permanent.
+        #: Whether the pending load has followed a trainer's pause, or the script has ended after its writes. Only a
+        #: new stage makes them permanent.
         self.is_paused = bool(note.get("is_paused"))
+        #: Whether rows were saved, and none of them for a load.
+        self.has_only_writes = bool(note.get("has_only_writes"))
+        #: By table: the ids of the saved rows, once they were needed.
+        self._saved_ids: dict[str, np.ndarray] = {}
 
     @property
     def attached(self) -> list[Stored]:
@@ -59,23 +67,37 @@ class Journal:
         return bool(self._entries["pending"] and not self._entries["undo"])
 
     @property
+    def has_kept_writes(self) -> bool:
+        return self.is_paused and self.has_only_writes
+
+    @property
     def is_loading(self) -> bool:
-        return bool(self._entries["undo"] and not self._entries["pending"])
+        return bool(self._entries["undo"] and not self._entries["pending"] and not self.has_only_writes)
 
     def layers(self, with_pending: bool = False) -> dict[str, Any] | None:
         found = (with_pending and self._entries["pending"]) or self._entries["final"]
         return dict(self._read(found[0])) if found else None
 
-    def save_rows(self, table: Any, ids: np.ndarray) -> None:
-        """Precedes a write to these distinct ``uint64`` ids. It skips those that an earlier load has saved."""
+    def save_rows(self, table: Any, ids: np.ndarray, is_load: bool = True) -> None:
+        """Precedes a write to these distinct ``uint64`` ids. It skips those that it has saved before."""
         saved = self._saved_rows()
         chunks = saved[table.name] = list(saved.get(table.name, ()))
-        if chunks:
-            known = np.concatenate([self._read(one)[0].astype(np.uint64) for one in chunks])
-            ids = np.setdiff1d(ids, known, assume_unique=True)
+        if (known := self._saved_ids.get(table.name)) is None:
+            known = np.concatenate([ids[:0], *(self._read(one)[0].astype(np.uint64) for one in chunks)])
+        ids = np.setdiff1d(ids, known, assume_unique=True)
         for some in (ids[chunk].view(np.int64) for chunk in upload.chunks(len(ids), table.dim)):
             chunks.append(tuple(self._attach((some, *table.pull(some.view(np.uint64), return_exists=True)))))
-        self._replace(undo=[self._attach(saved)], pending=[])
+        follows_load = bool(self._entries["undo"]) and not self.has_only_writes
+        keeps_layers = follows_load and not is_load
+        self.has_only_writes = not (is_load or follows_load)
+        self._replace(undo=[self._attach(saved)], pending=self._entries["pending"] if keeps_layers else [])
+        self._saved_ids[table.name] = np.concatenate([known, ids])
+
+    def keep_writes(self, stage: str | None) -> None:
+        """The script of this stage has ended."""
+        if self.has_only_writes:
+            self.stage, self.is_paused = stage, True
+            self._write(self._entries)
 
     def save_layers(self, layers: dict[str, Any]) -> None:
         """Follows a load."""
@@ -87,15 +109,15 @@ class Journal:
 
     def confirm(self) -> None:
         """Makes the loads permanent, unless the last one has failed."""
-        if self._entries["pending"]:
-            self._close(self._entries["pending"])
+        if self._entries["pending"] or self.has_only_writes:
+            self._close(self._entries["pending"] or self._entries["final"])
 
     def adopt_ending(self, writes: bool) -> None:
         """Makes it permanent. The other ranks may have read the journal before the first one `writes` that."""
         if writes:
             self.confirm()
         else:
-            self._entries = {"undo": [], "pending": [], "final": self._entries["pending"]}
+            self._entries = {"undo": [], "pending": [], "final": self._entries["pending"] or self._entries["final"]}
 
     def undo(self) -> None:
         if self.has_ending:
@@ -112,20 +134,23 @@ class Journal:
 
     def _close(self, final: list[Stored]) -> None:
         chunks = [Stored(*one) for chunks in self._saved_rows().values() for one in chunks]
+        self.has_only_writes, self._saved_ids = False, {}
         self._replace(undo=[], pending=[], final=final)
-        for chunk in chunks:
-            self._table.remove(ATTACHED, chunk)
+        if chunks:
+            self._table.remove(ATTACHED, *chunks)
 
     def _replace(self, **changes: list[Stored]) -> None:
         old, new = self._entries, {**self._entries, **changes}
         if new != old:
             self.is_paused &= bool(new["pending"])
-            self._table.write(
-                Note.LOADS, {"clock": self.clock, "stage": self.stage, "is_paused": self.is_paused, **new}
-            )
+            self._write(new)
             self._entries = new
             for unused in set().union(*old.values()).difference(*new.values()):
                 self._table.remove(ATTACHED, unused)
+
+    def _write(self, entries: dict[str, list[Stored]]) -> None:
+        flags = {"is_paused": self.is_paused, "has_only_writes": self.has_only_writes}
+        self._table.write(Note.LOADS, {"clock": self.clock, "stage": self.stage, **flags, **entries})
 
     def _saved_rows(self) -> dict[str, list[Any]]:
         if not self._entries["undo"]:

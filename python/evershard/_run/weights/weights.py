@@ -1,4 +1,4 @@
-"""Keeps the rows and the layers of a run together through ``load_state_dict()`` and exceptions."""
+"""Keeps the rows and the layers of a run together through ``load_state_dict()``, writes and exceptions."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from evershard._local_state.table import Note, Stored
 from evershard._local_state.tracker import Tracker
 from evershard._run.loop.progress import Progress
 from evershard._run.ranks.agreement import Agreement
-from evershard._run.stored import layers, saved
+from evershard._run.stored import layers, saved, trailing_writes
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.membership import Membership
-from evershard._run.weights import ending, from_files, independent
+from evershard._run.weights import ending, from_files, independent, writes
 from evershard._run.weights.unloaded import Fit, Unloaded
 from evershard._step import residents
 from evershard._torch.grad import local_layers
@@ -28,9 +28,10 @@ from evershard._torch.layers import Rows, assign, file_rows, find_members, local
 from evershard._torch.layers import state as module_state
 from evershard._torch.optim import Optimizer
 from evershard._torch.ranks import load_once
-from evershard._torch.tables import KeyedRows
+from evershard._torch.tables import KeyedRows, upload
 from evershard.errors import AlreadyClosed, Conflict, EvershardError, Fenced, Unavailable
 from evershard.job import require_current, step_of
+from evershard.table import Table
 
 
 class Weights(local_layers.Listener):
@@ -67,7 +68,10 @@ class Weights(local_layers.Listener):
         self._ending: ending.Tensors = {}
         #: How many tables were loaded since the last commit.
         self.loads = 0
-        #: Counts this start's commits and loads.
+        #: Whether a write to a weight has reached a table since then.
+        self._has_written = False
+        self._trailing = writes.TrailingWrites(job, optimizer)
+        #: Counts this start's commits, loads and writes.
         self.changes = 0
         #: By table: its count of steps when its rows last changed in another way, by a load or a rollback.
         self._rewritten_at: dict[str, int] = {}
@@ -105,6 +109,10 @@ class Weights(local_layers.Listener):
         return self._progress is not None and not self.is_over
 
     @property
+    def takes_writes(self) -> bool:
+        return self.is_training and self._is_distributed and step_of(self._job.join()).is_summed
+
+    @property
     def is_one_step(self) -> bool:
         """Whether the rows on the cluster belong to the model's layers."""
         return not (self.lacks_layers or self._is_mixed or (not self.is_over and self._optimizer.awaits_tick()))
@@ -123,6 +131,10 @@ class Weights(local_layers.Listener):
     def _steps_by_table(self) -> dict[str, int]:
         return {weight.table.name: weight.handle.steps for weight in self._optimizer.table_weights}
 
+    def _expect_other_rows(self) -> None:
+        """The tables may go back to their last commit, so what was derived from them is out of date."""
+        self._job.cluster._catalog.changes.update(self._steps_by_table().keys())
+
     def preload(self, directory: str | os.PathLike | None) -> None:
         if self._is_distributed or self._job.had_finished:
             self._unloaded.preload(directory)
@@ -135,7 +147,10 @@ class Weights(local_layers.Listener):
         """Precedes the load of the local state. Returns the attachments that are still needed."""
         journal = self._journal = Journal(self._job.cluster, self._job.name, clock)
         self._stage = stage
-        if journal.lasts_into(stage):
+        if not self._job.rank:
+            with self._job.writing():
+                trailing_writes.recover(self._job.cluster, self._job.name, clock)
+        if journal.lasts_into(stage) or journal.has_kept_writes:
             return journal.attached_until_adoption()
         if not self._job.rank:
             with self._job.writing():
@@ -147,12 +162,16 @@ class Weights(local_layers.Listener):
         self._progress, self._tracker = progress, tracker
         self._unloaded.note_loaded()
         self._early_loads.clear()
+        self._expect_other_rows()
         self._awaits_model_change = changes_model
         journal = self._journal
         final = None if journal is None else journal.layers(with_pending=journal.lasts_into(self._stage))
         # The commit that changes the model adopts them. Until then the previous stage can continue.
         if journal is not None and journal.lasts_into(self._stage) and not changes_model:
             journal.adopt_ending(writes=not self._job.rank)
+        elif journal is not None and journal.has_kept_writes and not journal.lasts_into(self._stage):
+            # A script that ends before it arrives would not repeat them.
+            progress.call_on_arrival(self._undo_kept_writes)
         if final is not None:
             layers.put(self._model, self._fit(final) if changes_model else final)
             self._rewritten_at = self._steps_by_table()
@@ -160,15 +179,29 @@ class Weights(local_layers.Listener):
             self._initial = layers.copy_of(self._model)
         return final is not None
 
+    def _undo_kept_writes(self) -> None:
+        def undo() -> None:
+            assert self._journal is not None
+            with self._job.writing():
+                self._journal.undo()
+
+        self._expect_other_rows()
+        ranks = self._optimizer.table_ranks()
+        return undo() if ranks is None else ranks.once_at_length(undo)
+
+    def before_tick(self) -> None:
+        self._trailing.record()
+
     def after_commit(self) -> None:
-        journal, has_loaded = self._journal, self.loads > 0
-        self._journal, self._initial, self.loads = None, None, 0
+        journal, has_changed = self._journal, self.loads > 0 or self._has_written
+        self._journal, self._initial, self.loads, self._has_written = None, None, 0, False
         self._ending = {}
         self._awaits_model_change = False
         self.changes += 1
-        if journal is not None and not self._job.rank and (has_loaded or journal.attached or journal.is_paused):
+        if journal is not None and not self._job.rank and (has_changed or journal.attached or journal.is_paused):
             step_of(self._job.join()).drain()
             journal.clear()
+        self._trailing.complete()
 
     def before_lookup(self) -> None:
         self._has_looked_up = True
@@ -250,6 +283,44 @@ class Weights(local_layers.Listener):
 
         self._write_once([table.name], write, "")
 
+    def write_rows(self, table: Table, ids: np.ndarray, rows: torch.Tensor) -> None:
+        """Replaces these distinct rows, as writes.py describes. All ranks must call this."""
+        job = self._job
+        # That may commit the step before a ``break``.
+        job.cluster._deferred.run_due()
+        # The tables have the writes that precede the position of a restart.
+        if self._ignores_loads() or (job.is_alone and job.rank):
+            return
+        if step_of(job.join()).queue.overlaps or self._awaits_model_change:
+            cause = "its stage has not committed the changed model: write once the first epoch or loop has begun"
+            if not self._awaits_model_change:
+                cause = "a loop with staleness= reads rows that lack steps: write outside it, or remove that option"
+            raise RuntimeError(f"run {job.name!r} cannot write to table {table.name!r}, because {cause}")
+        written = writes.of_all_ranks(self._optimizer, table, ids, rows)
+        if not len(written.ids):
+            return
+
+        def assign_now() -> None:
+            residents.commit(job.cluster, None, "a write to a weight")
+            with job.writing():
+                require_current(job.join())
+                journal = self._journal if self._has_written else self._open_journal()
+                assert journal is not None
+                self._has_written = True
+                journal.save_rows(table, written.ids, is_load=False)
+                for chunk in upload.chunks(*written.rows.shape):
+                    table.assign(written.ids[chunk], written.rows[chunk])
+
+        self._note_change([table.name])
+        for weight in self._optimizer.table_weights:
+            if weight.table.name == table.name and weight.handle.census is not None:
+                weight.handle.census.note_write(written.ids, step_of(job.join()).open_clock)
+        if self._optimizer.awaits_tick():
+            self._trailing.add(table, written)
+        else:
+            writes.once(self._optimizer, assign_now)
+            self._has_written = True
+
     def _skips_load(self, differs: Callable[[], bool]) -> bool:
         """A restart ignores loads until it has arrived. `differs` compares the state's rows with the tables."""
         self._job.cluster._deferred.run_due()
@@ -279,8 +350,13 @@ class Weights(local_layers.Listener):
             journal.save_rows(table, ids)
 
     def _note_load(self, tables: list[str]) -> None:
-        self.loads, self.changes = self.loads + len(tables), self.changes + 1
+        self.loads += len(tables)
         self._ending = {}
+        self._note_change(tables)
+
+    def _note_change(self, tables: list[str]) -> None:
+        self.changes += 1
+        self._job.cluster._catalog.changes.update(tables)
         self._rewritten_at.update({name: steps for name, steps in self._steps_by_table().items() if name in tables})
 
     def _write_once(self, tables: list[str], write: Callable[[bool], None], checkpoint: str) -> None:
@@ -342,6 +418,10 @@ class Weights(local_layers.Listener):
             self._journal.confirm()
         self.loads = 0
         self._store_ending()
+        if self._has_written and self._journal is not None and not self._job.rank:
+            with self._job.writing():
+                Journal(self._job.cluster, self._job.name, self._journal.clock).keep_writes(self._stage)
+        self._has_written = False
 
     def note_ending(self) -> None:
         """An outermost loop has ended, and no commit has the layers of this moment."""
@@ -388,10 +468,13 @@ class Weights(local_layers.Listener):
     def rolling_back(self, error: BaseException | None) -> Iterator[None]:
         """Surrounds the end of a worker that has failed, and returns the weights to the last commit."""
         progress, job = self._progress, self._job
-        if progress is None or not self.is_exclusive or not (self.loads or self._has_open_step(progress)):
+        self._trailing.drop()
+        self._expect_other_rows()
+        has_changed = self.loads > 0 or self._has_written
+        if progress is None or not self.is_exclusive or not (has_changed or self._has_open_step(progress)):
             yield
             return
-        self._is_mixed, state = self._has_layers or self.loads > 0, None
+        self._is_mixed, state = self._has_layers or has_changed, None
         self._rewritten_at = self._steps_by_table()
         may_ask = self._is_mixed and not isinstance(error, (Unavailable, Fenced))
         try:
@@ -417,7 +500,7 @@ class Weights(local_layers.Listener):
 
     def _undo(self) -> dict[str, Any] | None:
         """Restores the rows. Returns their layers, unless another rank has deleted this host's copy."""
-        if self.loads and self._journal is not None and not self._job.rank:
+        if (self.loads or self._has_written) and self._journal is not None and not self._job.rank:
             require_current(self._job.join())
             with self._job.writing():
                 self._journal.undo()

@@ -67,6 +67,8 @@ class Distinct:
     gathered: torch.Tensor | None = None
     #: For a module on a device: the rows that go there with those of other lookups, and their place before `inverse`.
     cargo: tuple[np.ndarray, Shipment, slice] | None = None
+    #: Which of the ids have a row, once an evaluation has asked.
+    exists: np.ndarray | None = None
     #: With one, a read leaves its result in `gathered`, and `cargo` has only `inverse`. The event follows that read.
     placement: Placement | None = None
     made: Event | None = None

@@ -27,7 +27,7 @@ from evershard._torch.device import (
     sum_gradients,
     upload,
 )
-from evershard._torch.grad import device_sums, local_layers
+from evershard._torch.grad import absent, device_sums, local_layers
 from evershard._torch.grad.backward import after_backward
 from evershard._torch.grad.gradient import PendingSums
 from evershard._torch.grad.handle import Handle
@@ -93,6 +93,24 @@ def pull(requests: Sequence[Request]) -> list[torch.Tensor]:
     return ahead.read(cluster, [(request.table, request.ids, request.found) for request in requests])
 
 
+def rows_for(
+    requests: Sequence[Request], training: Sequence[bool], pulled: Sequence[torch.Tensor] | None = None
+) -> list[torch.Tensor]:
+    """The rows on the host as the modules show them, given each one's mode. It reads them unless they are `pulled`."""
+    evaluated = {
+        at: request.found
+        for at, request in enumerate(requests)
+        if request.found is not None and absent.applies(request.member, training[at])
+    }
+    if evaluated:
+        absent.find([*evaluated.values()])
+    values = list(pull(requests) if pulled is None else pulled)
+    for at, found in evaluated.items():
+        if found.placement is None:
+            values[at] = absent.zeroed(found, values[at])
+    return values
+
+
 def run(
     requests: Sequence[Request],
     training: Sequence[bool],
@@ -104,11 +122,14 @@ def run(
     With `are_calls`, their gradients are added in the order that a call for each request would give.
     """
     workers = [_worker_of(request) for request in requests]
-    values = list(pull(requests) if rows is None else rows)
+    values = rows_for(requests, training, rows)
     placed = {at: request for at, request in enumerate(requests) if _is_placed(request)}
     native = {at: (one.pooling, values[at]) for at, one in enumerate(requests) if one.pooling and at not in placed}
     for at, output in (*zip(native, pool(list(native.values()))), *zip(placed, map(_take_placed, placed.values()))):
         values[at] = output
+    for at, request in placed.items():
+        if request.found is not None and absent.applies(request.member, training[at]):
+            values[at] = absent.zeroed(request.found, values[at])
     operands = _send(requests, training, values) if len(native) < len(requests) else {}
     if rows is None:
         ahead.start_upcoming()

@@ -23,7 +23,7 @@ from evershard._torch.device import Placed, download, upload
 from evershard._torch.grad.gradient import Gradient, PendingRows, SparseRows
 from evershard._torch.grad.remote import MAX_PULL_BYTES, REMEDY, Remote, find, unchanged
 from evershard._torch.grad.row_sum import Part, merged
-from evershard._torch.tables import Counts, Occurrences, combined
+from evershard._torch.tables import Census, Counts, Occurrences, combined
 
 #: While `materialize` copies a model: makes the ordinary parameter that replaces a handle.
 materializing: contextvars.ContextVar[Any] = contextvars.ContextVar("materializing", default=None)
@@ -48,6 +48,8 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     is_blank = False
     #: The accelerator on which a run trains the table's rows.
     rows_device: torch.device | None = None
+    #: Once the script has drawn ids from the table.
+    census: Census | None = None
     _grad_view: Gradient | None = None
 
     def __init__(self, data: torch.Tensor, requires_grad: bool = True):
@@ -113,6 +115,11 @@ class Handle(Remote, nn.Parameter):  # type: ignore[misc]
     def is_trained(self) -> bool:
         """``requires_grad``, without the cost of ``__torch_function__``."""
         return private.call_plainly(_requires_grad, (), (self,))
+
+    @property
+    def has_shown_gradient(self) -> bool:
+        """Whether the `grad` of a table has been read."""
+        return self._grad_view is not None
 
     @property
     def ids(self) -> np.ndarray | None:

@@ -2,8 +2,8 @@
 
 Every PyTorch operation on them goes through `operate`. Attributes and views need no values, and an indexing
 operation needs only its rows. The default for all other operations is to read the rows that the operands
-span, run PyTorch's own function on them, and write back those that it changed. Code that bypasses
-``__torch_function__`` reaches ``__torch_dispatch__``, which raises.
+span, run PyTorch's own function on them, and write back those that it changed. pieces.py does that for a
+table above the limit. Code that bypasses ``__torch_function__`` reaches ``__torch_dispatch__``, which raises.
 """
 
 from __future__ import annotations
@@ -110,6 +110,13 @@ class Source:
         """As `write`, for values that an initializer has drawn."""
         self.write(ids, rows)
 
+    def write_nothing(self) -> None:
+        """In place of `write`, for an operation in place that has changed no value. On another rank it may have."""
+
+    def in_pieces(self, func: Callable[..., object], name: str, args: tuple, kwargs: dict, in_place: bool) -> object:
+        """For a source that does not fit: the result of an operation, if it needs only some rows at a time."""
+        return NotImplemented
+
 
 class _Complex(Source):
     """The values of another source, as pairs of a real and an imaginary part."""
@@ -127,6 +134,9 @@ class _Complex(Source):
 
     def write(self, ids: np.ndarray, rows: torch.Tensor) -> None:
         self.real.write(ids, torch.view_as_real(rows).flatten(1))
+
+    def write_nothing(self) -> None:
+        self.real.write_nothing()
 
 
 class Remote:
@@ -160,7 +170,7 @@ class Remote:
         if name in _OF_SHAPE:
             return func(_meta(first), *args[1:], **kwargs)
         if name in ("data", "detach"):
-            return _view(first.source, first.geometry, None)
+            return view_of(first.source, first.geometry, None)
         if name == "share_memory_":
             return first
         if name in _REFUSED:
@@ -293,18 +303,33 @@ def _is_one_id(index: Any) -> bool:
     return type(index) is torch.Tensor and not index.dim() and index.dtype in (torch.int32, torch.int64)
 
 
-def _view(source: Source, geometry: tuple | None, parent: Any) -> Any:
+def view_of(source: Source, geometry: tuple | None, parent: Any) -> Any:
+    """It requires a gradient if `parent` does."""
     if parent is not None and parent.requires_grad and torch.is_grad_enabled():
         return _Link.apply(parent, source, geometry)
     return View(source, geometry)
 
 
 def _view_like(parent: Any, meta: torch.Tensor) -> Any:
-    return _view(parent.source, (meta.shape, meta.stride(), meta.storage_offset()), parent)
+    return view_of(parent.source, (meta.shape, meta.stride(), meta.storage_offset()), parent)
 
 
 def _address(tensor: torch.Tensor) -> int:
     return (tensor.untyped_storage() if hasattr(tensor, "untyped_storage") else tensor.storage()).data_ptr()
+
+
+def rows_spanned(remotes: list[Any]) -> tuple[int, int]:
+    """The range of rows in which these views of one table lie."""
+    source = remotes[0].source
+    if any(remote.geometry is None for remote in remotes):
+        return 0, source.shape[0]
+    ends = [
+        end // source.width
+        for size, stride, offset in (remote.geometry for remote in remotes)
+        if all(size)
+        for end in (offset, offset + sum((count - 1) * step for count, step in zip(size, stride)))
+    ]
+    return min(ends, default=0), max(ends, default=-1) + 1
 
 
 class _Pull:
@@ -324,15 +349,7 @@ class _Pull:
     def _span(self, remotes: list[Any]) -> np.ndarray:
         if not self.source.is_table:
             return self.source.span(0, 1)
-        if any(remote.geometry is None for remote in remotes):
-            return self.source.span(0, self.source.shape[0])
-        ends = [
-            end // self.source.width
-            for size, stride, offset in (remote.geometry for remote in remotes)
-            if all(size)
-            for end in (offset, offset + sum((count - 1) * step for count, step in zip(size, stride)))
-        ]
-        return self.source.span(min(ends, default=0), max(ends, default=-1) + 1)
+        return self.source.span(*rows_spanned(remotes))
 
     def operand(self, remote: Any) -> torch.Tensor:
         values = self.values if remote.requires_grad else self.values.detach()
@@ -341,15 +358,20 @@ class _Pull:
         size, stride, offset = remote.geometry
         return values.as_strided(size, stride, offset - self.offset if all(size) else 0)
 
-    def write_back(self, is_random: bool) -> None:
+    def write_back(self, is_random: bool, is_target: bool) -> None:
         values = self.values.detach()
-        if not torch.equal(values, self.before):
-            differs = values != self.before
-            changed = differs.any(1).cpu()
+        # An id without a row may read as zeros, and still get a row of zeros.
+        writes_all = is_target and not self.source.is_bounded and len(self.ids) > 0
+        differs = None
+        if writes_all or not torch.equal(values, self.before):
+            differs = (values != self.before) & ~(values.isnan() & self.before.isnan())
+        if differs is not None and (changed := differs.any(1).cpu() | writes_all).any():
             # Values that did not change keep the precision that a narrow dtype hides.
             rows = torch.where(differs.to(self.stored.device), values.to(self.stored), self.stored.detach())
             write = self.source.write_random if is_random else self.source.write
             write(self.ids[changed.numpy()], rows[changed])
+        elif is_target:
+            self.source.write_nothing()
 
     def as_view(self, result: torch.Tensor) -> torch.Tensor:
         """Turns a result that shares memory with the rows into a view of the source."""
@@ -367,7 +389,7 @@ class _Pull:
         if result.dtype != source.like.dtype:
             raise RuntimeError(f"{self.source.name} cannot be viewed as another dtype: {REMEDY}")
         geometry = (result.shape, result.stride(), result.storage_offset() + offset)
-        return _view(source, geometry, self.parent if result.requires_grad else None)
+        return view_of(source, geometry, self.parent if result.requires_grad else None)
 
 
 def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
@@ -378,15 +400,19 @@ def _with_values(func: Any, name: str, args: tuple, kwargs: dict) -> Any:
     if in_place and torch.is_grad_enabled() and any(target.requires_grad for target in find(args[:1])):
         raise RuntimeError("a leaf Variable that requires grad is being used in an in-place operation")
     table, index, args, kwargs = _narrowed(name, args, kwargs)
+    large = next((remote.source for remote in remotes if table is None and not remote.source.fits), None)
+    if large is not None and (result := large.in_pieces(func, name, args, kwargs, in_place)) is not NotImplemented:
+        return None if name == "__setitem__" else result
     by_source: dict[int, list[Any]] = {}
     for remote in remotes:
         by_source.setdefault(id(remote.source), []).append(remote)
+    targets = {id(target.source) for target in find((args[:1] if in_place else (), kwargs.get("out")))}
     pulls = {key: _Pull(group, index if group[0] is table else None) for key, group in by_source.items()}
     operands = {id(remote): pulls[id(remote.source)].operand(remote) for remote in remotes}
     args, kwargs = replace((args, kwargs), lambda remote: operands[id(remote)])
     result = (func if table is None else repeatable.REPLACEMENTS.get(func, func))(*args, **kwargs)
-    for pull in pulls.values():
-        pull.write_back(name in _RANDOM)
+    for key, pull in pulls.items():
+        pull.write_back(name in _RANDOM, key in targets)
     if isinstance(result, np.ndarray):
         # A write to the array would not reach the source.
         result.flags.writeable = result.flags.owndata

@@ -12,5 +12,6 @@ from evershard._torch.layers.jagged import CollectionLookahead, split_features
 from evershard._torch.layers.members import find_members, members_of
 from evershard._torch.layers.modules import Embedding, EmbeddingBag, requests_for
 from evershard._torch.layers.rows import Rows, check_consistency, find_table
+from evershard._torch.layers.sampling import frequencies, sample_ids
 from evershard._torch.layers.state import assign, decode, loading_with, local_only, names_table, only_local
 from evershard._torch.layers.weight import TableWeight

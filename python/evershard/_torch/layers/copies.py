@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
+from torch import nn
+
 from evershard._torch.grad import NO_CONTEXT, Source, View, find
 from evershard.errors import TooLarge
 
@@ -21,6 +23,9 @@ _WITHOUT_VALUES = ("shape", "size", "dim", "ndim", "numel", "element_size", "is_
 
 def reduce_to(kind: type, state: dict[str, Any]) -> tuple:
     """The result of ``__reduce_ex__`` for an object whose copy has another class."""
+    # PyTorch's safe loader calls only the classes that the script has named.
+    if kind in (nn.Embedding, nn.EmbeddingBag):
+        return kind, (0, 0), state
     return object.__new__, (kind,), state
 
 

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from evershard._torch.device import Distinct, Embedder
-from evershard._torch.grad import Member, note_lookup
+from evershard._torch.grad import Member, absent, note_lookup
 from evershard._torch.pull import Key, Step, ahead, ids_in
 
 #: All outputs of a call exist at once, whereas a model may need only one of them at a time.
@@ -26,6 +26,7 @@ class Evaluated(Embedder, ahead.Reader, Protocol):
     """What this module needs of an `Embedding`."""
 
     num_embeddings: int | None
+    training: bool
 
     def _request_terms(self) -> tuple: ...
     def _check_handle(self) -> None: ...
@@ -54,9 +55,13 @@ def pull_outputs(keys: Iterable[Key], steps: Mapping[Key, Iterable[Step]]) -> di
         return {}
     cluster = clusters.pop()
     found = [Distinct(module.table, ids, ids[:0], None) for (module, _), ids in lookups.items()]
+    absent.find([one for (module, _), one in zip(lookups, found) if absent.applies(module, module.training)])
     ahead.settle(cluster, found)
     writes = ahead.write_count(cluster)
     pulled = ahead.read_settled(cluster, [(one.table, one.ids, None) for one in found])
+    for one, rows in zip(found, pulled):
+        if one.exists is not None:
+            rows[~one.exists] = 0
     return {
         key: Output(one, rows, writes, key[0]._request_terms(), any(step.is_repeated for step in steps[key]))
         for key, one, rows in zip(lookups, found, pulled)
@@ -78,6 +83,8 @@ def use(module: Evaluated, output: Output, shape: tuple[int, ...]) -> torch.Tens
     if torch.is_grad_enabled() or output.terms != module._request_terms():
         return None
     if ahead.is_stale(module, output.found, output.writes):
+        return None
+    if absent.applies(cast(Member, module), module.training) != (output.found.exists is not None):
         return None
     module._check_handle()
     note_lookup(cast(Member, module), module.weight_handle, module.table)

@@ -24,7 +24,7 @@ from torch import nn
 
 from evershard._torch.compat.private import eager, is_under_compile, untraced
 from evershard._torch.device import Distinct, Operands, Outputs, Path, gather, readback
-from evershard._torch.grad import Tracked, hand_over, is_spawning, track_together
+from evershard._torch.grad import Tracked, absent, hand_over, is_spawning, track_together
 from evershard._torch.layers import compiled_layers, evaluation
 from evershard._torch.pull import Key, Plan, Prediction, Step, ahead, key_of, state_without_wrappers
 from evershard._torch.ranks import world_size
@@ -264,6 +264,7 @@ def _pull(wanted: list[Key], prediction: Prediction | None = None) -> None:
     for cluster in clusters:
         keys = wanted if len(clusters) == 1 else [key for key in wanted if key[0].table.cluster is cluster]
         found, engine = ahead.claim(keys, reads_now=True), ahead.engine_of(cluster)
+        absent.find([one for (module, _), one in zip(keys, found) if absent.applies(module, module.training)])
         ahead.settle(cluster, found)
         writes = ahead.write_count(cluster)
         # DDP takes every input of a node for used, and an expected lookup may never come.

@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from evershard import _items
 from evershard._torch.device import Distinct
-from evershard._torch.grad import Handle, Request, Source, pull, refuse_stale_rows, run
+from evershard._torch.grad import Handle, InPieces, Request, Source, refuse_stale_rows, rows_for, run
 from evershard._torch.layers.lookahead import discard_rows
 from evershard._torch.pull import has_result
 from evershard._torch.ranks import world_size
@@ -41,7 +42,8 @@ class _Weight(Source):
     def _read(self, ids: np.ndarray | None, is_tracked: bool, found: Distinct | None = None) -> torch.Tensor:
         request = Request(self.member, self.handle, self.table, ids, self.member.lr, lambda rows: rows, found=found)
         refuse_stale_rows(request)
-        return run([request], [self.member.training])[0] if is_tracked else pull([request])[0]
+        read = run if is_tracked else rows_for
+        return read([request], [self.member.training])[0]
 
     def copy_values(self) -> torch.Tensor:
         """For a deep copy or a pickle."""
@@ -62,10 +64,9 @@ class _Weight(Source):
             )
         if member.is_in_job():
             raise RuntimeError(
-                f"a write to {self.name} would not be part of the job's steps: write before the worker joins, "
-                "or call assign() of the table in one worker. In a Run, use load_state_dict(). To perturb an "
-                "embedding within a step, as in adversarial training, change its output with a forward hook, or keep "
-                "it local with convert={'exclude': [path]}. Initialize weights before Run() or train(), or under "
+                f"a write to {self.name} would not be part of the job's steps. A Run takes writes once its first loop "
+                "has begun, unless its workers are independent. In another job, write before the worker joins, or call "
+                "assign() of the table in one worker. Initialize a whole table before Run() or train(), or under "
                 "Lightning in the module's setup() if its stage is 'fit'. This run then keeps the rows that it has, "
                 "so for other initial rows also use a new name"
             )
@@ -86,14 +87,23 @@ class _Weight(Source):
                 "all ranks after creating the evershard.torch.Optimizer"
             )
         discard_rows()
+        self.table.cluster._catalog.changes[self.table.name] += 1
         if ranks is None:
             assign()
         else:
             ranks.once(assign)
 
 
-class TableWeight(_Weight):
+class TableWeight(_Weight, InPieces):
     """The table of an embedding module."""
+
+    def __init__(self, member: Any, handle: Handle):
+        super().__init__(member, handle)
+        _items.embeddings.add(self)
+
+    def items_of(self, table: object) -> _items.Items | None:
+        own = vars(self.member)
+        return _items.Items(own["num_embeddings"], own["padding_idx"]) if own.get("table") is table else None
 
     @property
     def table(self) -> Any:
@@ -106,6 +116,10 @@ class TableWeight(_Weight):
     @property
     def is_bounded(self) -> bool:  # type: ignore[override]
         return self.member.num_embeddings is not None
+
+    def version(self) -> object:
+        optimizer, table = self.member.table_optimizer, self.table
+        return optimizer and optimizer.push_stamp, table.number, table.cluster._catalog.changes[table.name]
 
     @property
     def can_copy(self) -> bool:
@@ -155,7 +169,28 @@ class TableWeight(_Weight):
             for chunk in upload.chunks(len(ids), self.width):
                 self.table.assign(ids[chunk], rows[chunk])
 
-        self._write(assign, is_initial)
+        # A script that initializes its weights at each start must not reset the trained rows.
+        if is_initial or not self._write_in_run(ids, rows):
+            self._write(assign, is_initial)
+
+    def write_nothing(self) -> None:
+        self._write_in_run(np.empty(0, np.uint64), torch.empty(0, self.width, device="cpu"))
+
+    def _write_in_run(self, ids: np.ndarray, rows: torch.Tensor) -> bool:
+        """False unless a run takes the write."""
+        run = self.member.effective_run()
+        if run is None or not run.takes_writes:
+            return False
+        if self.handle.has_shown_gradient and self.member.table_optimizer.has_unpushed_gradients:
+            raise RuntimeError(
+                f"a write to {self.name} follows a read of its gradient, but only run.optimizer.step() applies that "
+                "gradient and ends the step: call it, and write afterwards. To perturb an embedding within a step, as "
+                "in adversarial training, change its output with a forward hook, or keep it local with "
+                "convert={'exclude': [path]}"
+            )
+        discard_rows()
+        run.write_rows(self.table, ids, rows)
+        return True
 
 
 class TensorWeight(_Weight):

@@ -148,11 +148,13 @@ def convert(
         if_exists: what to do with an existing table. ``"resume"`` keeps its rows, ``"replace"`` drops it first,
             and ``"error"`` raises. The default raises if the table has other rows than the model, or belongs to
             another model of this process.
-        max_pull_bytes: the most that one operation on a whole ``weight`` may pull. Above it, such an operation raises
-            ``TooLarge``. So does copying or saving the model, if the table is from the meta device.
+        max_pull_bytes: the most that one operation on a whole ``weight`` may hold. Above it, reductions and scores run
+            in pieces, and other operations raise ``TooLarge``. So does copying or saving the model, if the table is
+            from the meta device.
         table_dtype: how the tables store weights, as ``dtype`` of :meth:`evershard.Cluster.create_table`.
         admission, eviction: the tables' rules, as for :meth:`evershard.Cluster.create_table`.
-        unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None.
+        unbounded: makes every 64-bit id valid. ``num_embeddings`` becomes None, and in eval mode an id without a row
+            reads as zeros.
         initializer: replaces PyTorch's initial distribution, for weights on the meta device, or for all with one of
             these three. Its seed is combined with `seed` and each table's name.
         subclasses: also moves subclasses that have methods or further parameters, such as a ``forward`` that scales

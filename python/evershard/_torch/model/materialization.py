@@ -38,7 +38,7 @@ def materialize(model: nn.Module) -> nn.Module:
     trainers has the ``forward`` of its class again.
 
     An embedding without ``num_embeddings`` keeps the rows that exist: ``rows[i]`` belongs to ``ids[i]``. It takes the
-    same ids as before, and reads all others as zeros.
+    same ids as before, and reads all others as zeros, as the original does in eval mode.
     ``ids`` is in ascending ``int64`` order, and ``rows`` ends with two rows of zeros, for the padding and for unknown
     ids. ``torch.export`` or ``torch.jit.script`` makes a copy of such a module that loads without Evershard.
 

@@ -523,6 +523,8 @@ class Optimizer(torch.optim.Optimizer):
         no_lookups = Occurrences()
         for weight in self.table_weights:
             handle = weight.handle
+            if handle.census is not None:
+                handle.census.note_step(self._trained_ids(weight, worker, ranks), 0 if step is None else step[1])
             handle.is_applied, handle.occurrences = True, no_lookups
             if handle.stored_gradient is not None and not handle.is_blank:
                 counts_steps = worker is not None and rules.counts_steps(weight.table)
@@ -532,6 +534,16 @@ class Optimizer(torch.optim.Optimizer):
             member.after_table_push(worker)
         if self.loop_checks is not None:
             self.step_history["steps"] += 1
+
+    def _trained_ids(self, weight: _Weight, worker: Worker | None, ranks: Ranks | None) -> np.ndarray | None:
+        """Those that the step has pushed to a table. None unless this process knows all of them."""
+        if isinstance(ranks, ShardedRanks) or (ranks is None and worker is not None and worker.job.workers > 1):
+            return None
+        # FTRL skips a step whose rate is 0.
+        if isinstance(rules.rule_of(weight.table), FTRL) and not all(one.get("lr", 1) for one in self.param_groups):
+            return None
+        pending = weight.handle.pending_placed()
+        return np.empty(0, np.uint64) if pending is None else pending[0]
 
     def _show_result(self, worker: Worker) -> None:
         """In a run, lookups see the step from now on. The servers cannot compute dense tensors early."""

@@ -422,7 +422,9 @@ def read_settled(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | Non
     for found in lookups.values():
         found.rows = None if found.rows is placed.ELSEWHERE else found.rows
     is_training = engine_of(cluster) is not None and torch.is_grad_enabled()
-    placed.gather(cluster, [found for found in lookups.values() if found.gathered is None], is_training)
+    # The accelerator lacks the rows that the script has written since the step.
+    resident_lookups = [one for one in lookups.values() if one.table.name not in cluster._catalog.trailing_rows]
+    placed.gather(cluster, [found for found in resident_lookups if found.gathered is None], is_training)
     rest = [at for at in range(len(parts)) if at not in lookups or lookups[at].gathered is None]
     rows = dict(zip(rest, _read_on_host(cluster, [parts[at] for at in rest], None) if rest else ()))
     placed.send([(lookups[at], rows.pop(at)) for at in rest if at in lookups])
@@ -457,6 +459,11 @@ def _read_on_host(cluster: Any, parts: Sequence[Part], meanwhile: Meanwhile | No
                 rows[at] = values
     for found in pooled:
         receive_output(found)
+    for (table, ids, found), values in zip(parts, rows) if cluster._catalog.trailing_rows else ():
+        if (written := cluster._catalog.trailing_rows.get(table.name)) is not None and ids is not None:
+            written.overwrite(ids, values)
+            if found is not None:
+                found.gathered = None
     return rows
 
 

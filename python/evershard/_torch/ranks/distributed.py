@@ -220,6 +220,15 @@ class Ranks:
         padded[: len(data)] = np.frombuffer(data, np.uint8)
         return self._gather(padded)[0].tobytes()
 
+    def bytes_of_all(self, data: bytes) -> list[bytes]:
+        """Those of each rank."""
+        sizes = self._numbers(len(data)).astype(np.int64)
+        if not sizes.any():
+            return [b""] * len(sizes)
+        padded = np.zeros(sizes.max(), np.uint8)
+        padded[: len(data)] = np.frombuffer(data, np.uint8)
+        return [one[:size].tobytes() for one, size in zip(self._gather(padded), sizes)]
+
     def once(self, action: Callable[[], None]) -> None:
         """Runs `action` on the first rank, after all ranks have finished reading and before any continues."""
         if self.active is None:

@@ -1,0 +1,34 @@
+"""The rows that a run's script has written between ``optimizer.step()`` and the commit.
+
+The servers can take them only after that step. Until then, the reads of this connection get them from here.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+
+class TrailingRows(NamedTuple):
+    """Those of one table. ``rows[i]`` belongs to ``ids[i]``, and the ids are distinct ``uint64`` that ascend."""
+
+    ids: np.ndarray
+    rows: np.ndarray
+
+    @classmethod
+    def merged(cls, parts: list[tuple[np.ndarray, np.ndarray]]) -> TrailingRows:
+        """Of several rows for one id, the first counts."""
+        ids, first = np.unique(np.concatenate([ids for ids, _ in parts]), return_index=True)
+        return cls(ids, np.concatenate([rows for _, rows in parts])[first])
+
+    def has(self, ids: np.ndarray) -> np.ndarray:
+        return np.asarray(self.ids[self._places(ids)] == ids)
+
+    def overwrite(self, ids: np.ndarray, rows: np.ndarray) -> None:
+        """Changes the result of a read of these flat ids."""
+        is_trailing = self.has(ids)
+        rows.reshape(len(ids), self.rows.shape[1])[is_trailing] = self.rows[self._places(ids[is_trailing])]
+
+    def _places(self, ids: np.ndarray) -> np.ndarray:
+        return np.searchsorted(self.ids, ids) % len(self.ids)
