@@ -19,8 +19,10 @@ from torch import nn
 from evershard import rewriting
 from evershard._id_types import IdType
 from evershard._local_state.table import Note
+from evershard._run.start import row_counts
 from evershard._run.start.migration import Migration, Misfit, misfits_of
-from evershard._run.stored import description, layers, saved
+from evershard._run.start.row_counts import RowCounts
+from evershard._run.stored import description, trailing_writes, layers, saved
 from evershard._run.stored.cursor import decode, label_of
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.lineage import Lineage, suffix_of
@@ -28,7 +30,7 @@ from evershard._run.stored.membership import Membership
 from evershard._torch.layers import Rows, restarts
 from evershard._torch.model import Settings, Wanted, create_as, initial_weight, initializers
 from evershard._torch.ranks import on_first_rank
-from evershard._torch.tables import plain_integer
+from evershard._torch.tables import plain_integer, upload
 from evershard.definitions import Initializer
 from evershard.errors import Conflict, EvershardError
 from evershard.table import Table
@@ -51,13 +53,21 @@ class _Plan(NamedTuple):
     fields: Sequence[str] = ()
     #: Whether the source's ids are unsigned by mistake.
     is_mistyped: bool = False
+    #: Unless it keeps the source's rows at their ids.
+    counts: RowCounts | None = None
+
+    @property
+    def changes_width(self) -> bool:
+        return self.source is not None and self.source.dim != self.wanted.module.weight.shape[1]
 
     @property
     def misfit(self) -> Misfit | None:
-        dim = self.wanted.module.weight.shape[1]
-        if self.source is None or self.source.dim == dim:
+        if self.source is None:
             return None
-        return Misfit(layers.key_of(self.path, "weight"), f"width {self.source.dim} to {dim}")
+        changes = [str(self.counts)] if self.counts else []
+        if self.changes_width:
+            changes.append(f"width {self.source.dim} to {self.wanted.module.weight.shape[1]}")
+        return Misfit(layers.key_of(self.path, "weight"), " and ".join(changes)) if changes else None
 
 
 class Drafts:
@@ -80,6 +90,8 @@ class Drafts:
         self.uncounted: set[str] = set()
         #: The drafts for tables that the run has trained, and that no longer exist.
         self._lost: set[str] = set()
+        #: The drafts whose rows do not have the stored shape.
+        self._reshaped: set[str] = set()
         #: Whether the servers were asked to replace the tables.
         self.is_submitted = False
 
@@ -102,7 +114,13 @@ class Drafts:
         paths = {module: layers.plain_key(path) for path, module in self._model.named_modules()}
         seeded = [one._replace(seeded_as=lineage.seed_name(one.name)) for one in wanted]
         mistyped = self._mistyped({one.name for one in wanted} & existing)
-        found = (_plan(one, paths[one.module], settings, one.name in existing, one.name in mistyped) for one in seeded)
+        found = []
+        for one in seeded:
+            path = paths[one.module]
+            is_bounded = settings.dynamic is None or not settings.dynamic.unbounded
+            counts = self._row_counts(path, one.name, len(one.module.weight) if is_bounded else None)
+            counts = counts if counts and counts.need_draft(self._migration, layers.key_of(path, "weight")) else None
+            found.append(_plan(one, path, settings, one.name in existing, one.name in mistyped, counts))
         if plans := [plan for plan in found if plan is not None]:
             self._check(plans)
             # That ends the steps of the previous stage, which a copy would miss.
@@ -125,6 +143,7 @@ class Drafts:
                 if name not in self._lost:
                     # The stage has asked for these rows, so they are no sign of a lost table.
                     module.rows_begin_with = restarts.LOADED_ROWS
+        self._check_other_row_counts()
         if not self.begins_stage:
             return
         now = description.describe(member.name, self._model)
@@ -162,6 +181,36 @@ class Drafts:
         if (decoded := decode(cursor)) is None:
             return self.described.get("stage") != self._member.stage
         return decoded.label != label_of(self._member.stage)
+
+    def _row_counts(self, path: str, table: str, wanted: int | None) -> RowCounts | None:
+        """None unless the run has trained this table at this path, with another number of rows."""
+        stored = self.described.get("embeddings", {}).get(path)
+        if stored is None or stored["table"] != table or table in self.described.get("read_only", ()):
+            return None
+        return RowCounts.of(stored["rows"], wanted) if self._member.has_trained else None
+
+    def _check_other_row_counts(self) -> None:
+        """Those of the tables that have no draft for them."""
+        for path, module in self._model.named_modules():
+            if not isinstance(module, Rows) or module.table.name in self._reshaped:
+                continue
+            path = layers.plain_key(path)
+            key = layers.key_of(path, "weight")
+            counts = self._row_counts(path, module.table.name, module.num_embeddings)
+            if counts is None or module.table.name in self._lost:
+                continue
+            if counts.need_draft(self._migration, key):
+                remedy = "pass a new stage=, and an entry in migrate="
+                if self.begins_stage or not self._is_distributed:
+                    remedy = "migrate= applies only to the tables that Run converts, and not to independent workers"
+                raise Conflict(
+                    f"run {self._member.name!r} is unchanged, because {key!r} changes from {counts}. Keep that number, "
+                    f"or add rows without an entry in migrate=. For any other change, {remedy}"
+                )
+            if self.begins_stage:
+                self._migration.note("Extended", f"{key} from {counts}")
+                # Until its first commit, the stage then leaves the description, which the earlier script must fit.
+                self._migration.changes_model |= self._is_distributed and _has_version(self._member)
 
     def _require_known(self, missing: Collection[str]) -> None:
         if unknown := sorted({*missing} - {*self.described["tables"]}):
@@ -204,8 +253,12 @@ class Drafts:
         kept = {one["table"] for path, one in self.described["embeddings"].items() if path in paths}
         outside = self._tables_outside(paths)
         gone = [layers.key_of(path, "weight") for path, table in outside.items() if table not in kept]
-        widths = [misfit for plan in plans if (misfit := plan.misfit)]
-        self._migration.require([*widths, *map(Misfit, gone), *self._misfits_of_layers()])
+        shapes = [misfit for plan in plans if (misfit := plan.misfit)]
+        self._migration.require([*shapes, *map(Misfit, gone), *self._misfits_of_layers()])
+        for plan in plans:
+            if plan.counts is not None and not plan.changes_width:
+                key = layers.key_of(plan.path, "weight")
+                row_counts.require_clear_entry(self._member.name, self._migration, key, plan.counts)
         rewritten = [plan.wanted.name for plan in plans if plan.source is not None]
         self._require_unshared(rewritten, [plan.wanted.name for plan in plans if plan.misfit])
 
@@ -240,6 +293,7 @@ class Drafts:
         journal = Journal(member.cluster, member.name, worker.clock)
         names = [*self.numbers, *(plan.wanted.name for plan in plans)]
         with member.writing():
+            trailing_writes.recover(member.cluster, member.name, worker.clock)
             if not journal.lasts_into(member.stage):
                 journal.undo()
             member.table.write(Note.NEXT, {"drafts": list(map(rewriting.draft_name, names))})
@@ -267,6 +321,11 @@ class Drafts:
         with torch.random.fork_rng(devices=[]):
             weight = None if plan.initializer is not None else initial_weight(plan.wanted, settings).detach()
         padding = plain_integer(plan.wanted.module.padding_idx)
+        if plan.counts is not None:
+            values = self._whole_values(misfit.key, plan.counts, plan, draft, weight)
+            if settings.dynamic is not None:
+                return row_counts.fill_dynamic(plan.source, draft, values, padding, clock)
+            return row_counts.fill(draft, values, is_generated=weight is None)
 
         def reshape(ids: np.ndarray, rows: np.ndarray) -> np.ndarray:
             if weight is None:
@@ -283,6 +342,31 @@ class Drafts:
 
         rewriting.copy_rows(plan.source, draft, reshape, step=clock)
 
+    def _whole_values(
+        self, key: str, counts: RowCounts, plan: _Plan, draft: Table, weight: torch.Tensor | None
+    ) -> np.ndarray:
+        """The function's result. Without the script's `weight`, the servers generate the initial rows."""
+        assert plan.source is not None
+        row_counts.require_memory(self._member.name, key, counts, plan.source, draft)
+        stored, described = upload.read_rows(plan.source, counts.stored), self.described["embeddings"][plan.path]
+        padding = plain_integer(plan.wanted.module.padding_idx)
+        if described["is_dynamic"] and (earlier := described.get("padding", padding)) is not None:
+            stored[earlier : earlier + 1] = 0
+        if weight is not None:
+            initial = weight.to("cpu", torch.float32, copy=True)
+        else:
+            initial = upload.read_rows(draft, counts.wanted)
+            if padding is not None:
+                initial[padding] = 0
+        try:
+            return np.asarray(self._migration.apply(key, stored, initial).cpu().float().numpy())
+        except (IndexError, RuntimeError) as error:
+            raise Conflict(
+                f"run {self._member.name!r} is unchanged, because the function of migrate= has failed for {key!r}, "
+                f"which changes from {list(stored.shape)} to {list(initial.shape)}: make it fit both shapes, or remove "
+                f"its entry if the table only gets more rows. {error}"
+            ) from error
+
     def _record(self, plan: _Plan) -> None:
         name = plan.wanted.name
         self.numbers[name] = self._member.cluster.table(rewriting.draft_name(name)).number
@@ -292,14 +376,19 @@ class Drafts:
         if plan.source is None or plan.misfit or not plan.source._in(cluster, cluster._unsettled()).needs_steps:
             self.uncounted.add(name)
         if (misfit := plan.misfit) is not None:
+            self._reshaped.add(name)
             is_kept = self._migration.function_for(misfit.key) is not None
             self._migration.note("Reshaped" if is_kept else "Reset", f"{misfit.key} from {misfit.shapes}")
         if others := [field for field in plan.fields if field != "dim"] + ["id type"] * plan.is_mistyped:
             self._migration.note("Rewritten", f"{plan.path} for its {' and '.join(others)}")
 
 
+def _has_version(member: Membership) -> bool:
+    return bool(member.cluster.routing()["cluster_version"] >= _VERSION_MIN)
+
+
 def require_version(member: Membership) -> None:
-    if member.cluster.routing()["cluster_version"] < _VERSION_MIN:
+    if not _has_version(member):
         raise Conflict(
             f"run {member.name!r} is unchanged, because a stage that changes the model needs cluster version "
             f"{_VERSION_MIN}: upgrade the servers, and run `evershardctl cluster raise-version`"
@@ -311,14 +400,19 @@ def _is_unsigned(table: Table) -> bool:
     return native.id_type(table._in(table.cluster, native)) == IdType.UNSIGNED
 
 
-def _plan(one: Wanted, path: str, settings: Settings, exists: bool, is_mistyped: bool) -> _Plan | None:
-    """None if the table has the script's definition. A draft keeps the initializer if the script allows that."""
+def _plan(
+    one: Wanted, path: str, settings: Settings, exists: bool, is_mistyped: bool, counts: RowCounts | None
+) -> _Plan | None:
+    """None if the table can stay as it is. A draft keeps the initializer if the script allows that."""
     tried: list[tuple[Initializer | None, list[str]]] = []
     for initializer in initializers(one, settings):
         if not exists:
             return _Plan(one, path, initializer)
         try:
             table = create_as(one.name, one, settings, initializer)
+            if counts is not None:
+                # Its rows come from the script, as those of a new table do.
+                return _Plan(one, path, next(initializers(one, settings)), table, (), is_mistyped, counts)
             return _Plan(one, path, initializer, table, (), True) if is_mistyped else None
         except Conflict as conflict:
             fields = re.findall(r"[:;] (\w+) is ", str(conflict))
@@ -328,4 +422,4 @@ def _plan(one: Wanted, path: str, settings: Settings, exists: bool, is_mistyped:
             if not tried or initializer is not None or not one.module.weight.is_meta:
                 tried.append((initializer, fields))
     initializer, fields = min(tried, key=lambda attempt: "initializer" in attempt[1])
-    return _Plan(one, path, initializer, settings.cluster.table(one.name), fields, is_mistyped)
+    return _Plan(one, path, initializer, settings.cluster.table(one.name), fields, is_mistyped, counts)

@@ -21,7 +21,7 @@ from evershard.errors import Conflict
 #: From the stored values and the script's initial ones to the new values.
 Function = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 Entries = Mapping[str, Optional[Function]]
-Kind = Literal["New", "Reshaped", "Reset", "Rewritten", "Dropped"]
+Kind = Literal["New", "Extended", "Reshaped", "Reset", "Rewritten", "Dropped"]
 _SHOWN_MAX = 12
 
 
@@ -63,6 +63,10 @@ class Migration:
     def function_for(self, key: str) -> Function | None:
         path = self._path_of(key)
         return None if path is None else self._entries[path]
+
+    def covers(self, key: str) -> bool:
+        """Whether it has an entry, which may be None."""
+        return self._path_of(key) is not None
 
     def allows(self, misfit: Misfit) -> bool:
         path = self._path_of(misfit.key)
