@@ -4,6 +4,7 @@ import os
 import pathlib
 import random
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -125,6 +126,19 @@ def test_the_ranker_serves_the_best_epoch_of_each_day(small, name, movielens, tm
     done = attempt("ranker", "train", "tuesday", "--endpoints", ",".join(small.endpoints), *flags)
     assert done.stderr == f"run '{name}' starts stage 'tuesday' at step 36\n" and "ends at step 72" in done.stdout
     assert figure("RMSE", run("ranker", small, "evaluate", "tuesday", *flags)) == figure("RMSE", done.stdout) < 1.05
+
+
+def test_the_sequential_recommender_learns_from_each_format_of_grouplens(small, name, tmp_path):
+    # Each user watches the films in a circle, from another first one.
+    ratings = [(user, 100 + (user + at) % 40, 3, 978300000 + at) for user in range(1, 161) for at in range(8)][::-1]
+    formats = {"u.data": "{}\t{}\t{}\t{}\n", "ratings.dat": "{}::{}::{}::{}\n", "ratings.csv": "{},{},{}.5,{}\n"}
+    for file, line in formats.items():
+        header = "userId,movieId,rating,timestamp\n" * file.endswith("csv")
+        (tmp_path / file).write_text(header + "".join(line.format(*one) for one in ratings))
+    read = runpy.run_path(str(ROOT / "examples/sequential_recommender.py"))["read_ratings"]
+    assert [read(tmp_path / file).tolist() for file in formats] == [list(map(list, ratings))] * 3
+    for flags in (["--name", name], ["--plain"]):
+        assert figure("NDCG@10", run("sequential_recommender", small, tmp_path / "u.data", "--epochs=8", *flags)) > 0.9
 
 
 def test_the_daily_model_changes_and_repeats_its_days_after_a_fork_and_a_rewind(small, name, tmp_path, monkeypatch):
