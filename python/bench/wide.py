@@ -22,11 +22,12 @@ import recording
 import report
 import turns
 import wide_client
+import wide_retrieval
 import wide_storage
 import wide_torch
 from wide_meter import Case, Cost
 
-ALL_CASES = {**wide_client.CASES, **wide_torch.CASES, **wide_storage.CASES}
+ALL_CASES = {**wide_client.CASES, **wide_torch.CASES, **wide_retrieval.CASES, **wide_storage.CASES}
 SIZES = ["small", "large", "tiny"]
 HEADER = ["operation", "size", "ms", "others", "growth", "alternative", "its ms", "ratio"]
 SECTION = "## Other operations"
