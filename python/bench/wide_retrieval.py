@@ -82,19 +82,19 @@ def writes(rows: int) -> Iterator[Pair]:
     names = (f"writes-{number}" for number in itertools.count())
     batches = list(torch.randint(rows, (1 + STEPS, IDS)))
 
-    def train(model: nn.Module, optimizer: torch.optim.Optimizer, some: Iterable[torch.Tensor], is_trailing: bool) -> None:
+    def train(model: nn.Module, optimizer: torch.optim.Optimizer, some: Iterable[torch.Tensor], is_late: bool) -> None:
         for ids in some:
-            if is_trailing:
+            if is_late:
                 learn(model, optimizer, ids)
             model.weight.data[ids] = functional.normalize(model.weight.data[ids])
-            if not is_trailing:
+            if not is_late:
                 learn(model, optimizer, ids)
 
-    def in_run(is_trailing: bool) -> Cost:
+    def in_run(is_late: bool) -> Cost:
         with est.Run(cluster, next(names), nn.Embedding(rows, DIM, device="meta"), RULE) as run:
             rest = iter(run.batches(batches))
-            train(run.module, run.optimizer, itertools.islice(rest, 1), is_trailing)
-            return cost_of(partial(train, run.module, run.optimizer, rest, is_trailing), cluster).over(STEPS)
+            train(run.module, run.optimizer, itertools.islice(rest, 1), is_late)
+            return cost_of(partial(train, run.module, run.optimizer, rest, is_late), cluster).over(STEPS)
 
     def in_pytorch() -> Cost:
         optimizer = torch.optim.Adagrad(plain.parameters())

@@ -18,6 +18,7 @@ SELECTION = {
     "a_tick_keeps_a_scaler_without_a_wait[False]",
     "device/check_rules.py": "",
     "device/check_pools.py": "",
+    "device/check_retrieval.py": "",
     "device/check_repeatable.py": "",
     "device/check_streams.py": "",
     "device/check_fsdp.py": "",

@@ -22,7 +22,7 @@ from evershard._local_state.table import Note
 from evershard._run.start import row_counts
 from evershard._run.start.migration import Migration, Misfit, misfits_of
 from evershard._run.start.row_counts import RowCounts
-from evershard._run.stored import description, trailing_writes, layers, saved
+from evershard._run.stored import description, layers, saved, trailing_writes
 from evershard._run.stored.cursor import decode, label_of
 from evershard._run.stored.journal import Journal
 from evershard._run.stored.lineage import Lineage, suffix_of
